@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`server`], [`router`] | Startup and shutdown; the route table |
 //! | [`proxy`], [`gateway`], [`bootstrap`] | Other modes; discovery of a new cluster |
+//! | `statefulset` | Membership that follows a Kubernetes StatefulSet |
 //! | `load` | The load generator of `quoratectl bench` and the benchmarks |
 //! | `client` | Retries and watch resumption, for the proxy and quoratectl (`ctl/`) |
 //! | [`v2`], `v3`, [`admin`], [`version`] | API front ends |
@@ -57,6 +58,7 @@ mod random;
 pub mod router;
 pub mod server;
 pub mod state;
+mod statefulset;
 pub mod telemetry;
 pub mod tls;
 pub mod v2;

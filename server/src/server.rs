@@ -24,6 +24,7 @@ use crate::http::{BindError, Listeners, http3};
 use crate::proxy::{self, Proxy, ProxyError};
 use crate::router::{Backend, Router};
 use crate::state::App;
+use crate::statefulset::Pod;
 use crate::telemetry::logging::LogLevel;
 use crate::tls::{Audience, DeferredTls, Tls, TlsError};
 
@@ -56,6 +57,7 @@ const REMOVED_GRACE: Duration = Duration::from_secs(2);
 pub struct Server {
     serving: Serving,
     behind: Mode,
+    pod: Option<Arc<Pod>>,
 }
 
 /// The backend that the listeners serve.
@@ -161,7 +163,9 @@ impl Server {
             |tls| Tls::load_for(Audience::Clients, tls, versions, &options.data_dir).map(Arc::new);
         let given = client_tls.filter(|tls| tls.pair.is_some());
         let given = given.map(load).transpose()?;
-        let (router, tls) = (Router::starting(options)?, DeferredTls::default());
+        let pod = Pod::new(options, runtime_options(options))?;
+        let router = Router::starting(options, pod.clone())?;
+        let tls = DeferredTls::default();
         let mut serving = Serving::begin(options, &router, &tls)?;
         if let Some(given) = given {
             serving.secure(&tls, given);
@@ -170,6 +174,8 @@ impl Server {
         if let Some(swap) = swap {
             // The converted directory names the members.
             swap.convert(&options).await?;
+        } else if let Some(pod) = &pod {
+            pod.prepare(&mut options.cluster).await?;
         } else if is_forced_restore {
             let cluster = &mut options.cluster;
             cluster.members = [(cluster.listed_as.clone(), cluster.peer_urls.clone())].into();
@@ -179,9 +185,12 @@ impl Server {
                 None => return Self::proxy(&options, serving, &router, &tls).await,
             }
         }
-        let (node, mut running) =
-            quorate_runtime::start_with(runtime_options(&options), extended_options(&options))
-                .await?;
+        let start =
+            quorate_runtime::start_with(runtime_options(&options), extended_options(&options));
+        let (node, mut running) = match &pod {
+            Some(pod) => pod.supervise(start).await??,
+            None => start.await?,
+        };
         info!(
             member = %node.id(),
             cluster = format_args!("{:x}", node.cluster_id()),
@@ -211,12 +220,16 @@ impl Server {
             _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, ready) => {}
             ended = running.ended() => {
                 ended?;
-                return Ok(Self { serving, behind: Mode::Removed });
+                return Ok(Self { serving, behind: Mode::Removed, pod });
             }
         }
         router.open_member(App::new(node, &options, log_level), &options);
         let behind = Mode::Member(running);
-        Ok(Self { serving, behind })
+        Ok(Self {
+            serving,
+            behind,
+            pod,
+        })
     }
 
     /// Starts as a proxy.
@@ -237,7 +250,11 @@ impl Server {
         info!(read_only = options.proxy.is_read_only, "proxy started");
         router.open(Backend::Proxy(proxy));
         let behind = Mode::Proxy(tasks);
-        Ok(Self { serving, behind })
+        Ok(Self {
+            serving,
+            behind,
+            pod: None,
+        })
     }
 
     /// The bound TCP addresses for clients.
@@ -260,8 +277,18 @@ impl Server {
     /// The member's fatal error.
     pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
         let endpoints = self.serving.http3.clone();
+        let pod = self.pod.clone();
+        let stop = async {
+            stop.await;
+            if let Some(pod) = &pod {
+                pod.delay_stop().await;
+            }
+        };
         let result = self.serve_until(stop).await;
         http3::close(&endpoints).await;
+        if let (Ok(()), Some(pod)) = (&result, &pod) {
+            pod.finish().await?;
+        }
         result
     }
 

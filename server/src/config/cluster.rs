@@ -10,6 +10,7 @@ use super::UsageError;
 use super::extended::Extended;
 use super::flags::{Flags, Origins};
 use super::proxy;
+use super::statefulset::StatefulSet;
 use super::tls::{first_given, pair};
 use super::urls::{
     Listen, clean, has_address, is_everywhere, is_https, listens, member_urls, service_url,
@@ -44,6 +45,7 @@ pub struct Cluster {
     /// Where each flag was set, for error messages.
     origins: Origins,
     pub(super) extended: Extended,
+    pub(crate) statefulset: Option<StatefulSet>,
 }
 
 /// How the initial members of a new cluster are found.
@@ -84,7 +86,9 @@ impl Cluster {
         } else {
             BTreeMap::from([(name.clone(), told.clone())])
         };
+        let tls = tls(flags, &listen_urls, warnings)?;
         Ok(Self {
+            statefulset: StatefulSet::check(flags, &told, &tls)?,
             listed_as: name.clone(),
             name,
             peer_urls: told,
@@ -93,7 +97,7 @@ impl Cluster {
             way,
             members,
             listed_in: "--initial-cluster".to_owned(),
-            tls: tls(flags, &listen_urls, warnings)?,
+            tls,
             listen: listens("listen-peer-urls", listen_urls.clone())?,
             listen_urls,
             origins: flags.origins(),

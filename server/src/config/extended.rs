@@ -57,7 +57,9 @@ impl Extended {
             ));
         }
         Ok(Self {
-            force_new_cluster: flags.is_on("force-new-cluster"),
+            force_new_cluster: flags.is_on("force-new-cluster")
+                || flags.is_given("force-new-cluster-on")
+                    && flags.text("force-new-cluster-on") == flags.text("name"),
             cluster_format,
             peer_tls: tls::peer_options(flags)?,
             tls_versions: tls::versions(flags)?,

@@ -183,6 +183,12 @@ const CLUSTERING: &[Flag] = &[
     flag(Supported, "force-new-cluster", "", "false",
         "Recover from a lost majority: keep this member's data and make it the only member of a \
          new cluster. Remove the flag afterwards."),
+    flag(Own, "force-new-cluster-on", "NAME", "",
+        "Set --force-new-cluster only on the member with this name, for members that share their \
+         flags."),
+    flag(Own, "statefulset", "", "false",
+        "Keep the members equal to the pods of the Kubernetes StatefulSet that runs this process. \
+         --name must be the pod's name."),
     flag(Own, "import-etcd-data", "", "false",
         "If the data directory is etcd's, convert it into its subdirectory quorate, and form a \
          cluster of etcd's members. etcd's files are not changed."),

@@ -27,6 +27,7 @@ use crate::http::reply::{self, Failure, Reply};
 use crate::http::{Connection, Handler, RequestBody};
 use crate::proxy::Proxy;
 use crate::state::App;
+use crate::statefulset::{Pod, REPORT_PATH};
 use crate::telemetry::security::SecurityLog;
 use crate::tls::CommonName;
 use crate::v2::members;
@@ -45,6 +46,7 @@ pub struct Router {
     audience: Audience,
     starting: Option<Arc<Starting>>,
     security_log: Arc<SecurityLog>,
+    pod: Option<Arc<Pod>>,
 }
 
 /// What serves a router's requests.
@@ -88,16 +90,18 @@ impl Router {
             audience: Audience::Clients,
             starting: None,
             security_log: Arc::default(),
+            pod: None,
         }
     }
 
     /// Like [`Router::new`], but also serves `/version` and `/metrics` before it is opened.
     /// Fails if the audit log cannot be opened.
-    pub(crate) fn starting(options: &Options) -> io::Result<Self> {
+    pub(crate) fn starting(options: &Options, pod: Option<Arc<Pod>>) -> io::Result<Self> {
         let audit_file = options.extended().audit_log_file.as_deref();
         Ok(Self {
             starting: Some(Arc::new(Starting::new(options))),
             security_log: Arc::new(SecurityLog::open(audit_file)?),
+            pod,
             ..Self::new()
         })
     }
@@ -232,7 +236,10 @@ impl Router {
         if let Some(status) = unsupported_feature(&head) {
             return reply::signed(reply::empty(status));
         }
-        if !self.audience.serves_path(&head) {
+        let is_report =
+            matches!(self.audience, Audience::Peers(_)) && head.uri.path() == REPORT_PATH;
+        let pod = self.pod.as_ref().filter(|_| is_report);
+        if pod.is_none() && !self.audience.serves_path(&head) {
             return reply::not_found();
         }
         if let Audience::Peers(Some(required)) = &self.audience
@@ -242,6 +249,9 @@ impl Router {
                 .is_none_or(|name| !quorate_runtime::tls::is_allowed_name(required, &name.0))
         {
             return reply::signed(reply::empty(StatusCode::FORBIDDEN));
+        }
+        if let Some(pod) = pod {
+            return reply::signed(pod.report());
         }
         let backend = match self.backend.get() {
             Some(backend) => backend,

@@ -1,0 +1,337 @@
+//! `--statefulset`: keeps the membership equal to the pods of a Kubernetes StatefulSet.
+//!
+//! Each pod reports the state of its volume on its peer port. The leader polls these reports and
+//! the StatefulSet's scale, and changes the membership. No pod can request a change, so this needs
+//! no credentials when authentication is on, and adds no route that changes anything.
+//!
+//! A pod with an initialized data directory starts without contacting Kubernetes or other pods.
+
+mod plan;
+mod requests;
+mod volume;
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+use std::{fmt, io};
+
+use futures_util::future::join_all;
+use http::StatusCode;
+use quorate_core::NodeId;
+use quorate_core::membership::{Membership, MembershipChange};
+use quorate_runtime::{LogThrottle, Node, PeerTls, Running, StartError};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+
+use crate::config::{Cluster, Options, StatefulSet, Trust};
+use crate::http::reply::{self, Reply};
+use plan::{Change, Members, Pods, State, Step};
+use requests::{JsonClient, Kubernetes};
+use volume::Volume;
+
+/// The path of the report on the peer port.
+pub(crate) const REPORT_PATH: &str = "/pod";
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a stopping pod tries to read the scale.
+const SCALE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a pod that was scaled away keeps voting while it waits for its removal.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The largest cluster that core accepts.
+const REPLICAS_MAX: u32 = 64;
+
+#[derive(Serialize, Deserialize)]
+struct Report {
+    /// The sender's peer URL. A stale DNS record can lead to a different pod.
+    url: String,
+    state: State,
+}
+
+/// This process as a pod of its StatefulSet.
+pub(crate) struct Pod {
+    set: StatefulSet,
+    kubernetes: Kubernetes,
+    peers: JsonClient,
+    volume: Volume,
+    /// `None` until the volume has been inspected.
+    state: Mutex<Option<State>>,
+    node: OnceLock<Node>,
+    /// The initial members, if this process takes part in a bootstrap.
+    initial: OnceLock<Vec<u32>>,
+    throttle: LogThrottle<&'static str>,
+}
+
+impl Pod {
+    /// Returns `None` without `--statefulset`.
+    pub(crate) fn new(
+        options: &Options,
+        member: quorate_runtime::Options,
+    ) -> io::Result<Option<Arc<Self>>> {
+        let Some(set) = options.cluster.statefulset.clone() else {
+            return Ok(None);
+        };
+        let kubernetes = Kubernetes::from_environment().map_err(|error| {
+            io::Error::other(format!(
+                "--statefulset needs a pod with a service account token: {error}"
+            ))
+        })?;
+        let (mut pair, mut trusted) = (options.extended().peer_tls.client_pair.clone(), None);
+        if let PeerTls::Files {
+            cert,
+            key,
+            trusted_ca,
+            ..
+        } = options.cluster.tls.clone()
+        {
+            (pair, trusted) = (pair.or(Some((cert, key))), trusted_ca);
+        }
+        Ok(Some(Arc::new(Self {
+            set,
+            kubernetes,
+            peers: JsonClient::new(Trust {
+                pair,
+                trusted_ca: trusted,
+            }),
+            volume: Volume::new(member),
+            state: Mutex::default(),
+            node: OnceLock::new(),
+            initial: OnceLock::new(),
+            throttle: LogThrottle::new(1, LOG_INTERVAL),
+        })))
+    }
+
+    /// `GET /pod`.
+    pub(crate) fn report(&self) -> Reply {
+        let Some(state) = self.state() else {
+            return reply::empty(StatusCode::SERVICE_UNAVAILABLE);
+        };
+        let url = self.set.peer_url(self.set.ordinal);
+        let report = serde_json::to_vec(&Report { url, state }).expect("strings and maps");
+        reply::json(StatusCode::OK, report)
+    }
+
+    /// Waits until this pod can start its member, and sets the initial members in `cluster`.
+    pub(crate) async fn prepare(&self, cluster: &mut Cluster) -> io::Result<()> {
+        if let State::Member(_) = self.inspect().await? {
+            return Ok(());
+        }
+        let pods = loop {
+            match self.next_step().await {
+                Step::Bootstrap(pods) => break self.initial.get_or_init(|| pods).clone(),
+                Step::Resume(pods) => break pods,
+                Step::Join(pods) => {
+                    // A directory that took part in a failed bootstrap would retry it forever.
+                    self.volume.discard().await?;
+                    self.inspect().await?;
+                    break pods;
+                }
+                Step::Wait(reason) => {
+                    if self.throttle.allow("wait") {
+                        info!("waiting to join or bootstrap a cluster: {reason}");
+                    }
+                    sleep(POLL_INTERVAL / 2).await;
+                }
+            }
+        };
+        cluster.may_format = self.initial.get().is_some();
+        let entry = |pod| (self.set.pod_name(pod), vec![self.set.peer_url(pod)]);
+        cluster.members = pods.into_iter().map(entry).collect();
+        Ok(())
+    }
+
+    /// Awaits the member's `start`, then manages the membership in the background.
+    pub(crate) async fn supervise(
+        self: &Arc<Self>,
+        start: impl Future<Output = Result<(Node, Running), StartError>>,
+    ) -> io::Result<Result<(Node, Running), StartError>> {
+        tokio::select! {
+            started = start => Ok(started.inspect(|(node, _)| self.manage(node))),
+            error = self.bootstrap_outdated() => Err(error),
+        }
+    }
+
+    /// Completes if the bootstrap that this pod has begun can no longer finish, for example because
+    /// the scale has changed. The next start then decides again.
+    async fn bootstrap_outdated(&self) -> io::Error {
+        let Some(initial) = self.initial.get() else {
+            return pending().await;
+        };
+        loop {
+            sleep(POLL_INTERVAL).await;
+            match self.next_step().await {
+                Step::Bootstrap(pods) if pods == *initial => {}
+                Step::Resume(_) | Step::Wait(_) => {}
+                Step::Bootstrap(_) | Step::Join(_) => {
+                    return io::Error::other("the StatefulSet changed during bootstrap; exiting");
+                }
+            }
+        }
+    }
+
+    /// Reconciles the membership whenever `node` is the leader, until it shuts down.
+    fn manage(self: &Arc<Self>, node: &Node) {
+        let (pod, node) = (
+            Arc::clone(self),
+            self.node.get_or_init(|| node.clone()).clone(),
+        );
+        let (mut leader, mut changes) = (node.leader_changes(), node.member_changes());
+        tokio::spawn(async move {
+            if let Err(error) = pod.volume.delete_retired().await {
+                warn!("{error}");
+            }
+            let shutdown = async { while changes.changed().await.is_ok() {} };
+            let reconciling = async {
+                while leader.wait_for(|it| *it == Some(node.id())).await.is_ok() {
+                    match pod.reconcile(&node).await {
+                        Ok(true) => continue,
+                        Err(error) if pod.throttle.allow("reconcile") => {
+                            warn!("cannot match the members to the StatefulSet: {error}");
+                        }
+                        Ok(false) | Err(_) => {}
+                    }
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = shutdown => {}
+                () = reconciling => {}
+            }
+        });
+    }
+
+    /// Delays a requested stop while this pod is scaled away but still a member. Its removal needs
+    /// a quorum of the old voters too, and ends the member by itself.
+    pub(crate) async fn delay_stop(&self) {
+        let started = Instant::now();
+        let mut limit = SCALE_TIMEOUT;
+        while started.elapsed() < limit {
+            match self.kubernetes.scale(&self.set.name).await {
+                Ok(scale) if !(1..=self.set.ordinal).contains(&scale.spec.replicas) => return,
+                Ok(_) if limit != LEAVE_TIMEOUT => {
+                    info!("the StatefulSet was scaled down; waiting for this member's removal");
+                    limit = LEAVE_TIMEOUT;
+                }
+                Ok(_) => {}
+                Err(error) => debug!("{error}"),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        if limit == LEAVE_TIMEOUT {
+            warn!("stopping without removal; if the cluster has no quorum now, scale it up again");
+        }
+    }
+
+    /// Called after the member has stopped. If it was removed, lets the next start join anew.
+    pub(crate) async fn finish(&self) -> io::Result<()> {
+        if self.node.get().is_some_and(Node::is_removed) {
+            self.volume.retire().await?;
+            info!("set the removed member's data aside; this pod joins again if it is restarted");
+        }
+        Ok(())
+    }
+
+    fn state(&self) -> Option<State> {
+        if let Some(node) = self.node.get() {
+            return Some(State::Member(self.members(&node.membership()).0));
+        }
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.clone()
+    }
+
+    async fn inspect(&self) -> io::Result<State> {
+        let state = self.volume.inspect().await?;
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = Some(state.clone());
+        Ok(state)
+    }
+
+    async fn next_step(&self) -> Step {
+        let step = async {
+            let own = self.state().ok_or("the volume has not been inspected")?;
+            let scale = self.kubernetes.scale(&self.set.name).await?;
+            let replicas = scale.spec.replicas.min(REPLICAS_MAX);
+            let others = self.other_pods(replicas.max(scale.status.replicas)).await;
+            let step = plan::next_step(self.set.ordinal, &own, replicas, &others);
+            if let Step::Bootstrap(_) = step
+                && let Some(claim) = self.kubernetes.surplus_claim(&scale).await?
+            {
+                return Err(format!(
+                    "the volume claim {claim} may hold an earlier cluster; scale up to include \
+                     it, or delete it"
+                ));
+            }
+            Ok(step)
+        };
+        step.await.unwrap_or_else(Step::Wait)
+    }
+
+    /// Makes the first change that the cluster accepts. Returns whether there was one.
+    async fn reconcile(&self, node: &Node) -> Result<bool, String> {
+        let (members, ids) = self.members(&node.membership());
+        let scale = self.kubernetes.scale(&self.set.name).await?;
+        let replicas = scale.spec.replicas.min(REPLICAS_MAX);
+        let pods = self.other_pods(replicas).await;
+        let mut outcome = Ok(false);
+        for change in plan::changes(self.set.ordinal, replicas, &members, &pods) {
+            let result = match change {
+                Change::Add(pod) => {
+                    let added = node.add_member(vec![self.set.peer_url(pod)], false).await;
+                    added.map(|id| info!(member = %id, pod, "added a member for a new pod"))
+                }
+                Change::Remove(pod, reason) => {
+                    // By ID, so that a late request cannot remove the pod's next member.
+                    let Some(&id) = ids.get(&pod) else { continue };
+                    let removed = node.change_membership(MembershipChange::Remove { id });
+                    let removed = removed.await;
+                    removed.map(|()| info!(member = %id, pod, "removed a member: {reason}"))
+                }
+            };
+            match result {
+                Ok(()) => return Ok(true),
+                Err(error) => outcome = Err(error.to_string()),
+            }
+        }
+        outcome
+    }
+
+    /// The members that are pods of this StatefulSet, and their IDs.
+    fn members(&self, membership: &Membership) -> (Members, BTreeMap<u32, NodeId>) {
+        let pods = membership.members().iter().filter_map(|(&id, member)| {
+            let mut urls = member.peer_urls.iter();
+            let pod = urls.find_map(|url| self.set.ordinal_of(url))?;
+            let disk = member.identity.as_ref().map(|it| it.disk.to_string());
+            Some(((pod, disk), (pod, id)))
+        });
+        pods.unzip()
+    }
+
+    /// The states of the other pods below the ordinal `count`.
+    async fn other_pods(&self, count: u32) -> Pods {
+        let others = (0..count.min(REPLICAS_MAX)).filter(|&pod| pod != self.set.ordinal);
+        let reports = others.map(|pod| async move {
+            let url = self.set.peer_url(pod);
+            let target = format!("{url}{REPORT_PATH}");
+            let error = match self.peers.get::<Report>(&target, None).await {
+                Ok(report) if report.url == url => return Some((pod, report.state)),
+                Ok(report) => format!("{url} leads to {}", report.url),
+                Err(error) => error,
+            };
+            if self.throttle.allow("report") {
+                info!(pod, error, "a pod does not respond");
+            }
+            None
+        });
+        join_all(reports).await.into_iter().flatten().collect()
+    }
+}
+
+impl fmt::Debug for Pod {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Pod").field(&self.set).finish()
+    }
+}

@@ -1,0 +1,258 @@
+//! Chooses what a pod without a member does, and which membership changes the leader requests.
+//!
+//! These choices affect availability only. Core still decides whether a bootstrap completes and
+//! whether a change keeps the quorum.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The pods that are members, by ordinal, each with the ID of its data directory. That is `None`
+/// for a member that was added and has not joined yet.
+pub(super) type Members = BTreeMap<u32, Option<String>>;
+
+/// The states of the pods that responded, by ordinal.
+pub(super) type Pods = BTreeMap<u32, State>;
+
+/// What a pod's volume holds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum State {
+    /// A data directory with this ID, which has never been part of a cluster.
+    Empty(String),
+    /// The same, next to the data of a member that was removed from a cluster.
+    Removed(String),
+    /// A restored backup.
+    Restored,
+    /// A member with this view of the cluster. The view is empty until the member has started.
+    Member(Members),
+}
+
+impl State {
+    /// The ID of the data directory, if the pod can join a cluster.
+    fn joining_disk(&self) -> Option<&String> {
+        match self {
+            Self::Empty(disk) | Self::Removed(disk) => Some(disk),
+            Self::Restored | Self::Member(_) => None,
+        }
+    }
+}
+
+/// The next step of a pod whose data directory is not initialized.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Bootstrap a new cluster of these pods.
+    Bootstrap(Vec<u32>),
+    /// Join the cluster of these pods, whose leader has added this one.
+    Join(Vec<u32>),
+    /// Finish an interrupted bootstrap or join: the cluster already lists this data directory.
+    Resume(Vec<u32>),
+    /// Wait, for this reason.
+    Wait(String),
+}
+
+/// The next step of pod `me`, which is in the state `own`.
+///
+/// A new cluster needs proof that there is no old one, so every pod must report an empty volume.
+/// An unreachable pod may hold the only copy of the data.
+pub(super) fn next_step(me: u32, own: &State, replicas: u32, others: &Pods) -> Step {
+    if me >= replicas {
+        return Step::Wait("the StatefulSet was scaled down below this pod".to_owned());
+    }
+    let views = others.values().filter_map(|state| match state {
+        State::Member(members) => Some(members),
+        State::Empty(_) | State::Removed(_) | State::Restored => None,
+    });
+    if let Some(disk) = own.joining_disk() {
+        let listing = |entry: Option<&String>| {
+            let mut views = views.clone();
+            let view = views.find(|view| view.get(&me).map(Option::as_ref) == Some(entry));
+            view.map(|view| view.keys().copied().collect())
+        };
+        // A lagging member may not have seen the claim yet, so a view with the claim wins.
+        let resume = listing(Some(disk)).map(Step::Resume);
+        if let Some(step) = resume.or_else(|| listing(None).map(Step::Join)) {
+            return step;
+        }
+    }
+    let has_cluster = views.count() > 0;
+    let obstacle = |ordinal| match others.get(&ordinal) {
+        Some(State::Empty(_)) => None,
+        None => Some(format!("pod {ordinal} does not respond, and may hold data")),
+        Some(State::Restored) => Some(format!("pod {ordinal} holds a restored backup")),
+        Some(State::Removed(_) | State::Member(_)) => {
+            Some(format!("pod {ordinal} holds the data of a former member"))
+        }
+    };
+    let obstacle = (0..replicas).filter(|&it| it != me).find_map(obstacle);
+    let reason = match (own, obstacle) {
+        (State::Restored, _) if has_cluster => {
+            "this pod holds a restored backup, but other pods hold a cluster; delete their volumes"
+        }
+        _ if has_cluster => "the cluster has not added this pod yet, which needs a quorum",
+        (_, Some(obstacle)) => return Step::Wait(obstacle),
+        (State::Empty(_), None) => return Step::Bootstrap((0..replicas).collect()),
+        // The other pods then join, and receive the data.
+        (State::Restored, None) => return Step::Bootstrap(vec![me]),
+        (State::Removed(_) | State::Member(_), None) => {
+            "this pod holds the data of a former member"
+        }
+    };
+    Step::Wait(reason.to_owned())
+}
+
+/// A membership change, by the pod's ordinal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    Add(u32),
+    /// The pod and the reason.
+    Remove(u32, &'static str),
+}
+
+/// The changes that would make the members match the pods, most urgent first.
+///
+/// A member that is merely down is never removed. `members` must have been read before `pods`, or a
+/// pod that has just joined would seem to have lost its data directory.
+pub(super) fn changes(leader: u32, replicas: u32, members: &Members, pods: &Pods) -> Vec<Change> {
+    // Scaling to zero pauses the cluster.
+    if replicas == 0 {
+        return Vec::new();
+    }
+    let joining = |ordinal: u32| pods.get(&ordinal).and_then(State::joining_disk);
+    let mut changes = Vec::new();
+    for (&ordinal, disk) in members.range(..replicas) {
+        if disk.is_some() && joining(ordinal).is_some_and(|found| Some(found) != disk.as_ref()) {
+            changes.push(Change::Remove(ordinal, "its pod has lost the data"));
+        }
+    }
+    let new = (0..replicas).find(|it| joining(*it).is_some() && !members.contains_key(it));
+    let unstarted = members.iter().find(|(_, disk)| disk.is_none());
+    // Core accepts one unstarted member at a time.
+    match (new, unstarted) {
+        (Some(new), None) => changes.push(Change::Add(new)),
+        (Some(_), Some((&ordinal, _))) if ordinal < replicas && joining(ordinal).is_none() => {
+            changes.push(Change::Remove(ordinal, "its pod has not joined"));
+        }
+        _ => {}
+    }
+    let mut surplus: Vec<_> = members.range(replicas..).map(|(&it, _)| it).collect();
+    // The leader goes last, which saves elections.
+    surplus.sort_by_key(|&ordinal| ordinal == leader);
+    let remove = |ordinal| Change::Remove(ordinal, "the StatefulSet was scaled down");
+    changes.extend(surplus.into_iter().map(remove));
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One character per ordinal: the ID of its data directory, `?` if unstarted, `-` if absent.
+    fn members(text: &str) -> Members {
+        let present = (0..).zip(text.chars()).filter(|&(_, disk)| disk != '-');
+        present
+            .map(|(ordinal, disk)| (ordinal, (disk != '?').then(|| disk.to_string())))
+            .collect()
+    }
+
+    /// One character per ordinal: `M` for a member that sees `view`, `R` for a restored backup, `X`
+    /// for a removed member, `-` if unreachable, or the ID of an empty data directory.
+    fn pods(text: &str, view: &str) -> Pods {
+        let state = |letter| match letter {
+            '-' => None,
+            'M' => Some(State::Member(members(view))),
+            'R' => Some(State::Restored),
+            'X' => Some(State::Removed("x".to_owned())),
+            disk => Some(State::Empty(String::from(disk))),
+        };
+        let states = (0..).zip(text.chars());
+        states
+            .filter_map(|(ordinal, letter)| Some((ordinal, state(letter)?)))
+            .collect()
+    }
+
+    /// The step of pod 0 among three replicas, unless it waits.
+    fn step(text: &str, view: &str) -> Option<Step> {
+        let mut others = pods(text, view);
+        let own = others.remove(&0).expect("pod 0");
+        Some(next_step(0, &own, 3, &others)).filter(|step| !matches!(step, Step::Wait(_)))
+    }
+
+    fn plan(replicas: u32, view: &str, text: &str) -> String {
+        let changes = changes(1, replicas, &members(view), &pods(text, view));
+        let word = |change| match change {
+            Change::Add(ordinal) => format!("+{ordinal}"),
+            Change::Remove(ordinal, _) => format!("-{ordinal}"),
+        };
+        Vec::from_iter(changes.into_iter().map(word)).join(" ")
+    }
+
+    #[test]
+    fn a_new_cluster_needs_every_volume_to_be_empty() {
+        assert_eq!(step("abc", ""), Some(Step::Bootstrap(vec![0, 1, 2])));
+        for text in ["ab-", "a--", "abM", "abX", "abR", "Xbc", "abcM"] {
+            assert_eq!(step(text, ""), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_single_restored_backup_starts_the_cluster() {
+        assert_eq!(step("Rbc", ""), Some(Step::Bootstrap(vec![0])));
+        for text in ["Rb-", "RbR", "RbX", "RMM"] {
+            assert_eq!(step(text, "?bc"), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_pod_joins_only_once_it_was_added() {
+        assert_eq!(step("nMM", "abc"), None);
+        assert_eq!(step("nMM", "-bc"), None);
+        assert_eq!(step("nM-", "?bc"), Some(Step::Join(vec![0, 1, 2])));
+        assert_eq!(step("XM-", "?b"), Some(Step::Join(vec![0, 1])));
+        assert_eq!(step("nMM", "nbc"), Some(Step::Resume(vec![0, 1, 2])));
+    }
+
+    #[test]
+    fn a_claim_outweighs_a_lagging_view() {
+        let mut others = pods("-M", "?bc");
+        others.extend(pods("--M", "nbc"));
+        let step = next_step(0, &State::Empty("n".to_owned()), 3, &others);
+        assert_eq!(step, Step::Resume(vec![0, 1, 2]));
+    }
+
+    #[test]
+    fn a_surplus_pod_waits() {
+        let step = next_step(1, &State::Empty("b".to_owned()), 1, &pods("a", ""));
+        assert!(matches!(step, Step::Wait(_)), "{step:?}");
+    }
+
+    #[test]
+    fn restarts_and_pauses_remove_no_member() {
+        assert_eq!(plan(3, "abc", "-M-"), "");
+        assert_eq!(plan(3, "abc", "aMR"), "");
+        assert_eq!(plan(0, "abc", "nM-"), "");
+    }
+
+    #[test]
+    fn lost_volumes_are_removed_before_their_pods_are_added() {
+        assert_eq!(plan(5, "abcde", "nMMMo"), "-0 -4");
+        assert_eq!(plan(5, "-bcde", "nMMMo"), "-4 +0");
+    }
+
+    #[test]
+    fn pods_are_added_one_at_a_time() {
+        assert_eq!(plan(5, "abc", "MMM--"), "");
+        assert_eq!(plan(5, "abc", "MMMdX"), "+3");
+        assert_eq!(plan(5, "abc?", "MMMdX"), "");
+        assert_eq!(plan(5, "abcd", "MMMdX"), "+4");
+        // A pod that has disappeared must not block the next one.
+        assert_eq!(plan(5, "abc?", "MMM-X"), "-3");
+        assert_eq!(plan(5, "abc?", "MMM--"), "");
+    }
+
+    #[test]
+    fn scaling_down_removes_the_leader_last() {
+        assert_eq!(plan(3, "abcd?", "MMM"), "-3 -4");
+        assert_eq!(plan(1, "abc", "MMM"), "-2 -1");
+    }
+}

@@ -1,0 +1,103 @@
+//! The directories on a pod's volume: the data directory, and that of a removed member next to it.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use quorate_runtime::{disk_id, is_initialized, is_restored};
+use tokio::task::spawn_blocking;
+
+use super::plan::{Members, State};
+
+#[derive(Clone, Debug)]
+pub(super) struct Volume {
+    options: quorate_runtime::Options,
+    removed: PathBuf,
+}
+
+impl Volume {
+    pub(super) fn new(mut options: quorate_runtime::Options) -> Self {
+        options.format = true;
+        let removed = options.data_dir.components().collect::<PathBuf>();
+        let mut removed = removed.into_os_string();
+        removed.push(".removed");
+        Self {
+            options,
+            removed: removed.into(),
+        }
+    }
+
+    /// Formats the data directory if it is missing. A corrupt one is an error, so that it is never
+    /// mistaken for an empty one.
+    pub(super) async fn inspect(&self) -> io::Result<State> {
+        self.on_thread(|volume| {
+            let path = &volume.options.data_dir;
+            if is_initialized(path) {
+                return Ok(State::Member(Members::new()));
+            }
+            let disk = disk_id(&volume.options).map_err(io::Error::other)?;
+            Ok(if is_restored(path) {
+                State::Restored
+            } else if fs::exists(&volume.removed)? {
+                State::Removed(disk.to_string())
+            } else {
+                State::Empty(disk.to_string())
+            })
+        })
+        .await
+    }
+
+    /// Sets the data directory aside. Its data stays until the pod has joined a cluster again.
+    pub(super) async fn retire(&self) -> io::Result<()> {
+        self.on_thread(|volume| {
+            remove(&volume.removed)?;
+            rename(&volume.options.data_dir, &volume.removed)
+        })
+        .await
+    }
+
+    /// Deletes a data directory that was never initialized.
+    pub(super) async fn discard(&self) -> io::Result<()> {
+        self.on_thread(|volume| {
+            // A crash must not leave half a directory, which would count as corrupt.
+            let discarded = volume.removed.with_extension("discarded");
+            remove(&discarded)?;
+            rename(&volume.options.data_dir, &discarded)?;
+            remove(&discarded)
+        })
+        .await
+    }
+
+    pub(super) async fn delete_retired(&self) -> io::Result<()> {
+        self.on_thread(|volume| remove(&volume.removed)).await
+    }
+
+    async fn on_thread<T: Send + 'static>(
+        &self,
+        work: fn(&Self) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let volume = self.clone();
+        spawn_blocking(move || work(&volume)).await?
+    }
+}
+
+fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to).map_err(|error| {
+        io::Error::other(format!(
+            "cannot rename {} to {}: {error}; --statefulset needs a --data-dir below the root of \
+             the volume",
+            from.display(),
+            to.display()
+        ))
+    })
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(io::Error::other(format!(
+            "cannot delete {}: {error}",
+            path.display()
+        ))),
+        _ => Ok(()),
+    }
+}
