@@ -1,0 +1,186 @@
+{{- $name := include "quorate.name" . }}
+{{- $client := .Values.tls.client }}
+{{- $peer := .Values.tls.peer }}
+{{- $clientScheme := include "quorate.scheme" $client }}
+{{- $peerScheme := include "quorate.scheme" $peer }}
+{{- $host := printf "$(POD_NAME).%s" (include "quorate.domain" .) }}
+{{- $peerUrl := printf "%s://%s:2380" $peerScheme $host }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if ne (dig "metadata" "annotations" "quorate/peer-url" $peerUrl .) $peerUrl }}
+{{- fail "the members' peer URLs cannot change: keep clusterDomain, and do not switch tls.peer.source to or from none" }}
+{{- end }}
+{{- end }}
+{{- if and .Values.http3 (eq $client.source "none") }}
+{{- fail "http3 needs client TLS: set tls.client.source" }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "quorate.metadata" (list . "") | nindent 2 }}
+  annotations:
+    quorate/peer-url: {{ $peerUrl | quote }}
+spec:
+  # The pod template must not depend on this, or scaling would restart every member.
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ $name }}-peers
+  # No member is ready without a quorum, so pods cannot start one after another.
+  podManagementPolicy: Parallel
+  minReadySeconds: {{ .Values.minReadySeconds }}
+  selector:
+    matchLabels:
+      {{- include "quorate.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- merge (include "quorate.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      serviceAccountName: {{ $name }}
+      # A Service named quorate would otherwise set QUORATE_* variables.
+      enableServiceLinks: false
+      # Up to 60 s to wait for removal after scaling down, then the final checkpoint.
+      terminationGracePeriodSeconds: 150
+      securityContext: {{ toJson .Values.podSecurityContext }}
+      {{- range $key := list "topologySpreadConstraints" "nodeSelector" "tolerations" "priorityClassName" }}
+      {{- with index $.Values $key }}
+      {{ $key }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
+      {{- with .Values.image.pullSecrets }}
+      imagePullSecrets:
+        {{- range . }}
+        - name: {{ quote . }}
+        {{- end }}
+      {{- end }}
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- else }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    {{- include "quorate.selector" . | nindent 20 }}
+      {{- end }}
+      containers:
+        - name: quorate
+          image: {{ printf "%s:%s" .Values.image.repository (default .Chart.AppVersion .Values.image.tag) | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args:
+            - --statefulset
+            - --name=$(POD_NAME)
+            - --data-dir=/data/{{ .Values.persistence.directory }}
+            - --initial-cluster-token={{ .Release.Namespace }}/{{ $name }}
+            - --listen-client-urls={{ $clientScheme }}://0.0.0.0:2379
+            - --advertise-client-urls={{ $clientScheme }}://{{ $host }}:2379
+            - --listen-peer-urls={{ $peerScheme }}://0.0.0.0:2380
+            - --initial-advertise-peer-urls={{ $peerUrl }}
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            {{- if ne $client.source "none" }}
+            - --cert-file=/tls/server/tls.crt
+            - --key-file=/tls/server/tls.key
+            {{- if $client.requireCertificate }}
+            - --trusted-ca-file=/tls/server/ca.crt
+            - --client-cert-auth
+            {{- end }}
+            {{- end }}
+            {{- if ne $peer.source "none" }}
+            - --peer-cert-file=/tls/peer/tls.crt
+            - --peer-key-file=/tls/peer/tls.key
+            - --peer-trusted-ca-file=/tls/peer/ca.crt
+            - --peer-client-cert-auth
+            {{- end }}
+            {{- if eq $peer.source "cert-manager" }}
+            # The issuer may also sign for others.
+            - --peer-cert-allowed-cn={{ $name }}-peer
+            {{- end }}
+            {{- if .Values.http3 }}
+            - --http3
+            {{- end }}
+            {{- with .Values.forceNewClusterOn }}
+            - {{ printf "--force-new-cluster-on=%s" . | quote }}
+            {{- end }}
+            {{- range $flag, $value := .Values.flags }}
+            {{- /* toJson keeps large numbers out of exponent notation. Kubernetes expands $(NAME). */}}
+            - {{ printf "--%s=%s" $flag (ternary (toString $value) (toJson $value) (kindIs "string" $value)) | replace "$" "$$" | quote }}
+            {{- end }}
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            # For kubectl exec.
+            - name: ETCDCTL_ENDPOINTS
+              value: {{ $clientScheme }}://{{ $host }}:2379
+            {{- if ne $client.source "none" }}
+            - name: ETCDCTL_CACERT
+              value: /tls/server/ca.crt
+            - name: ETCDCTL_CERT
+              value: /tls/server/tls.crt
+            - name: ETCDCTL_KEY
+              value: /tls/server/tls.key
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 2379, protocol: TCP}
+            {{- if .Values.http3 }}
+            - {name: client-quic, containerPort: 2379, protocol: UDP}
+            {{- end }}
+            - {name: peer, containerPort: 2380, protocol: TCP}
+            - {name: peer-quic, containerPort: 2380, protocol: UDP}
+            - {name: metrics, containerPort: 2381, protocol: TCP}
+          # /livez also passes during bootstrap and recovery, so there is no startup probe.
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 15
+            failureThreshold: 5
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 3
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            {{- range $role, $tls := dict "server" $client "peer" $peer }}
+            {{- if ne $tls.source "none" }}
+            - {name: {{ $role }}-tls, mountPath: /tls/{{ $role }}, readOnly: true}
+            {{- end }}
+            {{- end }}
+      volumes:
+        {{- range $role, $tls := dict "server" $client "peer" $peer }}
+        {{- if ne $tls.source "none" }}
+        - name: {{ $role }}-tls
+          secret:
+            {{- if eq $tls.source "existing" }}
+            secretName: {{ required "a TLS source of existing needs a secretName" $tls.secretName | quote }}
+            {{- else }}
+            secretName: {{ $name }}-{{ $role }}-tls
+            {{- end }}
+            # 0440
+            defaultMode: 288
+        {{- end }}
+        {{- end }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.persistence.size | quote }}

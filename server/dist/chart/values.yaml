@@ -1,0 +1,97 @@
+# The manual page for this chart is docs/helm.md.
+
+# Members. Change it at any time; 0 pauses the cluster.
+replicas: 3
+
+image:
+  repository: localhost/quorate
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Further server flags, without their dashes. For example, {enable-v2: false}.
+flags: {}
+
+# Also serve HTTP/3 on the client port. Needs client TLS.
+http3: false
+
+# Each source is one of:
+#   generated     Helm creates a CA, and renews the certificates at every upgrade.
+#   cert-manager  Certificate resources, signed by issuerRef. The issuer must provide ca.crt.
+#   existing      The Secret secretName, with tls.crt, tls.key and ca.crt.
+#   none          No TLS for clients; no certificates for peers.
+tls:
+  client:
+    source: generated
+    issuerRef: {}
+    secretName: ""
+    # Whether clients need a certificate from the same CA. Its common name is their user name.
+    requireCertificate: true
+    # Further host names for the server certificate.
+    extraDnsNames: []
+  peer:
+    # Cannot change to or from none after installation.
+    source: generated
+    issuerRef: {}
+    secretName: ""
+
+persistence:
+  size: 8Gi
+  # Defaults to the cluster's default class.
+  storageClass: ""
+  # The data directory within each volume. Change it only to restore a backup.
+  directory: current
+
+# The pod that keeps its data and starts a new cluster, after a majority of the volumes is lost.
+forceNewClusterOn: ""
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+# Only the members may use the peer port. The lists hold NetworkPolicy peers; empty allows all.
+networkPolicy:
+  enabled: true
+  clientsFrom: []
+  metricsFrom: []
+
+podDisruptionBudget:
+  enabled: true
+
+monitoring:
+  # These two need the Prometheus Operator.
+  podMonitor: false
+  prometheusRule: false
+  # A ConfigMap for Grafana's dashboard sidecar.
+  dashboard: false
+  # Added to all three, so that Prometheus and Grafana select them.
+  labels: {}
+
+resources:
+  requests:
+    cpu: 100m
+    memory: 256Mi
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+
+# By default, members prefer separate nodes.
+affinity: {}
+topologySpreadConstraints: []
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+
+# How long a restarted member must be ready before a rolling update continues.
+minReadySeconds: 5
+
+clusterDomain: cluster.local

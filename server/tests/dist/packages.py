@@ -1,0 +1,161 @@
+#!/usr/bin/env python3
+"""Runs the tarball in a minimal root file system, and the Debian package in a throwaway one."""
+
+import argparse
+import json
+import re
+import shutil
+import signal
+import urllib.request
+from pathlib import Path
+
+from sandbox import Container, Host, artifact, start_dns  # isort: skip
+
+from cluster import Process, equal, eventually, new_directory, run, run_cases
+
+BYTES_MAX = 30_000_000
+
+
+def is_healthy(address):
+    with urllib.request.urlopen(f"http://{address}:2379/health", timeout=10) as response:
+        return json.load(response)["health"] == "true"
+
+
+def checksums_cover_all_artifacts(artifacts):
+    checked = run("sha256sum", "--check", "SHA256SUMS", cwd=artifacts).stdout
+    equal(checked.count(": OK"), 4)
+
+
+def artifacts_are_small(artifacts):
+    for path in Path(artifacts).iterdir():
+        assert path.stat().st_size < BYTES_MAX, f"{path} has {path.stat().st_size} bytes"
+
+
+def tarball_needs_only_glibc(artifacts):
+    rootfs = new_directory()
+    rootfs.chmod(0o755)
+    prefix = rootfs / "usr/local"
+    prefix.mkdir(parents=True)
+    run("tar", "-xf", artifact(artifacts, "*.tar.gz"), "--strip-components=1", "-C", prefix)
+    libraries = re.findall(r"\s(/\S+)", run("ldd", prefix / "bin/quorate").stdout)
+    for library in libraries:
+        assert re.match(r"(ld-linux.*|libc|libm|libgcc_s)\.so", Path(library).name), library
+        run("install", "-D", library, f"{rootfs}{library}")
+
+    hosts = {name: Host() for name in "abc"}
+    records = "".join(f"{host.address} {name}.test\n" for name, host in hosts.items())
+    start_dns(f"hosts /dev/null {{\n{records}}}")
+    containers, members = [], []
+    for name, host in hosts.items():
+        data = new_directory()
+        shutil.chown(data, 65534)
+        environment = {"PATH": "/usr/local/bin"}
+        containers.append(Container(host, rootfs, environment, {"/data": data}, "65534:65534"))
+        command = containers[-1].command(
+            "quorate",
+            f"--name={name}",
+            "--data-dir=/data",
+            "--listen-client-urls=http://0.0.0.0:2379",
+            f"--advertise-client-urls=http://{name}.test:2379",
+            "--listen-peer-urls=http://0.0.0.0:2380",
+            f"--initial-advertise-peer-urls=http://{name}.test:2380",
+            "--initial-cluster=" + ",".join(f"{it}=http://{it}.test:2380" for it in hosts),
+        )
+        members.append(Process(*command))
+    with members[0], members[1], members[2]:
+        eventually("the cluster", lambda: all(is_healthy(it.address) for it in hosts.values()))
+        client = ["quoratectl", "--no-sync", "--total-timeout=60s", "--endpoints"]
+        run(*containers[0].command(*client, "http://b.test:2379", "set", "/key", "value"))
+        read = run(*containers[0].command(*client, "http://c.test:2379", "get", "/key"))
+        equal(read.stdout, "value\n")
+
+    manuals = prefix / "share/man/man1"
+    for page, text in {"quorate": "--data-dir DIR", "quoratectl": "snapshot restore"}.items():
+        rendered = run("groff", "-man", "-Tascii", "-P-cbou", "-ww", manuals / f"{page}.1")
+        assert text in rendered.stdout and not rendered.stderr, (page, rendered.stderr)
+    completion = prefix / "share/bash-completion/completions/quoratectl"
+    assert "quoratectl" in run("bash", "-ec", f". {completion}; complete -p quoratectl").stdout
+
+
+class System:
+    """An overlay on this machine's root, in which systemctl only records its arguments."""
+
+    def __init__(self):
+        self.root, layers = Path("/run/root"), Path("/run/layers")
+        for directory in self.root, layers / "upper", layers / "work":
+            directory.mkdir(parents=True)
+        options = f"lowerdir=/,upperdir={layers}/upper,workdir={layers}/work"
+        run("mount", "-t", "overlay", "-o", options, "overlay", self.root)
+        run("mount", "--rbind", "/dev", self.root / "dev")
+        run("mount", "-t", "proc", "proc", self.root / "proc")
+        run("mount", "-t", "tmpfs", "tmpfs", self.root / "run")
+        (self.root / "run/systemd/system").mkdir(parents=True)
+        (self.root / "usr/sbin/policy-rc.d").unlink(missing_ok=True)
+        systemctl = self.root / "usr/bin/systemctl"
+        systemctl.write_text('#!/bin/sh\necho "$*" >>/run/calls\n')
+        systemctl.chmod(0o755)
+
+    def run(self, *command):
+        return run("chroot", self.root, *command).stdout
+
+    def dpkg(self, *arguments):
+        """Returns the calls of systemctl."""
+        (self.root / "run/calls").write_text("")
+        self.run("dpkg", "--force-confold", "--no-triggers", *arguments)
+        return (self.root / "run/calls").read_text()
+
+    def start_service(self):
+        """Runs the unit's command with its environment."""
+        unit = (self.root / "lib/systemd/system/quorate.service").read_text()
+        settings = dict(re.findall(r"(?m)^(\w+)=(.*)", unit.replace("%S", "/var/lib")))
+        defaults = (self.root / settings["EnvironmentFile"].lstrip("-/")).read_text()
+        variables = [settings["Environment"], *re.findall(r"(?m)^\w+=.*", defaults)]
+        service = Process("chroot", self.root, "env", "-i", *variables, settings["ExecStart"])
+        eventually("the service", lambda: is_healthy("127.0.0.1"))
+        return service
+
+    def client(self, *arguments):
+        endpoint = "--endpoints=http://127.0.0.1:2379"
+        return self.run("/usr/bin/quoratectl", endpoint, "--total-timeout=60s", *arguments)
+
+
+def debian_package_keeps_data(artifacts):
+    system, package = System(), artifact(artifacts, "*.deb")
+    shutil.copy(package, system.root / "run/new.deb")
+    tree = new_directory() / "tree"
+    run("dpkg-deb", "--raw-extract", package, tree)
+    run("sed", "-i", "s/^Version: .*/&~older/", tree / "DEBIAN/control")
+    run("dpkg-deb", "-Znone", "--build", tree, system.root / "run/old.deb")
+
+    equal(system.dpkg("--install", "/run/old.deb"), "daemon-reload\n")
+    system.run("systemd-analyze", "--man=no", "verify", "/lib/systemd/system/quorate.service")
+    with (system.root / "etc/default/quorate").open("a") as defaults:
+        defaults.write("QUORATE_NAME=edited\n")
+    with system.start_service() as service:
+        system.client("set", "/key", "value")
+        assert "try-restart quorate.service" in system.dpkg("--install", "/run/new.deb")
+        equal(service.stop(signal.SIGTERM), 0)
+    with system.start_service() as service:
+        equal(system.client("get", "/key"), "value\n")
+        assert "name=edited" in system.client("member", "list")
+        assert "stop quorate.service" in system.dpkg("--remove", "quorate")
+        equal(service.stop(signal.SIGTERM), 0)
+    system.dpkg("--purge", "quorate")
+    for path in "usr/bin/quorate", "etc/default/quorate", "lib/systemd/system/quorate.service":
+        assert not (system.root / path).exists(), path
+    system.dpkg("--install", "/run/new.deb")
+    with system.start_service():
+        equal(system.client("get", "/key"), "value\n")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("artifacts", help="the output of server/dist/build")
+    parser.add_argument("--optimized", action="store_true", help="also check the sizes")
+    arguments = parser.parse_args()
+    cases = [checksums_cover_all_artifacts, tarball_needs_only_glibc, debian_package_keeps_data]
+    run_cases("packages", cases + [artifacts_are_small] * arguments.optimized, arguments.artifacts)
+
+
+if __name__ == "__main__":
+    main()
