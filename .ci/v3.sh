@@ -96,6 +96,12 @@ gate_v3_clients() {
     timeout 600 "$v3_tests/coredns.py" "$quorate"
 }
 
+gate_etcdctl_v3() {
+    local PATH=$PATH
+    need_etcd_3_5
+    timeout 600 "$v3_tests/quoratectl.py" "$quorate"
+}
+
 gate_v3_differential() {
     local PATH=$PATH
     need_etcd_3_5

@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_core::store::backup::INDEX_MAX;
+use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_core::store::{Path, Role, Value};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,21 @@ use super::json;
 
 /// Keys and directories by path, without the root. A parent sorts before its children.
 pub type Tree = BTreeMap<Path, Entry>;
+
+/// v3 keys, which may be any bytes. Every entry has a value.
+pub type Keys = BTreeMap<Vec<u8>, Entry>;
+
+/// The contents of an export.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Export {
+    /// The keys and directories as v2 sees them.
+    pub nodes: Tree,
+    /// The keys that must be written through v3.
+    pub keys: Keys,
+    /// How the keys were protected.
+    pub protection: Option<Protection>,
+}
 
 /// A key or directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +64,7 @@ struct Document {
     _previous: Option<IgnoredAny>,
     node: Option<Node>,
     nodes: Option<Vec<Node>>,
+    keys: Option<Vec<Node>>,
     protection: Option<Protection>,
 }
 
@@ -77,73 +94,105 @@ struct Node {
     _modified: IgnoredAny,
 }
 
-/// Writes an export with one node on each line, in order, so that two exports can be diffed.
-///
-/// # Errors
-/// Writing failed.
-pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
-    write_protected(tree, None, out)
+/// Writes an export with one node or key on each line, so that two exports can be diffed.
+#[derive(Debug)]
+pub struct Writer<W> {
+    out: W,
+    /// The number of keys written after the nodes.
+    keys: u64,
 }
 
-/// Like [`write()`], and records how the keys were protected.
-///
-/// # Errors
-/// Writing failed.
-pub fn write_protected(
-    tree: &Tree,
-    protection: Option<&Protection>,
-    mut out: impl Write,
-) -> io::Result<()> {
+impl<W: Write> Writer<W> {
+    /// Starts an export with the nodes of `tree`.
+    ///
+    /// # Errors
+    /// Writing failed.
+    pub fn new(tree: &Tree, mut out: W) -> io::Result<Self> {
+        out.write_all(b"{\"nodes\": [")?;
+        for (position, (path, entry)) in tree.iter().enumerate() {
+            write!(out, "{}\n  ", if position == 0 { "" } else { "," })?;
+            serde_json::to_writer(&mut out, &to_json(path, entry))?;
+        }
+        Ok(Self { out, keys: 0 })
+    }
+
+    /// Adds a v3 key. An export without any has no `keys` field, so older versions can read it.
+    ///
+    /// # Errors
+    /// Writing failed.
+    pub fn key(&mut self, key: &[u8], entry: &Entry) -> io::Result<()> {
+        let separator = if self.keys == 0 {
+            "\n],\n\"keys\": ["
+        } else {
+            ","
+        };
+        self.keys += 1;
+        write!(self.out, "{separator}\n  ")?;
+        Ok(serde_json::to_writer(&mut self.out, &to_json(key, entry))?)
+    }
+
+    /// Ends the export, and records how the keys were protected.
+    ///
+    /// # Errors
+    /// Writing failed.
+    pub fn finish(mut self, protection: Option<&Protection>) -> io::Result<()> {
+        self.out.write_all(b"\n]")?;
+        if let Some(protection) = protection {
+            self.out.write_all(b",\n\"protection\": ")?;
+            serde_json::to_writer(&mut self.out, protection)?;
+        }
+        self.out.write_all(b"}\n")?;
+        self.out.flush()
+    }
+}
+
+/// A key or directory as an export spells it, with base64 for bytes that are not UTF-8.
+#[must_use]
+pub fn to_json(key: &[u8], entry: &Entry) -> impl Serialize + use<> {
     let text_or_base64 = |bytes: &[u8]| match str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
         Err(_) => (None, Some(STANDARD.encode(bytes))),
     };
-    out.write_all(b"{\"nodes\": [")?;
-    for (position, (path, entry)) in tree.iter().enumerate() {
-        let (key, key_base64) = text_or_base64(path);
-        let (value, value_base64) = entry
-            .value
-            .as_deref()
-            .map(text_or_base64)
-            .unwrap_or_default();
-        let node = Node {
-            key,
-            key_base64,
-            value,
-            value_base64,
-            dir: entry.value.is_none().then_some(true),
-            ttl: entry.ttl.map(|ttl| ttl.min(i64::MAX.unsigned_abs()).into()),
-            ..Node::default()
-        };
-        write!(out, "{}\n  ", if position == 0 { "" } else { "," })?;
-        serde_json::to_writer(&mut out, &node)?;
+    let (key, key_base64) = text_or_base64(key);
+    let value = entry.value.as_deref().map(text_or_base64);
+    let (value, value_base64) = value.unwrap_or_default();
+    Node {
+        key,
+        key_base64,
+        value,
+        value_base64,
+        dir: entry.value.is_none().then_some(true),
+        ttl: entry.ttl.map(|ttl| ttl.min(i64::MAX.unsigned_abs()).into()),
+        ..Node::default()
     }
-    out.write_all(b"\n]")?;
-    if let Some(protection) = protection {
-        out.write_all(b",\n\"protection\": ")?;
-        serde_json::to_writer(&mut out, protection)?;
-    }
-    out.write_all(b"}\n")?;
-    out.flush()
 }
 
-/// Parses an export or a listing. Parent directories need not be listed.
+/// Writes an export that has only nodes.
+///
+/// # Errors
+/// Writing failed.
+pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
+    Writer::new(tree, out)?.finish(None)
+}
+
+/// Parses the nodes of an export or a listing. Parent directories need not be listed.
 ///
 /// # Errors
 /// A message that names the position or the key at fault.
 pub fn parse(file: &[u8]) -> Result<Tree, String> {
-    parse_protected(file).map(|(tree, _)| tree)
+    parse_export(file).map(|export| export.nodes)
 }
 
-/// Like [`parse`], and returns how the keys were protected.
+/// Like [`parse`], but returns all that the file holds.
 ///
 /// # Errors
 /// A message that names the position or the key at fault.
-pub fn parse_protected(file: &[u8]) -> Result<(Tree, Option<Protection>), String> {
+pub fn parse_export(file: &[u8]) -> Result<Export, String> {
     let document: Document = json::parse(&to_utf8(file)?).map_err(|error| error.to_string())?;
     let mut pending = match (document.node, document.nodes) {
         (Some(node), None) => vec![node],
         (None, Some(nodes)) => nodes,
+        (None, None) if document.keys.is_some() => Vec::new(),
         _ => return Err("expected either \"nodes\" or \"node\" at the top level".to_owned()),
     };
     let mut tree = Tree::new();
@@ -160,7 +209,20 @@ pub fn parse_protected(file: &[u8]) -> Result<(Tree, Option<Protection>), String
             return Err(format!("{key} is a key, so it cannot contain {path}"));
         }
     }
-    Ok((tree, document.protection))
+    let mut keys = Keys::new();
+    for node in document.keys.unwrap_or_default() {
+        let (key, entry) = node.into_key()?;
+        let is_node = Path::new(&key).is_some_and(|path| is_key(&path));
+        if is_node || keys.contains_key(&key) {
+            return Err(format!("{} is listed twice", abbreviate(&key)));
+        }
+        keys.insert(key, entry);
+    }
+    Ok(Export {
+        nodes: tree,
+        keys,
+        protection: document.protection,
+    })
 }
 
 impl Node {
@@ -175,24 +237,51 @@ impl Node {
             (Some(value), None | Some(false)) => Some(value.into()),
             _ => return Err(format!("{path} needs either \"value\" or \"dir\": true")),
         };
-        let is_blank =
-            |ttl: &serde_json::Value| ttl.as_str().is_some_and(|it| it.trim().is_empty());
-        let ttl = self.ttl.filter(|ttl| !is_blank(ttl)).map(|ttl| {
-            json::whole_number(&ttl).ok_or_else(|| {
-                let ttl = ttl.to_string();
-                format!("{path} has the \"ttl\" {ttl:.50}; write whole seconds, such as 3600")
-            })
-        });
-        let ttl = ttl.transpose()?;
-        // Between a deadline and the removal, etcd lists an expiration with no or a negative TTL.
-        let ttl = match self.expiration {
-            Some(_) => Some(ttl.unwrap_or(0).max(0)),
-            None => ttl,
-        };
-        let ttl = ttl.map(u64::try_from).transpose();
-        let ttl = ttl.map_err(|_| format!("{path} has a negative \"ttl\""))?;
+        let ttl = ttl(self.ttl, self.expiration.is_some());
+        let ttl = ttl.map_err(|error| format!("{path} {error}"))?;
         Ok((path, Entry { value, ttl }))
     }
+
+    fn into_key(self) -> Result<(Vec<u8>, Entry), String> {
+        let key = field("key", self.key, self.key_base64)?.unwrap_or_default();
+        let name = abbreviate(&key);
+        if key.is_empty() || key.len() > KEY_BYTES_MAX {
+            return Err(format!(
+                "the key \"{name}\" must have 1 to {KEY_BYTES_MAX} bytes"
+            ));
+        }
+        let value = field("value", self.value, self.value_base64);
+        let value = value.map_err(|error| format!("{name}: {error}"))?;
+        if value.is_none() || self.dir == Some(true) || self.nodes.is_some() {
+            return Err(format!("{name} needs a \"value\"; v3 has no directories"));
+        }
+        let ttl = ttl(self.ttl, false).map_err(|error| format!("{name} {error}"))?;
+        let value = value.map(Value::from);
+        Ok((key, Entry { value, ttl }))
+    }
+}
+
+/// Reads a `ttl` field. An error continues a sentence that starts with the key.
+fn ttl(field: Option<serde_json::Value>, has_expiration: bool) -> Result<Option<u64>, String> {
+    let is_blank = |ttl: &serde_json::Value| ttl.as_str().is_some_and(|it| it.trim().is_empty());
+    let ttl = field.filter(|ttl| !is_blank(ttl)).map(|ttl| {
+        json::whole_number(&ttl).ok_or_else(|| {
+            let ttl = ttl.to_string();
+            format!("has the \"ttl\" {ttl:.50}; write whole seconds, such as 3600")
+        })
+    });
+    let mut ttl = ttl.transpose()?;
+    // Between a deadline and the removal, etcd lists an expiration with no or a negative TTL.
+    if has_expiration {
+        ttl = Some(ttl.unwrap_or(0).max(0));
+    }
+    let ttl = ttl.map(u64::try_from).transpose();
+    ttl.map_err(|_| "has a negative \"ttl\"".to_owned())
+}
+
+/// The start of a key, escaped for a message.
+fn abbreviate(key: &[u8]) -> String {
+    key[..key.len().min(200)].escape_ascii().to_string()
 }
 
 fn field(
@@ -236,7 +325,7 @@ pub fn parse_path(key: &[u8]) -> Result<Path, String> {
     let mut path = names.collect::<Vec<_>>().join(&b'/');
     path.insert(0, b'/');
     Path::new(&path).ok_or_else(|| {
-        let start = key[..key.len().min(200)].escape_ascii();
+        let start = abbreviate(key);
         format!("the key \"{start}\" is too long, too deep, or has \".\" or \"..\" as a name")
     })
 }

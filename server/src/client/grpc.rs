@@ -1,5 +1,6 @@
 //! A gRPC client for one endpoint of the v3 API. It does not retry or fail over.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream};
@@ -18,14 +19,35 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
+use super::unverified::AnyServer;
 use crate::config::Trust;
 use crate::http::client::{Hosts, causes, tls_config};
 use crate::proto as pb;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How a [`GrpcClient`] opens and monitors its connection.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct GrpcSettings {
+    /// The limit for establishing a TCP connection.
+    pub connect_timeout: Duration,
+    /// The silence during a call after which the client checks the connection with a ping.
+    pub ping_interval: Duration,
+    /// The limit for the response to a ping.
+    pub ping_timeout: Duration,
+    /// Whether to accept any server certificate.
+    pub skips_verification: bool,
+}
 
-/// The silence during a call after which the client checks the connection with a ping.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
+impl Default for GrpcSettings {
+    fn default() -> Self {
+        Self {
+            connect_timeout: Duration::from_secs(5),
+            ping_interval: Duration::from_secs(30),
+            ping_timeout: Duration::from_secs(20),
+            skips_verification: false,
+        }
+    }
+}
 
 /// A v3 client. Clones share one connection, which is opened on demand.
 #[derive(Clone, Debug)]
@@ -49,12 +71,21 @@ impl GrpcClient {
     /// # Errors
     /// The URL or one of the TLS files is invalid.
     pub fn new(url: &str, trust: &Trust) -> Result<Self, String> {
+        Self::with_settings(url, trust, GrpcSettings::default())
+    }
+
+    /// Like [`Self::new`], with other than the default settings.
+    ///
+    /// # Errors
+    /// The URL or one of the TLS files is invalid.
+    pub fn with_settings(url: &str, trust: &Trust, settings: GrpcSettings) -> Result<Self, String> {
         let origin: Uri = url
             .trim_end_matches('/')
             .parse()
             .map_err(|error| format!("{url}: {error}"))?;
         let verifier = match origin.scheme_str() {
             Some("http") => Verifier::default(),
+            Some("https") if settings.skips_verification => Verifier::default(),
             Some("https") => {
                 Verifier::new(&PemFile::read_ca(trust.trusted_ca.as_deref(), "--ca-file")?)?
             }
@@ -65,18 +96,24 @@ impl GrpcClient {
             None => None,
         };
         let mut http = HttpConnector::new_with_resolver(Hosts::default());
-        http.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        http.set_connect_timeout(Some(settings.connect_timeout));
         http.set_nodelay(true);
         http.enforce_http(false);
+        let mut tls = tls_config(verifier, pair, ALL_VERSIONS)?;
+        if settings.skips_verification {
+            let verifier = Arc::new(AnyServer::default());
+            tls.dangerous().set_certificate_verifier(verifier);
+        }
         let https = HttpsConnectorBuilder::new()
-            .with_tls_config(tls_config(verifier, pair, ALL_VERSIONS)?)
+            .with_tls_config(tls)
             .https_or_http()
             .enable_http2()
             .wrap_connector(http);
         let client = Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
             .http2_only(true)
-            .http2_keep_alive_interval(PING_INTERVAL)
+            .http2_keep_alive_interval(settings.ping_interval)
+            .http2_keep_alive_timeout(settings.ping_timeout)
             .build(https);
         Ok(Self {
             grpc: Grpc::with_origin(client, origin).max_decoding_message_size(usize::MAX),

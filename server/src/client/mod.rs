@@ -15,12 +15,13 @@ mod grpc;
 mod http3;
 mod outgoing;
 mod request_ids;
+mod unverified;
 mod watch;
 
 pub use backoff::Backoff;
 pub(crate) use connector::{Connector, tls_config};
 pub use failover::{AttemptError, Failover, ResponseBody, SendError};
-pub use grpc::GrpcClient;
+pub use grpc::{GrpcClient, GrpcSettings};
 pub use outgoing::Outgoing;
 pub(crate) use outgoing::is_discovery;
 pub use watch::{ResumingWatch, WatchUpdate, etcd_index};

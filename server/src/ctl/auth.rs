@@ -6,8 +6,10 @@ use serde_json::{Value, json};
 
 use crate::client::{Client, Request};
 use crate::error::{Error, Result, required};
-use crate::options::Options;
+use crate::options::{Options, Selection};
+use crate::output::errln;
 use crate::request::clean_path;
+use crate::role_ranges;
 
 #[derive(Subcommand)]
 pub(crate) enum UserCommand {
@@ -108,10 +110,22 @@ impl<'a> Collection<'a> {
     async fn list(&self) -> Result<()> {
         let plural = format!("{}s", self.kind);
         let request = Request::get(&format!("/v2/auth/{plural}"));
-        let list: Value = self.client.send(request).await?.json()?;
+        let mut list: Value = self.client.send(request).await?.json()?;
+        if self.options.json {
+            self.add_ranges(&mut list).await;
+        }
         self.options
             .print(&names(&list[&plural], self.kind).join("\n"), &list);
         Ok(())
+    }
+
+    /// Adds the v3 ranges of every role in a document, which the v2 API leaves out.
+    async fn add_ranges(&self, document: &mut Value) {
+        if self.client.is_quorate()
+            && let Err(error) = role_ranges::add(self.options, document).await
+        {
+            errln!("Warning: v3 ranges are not shown, because reading them failed: {error}");
+        }
     }
 
     async fn put(&self, name: &str, mut body: Value, confirmation: &str) -> Result<()> {
@@ -169,7 +183,10 @@ impl UserCommand {
             }
             Self::Get { name } => {
                 let name = user_name(name)?;
-                let user = users.get(&name).await?;
+                let mut user = users.get(&name).await?;
+                if options.json {
+                    users.add_ranges(&mut user).await;
+                }
                 let mut roles = names(&user["roles"], "role");
                 // etcdctl puts one extra space per role in front of the list.
                 roles.splice(..0, vec![""; roles.len()]);
@@ -215,12 +232,15 @@ impl RoleCommand {
             }
             Self::Get { name } => {
                 let name = role_name(name)?;
-                let role = roles.get(&name).await?;
+                let mut role = roles.get(&name).await?;
+                roles.add_ranges(&mut role).await;
                 let mut lines = vec![format!("Role: {name}")];
                 for (heading, access) in [("KV Read:", "read"), ("KV Write:", "write")] {
                     let paths = names(&role["permissions"]["kv"][access], "path");
                     lines.push(heading.to_owned());
                     lines.extend(paths.iter().map(|path| format!("\t{path}")));
+                    let ranges = names(&role["permissions"]["v3"][access], "range");
+                    lines.extend(ranges.iter().map(|range| format!("\tv3: {range}")));
                 }
                 options.print(&lines.join("\n"), &role);
                 Ok(())
@@ -278,6 +298,12 @@ impl AuthCommand {
             confirmation,
             &json!({ "enabled": matches!(self, Self::Enable) }),
         );
+        if matches!(self, Self::Enable) && options.selection != Selection::V2 {
+            errln!(
+                "Note: v2 clients without credentials keep the permissions of the role guest; \
+                 `--api v3 auth enable` refuses them"
+            );
+        }
         Ok(())
     }
 }

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::error::{Error, Result, exit, tls_advice};
-use crate::event::Event;
-use crate::options::Options;
+use crate::event::{Event, has_replaced_bytes};
+use crate::options::{Options, V3Fallback};
 use crate::output::errln;
 pub(crate) use crate::request::{Request, Response};
 
@@ -64,6 +64,8 @@ pub(crate) struct Client {
     retries: bool,
     /// Whether a member runs with `--enable-v2=false`.
     is_v2_disabled: Arc<AtomicBool>,
+    /// Whether neither route serves the member list, as in etcd without v2.
+    lacks_members: Arc<AtomicBool>,
 }
 
 impl Client {
@@ -75,9 +77,27 @@ impl Client {
         } else {
             exit::NO_CONNECTION
         };
-        client.sync().await.map_err(|error| error.with_exit(code))?;
+        let synced = client.sync().await;
+        if let Some(fallback) = options.v3_fallback
+            && client.needs_v3(fallback, synced.is_ok()).await
+        {
+            return Err(Error::needs_v3());
+        }
+        synced.map_err(|error| error.with_exit(code))?;
         client.retries = true;
         Ok(client)
+    }
+
+    async fn needs_v3(&self, fallback: V3Fallback, is_synced: bool) -> bool {
+        if !is_synced && fallback.if_failed {
+            return true;
+        }
+        // Without a sync, nothing has shown yet whether v2 is served.
+        if is_synced && self.options.no_sync {
+            let _ = self.request_members().await;
+        }
+        self.is_v2_disabled()
+            && (fallback.if_v2_disabled || self.lacks_members.load(Ordering::Relaxed))
     }
 
     /// A client that has contacted no member yet, and tries each endpoint once per request.
@@ -97,6 +117,7 @@ impl Client {
             seeds: seeds.into(),
             retries: false,
             is_v2_disabled: Arc::default(),
+            lacks_members: Arc::default(),
         })
     }
 
@@ -151,16 +172,33 @@ impl Client {
             return Ok(response);
         }
         self.is_v2_disabled.fetch_not(Ordering::Relaxed);
-        self.send(self.members_request(Method::GET, "")).await
+        let response = self.send(self.members_request(Method::GET, "")).await?;
+        let is_missing = response.status == StatusCode::NOT_FOUND;
+        self.lacks_members.store(is_missing, Ordering::Relaxed);
+        Ok(response)
+    }
+
+    /// The cluster's ID in hexadecimal, or an empty string if the server does not tell.
+    pub(crate) async fn cluster_id(&self) -> Result<String> {
+        let response = self.request_members().await?;
+        let id = response.headers.get("x-etcd-cluster-id");
+        let id = id.and_then(|id| id.to_str().ok());
+        Ok(id.unwrap_or_default().to_owned())
+    }
+
+    /// Whether a sync or a member list has shown that the server runs with `--enable-v2=false`.
+    pub(crate) fn is_v2_disabled(&self) -> bool {
+        self.is_v2_disabled.load(Ordering::Relaxed)
+    }
+
+    /// Whether the servers are quorate, where v3 sees the same keys and roles as v2.
+    pub(crate) fn is_quorate(&self) -> bool {
+        self.failover.is_quorate()
     }
 
     /// A request for the members API. Call [`Client::members`] first.
     pub(crate) fn members_request(&self, method: Method, rest: &str) -> Request {
-        let api = if self.is_v2_disabled.load(Ordering::Relaxed) {
-            "admin"
-        } else {
-            "v2"
-        };
+        let api = if self.is_v2_disabled() { "admin" } else { "v2" };
         Request::new(method, format!("/{api}/members{rest}"))
     }
 
@@ -170,6 +208,7 @@ impl Client {
         let index = etcd_index(&response.headers).unwrap_or(0);
         Ok(Event {
             index,
+            is_lossy: has_replaced_bytes(&response.body),
             ..response.json()?
         })
     }

@@ -18,10 +18,21 @@ pub(crate) mod exit {
     pub(crate) const UNHEALTHY: u8 = 5;
     pub(crate) const LOCK_LOST: u8 = 6;
     pub(crate) const LOCK_BUSY: u8 = 7;
+
+    /// The codes to which etcdctl v3 gives another meaning.
+    pub(crate) mod v3 {
+        pub(crate) const INVALID_INPUT: u8 = 3;
+        pub(crate) const UNSUPPORTED: u8 = 4;
+        pub(crate) const INTERRUPTED: u8 = 5;
+        pub(crate) const BAD_ARGUMENTS: u8 = 128;
+    }
 }
 
 /// The v2 error code for a missing key.
 pub(crate) const KEY_NOT_FOUND: u64 = 100;
+
+/// The v2 error code for a request that the user's roles do not allow.
+pub(crate) const UNAUTHORIZED: u64 = 110;
 
 /// Why a command failed.
 #[derive(Debug)]
@@ -38,6 +49,8 @@ enum Kind {
     Plain,
     /// No member could serve the request.
     Unavailable,
+    /// The server does not serve v2, and the command has done nothing yet.
+    NeedsV3,
     /// An error document of the keys API.
     Keys {
         code: u64,
@@ -62,6 +75,15 @@ impl Error {
 
     pub(crate) fn unavailable(message: impl fmt::Display) -> Self {
         Self::of_kind(Kind::Unavailable, message).with_exit(exit::REQUEST_FAILED)
+    }
+
+    pub(crate) fn needs_v3() -> Self {
+        Self::of_kind(Kind::NeedsV3, "the server does not serve v2").with_exit(exit::NO_CONNECTION)
+    }
+
+    /// Arguments that a v3 command cannot use.
+    pub(crate) fn bad_arguments(message: impl fmt::Display) -> Self {
+        Self::new(message).with_exit(exit::v3::BAD_ARGUMENTS)
     }
 
     /// Parses an error document of the keys API.
@@ -105,11 +127,23 @@ impl Error {
         Self::plain(self.message)
     }
 
+    /// The form in which etcdctl v3 reports errors.
+    pub(crate) fn in_v3_form(self) -> Self {
+        if self.message.is_empty() {
+            return self;
+        }
+        Self::plain(format!("Error: {self}")).with_exit(self.exit)
+    }
+
+    pub(crate) fn is_needs_v3(&self) -> bool {
+        self.kind == Kind::NeedsV3
+    }
+
     /// The `errorCode`, if the keys API refused the request.
     pub(crate) const fn code(&self) -> Option<u64> {
         match self.kind {
             Kind::Keys { code, .. } => Some(code),
-            Kind::General | Kind::Plain | Kind::Unavailable => None,
+            Kind::General | Kind::Plain | Kind::Unavailable | Kind::NeedsV3 => None,
         }
     }
 
@@ -117,7 +151,7 @@ impl Error {
     pub(crate) const fn index(&self) -> u64 {
         match self.kind {
             Kind::Keys { index, .. } => index,
-            Kind::General | Kind::Plain | Kind::Unavailable => 0,
+            Kind::General | Kind::Plain | Kind::Unavailable | Kind::NeedsV3 => 0,
         }
     }
 

@@ -5,7 +5,7 @@ use std::ops::Not;
 use serde::{Deserialize, Serialize};
 
 use crate::options::Format;
-use crate::output::{self, outln};
+use crate::output::{self, errln, outln, printable};
 
 /// The result of a read or write, or a change seen by a watch.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -17,6 +17,9 @@ pub(crate) struct Event {
     /// The store's index, from `X-Etcd-Index`.
     #[serde(skip)]
     pub(crate) index: u64,
+    /// Whether the server has replaced bytes that are not UTF-8.
+    #[serde(skip)]
+    pub(crate) is_lossy: bool,
 }
 
 /// A key or directory. The field order is that of etcdctl's JSON.
@@ -47,7 +50,34 @@ impl Node {
     }
 }
 
+/// Whether a JSON document has the escape `\ufffd`. Servers write it for a byte that is not UTF-8,
+/// and leave a real U+FFFD unescaped.
+pub(crate) fn has_replaced_bytes(mut document: &[u8]) -> bool {
+    while let Some(position) = memchr::memchr(b'\\', document) {
+        if document[position..].starts_with(br"\ufffd") {
+            return true;
+        }
+        document = document.get(position + 2..).unwrap_or_default();
+    }
+    false
+}
+
 impl Event {
+    /// Warns if the output for this event cannot show the stored bytes.
+    pub(crate) fn warn_if_lossy(&self) {
+        if self.is_lossy {
+            errln!(
+                "Warning: {} has bytes that are not UTF-8, which the v2 API shows as U+FFFD; \
+                 --api v3 reads them unchanged",
+                printable(if self.node.key.is_empty() {
+                    "/"
+                } else {
+                    &self.node.key
+                })
+            );
+        }
+    }
+
     pub(crate) fn print(&self, format: Format) {
         let node = &self.node;
         let is_delete = self.action == "delete";
@@ -73,5 +103,17 @@ impl Event {
             }
             Format::Json => output::json(self),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_escape_counts_as_a_replacement() {
+        assert!(has_replaced_bytes(br#""\\\ufffd""#));
+        assert!(!has_replaced_bytes(br#""\\ufffd\"#));
+        assert!(!has_replaced_bytes("\"\u{fffd}\"".as_bytes()));
     }
 }

@@ -30,7 +30,9 @@ pub(crate) fn normalize(
         };
         let mut rewritten = OsString::from(format!("--{long}"));
         if flag.get_action().takes_values() {
-            if let Some(value) = value.map(OsString::from).or_else(|| arguments.next()) {
+            // A switch that is on by default takes its value only after `=`.
+            let next = || (!flag.is_require_equals_set()).then(|| arguments.next())?;
+            if let Some(value) = value.map(OsString::from).or_else(next) {
                 rewritten.push("=");
                 rewritten.push(value);
             }

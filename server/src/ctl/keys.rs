@@ -3,14 +3,16 @@
 use std::ffi::OsString;
 use std::io::{self, Read as _};
 
+use bytes::Bytes;
 use clap::{Args, Subcommand};
 use http::Method;
 
 use crate::client::{Client, Request};
 use crate::error::{Error, Result, required};
-use crate::event::Node;
+use crate::event::{Event, Node};
 use crate::options::{Format, Options};
-use crate::output::outln;
+use crate::output::{self, outln};
+use crate::v3_client::{self, KeyRange};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -140,8 +142,16 @@ impl Command {
             if !event.node.dir {
                 outln!("{}", event.node.key);
             }
-            list(&event.node, slash);
+            if list(&event.node, slash) {
+                event.warn_if_lossy();
+            }
+        } else if matches!(self, Self::Get { .. })
+            && options.output == Format::Simple
+            && let Some(value) = exact_value(&client, &event).await
+        {
+            output::raw(&[&value[..], b"\n"].concat());
         } else {
+            event.warn_if_lossy();
             event.print(options.output);
         }
         Ok(())
@@ -240,9 +250,35 @@ fn conditional(request: Request, value: Option<&str>, index: Option<u64>) -> Req
         .query_if_set("prevIndex", index.unwrap_or_default())
 }
 
-fn list(directory: &Node, slash: bool) {
+/// Reads a value that v2 could not carry through v3, if the user may and it has not changed.
+async fn exact_value(client: &Client, event: &Event) -> Option<Bytes> {
+    if !event.is_lossy || !client.is_quorate() {
+        return None;
+    }
+    let v3 = v3_client::Client::new(client.options()).await.ok()?;
+    let request = KeyRange::single(event.node.key.as_bytes()).request();
+    let value = v3
+        .without_retries()
+        .call(request)
+        .await
+        .ok()?
+        .kvs
+        .pop()?
+        .value;
+    let mut as_in_v2 = String::new();
+    for chunk in value.utf8_chunks() {
+        as_in_v2 += chunk.valid();
+        as_in_v2.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
+    }
+    (as_in_v2 == event.node.value).then_some(value)
+}
+
+/// Prints the keys below a directory, and returns whether any contains U+FFFD.
+fn list(directory: &Node, slash: bool) -> bool {
+    let mut has_replacement = directory.key.contains(char::REPLACEMENT_CHARACTER);
     for node in directory.children() {
         outln!("{}{}", node.key, if slash && node.dir { "/" } else { "" });
-        list(node, slash);
+        has_replacement |= list(node, slash);
     }
+    has_replacement
 }

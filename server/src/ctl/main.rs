@@ -1,7 +1,8 @@
 //! `quoratectl`: the command-line client. This file lists the commands and dispatches them.
 //!
-//! Commands shared with etcdctl v2 keep its flags, output and exit codes, because scripts depend
-//! on them. Retries and watch resumption come from `quorate::client`, which the proxy uses too.
+//! Commands shared with etcdctl keep its flags, output and exit codes, because scripts depend on
+//! them. `select` chooses between the v2 commands, which are listed here with quorate's own, and
+//! those in `v3`. Retries and watch resumption come from `client` for v2, and from `v3_client`.
 
 mod atomic_file;
 mod auth;
@@ -15,6 +16,7 @@ mod export;
 mod file_kind;
 mod go_flags;
 mod health;
+mod help;
 mod import;
 mod job;
 mod keys;
@@ -24,12 +26,16 @@ mod options;
 mod output;
 mod policy;
 mod request;
+mod role_ranges;
+mod select;
 mod signals;
 mod snapshot;
 mod status;
 mod subtree;
 mod survey;
 mod tree;
+mod v3;
+mod v3_client;
 mod watch;
 mod watcher;
 
@@ -37,28 +43,14 @@ use std::env;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 
-use error::{Error, Result, exit};
-use options::Options;
-use output::{errln, outln};
+use error::{Error, Result};
+use options::{Options, V3Fallback};
+use output::outln;
+use select::Invocation;
 
-/// The commands that only etcdctl v3 has.
-const V3_COMMANDS: [&str; 10] = [
-    "alarm",
-    "check",
-    "compaction",
-    "defrag",
-    "del",
-    "endpoint",
-    "lease",
-    "make-mirror",
-    "put",
-    "txn",
-];
-
-/// Command-line client for quorate and the etcd v2 API
+/// Command-line client for quorate and etcd
 #[derive(Parser)]
 #[command(name = "quoratectl", args_override_self = true)]
 struct Cli {
@@ -140,6 +132,21 @@ impl Command {
         )
     }
 
+    /// Whether it fails on a server with `--enable-v2=false`.
+    const fn needs_v2(&self) -> bool {
+        matches!(
+            self,
+            Self::Keys(_)
+                | Self::Watch(_)
+                | Self::ExecWatch(_)
+                | Self::Lock(_)
+                | Self::Elect(_)
+                | Self::User(_)
+                | Self::Role(_)
+                | Self::Auth(_)
+        )
+    }
+
     async fn run(self, options: &Options) -> Result<()> {
         match self {
             Self::Keys(command) => command.run(options).await,
@@ -163,7 +170,7 @@ impl Command {
             Self::Dev(command) => command.run(options).await,
             Self::Completion { shell } => {
                 let mut script = Vec::new();
-                clap_complete::generate(shell, &mut Cli::command(), program_name(), &mut script);
+                clap_complete::generate(shell, &mut help::command(), program_name(), &mut script);
                 outln!("{}", String::from_utf8_lossy(&script).trim_end());
                 Ok(())
             }
@@ -175,64 +182,56 @@ impl Command {
 }
 
 fn main() -> ExitCode {
-    let arguments = go_flags::normalize(Cli::command(), env::args_os());
-    let result = match Cli::try_parse_from(arguments) {
-        Ok(cli) => run(cli),
-        Err(error) => report_usage(&error),
-    };
+    let result = select::parse(env::args_os().collect()).and_then(|invocation| {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            // Listings are parsed recursively.
+            .thread_stack_size(8 << 20)
+            .enable_all()
+            .build()?;
+        let result = runtime.block_on(run(invocation));
+        // A host name lookup that hangs must not delay the exit.
+        runtime.shutdown_background();
+        result
+    });
     result.map_or_else(|error| error.report(), |()| ExitCode::SUCCESS)
 }
 
-fn run(cli: Cli) -> Result<()> {
+async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
     let name = program_name();
-    let is_etcdctl_v2 =
-        name == "etcdctl" && cli.command.as_ref().is_none_or(Command::is_from_etcdctl);
-    if is_etcdctl_v2 && env::var("ETCDCTL_API").is_ok_and(|api| api == "3") {
-        return Err(Error::new(
-            "ETCDCTL_API=3 is not supported: this is quoratectl, which has the v2 commands and \
-             `snapshot`; use etcd's own etcdctl for v3",
-        ));
-    }
-    if cli.version {
-        outln!("{name} version: {}", env!("CARGO_PKG_VERSION"));
-        outln!("API version: 2");
-        return Ok(());
-    }
-    let Some(command) = cli.command else {
-        return Ok(Cli::command().print_help()?);
+    let mut options = Options {
+        selection,
+        ..Options::default()
     };
-    let mut options = cli.options.with_environment(!is_etcdctl_v2);
-    options.echoes_prompts = command.is_from_etcdctl();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        // Listings are parsed recursively.
-        .thread_stack_size(8 << 20)
-        .enable_all()
-        .build()?;
-    let result = runtime.block_on(command.run(&options));
-    // A host name lookup that hangs must not delay the exit.
-    runtime.shutdown_background();
-    result
-}
-
-/// Prints help or a usage error, and picks etcdctl's exit code for it.
-fn report_usage(error: &clap::Error) -> Result<()> {
-    let kind = error.kind();
-    if !error.use_stderr() || kind == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-        outln!("{}", error.to_string().trim_end());
-        return Ok(());
-    }
-    match error.get(ContextKind::InvalidSubcommand) {
-        Some(ContextValue::String(name)) if V3_COMMANDS.contains(&name.as_str()) => {
-            errln!("Error:  `{name}` is a v3 command; run it with etcd's own etcdctl");
+    if let Some(cli) = v2 {
+        if cli.version {
+            outln!("{name} version: {}", env!("CARGO_PKG_VERSION"));
+            outln!(
+                "API version: {}",
+                if selection.is_v3() { "3.5" } else { "2" }
+            );
+            return Ok(());
         }
-        Some(_) | None => error.print()?,
+        let Some(command) = cli.command else {
+            return Ok(help::command().print_help()?);
+        };
+        let is_etcdctl_v2 = name == "etcdctl" && command.is_from_etcdctl() && !selection.is_v3();
+        options = cli.options.with_environment(!is_etcdctl_v2);
+        options.selection = selection;
+        options.echoes_prompts = command.is_from_etcdctl();
+        options.v3_fallback = v3.as_ref().map(|v3| V3Fallback {
+            if_v2_disabled: command.needs_v2(),
+            if_failed: v3.connects_unlike(&options),
+        });
+        match command.run(&options).await {
+            Err(error) if error.is_needs_v3() && v3.is_some() => {}
+            result => return result,
+        }
     }
-    Err(Error::silent(if kind == ErrorKind::InvalidSubcommand {
-        exit::UNKNOWN_COMMAND
-    } else {
-        exit::FAILURE
-    }))
+    match v3 {
+        Some(cli) => cli.run(name, &options).await,
+        None => Ok(()),
+    }
 }
 
 /// `etcdctl` when started through a link of that name.

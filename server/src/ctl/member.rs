@@ -31,7 +31,10 @@ pub(crate) enum Command {
         learner: bool,
     },
     /// Remove a member
-    Remove { id: Option<String> },
+    Remove {
+        /// Name or ID
+        member: Option<String>,
+    },
     /// Change a member's peer URLs
     Update {
         id: Option<String>,
@@ -96,10 +99,14 @@ impl Command {
                 }
                 Ok(())
             }
-            Self::Remove { id } => {
-                let id = required(id, "Provide a single member ID")?;
-                cluster.check_id(&id)?;
-                cluster.remove(&id).await
+            Self::Remove { member } => {
+                let member = required(member, "Provide a single member ID")?;
+                let found = find(&cluster.members, &member)?.ok_or_else(|| {
+                    Error::new(format!(
+                        "Couldn't find a member in the cluster with an ID of {member}."
+                    ))
+                })?;
+                cluster.remove(&found.id).await
             }
             Self::Update {
                 id,
@@ -146,31 +153,11 @@ impl<'a> Cluster<'a> {
     }
 
     fn find(&self, name_or_id: &str) -> Result<&Member> {
-        let by_id = self.members.iter().find(|member| member.id == name_or_id);
-        let by_name = self
-            .members
-            .iter()
-            .find(|member| member.label() == name_or_id);
-        by_id.or(by_name).ok_or_else(|| {
+        find(&self.members, name_or_id)?.ok_or_else(|| {
             Error::new(format!(
                 "no member has the name or ID {name_or_id:?}; see `quoratectl member list`"
             ))
         })
-    }
-
-    /// As in etcdctl, a removal needs the ID: the name may since have passed to a replacement.
-    fn check_id(&self, id: &str) -> Result<()> {
-        match self.find(id) {
-            Ok(member) if member.id == id => return Ok(()),
-            Ok(member) => errln!(
-                "Found a member named {id}; to remove it, use its ID {}",
-                member.id
-            ),
-            Err(_) => {}
-        }
-        Err(Error::new(format!(
-            "Couldn't find a member in the cluster with an ID of {id}."
-        )))
     }
 
     async fn leader(&self) -> Result<Member> {
@@ -352,7 +339,22 @@ impl MoveLeader {
     }
 }
 
-fn peer_urls(list: &str) -> Result<Vec<String>> {
+/// Finds a member by its ID, or else by a name that no other member has.
+pub(crate) fn find<'a>(members: &'a [Member], name_or_id: &str) -> Result<Option<&'a Member>> {
+    if let Some(member) = members.iter().find(|member| member.id == name_or_id) {
+        return Ok(Some(member));
+    }
+    let mut named = members.iter().filter(|member| member.label() == name_or_id);
+    match (named.next(), named.next()) {
+        (Some(first), Some(second)) => Err(Error::new(format!(
+            "members {} and {} are both named {name_or_id:?}; use an ID",
+            first.id, second.id
+        ))),
+        (member, _) => Ok(member),
+    }
+}
+
+pub(crate) fn peer_urls(list: &str) -> Result<Vec<String>> {
     let check = |url: &str| {
         let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
             matches!(uri.scheme_str(), Some("http" | "https"))
@@ -368,7 +370,7 @@ fn peer_urls(list: &str) -> Result<Vec<String>> {
     list.split(',').map(str::trim).map(check).collect()
 }
 
-fn check_name(name: &str) -> Result<()> {
+pub(crate) fn check_name(name: &str) -> Result<()> {
     if name.is_empty() || name.contains([',', '=']) {
         return Err(Error::new(format!(
             "invalid member name {name:?}: it must not be empty or contain , or ="

@@ -3,6 +3,7 @@
 use std::env;
 use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -10,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use http::{HeaderValue, Uri};
-use quorate::client::{parse_bool, parse_duration};
+use quorate::client::{GrpcSettings, parse_bool, parse_duration};
 use quorate::config::Trust;
 use quorate::net::dns::Dns;
 use serde::Serialize;
@@ -31,6 +32,33 @@ pub(crate) enum Format {
     Json,
 }
 
+/// The API that `--api` or `ETCDCTL_API` has selected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Selection {
+    #[default]
+    None,
+    V2,
+    /// Version 0.1.0 ignored the variable for most commands, so it changes less than the flag.
+    V3ByVariable,
+    V3ByFlag,
+}
+
+impl Selection {
+    pub(crate) const fn is_v3(self) -> bool {
+        matches!(self, Self::V3ByVariable | Self::V3ByFlag)
+    }
+}
+
+/// When connecting fails with [`Error::needs_v3`], so that the caller can use v3 instead. It always
+/// does if the server is etcd without v2.
+#[derive(Clone, Copy)]
+pub(crate) struct V3Fallback {
+    /// Also if it is quorate with `--enable-v2=false`.
+    pub(crate) if_v2_disabled: bool,
+    /// Also after any other failure, because v3 would connect with other settings.
+    pub(crate) if_failed: bool,
+}
+
 #[derive(Args, Clone, Default)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Options {
@@ -39,18 +67,18 @@ pub(crate) struct Options {
     #[arg(long, global = true, value_name = "URLS")]
     pub(crate) endpoints: Option<String>,
     #[arg(long, hide = true)]
-    endpoint: Option<String>,
+    pub(crate) endpoint: Option<String>,
     #[arg(long, short = 'C', hide = true)]
-    peers: Option<String>,
+    pub(crate) peers: Option<String>,
     /// Find the endpoints in the SRV records of this domain
     #[arg(long, short = 'D', value_name = "DOMAIN")]
-    discovery_srv: Option<String>,
+    pub(crate) discovery_srv: Option<String>,
     /// Suffix of the SRV service name
     #[arg(long, value_name = "NAME")]
-    discovery_srv_name: Option<String>,
+    pub(crate) discovery_srv_name: Option<String>,
     /// Accept SRV records without TLS, or with hosts outside the domain
     #[arg(long)]
-    insecure_discovery: bool,
+    pub(crate) insecure_discovery: bool,
     /// Use only the given endpoints, not the client URLs that members advertise
     #[arg(long, global = true)]
     pub(crate) no_sync: bool,
@@ -67,35 +95,35 @@ pub(crate) struct Options {
     )]
     pub(crate) output: Format,
     #[arg(long, short, hide = true, value_parser = ["simple", "table", "json"])]
-    write_out: Option<String>,
+    pub(crate) write_out: Option<String>,
     /// Print only JSON, even where etcdctl ignores `--output json`
     #[arg(long, global = true)]
     pub(crate) json: bool,
     /// CA bundle for verifying servers [default: the system's]
     #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
-    #[arg(alias = "cacert")]
+    #[arg(visible_alias = "cacert")]
     pub(crate) ca_file: Option<PathBuf>,
     /// Client certificate
     #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
-    #[arg(alias = "cert")]
+    #[arg(visible_alias = "cert")]
     pub(crate) cert_file: Option<PathBuf>,
     /// Private key of the client certificate
     #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
-    #[arg(alias = "key")]
+    #[arg(visible_alias = "key")]
     pub(crate) key_file: Option<PathBuf>,
     /// Credentials; prompts for the password if it is left out
     #[arg(long, short, global = true, value_name = "USER[:PASSWORD]")]
-    #[arg(alias = "user")]
+    #[arg(visible_alias = "user")]
     pub(crate) username: Option<String>,
     #[arg(long, global = true, hide = true)]
-    password: Option<String>,
+    pub(crate) password: Option<String>,
     /// Time to wait for one member before trying the next
     #[arg(long, global = true, default_value = "2s", value_parser = parse_timeout)]
-    #[arg(alias = "dial-timeout")]
+    #[arg(visible_alias = "dial-timeout")]
     pub(crate) timeout: Duration,
     /// Time limit for a request, including its retries
     #[arg(long, global = true, default_value = "5s", value_parser = parse_timeout)]
-    #[arg(alias = "command-timeout")]
+    #[arg(visible_alias = "command-timeout")]
     pub(crate) total_timeout: Duration,
     /// Print requests as curl commands on stderr
     #[arg(long, global = true)]
@@ -103,6 +131,18 @@ pub(crate) struct Options {
     /// Whether to print the prompt for a piped password on stdout, as etcdctl's commands do.
     #[arg(skip)]
     pub(crate) echoes_prompts: bool,
+    /// Whether `password` makes all of `username` the name, as in etcdctl v3.
+    #[arg(skip)]
+    pub(crate) allows_colon_in_user: bool,
+    /// The password typed for `username`, so that a second connection does not prompt again.
+    #[arg(skip)]
+    pub(crate) prompted: Arc<OnceLock<String>>,
+    #[arg(skip)]
+    pub(crate) selection: Selection,
+    #[arg(skip)]
+    pub(crate) v3_fallback: Option<V3Fallback>,
+    #[arg(skip)]
+    pub(crate) grpc: GrpcSettings,
 }
 
 impl Options {
@@ -149,6 +189,18 @@ impl Options {
             total_timeout: self.total_timeout,
             debug: self.debug,
             ..Self::default()
+        }
+    }
+
+    /// Options with which connecting fails with [`Error::needs_v3`] if the server has v2 off.
+    pub(crate) fn requiring_v2(&self) -> Self {
+        let fallback = V3Fallback {
+            if_v2_disabled: true,
+            if_failed: false,
+        };
+        Self {
+            v3_fallback: (self.selection != Selection::V2).then_some(fallback),
+            ..self.clone()
         }
     }
 
@@ -225,16 +277,31 @@ impl Options {
         Ok(urls)
     }
 
-    /// The `Authorization` header. May prompt for the password.
-    pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>> {
+    /// The user and the password. May prompt for the password.
+    pub(crate) fn credentials(&self) -> Result<Option<(String, String)>> {
         let Some(given) = &self.username else {
             return Ok(None);
         };
-        let (user, password) = match &self.password {
-            Some(password) if !password.is_empty() && !given.contains(':') => {
-                (given.clone(), password.clone())
+        let password = self.password.as_ref().filter(|it| !it.is_empty());
+        if let Some((user, inline)) = given.split_once(':')
+            && !(self.allows_colon_in_user && password.is_some())
+        {
+            return Ok(Some((user.to_owned(), inline.to_owned())));
+        }
+        let password = match password.or(self.prompted.get()) {
+            Some(password) => password,
+            None => {
+                let typed = self.read_password("Password: ")?;
+                self.prompted.get_or_init(|| typed)
             }
-            Some(_) | None => self.user_and_password(given, "Password: ")?,
+        };
+        Ok(Some((given.clone(), password.clone())))
+    }
+
+    /// The `Authorization` header. May prompt for the password.
+    pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>> {
+        let Some((user, password)) = self.credentials()? else {
+            return Ok(None);
         };
         let encoded = STANDARD.encode(format!("{user}:{password}"));
         let mut header = HeaderValue::try_from(format!("Basic {encoded}")).expect("base64");
@@ -244,29 +311,31 @@ impl Options {
 
     /// Splits `USER:PASSWORD`, or reads the password from the terminal or standard input.
     pub(crate) fn user_and_password(&self, given: &str, prompt: &str) -> Result<(String, String)> {
-        let (user, password) = match given.split_once(':') {
-            Some((user, password)) => (user, password.to_owned()),
-            None if io::stdin().is_terminal() => (given, rpassword::prompt_password(prompt)?),
-            None => {
-                if self.echoes_prompts && !self.json {
-                    outln!("{prompt}");
-                }
-                (
-                    given,
-                    io::stdin().lines().next().transpose()?.unwrap_or_default(),
-                )
-            }
-        };
-        Ok((user.to_owned(), password))
+        Ok(match given.split_once(':') {
+            Some((user, password)) => (user.to_owned(), password.to_owned()),
+            None => (given.to_owned(), self.read_password(prompt)?),
+        })
+    }
+
+    /// Reads a password from the terminal or from a line of standard input.
+    pub(crate) fn read_password(&self, prompt: &str) -> Result<String> {
+        if io::stdin().is_terminal() {
+            return Ok(rpassword::prompt_password(prompt)?);
+        }
+        if self.echoes_prompts && !self.json {
+            outln!("{prompt}");
+        }
+        Ok(io::stdin().lines().next().transpose()?.unwrap_or_default())
     }
 }
 
 /// Scripts pass `--ca-file "$CA"` with an empty variable to mean no file.
-fn path_or_empty() -> impl TypedValueParser<Value = PathBuf> {
+pub(crate) fn path_or_empty() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }
 
-fn variable(name: &str) -> Option<String> {
+/// The value of `QUORATECTL_NAME` or else `ETCDCTL_NAME`, unless it is empty.
+pub(crate) fn variable(name: &str) -> Option<String> {
     let values = ["QUORATECTL", "ETCDCTL"].map(|prefix| env::var(format!("{prefix}_{name}")));
     values.into_iter().flatten().find(|value| !value.is_empty())
 }

@@ -18,12 +18,25 @@ macro_rules! errln {
 
 pub(crate) use {errln, outln};
 
+/// What a shell reports for a process that SIGPIPE ended.
+pub(crate) const BROKEN_PIPE: u8 = 141;
+
 pub(crate) fn stdout_line(line: fmt::Arguments<'_>) {
-    /// What a shell reports for a process that SIGPIPE ended.
-    const BROKEN_PIPE: i32 = 141;
-    match writeln!(io::stdout(), "{line}") {
+    exit_on_error(writeln!(io::stdout(), "{line}"));
+}
+
+/// Writes bytes to stdout as they are.
+pub(crate) fn raw(bytes: &[u8]) {
+    let mut stdout = io::stdout().lock();
+    exit_on_error(stdout.write_all(bytes).and_then(|()| stdout.flush()));
+}
+
+fn exit_on_error(written: io::Result<()>) {
+    match written {
         Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => process::exit(BROKEN_PIPE),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+            process::exit(BROKEN_PIPE.into())
+        }
         Err(error) => {
             errln!("Error:  cannot write to standard output: {error}");
             process::exit(1);
@@ -35,14 +48,19 @@ pub(crate) fn stderr_line(line: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// Prints one line of JSON, escaped as Go escapes it.
+/// Prints one line of JSON.
 pub(crate) fn json(value: &impl Serialize) {
+    outln!("{}", to_json(value));
+}
+
+/// Encodes JSON, escaped as Go escapes it.
+pub(crate) fn to_json(value: &impl Serialize) -> String {
     let mut text = serde_json::to_string(value).expect("maps have string keys");
     // JSON has these characters only inside strings.
     for special in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
         text = text.replace(special, &format!("\\u{:04x}", u32::from(special)));
     }
-    outln!("{text}");
+    text
 }
 
 /// Prints rows in aligned columns.
@@ -75,6 +93,21 @@ pub(crate) fn printable(text: &str) -> String {
         } else {
             escaped.push(character);
         }
+    }
+    escaped
+}
+
+/// Like [`printable`], for any bytes.
+pub(crate) fn printable_bytes(bytes: &[u8]) -> String {
+    printable(&escape_invalid(bytes))
+}
+
+/// Writes bytes that are not UTF-8 as `\xff`.
+pub(crate) fn escape_invalid(bytes: &[u8]) -> String {
+    let mut escaped = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        escaped += chunk.valid();
+        escaped.extend(chunk.invalid().escape_ascii().map(char::from));
     }
     escaped
 }
@@ -126,6 +159,7 @@ mod tests {
     #[test]
     fn stored_text_is_inert_in_terminals_and_shells() {
         assert_eq!(printable("é\n\x1b[2J"), r"é\n\u{1b}[2J");
+        assert_eq!(printable_bytes(b"\xc3\xa9\xff\0"), r"é\xff\u{0}");
         assert_eq!(double_quoted(r#"$(a)`b`"\"#), r#""\$(a)\`b\`\"\\""#);
     }
 }

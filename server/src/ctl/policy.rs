@@ -185,11 +185,3 @@ pub(crate) fn user_edit(name: String, roles: Vec<String>) -> AuthEdit {
 pub(crate) fn user_name(options: &Options) -> Option<&str> {
     options.username.as_deref()?.split(':').next()
 }
-
-/// The cluster's ID in hexadecimal, or an empty string if it does not serve v2.
-pub(crate) async fn cluster_id(client: &Client) -> Result<String> {
-    let response = client.send(Request::get("/v2/auth/enable")).await?;
-    let id = response.headers.get("x-etcd-cluster-id");
-    let id = id.and_then(|id| id.to_str().ok());
-    Ok(id.unwrap_or_default().to_owned())
-}

@@ -175,8 +175,8 @@ impl Response {
                 "; the server expects TLS, so use an https:// endpoint"
             }
             404 => {
-                "; the server does not serve this route. Commands for keys, locks and users need \
-                 the v2 API, which --enable-v2=false turns off"
+                "; the server does not serve this route. This command needs the v2 API, which \
+                 --enable-v2=false turns off; `quoratectl --api v3 --help` lists the v3 commands"
             }
             _ => "",
         };

@@ -1,10 +1,11 @@
 //! Reads a subtree of keys from a running quorate or etcd.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::Method;
 use quorate::backup::format::Reader;
-use quorate::backup::tree::{self, Entry, Tree};
+use quorate::backup::tree::{self, Entry, Keys, Tree};
 use quorate::client::etcd_index;
 use quorate_core::store::backup::Record;
 use quorate_core::store::{AuthEdit, Path};
@@ -13,6 +14,7 @@ use crate::client::{Client, Request};
 use crate::error::{Error, KEY_NOT_FOUND, Result};
 use crate::output;
 use crate::snapshot::download;
+use crate::v3_client::Subtree;
 
 /// The v2 error code for a path that leads through a key.
 pub(crate) const NOT_A_DIRECTORY: u64 = 104;
@@ -69,15 +71,10 @@ pub(crate) async fn list(client: &Client, roots: &[Path]) -> Result<(Tree, Vec<u
 pub(crate) struct Complete {
     pub(crate) nodes: Tree,
     pub(crate) index: u64,
-    /// The number of keys in the subtrees that only v3 can see, and that `nodes` therefore lacks.
-    pub(crate) v3_only: u64,
+    /// The keys in the subtrees that only v3 can see, and that `nodes` therefore lacks.
+    pub(crate) v3_only: Keys,
     /// The users and roles.
     pub(crate) auth: Vec<AuthEdit>,
-}
-
-/// Whether a v3 key belongs to the subtree at `root`. Every key belongs to `/`.
-fn contains_key(root: &Path, key: &[u8]) -> bool {
-    root.is_root() || matches!(key.strip_prefix(&**root), Some([] | [b'/', ..]))
 }
 
 /// Reads everything at and below `roots` from a backup, which unlike a listing has hidden keys and
@@ -88,29 +85,44 @@ pub(crate) async fn read_complete(client: &Client, roots: &[Path]) -> Result<Opt
         Err(error) if error.is_transient() => return Err(error),
         Err(_) => return Ok(None),
     };
+    let subtrees: Vec<_> = roots.iter().map(|root| Subtree::new(root)).collect();
     let roots = roots.to_vec();
     let read = download.process(move |body| {
         let reader = Reader::new(body)?;
         let header = reader.header();
-        let (mut nodes, mut v3_only, mut auth) = (Tree::new(), 0, Vec::new());
+        let (mut nodes, mut v3_only, mut auth) = (Tree::new(), Keys::new(), Vec::new());
+        let (mut leased, mut leases) = (Vec::new(), BTreeMap::new());
+        let seconds = |ttl: Duration| {
+            ttl.as_secs()
+                .saturating_add((ttl.subsec_nanos() > 0).into())
+        };
         for record in output::count_progress("Reading", Some(header.keys)).wrap_iter(reader) {
             let record = record?;
             auth.extend(record.to_auth_edit());
             if let Some(node) = record.node()
                 && roots.iter().any(|root| contains(root, &node.path))
             {
-                let seconds = |ttl: Duration| {
-                    ttl.as_secs()
-                        .saturating_add((ttl.subsec_nanos() > 0).into())
-                };
                 let entry = Entry {
                     value: record.value().cloned(),
                     ttl: node.ttl.map(seconds),
                 };
                 // A directory hides the key of the same name.
-                v3_only += u64::from(nodes.insert(node.path.clone(), entry).is_some());
-            } else if let Record::Kv { kv, node: None, .. } = &record {
-                v3_only += u64::from(roots.iter().any(|root| contains_key(root, &kv.key)));
+                if let Some(hidden) = nodes.insert(node.path.clone(), entry) {
+                    v3_only.insert(node.path.to_vec(), hidden);
+                }
+            } else if let Record::Kv { kv, node: None, .. } = &record
+                && subtrees.iter().any(|subtree| subtree.contains(&kv.key))
+            {
+                let value = Some(kv.value.clone());
+                v3_only.insert(kv.key.to_vec(), Entry { value, ttl: None });
+                leased.extend((kv.lease != 0).then(|| (kv.key.clone(), kv.lease)));
+            } else if let Record::Lease { id, remaining, .. } = &record {
+                leases.insert(*id, seconds(*remaining));
+            }
+        }
+        for (key, lease) in leased {
+            if let Some(entry) = v3_only.get_mut(&*key) {
+                entry.ttl = leases.get(&lease).copied();
             }
         }
         Ok(Some(Complete {

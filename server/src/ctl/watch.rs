@@ -73,6 +73,7 @@ impl Watch {
                     outln!("[{}] {}", event.action, event.node.key);
                 }
             }
+            event.warn_if_lossy();
             event.print(options.output);
             if !self.forever {
                 return Ok(());
@@ -98,6 +99,7 @@ impl ExecWatch {
                 errln!("Ignored dir {} change", node.key);
                 continue;
             }
+            event.warn_if_lossy();
             Command::new(program)
                 .args(arguments)
                 .env("ETCD_WATCH_ACTION", &event.action)

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, Request};
 use crate::error::{Error, Result};
-use crate::event::Event;
+use crate::event::{Event, has_replaced_bytes};
 use crate::request::decode;
 
 /// How often a watch refreshes the endpoints, so that it outlives the original members.
@@ -130,6 +130,7 @@ impl Feed {
         let event = decode(document);
         let mut event: Event =
             event.map_err(|error| Error::from_document(document).unwrap_or(error))?;
+        event.is_lossy = has_replaced_bytes(document);
         // etcdctl reports the store's index at the time it began to wait for this event.
         event.index = start_index.max(self.next.unwrap_or(0).saturating_sub(1));
         let next = event.node.modified_index.saturating_add(1);

@@ -193,15 +193,10 @@ fn cluster_format(survey: &Survey, newest: &MemberStatus) -> Finding {
 
 fn guest_access(status: &MemberStatus) -> Finding {
     if !status.auth_enabled {
-        let tool = if status.v2_disabled {
-            "etcdctl"
-        } else {
-            "quoratectl"
-        };
         return Finding::warning(
             "access",
             "authentication is off: every client that can connect may change keys and members",
-            format!("run `{tool} user add root` and `{tool} auth enable`"),
+            "run `quoratectl user add root` and `quoratectl --api v3 auth enable`",
         );
     }
     let (mut grants, mut commands) = (Vec::new(), Vec::new());
@@ -216,7 +211,7 @@ fn guest_access(status: &MemberStatus) -> Finding {
     }
     if status.guest_ranges > 0 {
         grants.push(format!("use {} v3 ranges", status.guest_ranges));
-        commands.push("etcdctl auth enable".to_owned());
+        commands.push("quoratectl --api v3 auth enable".to_owned());
     }
     if grants.is_empty() {
         return Finding::ok("access", "authentication is on, and guests have no access");

@@ -4,6 +4,7 @@ mod cluster;
 mod finding;
 mod resources;
 
+use std::cmp::Reverse;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
@@ -40,8 +41,7 @@ impl Doctor {
             }
             Err(error) => examine_endpoints(&client, &error).await,
         };
-        // Problems come last, where they stay on the screen.
-        findings.sort_by_key(|finding| (finding.severity, finding.check));
+        findings.sort_by_key(|finding| (Reverse(finding.severity), finding.check));
         let tolerated = if self.strict {
             Severity::Ok
         } else {

@@ -84,9 +84,9 @@ impl AccessCheck {
             fixes.push("require client certificates here too");
         }
         if !self.target.auth.is_enabled() {
-            fixes.push("create the users and run `etcdctl auth enable`");
+            fixes.push("create the users and run `quoratectl --api v3 auth enable`");
         } else if findings.keys().any(Option::is_none) {
-            fixes.push("turn guests off with `etcdctl --user root auth enable`");
+            fixes.push("turn guests off with `quoratectl --api v3 --user root auth enable`");
         }
         if findings.keys().any(Option::is_some) {
             fixes.push("narrow the roles of these users");

@@ -2,21 +2,24 @@
 
 mod access;
 mod data_dir;
+mod file_keys;
 mod follow;
 mod plan;
 mod source;
 mod target;
 mod v3;
 
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use access::{AccessCheck, unchanged, values};
 use clap::{ArgGroup, Args};
+use file_keys::KeyPlan;
 use follow::{Mirror, TTL_GRACE};
 use plan::{Clock, Plan};
-use quorate::backup::tree::{self, Tree, in_order_index};
+use quorate::backup::tree::{self, Keys, Protection, Tree, in_order_index};
 use quorate_core::store::Path;
 use serde_json::json;
 use target::{Target, name_some};
@@ -25,10 +28,11 @@ use crate::atomic_file::in_file;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file_kind;
-use crate::options::Options;
+use crate::options::{Options, Selection};
 use crate::output::{self, errln, outln};
-use crate::policy::{Policy, cluster_id};
-use crate::subtree::{contains, parse_key};
+use crate::policy::Policy;
+use crate::subtree::contains;
+use crate::v3_client::{self, Subtree};
 
 /// How far the target's index is put ahead of a source that is still being written to. Raising it
 /// again at the end would interrupt the watchers that have already moved.
@@ -59,7 +63,7 @@ pub(crate) struct Import {
     overwrite: bool,
     /// Import only this subtree; with --from-v3, the keys that start with this text
     #[arg(long, value_name = "PATH")]
-    prefix: Option<String>,
+    prefix: Option<OsString>,
     /// Delete the keys below --prefix that the source does not have
     #[arg(long, requires = "prefix")]
     prune: bool,
@@ -79,7 +83,7 @@ impl Import {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         if let Some(urls) = &self.from_v3 {
             let migration = v3::Migration {
-                prefix: self.prefix.as_deref().unwrap_or_default().as_bytes(),
+                prefix: self.prefix().unwrap_or_default(),
                 dry_run: self.dry_run,
                 overwrite: self.overwrite,
                 prune: self.prune,
@@ -105,9 +109,13 @@ impl Import {
         }
     }
 
+    fn prefix(&self) -> Option<&[u8]> {
+        self.prefix.as_deref().map(OsStr::as_encoded_bytes)
+    }
+
     /// `--prefix` as a v2 path.
     fn subtree(&self) -> Result<Option<Path>> {
-        let path = self.prefix.as_deref().map(parse_key).transpose();
+        let path = self.prefix().map(tree::parse_path).transpose();
         path.map_err(|error| Error::new(format!("invalid --prefix: {error}")))
     }
 
@@ -121,32 +129,81 @@ impl Import {
         if let Some(advice) = file_kind::advice(&text) {
             return Err(in_file(file)(advice));
         }
-        let (mut wanted, protection) = tree::parse_protected(&text).map_err(in_file(file))?;
-        let root = self.subtree()?.unwrap_or_else(|| common_root(&wanted));
-        wanted.retain(|path, _| contains(&root, path));
-        if wanted.is_empty() && !root.is_root() {
+        let export = tree::parse_export(&text).map_err(in_file(file))?;
+        drop(text);
+        let (mut nodes, mut keys) = (export.nodes, export.keys);
+        // A file without nodes was exported through v3, whose keys v2 may be unable to carry.
+        let is_v3 =
+            options.selection == Selection::V3ByFlag || nodes.is_empty() && !keys.is_empty();
+        let client = match is_v3 {
+            true => None,
+            false => match Client::connect(&options.requiring_v2()).await {
+                Err(error) if error.is_needs_v3() => None,
+                client => Some(client?),
+            },
+        };
+        let (root, subtree) = if client.is_some() {
+            let path = self.subtree()?;
+            let subtree = Subtree::new(path.as_deref().unwrap_or_default());
+            (path.unwrap_or_else(|| common_root(&nodes)), subtree)
+        } else {
+            keys.extend(file_keys::flatten(&std::mem::take(&mut nodes)));
+            (
+                Path::root(),
+                Subtree::new(self.prefix().unwrap_or_default()),
+            )
+        };
+        nodes.retain(|path, _| contains(&root, path));
+        keys.retain(|key, entry| subtree.contains(key) && entry.ttl != Some(0));
+        if nodes.is_empty() && keys.is_empty() && !subtree.root.is_empty() {
+            let root = output::printable_bytes(&subtree.root);
             return Err(in_file(file)(format!("has no keys at {root}")));
         }
-        let client = Client::connect(options).await?;
-        if let Some(protection) = protection.filter(|_| !self.allow_wider_access)
-            && let policy = Policy::from_protection(&protection)
-            && let Some(access) = AccessCheck::new(policy, &client).await?
-            // A user who cannot read the rules may still put keys back under the same ones.
-            && (access.knows_target() || cluster_id(&client).await? != protection.cluster_id)
-        {
-            access
-                .without_users()
-                .check(values(&wanted))
-                .map_err(unchanged)?;
+        if let Some(protection) = export.protection.filter(|_| !self.allow_wider_access) {
+            let names = values(&nodes).chain(keys.keys().map(Vec::as_slice));
+            check_access(&protection, names, client.clone(), options).await?;
         }
-        let target = Target {
+        let target = client.map(|client| Target {
             client,
             clock: Clock::start(),
             roots: vec![root],
+        });
+        self.write_file(target.as_ref(), &nodes, &keys, &subtree, options)
+            .await
+    }
+
+    /// Writes `nodes` through v2, if there is a `target`, and `keys` through v3.
+    async fn write_file(
+        &self,
+        target: Option<&Target>,
+        nodes: &Tree,
+        keys: &Keys,
+        subtree: &Subtree,
+        options: &Options,
+    ) -> Result<()> {
+        let (plan, raise) = match target {
+            Some(target) => self.plan(target, nodes, 0, |_| true).await?,
+            None => (Plan::new(nodes, nodes, false, 0), None),
         };
-        if self.copy(&target, &wanted, 0, |_| true, options).await? {
-            finish(&target, &wanted, options).await?;
+        let pruned = Some(subtree).filter(|_| self.prune && target.is_none());
+        let mut key_plan = None;
+        if !keys.is_empty() || pruned.is_some() {
+            let client = v3_client::Client::new(options).await?;
+            let planned = key_plan.insert(KeyPlan::new(client, keys, pruned).await?);
+            self.check_conflicts(v3::name_keys(&planned.conflicts))?;
         }
+        if self.dry_run {
+            print_plan(&plan, key_plan.as_ref(), raise, options);
+            return Ok(());
+        }
+        if let Some(target) = target {
+            apply(target, plan, raise).await?;
+            target.verify(nodes).await?;
+        }
+        if let Some(key_plan) = key_plan {
+            key_plan.apply().await?;
+        }
+        print_result(nodes, keys.len(), options);
         Ok(())
     }
 
@@ -193,12 +250,14 @@ impl Import {
         }
         let highest = |indexes: &[u64]| indexes.iter().copied().max().unwrap_or(0);
         let index = highest(&indexes).saturating_add(headroom);
-        if !self
-            .copy(&target, &copied, index, |path| source.sees(path), options)
-            .await?
-        {
+        let (plan, raise) = self
+            .plan(&target, &copied, index, |path| source.sees(path))
+            .await?;
+        if self.dry_run {
+            print_plan(&plan, None, raise, options);
             return Ok(());
         }
+        apply(&target, plan, raise).await?;
         let mut mirror = Mirror {
             source: &source,
             target: &target,
@@ -218,38 +277,34 @@ impl Import {
                 "Warning: the source has changed since it was read; later writes were not copied"
             );
         }
-        finish(&target, &mirror.copied, options).await
+        target.verify(&mirror.copied).await?;
+        print_result(&mirror.copied, 0, options);
+        Ok(())
     }
 
-    /// Makes the target hold `wanted`. Returns false after a dry run.
-    async fn copy(
+    /// The writes that make the target hold `wanted`, and the index to raise it to first.
+    async fn plan(
         &self,
         target: &Target,
         wanted: &Tree,
         source_index: u64,
         is_in_scope: impl Fn(&Path) -> bool,
-        options: &Options,
-    ) -> Result<bool> {
+    ) -> Result<(Plan, Option<u64>)> {
         let (mut current, index) = target.read(wanted).await?;
         current.retain(|path, _| is_in_scope(path));
         let plan = Plan::new(&current, wanted, self.prune, target.clock.now());
-        if !plan.conflicts.is_empty() && !self.overwrite {
-            return Err(Error::new(format!(
-                "the cluster has different contents at {}; pass --overwrite to replace them. \
-                 Nothing was changed",
-                name_some(&plan.conflicts)
-            )));
+        self.check_conflicts((!plan.conflicts.is_empty()).then(|| name_some(&plan.conflicts)))?;
+        Ok((plan, self.index_for(wanted, source_index, index)))
+    }
+
+    fn check_conflicts(&self, names: Option<String>) -> Result<()> {
+        match names.filter(|_| !self.overwrite) {
+            Some(names) => Err(Error::new(format!(
+                "the cluster has different contents at {names}; pass --overwrite to replace them. \
+                 Nothing was changed"
+            ))),
+            None => Ok(()),
         }
-        let index = self.index_for(wanted, source_index, index);
-        if self.dry_run {
-            print_plan(&plan, index, options);
-            return Ok(false);
-        }
-        if let Some(index) = index {
-            target.advance_index(index).await?;
-        }
-        target.apply(plan).await?;
-        Ok(true)
     }
 
     /// The index that the target must be raised to from `current`, if any.
@@ -262,27 +317,65 @@ impl Import {
     }
 }
 
-async fn finish(target: &Target, nodes: &Tree, options: &Options) -> Result<()> {
-    target.verify(nodes).await?;
-    let keys = nodes.values().filter(|entry| entry.value.is_some()).count();
-    let directories = nodes.len() - keys;
+/// Fails if the cluster would protect the keys less than the one that a file came from.
+async fn check_access<'a>(
+    protection: &Protection,
+    keys: impl IntoIterator<Item = &'a [u8]>,
+    client: Option<Client>,
+    options: &Options,
+) -> Result<()> {
+    let client = match client {
+        Some(client) => client,
+        None => {
+            // Only `/version` is certain to exist without v2.
+            let mut options = options.clone();
+            options.no_sync = true;
+            Client::connect(&options).await?
+        }
+    };
+    if let Some(access) = AccessCheck::new(Policy::from_protection(protection), &client).await?
+        // A user who cannot read the rules may still put keys back under the same ones.
+        && (access.knows_target() || client.cluster_id().await? != protection.cluster_id)
+    {
+        access.without_users().check(keys).map_err(unchanged)?;
+    }
+    Ok(())
+}
+
+async fn apply(target: &Target, plan: Plan, raise: Option<u64>) -> Result<()> {
+    if let Some(index) = raise {
+        target.advance_index(index).await?;
+    }
+    target.apply(plan).await
+}
+
+fn print_result(nodes: &Tree, v3_keys: usize, options: &Options) {
+    let directories = nodes.values().filter(|it| it.value.is_none()).count();
+    let keys = nodes.len() - directories + v3_keys;
     if options.is_json() {
         output::json(&json!({ "keys": keys, "directories": directories }));
     } else {
         outln!("Imported and verified {keys} keys and {directories} directories");
     }
-    Ok(())
 }
 
-fn print_plan(plan: &Plan, index: Option<u64>, options: &Options) {
-    let text = |path: &Path| String::from_utf8_lossy(path).into_owned();
-    let deletes: Vec<_> = plan.deletes.iter().map(text).collect();
+fn print_plan(plan: &Plan, keys: Option<&KeyPlan<'_>>, index: Option<u64>, options: &Options) {
+    let text = |path: &Path| output::escape_invalid(path);
+    let mut deletes: Vec<_> = plan.deletes.iter().map(text).collect();
     let mut writes: Vec<_> = plan
         .puts
         .iter()
         .chain(&plan.directory_ttls)
         .map(|(path, _)| text(path))
         .collect();
+    if let Some(keys) = keys {
+        deletes.extend(keys.deletes.iter().map(|key| output::escape_invalid(key)));
+        writes.extend(
+            keys.writes
+                .iter()
+                .map(|(key, _)| output::escape_invalid(key)),
+        );
+    }
     writes.sort();
     writes.dedup();
     if options.is_json() {

@@ -1,130 +1,86 @@
 //! A place in the queue for a lock or election.
 //!
-//! Each contender creates an in-order key with a TTL in one directory, and the oldest key holds
-//! the lock. A key's creation index is its fencing token. The cluster never expires a key early,
-//! so a ticket is valid for one TTL from the moment its last successful renewal was *sent*.
+//! Each contender creates a key that expires, and the oldest key holds the lock. A key's creation
+//! index or revision is its fencing token. The cluster never expires a key early, so a ticket is
+//! valid for one TTL from the moment its last successful renewal was *sent*.
 
 use std::cell::Cell;
 use std::time::Duration;
 
-use http::Method;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::client::{Client, Request};
-use crate::error::{Error, KEY_NOT_FOUND, Result};
-use crate::event::Node;
-use crate::output::errln;
-use crate::watcher::Watcher;
+use super::contender::{Contender, persist};
+use super::queue::Queue;
+use crate::error::{Error, Result};
+use crate::output::{errln, printable_bytes};
 
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long taking a free lock may last beyond `--wait`.
 const ACQUIRE_GRACE: Duration = Duration::from_secs(5);
 
-/// The length of an in-order key's name.
-const IN_ORDER_DIGITS: usize = 20;
-
-/// The directory in which contenders line up.
-pub(super) struct Queue {
-    pub(super) client: Client,
-    pub(super) directory: String,
-}
+const GONE: &str = "its key was deleted or has expired";
 
 pub(super) struct Ticket<'a> {
-    queue: &'a Queue,
-    pub(super) node: Node,
+    pub(super) queue: &'a Queue,
+    pub(super) contender: Contender,
+    /// The index or revision at which the contender was seen to be first.
+    pub(super) acquired_at: Cell<u64>,
     ttl: Duration,
     renewed: Cell<Instant>,
 }
 
-impl Queue {
-    pub(super) async fn join(&self, value: &str, ttl: Duration) -> Result<Ticket<'_>> {
-        let request = Request::key(Method::POST, &self.directory)
-            .query("ttl", ttl.as_secs())
-            .form("value", value);
+impl<'a> Ticket<'a> {
+    pub(super) async fn join(queue: &'a Queue, value: &[u8], ttl: Duration) -> Result<Self> {
         let renewed = Cell::new(Instant::now());
-        let node = self.client.keys(request).await?.node;
-        Ok(Ticket {
-            queue: self,
-            node,
+        Ok(Self {
+            queue,
+            contender: queue.join(value, ttl).await?,
+            acquired_at: Cell::new(0),
             ttl,
             renewed,
         })
     }
 
-    /// The contenders, oldest first, and the index at which they were read. Waits out outages.
-    pub(super) async fn contenders(&self) -> Result<(Vec<Node>, u64)> {
-        let request = Request::key(Method::GET, &self.directory).query("quorum", true);
-        loop {
-            match self.client.keys(request.clone()).await {
-                Ok(listing) => {
-                    let mut nodes = listing.node.nodes.unwrap_or_default();
-                    nodes.retain(|node| {
-                        node.name().len() == IN_ORDER_DIGITS && node.name().parse::<u64>().is_ok()
-                    });
-                    nodes.sort_by(|a, b| a.key.cmp(&b.key));
-                    return Ok((nodes, listing.index));
-                }
-                Err(error) if error.code() == Some(KEY_NOT_FOUND) => {
-                    return Ok((Vec::new(), error.index()));
-                }
-                Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    /// Returns when `key` may have changed after `index`. The caller then reads the queue again,
-    /// which also reports any error that ended the watch.
-    pub(super) async fn changed(&self, key: &str, index: u64) {
-        let mut watcher = Watcher::new(&self.client, key, true, Some(index.saturating_add(1)));
-        if watcher.next().await.is_err() {
-            sleep(RETRY_PAUSE).await;
-        }
-    }
-}
-
-impl Ticket<'_> {
     /// Waits until this ticket holds the lock. Returns false if it was removed from the queue.
     pub(super) async fn acquire(&self) -> Result<bool> {
         let renewals = async {
             loop {
                 sleep_until(self.renewal_due()).await;
-                self.renew().await?;
+                if !self.renew().await? {
+                    return Ok(false);
+                }
             }
         };
         let first = async {
             loop {
-                let (nodes, index) = self.queue.contenders().await?;
-                match nodes.iter().rfind(|node| node.key < self.node.key) {
-                    Some(ahead) => self.queue.changed(&ahead.key, index).await,
+                let position = self.queue.position(&self.contender).await?;
+                self.acquired_at.set(position.index);
+                match position.ahead {
+                    _ if !position.is_queued => return Ok(false),
+                    Some(ahead) => self.queue.changed(&ahead, position.index).await,
                     None => break,
                 }
             }
-            // Proves that the key still exists, and starts the command with most of its TTL left.
-            loop {
-                self.renew().await?;
+            // Proves that the key has not expired, and starts the command with most of its TTL.
+            while self.renew().await? {
                 if self.renewed.get().elapsed() < self.ttl / 2 {
-                    return Ok(());
+                    return Ok(true);
                 }
             }
+            Ok(false)
         };
-        let result: Result<()> = tokio::select! {
+        tokio::select! {
             result = renewals => result,
             result = first => result,
-        };
-        match result {
-            Err(error) if error.code() == Some(KEY_NOT_FOUND) => Ok(false),
-            result => result.map(|()| true),
         }
     }
 
     /// Returns once another contender is seen to be ahead, or else after [`ACQUIRE_GRACE`].
     pub(super) async fn blocked(&self) {
         let deadline = Instant::now() + ACQUIRE_GRACE;
-        if let Ok(Ok((nodes, _))) = timeout_at(deadline, self.queue.contenders()).await
-            && nodes.iter().all(|node| node.key >= self.node.key)
+        if let Ok(Ok(position)) = timeout_at(deadline, self.queue.position(&self.contender)).await
+            && position.ahead.is_none()
         {
             sleep_until(deadline).await;
         }
@@ -136,7 +92,8 @@ impl Ticket<'_> {
             loop {
                 sleep_until(self.renewal_due()).await;
                 match timeout_at(self.renewed.get() + self.ttl * 3 / 4, self.renew()).await {
-                    Ok(Ok(())) => {}
+                    Ok(Ok(true)) => {}
+                    Ok(Ok(false)) => return Error::new(GONE),
                     Ok(Err(error)) => return error,
                     Err(_) => return Error::new("the cluster did not confirm a renewal in time"),
                 }
@@ -144,11 +101,13 @@ impl Ticket<'_> {
         };
         let removal = async {
             loop {
-                match self.queue.contenders().await {
-                    Ok((nodes, index)) if nodes.iter().any(|node| node.key == self.node.key) => {
-                        self.queue.changed(&self.node.key, index).await;
+                match self.queue.position(&self.contender).await {
+                    Ok(position) if position.is_queued => {
+                        self.queue
+                            .changed(&self.contender.key, position.index)
+                            .await;
                     }
-                    Ok(_) => return Error::new("its key was deleted or has expired"),
+                    Ok(_) => return Error::new(GONE),
                     Err(error) => return error,
                 }
             }
@@ -166,12 +125,10 @@ impl Ticket<'_> {
     }
 
     pub(super) async fn release(&self) {
-        let key = &self.node.key;
         let remaining = self.ttl.saturating_sub(self.renewed.get().elapsed());
-        let request = Request::key(Method::DELETE, key).timeout(remaining.min(RELEASE_TIMEOUT));
-        if let Err(error) = self.queue.client.keys(request).await
-            && error.code() != Some(KEY_NOT_FOUND)
-        {
+        let limit = remaining.min(RELEASE_TIMEOUT);
+        if let Err(error) = self.queue.leave(&self.contender, limit).await {
+            let key = printable_bytes(&self.contender.key);
             errln!("cannot delete {key}, which will expire instead: {error}");
         }
     }
@@ -180,22 +137,16 @@ impl Ticket<'_> {
         self.renewed.get() + self.ttl / 4
     }
 
-    /// Resets the TTL. Waits out outages.
-    async fn renew(&self) -> Result<()> {
-        let request = Request::key(Method::PUT, &self.node.key)
-            .query("refresh", true)
-            .query("prevExist", true)
-            .query("ttl", self.ttl.as_secs());
-        loop {
+    /// Resets the TTL, and returns false if it has run out. Waits out outages.
+    async fn renew(&self) -> Result<bool> {
+        persist(async || {
             let sent = Instant::now();
-            match self.queue.client.keys(request.clone()).await {
-                Ok(_) => {
-                    self.renewed.set(sent.max(self.renewed.get()));
-                    return Ok(());
-                }
-                Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
-                Err(error) => return Err(error),
+            let is_alive = self.queue.renew(&self.contender, self.ttl).await?;
+            if is_alive {
+                self.renewed.set(sent.max(self.renewed.get()));
             }
-        }
+            Ok(is_alive)
+        })
+        .await
     }
 }

@@ -3,7 +3,7 @@
 pub(crate) mod convert;
 pub(crate) mod download;
 pub(crate) mod input;
-mod restore;
+pub(crate) mod restore;
 mod save;
 mod stdin;
 pub(crate) mod summary;
@@ -11,7 +11,6 @@ pub(crate) mod summary;
 use clap::Subcommand;
 use summary::Summary;
 
-use crate::atomic_file::in_file;
 use crate::error::Result;
 use crate::options::Options;
 
@@ -39,8 +38,7 @@ impl Command {
             Self::Save(save) => save.run(options).await,
             Self::Status { input, write_out } => {
                 let json = options.is_json() || write_out.is_some_and(|format| format == "json");
-                let summary = Summary::of(input.open()?).map_err(in_file(&input.file))?;
-                summary.print(json);
+                Summary::of_input(&input)?.print(json);
                 Ok(())
             }
             Self::Restore(restore) => restore.run(options),

@@ -46,10 +46,12 @@ pub(crate) struct Restore {
     /// Accepted for compatibility; the WAL is always in the data directory
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
+    #[arg(long = "initial-memory-map-size", hide = true)]
+    _map_size: Option<u64>,
 }
 
 impl Restore {
-    pub(super) fn run(mut self, options: &Options) -> Result<()> {
+    pub(crate) fn run(mut self, options: &Options) -> Result<()> {
         let mut restore = RestoreOptions::default();
         restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
         restore.token = self.initial_cluster_token.clone();

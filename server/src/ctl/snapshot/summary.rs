@@ -10,7 +10,7 @@ use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::input::Input;
+use super::input::{Input, InputFile};
 use crate::atomic_file::in_file;
 use crate::error::Result;
 use crate::output::{self, outln};
@@ -21,7 +21,7 @@ pub(crate) struct Summary {
     cluster_id: String,
     taken_at: String,
     index: u64,
-    revision: i64,
+    pub(crate) revision: i64,
     leases: u64,
     keys: u64,
     hidden_keys: u64,
@@ -34,9 +34,9 @@ pub(crate) struct Summary {
     pub(super) sha256: String,
     format: &'static str,
     // The names in the output of `etcdutl snapshot status`.
-    hash: u32,
-    total_key: u64,
-    total_size: u64,
+    pub(crate) hash: u32,
+    pub(crate) total_key: u64,
+    pub(crate) total_size: u64,
     /// Set by `save` if no quorum confirmed the state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) age_seconds: Option<u64>,
@@ -47,7 +47,11 @@ impl Summary {
         Self::of(Input::open(path, true)?).map_err(in_file(path))
     }
 
-    pub(super) fn of(input: Input) -> std::result::Result<Self, String> {
+    pub(crate) fn of_input(input: &InputFile) -> Result<Self> {
+        Self::of(input.open()?).map_err(in_file(&input.file))
+    }
+
+    fn of(input: Input) -> std::result::Result<Self, String> {
         let snapshot = match input {
             Input::Etcd(snapshot) => snapshot,
             Input::Backup(reader) => {

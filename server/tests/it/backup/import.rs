@@ -52,20 +52,17 @@ fn an_export_imports_to_the_same_subtree() {
 }
 
 #[tokio::test]
-async fn an_export_counts_the_keys_that_only_v3_can_see() {
+async fn an_export_lists_the_keys_that_only_v3_can_see_separately() {
     let ctl = Ctl::new();
     let server = ctl.serve("data");
     let client = crate::v3::connect(server.address);
     for key in ["plain", "/app/", "/app/a", "/app/a/b", "/apple//", "/ok/x"] {
         crate::v3::put(&client, key, "value").await;
     }
-    for (root, count) in [("/", 4_u8), ("/app", 2)] {
-        let (nodes, warning) = ctl.run(&on(&server, &format!("export {root}")));
-        assert!(nodes.contains("/app/a/b"), "{nodes}");
-        assert!(
-            warning.contains(&format!("omitting {count} keys")),
-            "{warning}"
-        );
+    for (root, count) in [("/", Some(4)), ("/app", Some(2)), ("/ok", None)] {
+        let export = ctl.json(&on(&server, &format!("export {root}")));
+        assert_eq!(export["keys"].as_array().map(Vec::len), count, "{export}");
+        assert!(export["nodes"][0].is_object(), "{export}");
     }
     assert_eq!(ctl.run(&on(&server, "export /ok")).1, "");
 }

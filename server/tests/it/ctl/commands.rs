@@ -37,17 +37,15 @@ async fn backup_scripts_for_etcdctl_v3_work() {
     assert!(ctl.ok(&status).await.contains(r#""authEnabled":true"#));
     let tls = format!("{save} --cacert=/dev/null --cert=a");
     ctl.fails(&tls, 1, "must be given together").await;
-    ctl.fails("put a b", 3, "is a v3 command").await;
 
-    // Under etcdctl's name, only the v2 commands depend on the API version.
     let etcdctl = |arguments: &str| {
         let mut command = ctl.command(arguments);
         command.arg0("etcdctl").env("ETCDCTL_API", "3");
         Running::start(command.env("ETCDCTL_USER", "root:secret"))
     };
     etcdctl(&save).exits(0).await;
-    let refused = etcdctl("get /a").exits(1).await;
-    assert!(refused.stderr.contains("ETCDCTL_API=3"), "{refused:?}");
+    etcdctl("get /a").exits(0).await;
+    etcdctl("ls").exits(1).await;
 }
 
 #[tokio::test]

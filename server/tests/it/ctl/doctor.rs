@@ -24,7 +24,8 @@ async fn diagnoses(ctl: &Ctl, command: &str, code: i32, cause: &str, fix: &str) 
             .stdout
             .lines()
             .skip_while(|line| !line.contains(cause));
-        if finished.code == Some(code) && lines.nth(1).is_some_and(|line| line.contains(fix)) {
+        let is_found = lines.next().is_some() && lines.next().unwrap_or_default().contains(fix);
+        if finished.code == Some(code) && is_found {
             return;
         }
         assert!(Instant::now() < deadline, "no {cause:?} in {finished:?}");
@@ -67,6 +68,8 @@ async fn a_dead_member_is_named() {
         &format!("quoratectl member replace {id}"),
     )
     .await;
+    let report = ctl.spawn(DOCTOR).exits(5).await.stdout;
+    assert!(report.starts_with("FAIL"), "{report}");
     cluster.kill(1);
     diagnoses(&ctl, DOCTOR, 5, "there is no leader", "majority").await;
     assert!(

@@ -77,7 +77,7 @@ async fn a_learner_is_added_promoted_and_removed() {
         || async { (ctl.spawn("member promote m1").finish().await.code == Some(0)).then_some(()) };
     cluster.until("the promotion", promote).await;
     voters(&cluster, &ctl, 2).await;
-    ctl.ok(&format!("member remove {id}")).await;
+    assert_eq!(ctl.json("member remove m1").await["removed"], id);
     assert_eq!(cluster.ended(1).await, Some(0));
 }
 
@@ -106,13 +106,13 @@ async fn operator_commands_work_without_v2() {
     cluster.set_joining(new);
     cluster.run(new);
     voters(&cluster, &ctl, 2).await;
-    ctl.fails("get /a", 4, "--enable-v2=false").await;
+    ctl.fails("ls /a", 4, "--enable-v2=false").await;
     ctl.ok("move-leader m1").await;
     assert_eq!(ctl.json("status").await["leader"], id);
     assert!(
         ctl.ok("doctor --min-free-disk=1")
             .await
-            .contains("etcdctl auth enable")
+            .contains("--api v3 auth enable")
     );
     ctl.ok(&format!(
         "snapshot save {}",

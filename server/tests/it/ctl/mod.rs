@@ -1,4 +1,4 @@
-//! quoratectl against real clusters. `tests/etcdctl` compares its output with etcdctl's.
+//! quoratectl against real clusters. `tests/etcdctl` has the cases that compare it with etcdctl.
 
 mod bench;
 mod commands;
@@ -6,6 +6,9 @@ mod doctor;
 mod failover;
 mod locks;
 mod members;
+mod selection;
+mod v3_outages;
+mod v3_subtrees;
 
 use std::net::SocketAddr;
 use std::process::Stdio;

@@ -14,6 +14,7 @@ use tonic::{Code, Status, Streaming};
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output;
+use crate::v3_client::KeyRange;
 
 /// With values of 1.5 MiB, a page still fits in the 2 GiB that etcd can send.
 const PAGE_KEYS: i64 = 1000;
@@ -238,14 +239,8 @@ fn is_temporary(status: &Status) -> bool {
 
 /// The first page of the keys that start with `prefix`.
 pub(super) fn prefix_range(prefix: &[u8]) -> pb::RangeRequest {
-    let end = match prefix.iter().rposition(|&byte| byte < 0xff) {
-        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
-        None => vec![0],
-    };
     pb::RangeRequest {
-        key: Bytes::copy_from_slice(prefix.max(b"\0")),
-        range_end: end.into(),
         limit: PAGE_KEYS,
-        ..Default::default()
+        ..KeyRange::prefix(prefix).request()
     }
 }

@@ -13,7 +13,8 @@ use std::collections::BTreeSet;
 
 use cluster::Cluster;
 use leases::Leases;
-use plan::{Plan, name_keys};
+use plan::Plan;
+pub(super) use plan::name_keys;
 use quorate::proto as pb;
 use quorate_core::store::v3::KEY_BYTES_MAX;
 use serde_json::json;

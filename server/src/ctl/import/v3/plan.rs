@@ -160,7 +160,7 @@ impl<'a> Plan<'a> {
     }
 
     pub(super) fn print(&self, is_json: bool) {
-        let text = |key: &Bytes| String::from_utf8_lossy(key).into_owned();
+        let text = |key: &Bytes| output::escape_invalid(key);
         let grants: Vec<_> = self.grants.keys().map(|id| format!("{id:x}")).collect();
         let revokes: Vec<_> = self.revokes.iter().map(|id| format!("{id:x}")).collect();
         let deletes: Vec<_> = self.deletes.iter().map(text).collect();
@@ -204,7 +204,9 @@ pub(super) async fn store(target: &Cluster, revision: i64, kvs: Vec<pb::KeyValue
 }
 
 /// Names the first few keys for a message, or returns `None` if there are none.
-pub(super) fn name_keys(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Option<String> {
+pub(in crate::import) fn name_keys(
+    keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+) -> Option<String> {
     let mut keys = keys.into_iter();
     let names = keys
         .by_ref()

@@ -1,0 +1,38 @@
+//! What both APIs report about a contender, and how both wait out an outage.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::sleep;
+
+use crate::error::Result;
+
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+pub(crate) struct Contender {
+    pub(crate) key: Bytes,
+    pub(super) value: Bytes,
+    /// The index or revision that created the key.
+    pub(super) token: u64,
+    /// 0 in v2.
+    pub(super) lease: i64,
+}
+
+pub(super) struct Position {
+    /// Whether the contender's key still exists.
+    pub(super) is_queued: bool,
+    /// The key directly before it.
+    pub(super) ahead: Option<Bytes>,
+    /// The index or revision at which this was read.
+    pub(super) index: u64,
+}
+
+/// Repeats an operation until it succeeds or fails for good.
+pub(super) async fn persist<T>(mut operation: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    loop {
+        match operation().await {
+            Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
+            result => return result,
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The commands of etcdctl 3.5, with its flags, output and exit codes.
+
+mod auth;
+mod context;
+mod endpoint;
+mod input;
+mod kv;
+mod lease;
+mod lock;
+mod member;
+mod mirror;
+mod print;
+mod snapshot;
+mod txn;
+mod watch;
+
+use clap::{Parser, Subcommand};
+
+use crate::error::{Error, Result};
+use crate::options::Options;
+use crate::output::outln;
+use context::{Context, Globals};
+
+/// Command-line client for quorate and the etcd v3 API
+#[derive(Parser)]
+#[command(name = "quoratectl", args_override_self = true)]
+#[command(after_help = "`quoratectl --help` also lists the commands that etcdctl lacks.")]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    globals: Globals,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Kv(kv::Command),
+    /// Run a transaction that is read from standard input
+    Txn(txn::Txn),
+    /// Print the changes to a key or range, or run a command for each
+    Watch(watch::Watch),
+    /// Make the revisions before this one unavailable
+    Compaction(kv::Compaction),
+    /// Grant, renew, inspect and revoke leases
+    #[command(subcommand)]
+    Lease(lease::Command),
+    /// Run a command while holding a distributed lock
+    Lock(lock::Lock),
+    /// Take part in a leader election, or observe one
+    Elect(lock::Elect),
+    /// List, add, change and remove members
+    #[command(subcommand)]
+    Member(member::Command),
+    /// Transfer leadership to another member
+    MoveLeader(member::MoveLeader),
+    /// Show the health, status or hash of each endpoint
+    Endpoint(endpoint::Endpoint),
+    /// List and disarm alarms
+    #[command(subcommand)]
+    Alarm(endpoint::Alarm),
+    /// Defragment the database of each endpoint; quorate does not need it
+    Defrag(endpoint::Defrag),
+    /// Manage users
+    #[command(subcommand)]
+    User(auth::UserCommand),
+    /// Manage roles and their permissions
+    #[command(subcommand)]
+    Role(auth::RoleCommand),
+    /// Enable or disable authentication
+    #[command(subcommand)]
+    Auth(auth::AuthCommand),
+    /// Save, inspect and restore snapshots in etcd's format
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
+    /// Copy keys to another cluster, and keep copying their changes
+    MakeMirror(mirror::MakeMirror),
+    /// Print the version
+    Version,
+    #[command(hide = true)]
+    Check {
+        #[arg(allow_hyphen_values = true)]
+        _arguments: Vec<String>,
+    },
+}
+
+impl Cli {
+    /// Whether the command would use TLS or credentials where a v2 command with `v2` does not.
+    pub(crate) fn connects_unlike(&self, v2: &Options) -> bool {
+        let globals = self.globals.clone().with_environment();
+        let Ok(Context { options, .. }) = globals.and_then(Globals::into_context) else {
+            return false;
+        };
+        let has_https = |it: &Options| it.endpoints.iter().any(|urls| urls.contains("https://"));
+        has_https(&options) && !has_https(v2)
+            || options.ca_file.is_some() && v2.ca_file.is_none()
+            || options.cert_file.is_some() && v2.cert_file.is_none()
+            || options.username.is_some() && v2.username.is_none()
+    }
+
+    /// Runs the command. `outer` has the selection, and a password that was already typed.
+    pub(crate) async fn run(self, program: &str, outer: &Options) -> Result<()> {
+        let run = async {
+            let mut context = self.globals.with_environment()?.into_context()?;
+            context.options.selection = outer.selection;
+            if context.options.username == outer.username {
+                context.options.prompted.clone_from(&outer.prompted);
+            }
+            self.command.run(program, &context).await
+        };
+        run.await.map_err(Error::in_v3_form)
+    }
+}
+
+impl Command {
+    async fn run(self, program: &str, context: &Context) -> Result<()> {
+        match self {
+            Self::Kv(command) => command.run(context).await,
+            Self::Txn(command) => command.run(context).await,
+            Self::Watch(command) => command.run(context).await,
+            Self::Compaction(command) => command.run(context).await,
+            Self::Lease(command) => command.run(context).await,
+            Self::Lock(command) => command.run(context).await,
+            Self::Elect(command) => command.run(context).await,
+            Self::Member(command) => command.run(context).await,
+            Self::MoveLeader(command) => command.run(context).await,
+            Self::Endpoint(command) => command.run(context).await,
+            Self::Alarm(command) => command.run(context).await,
+            Self::Defrag(command) => command.run(context).await,
+            Self::User(command) => command.run(context).await,
+            Self::Role(command) => command.run(context).await,
+            Self::Auth(command) => command.run(context).await,
+            Self::Snapshot(command) => command.run(context).await,
+            Self::MakeMirror(command) => command.run(context).await,
+            Self::Version => {
+                outln!("{program} version: {}", env!("CARGO_PKG_VERSION"));
+                outln!("API version: 3.5");
+                Ok(())
+            }
+            Self::Check { .. } => Err(print::unsupported(
+                "`check` is not supported; `quoratectl bench --api v3` measures throughput and \
+                 latency, and `quoratectl doctor` looks for problems",
+            )),
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! `snapshot`, with etcd's file format and etcdctl's output.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Subcommand;
+use ring::digest::{self, SHA256, SHA256_OUTPUT_LEN};
+use tokio::time::timeout;
+
+use super::context::Context;
+use super::print::{Format, Printer, go};
+use crate::atomic_file::{AtomicFile, in_file};
+use crate::error::{Error, Result, exit};
+use crate::output::{self, outln};
+use crate::signals::Signals;
+use crate::snapshot::input::InputFile;
+use crate::snapshot::restore::Restore;
+use crate::snapshot::summary::Summary;
+use crate::v3_client::Client;
+
+/// A snapshot may take any time as long as data keeps arriving.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Subcommand)]
+pub(super) enum Command {
+    /// Save a snapshot of the first endpoint that responds
+    Save { file: PathBuf },
+    /// Verify a snapshot, and show its hash, revision, number of keys and size
+    Status(InputFile),
+    /// Create the data directory of one member of a new quorate cluster
+    Restore(Restore),
+}
+
+impl Command {
+    pub(super) async fn run(self, context: &Context) -> Result<()> {
+        match self {
+            Self::Save { file } => {
+                let client = context.connect().await?;
+                let mut signals = Signals::new()?;
+                let saved = tokio::select! {
+                    saved = save(&client, &file) => saved,
+                    _ = signals.recv() => Err(Error::new("interrupted")),
+                };
+                saved.map_err(|error| error.with_exit(exit::v3::INTERRUPTED))?;
+                outln!("Snapshot saved at {}", file.display());
+            }
+            Self::Status(input) => {
+                context.printer.require(&[Format::Fields, Format::Table])?;
+                print(context.printer, &Summary::of_input(&input)?);
+            }
+            Self::Restore(restore) => restore.run(&context.options)?,
+        }
+        Ok(())
+    }
+}
+
+async fn save(client: &Client, path: &Path) -> Result<()> {
+    let mut file = AtomicFile::create(path)?;
+    let mut chunks = client.snapshot().await?;
+    let progress = output::byte_progress("Saving", None);
+    loop {
+        let chunk = timeout(IDLE_TIMEOUT, chunks.message()).await;
+        let Some(chunk) = chunk.map_err(|_| Error::new("the member has stopped sending"))?? else {
+            break;
+        };
+        file.temporary
+            .write_all(&chunk.blob)
+            .map_err(in_file(path))?;
+        progress.inc(chunk.blob.len() as u64);
+    }
+    drop(progress);
+    verify(file.temporary.path()).map_err(in_file(path))?;
+    file.commit()
+}
+
+/// Checks the SHA-256 at the end of a snapshot, which covers all bytes before it.
+fn verify(path: &Path) -> io::Result<()> {
+    let mut file = BufReader::new(File::open(path)?);
+    let length = file.get_ref().metadata()?.len();
+    let mut contents = (&mut file).take(length.saturating_sub(SHA256_OUTPUT_LEN as u64));
+    let mut digest = digest::Context::new(&SHA256);
+    while let chunk @ [_, ..] = contents.fill_buf()? {
+        digest.update(chunk);
+        let count = chunk.len();
+        contents.consume(count);
+    }
+    let mut checksum = Vec::new();
+    file.read_to_end(&mut checksum)?;
+    if checksum != digest.finish().as_ref() {
+        return Err(io::Error::other("the snapshot does not match its checksum"));
+    }
+    Ok(())
+}
+
+fn print(printer: Printer, summary: &Summary) {
+    let (hash, revision) = (summary.hash, summary.revision);
+    let (keys, size) = (summary.total_key, summary.total_size);
+    match printer.format {
+        Format::Json => outln!(
+            r#"{{"hash":{hash},"revision":{revision},"totalKey":{keys},"totalSize":{size}}}"#
+        ),
+        Format::Fields => printer.text(|text| {
+            text.field("Hash", hash);
+            text.field("Revision", revision);
+            text.field("Keys", keys);
+            text.field("Size", size);
+        }),
+        Format::Simple | Format::Table | Format::Protobuf => {
+            let row = [
+                format!("{hash:x}"),
+                revision.to_string(),
+                keys.to_string(),
+                go::size(size),
+            ];
+            printer.rows(
+                &["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"],
+                &[row.into()],
+            );
+        }
+    }
+}

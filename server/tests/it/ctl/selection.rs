@@ -1,0 +1,156 @@
+//! Which API a command line reaches, and what each shows of the other's data.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+
+use tokio::process::Command;
+
+use super::{Ctl, PROGRAM, Running};
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
+
+#[tokio::test]
+async fn released_lines_keep_their_meaning_and_others_use_v3() {
+    let cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    assert_eq!(ctl.ok("put /a 1").await, "OK\n");
+    assert_eq!(ctl.ok("get /a").await, "1\n");
+    assert_eq!(ctl.ok("get --prefix /a").await, "/a\n1\n");
+    assert_eq!(ctl.ok("get /a --api v3").await, "/a\n1\n");
+    assert_eq!(ctl.ok("set /b --hex").await, "--hex\n");
+    assert!(ctl.ok("member list").await.contains("isLeader=true"));
+    assert!(ctl.ok("member list -w table").await.contains("| started |"));
+    ctl.fails("--api v2 put a b", 3, "selects v2").await;
+    ctl.fails("--api v3 ls", 1, "unrecognized subcommand").await;
+    ctl.fails("frob", 3, "unrecognized subcommand").await;
+    ctl.fails("put", 128, "<KEY>").await;
+    ctl.fails("check perf", 4, "quoratectl bench").await;
+    ctl.ok("--api v3 status").await;
+
+    let with_variable = async |arguments: &str| {
+        let mut running = Running::start(ctl.command(arguments).env("ETCDCTL_API", "3"));
+        running.exits(0).await.stdout
+    };
+    assert_eq!(with_variable("get /a").await, "/a\n1\n");
+    assert_eq!(with_variable("set /a 2").await, "2\n");
+    assert!(with_variable("--json member list").await.contains("leader"));
+    let file = cluster.path("backup").display().to_string();
+    with_variable(&format!("snapshot save {file}")).await;
+    let status = format!("snapshot status {file}");
+    assert_eq!(ctl.json(&status).await["format"], "quorate");
+    ctl.ok(&format!("--api v3 snapshot save {file}")).await;
+    assert_eq!(ctl.json(&status).await["format"], "etcd");
+}
+
+#[tokio::test]
+async fn shared_commands_use_v3_if_v2_is_off() {
+    let server = TestServer::start(&["--enable-v2=false"]).await;
+    let ctl = Ctl::new(&[server.address]);
+    ctl.ok("put a 1").await;
+    assert_eq!(ctl.ok("get a").await, "a\n1\n");
+    assert_eq!(ctl.ok("--no-sync get a").await, "a\n1\n");
+    ctl.fails("ls", 4, "--enable-v2=false").await;
+    ctl.ok("--api v3 bench --requests 1 --keys 1").await;
+    assert!(ctl.ok("member list").await.contains("isLeader=true"));
+    for change in [
+        "user add root:secret",
+        "role add app",
+        "role grant-permission app read a",
+        "auth enable",
+    ] {
+        ctl.ok(change).await;
+    }
+    ctl.fails("get a", 1, "user name is empty").await;
+    let role = ctl.ok("-u root:secret role get app").await;
+    assert_eq!(role, "Role app\nKV Read:\n\ta\nKV Write:\n");
+
+    // The password is read once, although both clients need it.
+    let script = format!("echo secret | \"$0\" --endpoints {} -u root get a", ctl.0);
+    let mut piped = Running::start(
+        Command::new("sh")
+            .env_clear()
+            .args(["-c", &script, PROGRAM]),
+    );
+    assert_eq!(piped.exits(0).await.stdout, "Password: \na\n1\n");
+}
+
+#[tokio::test]
+async fn tls_flags_imply_https_as_in_etcdctl_v3() {
+    let file = |name| format!("{}/testdata/tls/{name}.pem", env!("CARGO_MANIFEST_DIR"));
+    let flags = [
+        "--listen-client-urls=https://127.0.0.1:0",
+        &format!("--cert-file={}", file("leaf")),
+        &format!("--key-file={}", file("leaf")),
+    ];
+    let server = TestServer::start(&flags).await;
+    let ctl = Ctl(server.address.to_string());
+    let members = ctl
+        .ok(&format!("member list --cacert {}", file("ca")))
+        .await;
+    assert!(members.contains(", started, "), "{members}");
+    let untrusted = format!("put a 1 --cacert {}", file("p521"));
+    ctl.fails(&untrusted, 1, "pass that CA").await;
+    ctl.ok("put a 1 --insecure-skip-tls-verify").await;
+}
+
+#[tokio::test]
+async fn v2_commands_do_not_change_bytes_silently() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    let start = ctl.set("/start").await;
+    for pair in [[&b"/value"[..], b"a\xff\xe2\x80b"], [b"/dir/\xfe", b"text"]] {
+        let mut put = ctl.command("put");
+        Running::start(put.args(pair.map(OsStr::from_bytes)))
+            .exits(0)
+            .await;
+    }
+    let output = ctl.command("get /value").output().await.expect("it runs");
+    assert_eq!(output.stdout, b"a\xff\xe2\x80b\n");
+    assert_eq!(output.stderr, b"");
+    for lossy in [
+        "-o json get /value",
+        "ls /dir",
+        "tree",
+        &format!("watch /value --after-index {start}"),
+    ] {
+        ctl.fails(lossy, 0, "not UTF-8").await;
+    }
+    ctl.ok("set /real \u{fffd}").await;
+    for exact in ["-o json get /real", "ls"] {
+        assert_eq!(ctl.spawn(exact).exits(0).await.stderr, "");
+    }
+}
+
+#[tokio::test]
+async fn a_v2_role_shows_its_v3_ranges() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    ctl.ok("role add app").await;
+    ctl.ok("role grant app --read --path /v2/*").await;
+    ctl.ok("role grant-permission app readwrite --prefix v3/")
+        .await;
+    let range = "[v3/, v30) (prefix v3/)";
+    assert_eq!(
+        ctl.ok("role get app").await,
+        format!("Role: app\nKV Read:\n\t/v2/*\n\tv3: {range}\nKV Write:\n\tv3: {range}\n")
+    );
+    let roles = ctl.json("role list").await;
+    assert_eq!(roles["roles"][0]["permissions"]["v3"]["write"][0], range);
+}
+
+#[tokio::test]
+async fn help_and_completion_cover_both_apis() {
+    for (arguments, expected) in [
+        ("--help", ["updatedir", "compaction"]),
+        ("get --help", ["--quorum", "--from-key"]),
+        ("--api v3 get --help", ["RANGE_END", "--cacert"]),
+        (
+            "completion bash",
+            ["grant-permission", "--print-value-only"],
+        ),
+    ] {
+        let mut help = Running::start(Command::new(PROGRAM).env_clear().args(arguments.split(' ')));
+        let text = help.exits(0).await.stdout;
+        assert!(expected.iter().all(|it| text.contains(it)), "{text}");
+    }
+}

@@ -1,0 +1,137 @@
+//! The v3 commands while members fail and tokens expire.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use super::Ctl;
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
+
+#[tokio::test]
+async fn a_write_gets_past_a_dead_or_frozen_first_endpoint() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let leader = cluster.leader().await;
+    let (victim, mut addresses) = ((leader + 1) % 3, cluster.addresses());
+    addresses.swap(0, victim);
+    let ctl = Ctl::new(&addresses);
+    cluster.put_to_sleep(victim).await;
+    ctl.ok("put a 1").await;
+    cluster.kill(victim);
+    ctl.ok("put a 2").await;
+    assert_eq!(ctl.json("--api v3 get a").await["kvs"][0]["version"], 2);
+    let health = ctl
+        .spawn("endpoint health --command-timeout 3s")
+        .exits(1)
+        .await;
+    assert!(
+        health
+            .stderr
+            .contains(&format!("{} is unhealthy", addresses[0]))
+    );
+
+    cluster.kill(leader);
+    let stale = ctl.ok("get a --consistency s").await;
+    assert!(stale.is_empty() || stale.starts_with("a\n"), "{stale}");
+    let members = ctl
+        .spawn("--api v3 member list --command-timeout 3s")
+        .exits(1)
+        .await;
+    assert_eq!(members.stdout.lines().count(), 3, "{members:?}");
+}
+
+#[tokio::test]
+async fn streams_continue_while_members_are_killed_in_turn() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let lease = ctl.json("lease grant 9").await["ID"]
+        .as_i64()
+        .expect("an ID");
+    let mut renewals = ctl.spawn(&format!("lease keep-alive {lease:x}"));
+    let mut holder = ctl.spawn("--api v3 lock --ttl 20 job");
+    let mut watch = ctl.spawn("watch key --rev 1");
+    holder.line().await;
+    for victim in 0..3 {
+        cluster.kill(victim);
+        cluster.leader().await;
+        ctl.ok(&format!("put key {victim}")).await;
+        for expected in ["PUT", "key", &victim.to_string()] {
+            assert_eq!(watch.line().await, expected);
+        }
+        assert!(renewals.line().await.contains("keepalived"));
+        cluster.run(victim);
+        cluster.serves(victim).await;
+    }
+    ctl.ok(&format!("lease revoke {lease:x}")).await;
+    assert!(
+        renewals
+            .exits(0)
+            .await
+            .stdout
+            .ends_with("expired or revoked.\n")
+    );
+    ctl.fails("--api v3 lock --wait 0 job true", 7, "timed out")
+        .await;
+    holder.signal(Signal::INT);
+    holder.exits(0).await;
+    ctl.ok("--api v3 lock --wait 0 job true").await;
+}
+
+#[tokio::test]
+async fn an_expired_token_is_renewed() {
+    let server = TestServer::start(&["--enable-v2=false", "--auth-token-ttl=1"]).await;
+    let ctl = Ctl::new(&[server.address]);
+    ctl.ok("user add root:secret").await;
+    ctl.ok("auth enable").await;
+    // The release comes long after the login, and nothing in between uses the token.
+    let finished = ctl
+        .spawn("-u root:secret lock --ttl 600 job sleep 3")
+        .exits(0)
+        .await;
+    assert_eq!(finished.stderr, "");
+    assert_eq!(ctl.ok("-u root:secret get --prefix job/").await, "");
+}
+
+#[tokio::test]
+async fn v3_holders_take_turns_and_stop_when_their_key_is_deleted() {
+    let server = TestServer::start(&["--enable-v2=false"]).await;
+    let ctl = Ctl::new(&[server.address]);
+    let script = "sleep 100 & echo $QUORATE_FENCING_TOKEN $ETCD_LOCK_KEY; wait";
+    let mut first = ctl.spawn_script("lock --ttl 600 job", script);
+    let line = first.line().await;
+    let (token, key) = line.split_once(' ').expect("two words");
+    let mut second = ctl.spawn_script("lock job", "echo $QUORATE_FENCING_TOKEN");
+    while ctl.json("get --prefix job/").await["count"] != 2 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(second.child.try_wait().expect("a child").is_none());
+    ctl.ok(&format!("del {key}")).await;
+    assert!(first.exits(6).await.stderr.contains("lost the lock"));
+    let number = |text: &str| text.parse::<u64>().expect("a token");
+    assert!(number(&second.line().await) > number(token));
+}
+
+#[tokio::test]
+async fn a_lock_that_v2_uses_still_excludes_v2_holders() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    let mut holder = ctl.spawn("lock job");
+    holder.line().await;
+    // Without `--`, only v3 accepts the line.
+    ctl.fails("lock --wait 0 job true", 7, "/_locks/job").await;
+    let with_variable =
+        |arguments| super::Running::start(ctl.command(arguments).env("ETCDCTL_API", "3"));
+    with_variable("lock --wait 0 job -- true").exits(7).await;
+    ctl.ok("--api v3 lock --wait 0 job true").await;
+    holder.signal(Signal::INT);
+    holder.exits(0).await;
+
+    let mut both = with_variable("lock job");
+    assert!(both.line().await.starts_with("job/"));
+    ctl.fails("lock --wait 0 job -- true", 7, "/_locks/job")
+        .await;
+    ctl.fails("--api v3 lock --wait 0 job true", 7, "job/")
+        .await;
+    with_variable("lock unused -- true").exits(0).await;
+    assert_eq!(ctl.ok("ls /_locks").await, "/_locks/job\n");
+}
