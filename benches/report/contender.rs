@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use quorate::load::{Api, Generator, Plan};
-use quorate_benches::cluster::Cluster;
+use quorate_benches::cluster::{Cluster, Site};
 use quorate_benches::load::generator;
 use quorate_benches::server::{Server, quorate_binary};
 
@@ -48,9 +48,38 @@ impl Contender {
         members: usize,
         flags: &[&str],
     ) -> io::Result<Self> {
+        Self::start_at(&Site::LOOPBACK, name, program, members, flags)
+    }
+
+    /// quorate and the etcd for v3 workloads, in that order.
+    pub(crate) fn v3_pair(
+        settings: &Settings,
+        members: usize,
+        site: &Site,
+    ) -> io::Result<[Self; 2]> {
+        let quorate = settings.quorate.clone().map_or_else(quorate_binary, Ok)?;
+        let etcd = &settings.etcd3;
+        let flags = [
+            "--enable-v2=true",
+            "--log-level=error",
+            "--quota-backend-bytes=8589934592",
+        ];
+        Ok([
+            Self::start_at(site, "quorate", &quorate, members, &[])?,
+            Self::start_at(site, &etcd_name(etcd)?, etcd, members, &flags)?,
+        ])
+    }
+
+    fn start_at(
+        site: &Site,
+        name: &str,
+        program: &Path,
+        members: usize,
+        flags: &[&str],
+    ) -> io::Result<Self> {
         static STARTED: AtomicU32 = AtomicU32::new(0);
         let directory = STARTED.fetch_add(1, Ordering::Relaxed).to_string();
-        let cluster = Cluster::of_size(members, program, &directory, flags);
+        let cluster = Cluster::at_site(site, members, program, &directory, flags);
         Ok(Self {
             name: name.to_owned(),
             cluster: cluster.map_err(about(program.display()))?,

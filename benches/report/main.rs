@@ -6,14 +6,22 @@
 
 mod chart;
 mod contender;
+mod events;
+mod kubernetes;
+#[cfg(target_os = "linux")]
+mod link;
+#[cfg(target_os = "linux")]
+mod network;
 mod no_op;
 mod overload;
 mod page;
 mod sample;
 mod scaling;
 mod settings;
+mod tool;
 mod v2;
 mod v3;
+mod values;
 
 use std::io;
 use std::process::ExitCode;
@@ -29,6 +37,11 @@ fn main() -> io::Result<ExitCode> {
         return no_op::serve().map(|()| ExitCode::SUCCESS);
     }
     let settings = Settings::parse();
+    #[cfg(target_os = "linux")]
+    if std::env::var_os(network::ISOLATED).is_some() {
+        let result = page::update(&settings, "network", || network::run(&settings));
+        return result.map(|()| ExitCode::SUCCESS);
+    }
     let sections = match settings.sections.as_slice() {
         [] => Section::value_variants(),
         selected => selected,
@@ -37,7 +50,7 @@ fn main() -> io::Result<ExitCode> {
     for &section in sections {
         let (name, started) = (format!("{section:?}").to_lowercase(), Instant::now());
         println!("== {name}");
-        match page::update(&settings, &name, || measure(section, &settings)) {
+        match update(section, &name, &settings) {
             Ok(()) => println!("== {name} took {:.0?}", started.elapsed()),
             Err(error) => {
                 println!("== {name} failed: {error}");
@@ -52,15 +65,21 @@ fn main() -> io::Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
-/// Runs a section and returns its Markdown.
-fn measure(section: Section, settings: &Settings) -> io::Result<String> {
-    match section {
-        Section::V2 => v2::requests(settings),
-        Section::V3 => v3::requests(settings),
-        Section::Pages => v3::pages(settings),
-        Section::Overload => overload::run(settings),
-        Section::Watchers => scaling::watchers(settings),
-        Section::Memory => v2::memory(settings),
-        Section::Keys => scaling::keys(settings),
-    }
+/// Runs a section and saves its Markdown.
+fn update(section: Section, name: &str, settings: &Settings) -> io::Result<()> {
+    let measure = match section {
+        #[cfg(target_os = "linux")]
+        Section::Network => return network::isolate(),
+        Section::Kubernetes => kubernetes::run,
+        Section::Events => events::run,
+        Section::Values => values::run,
+        Section::V2 => v2::requests,
+        Section::V3 => v3::requests,
+        Section::Pages => v3::pages,
+        Section::Overload => overload::run,
+        Section::Watchers => scaling::watchers,
+        Section::Memory => v2::memory,
+        Section::Keys => scaling::keys,
+    };
+    page::update(settings, name, || measure(settings))
 }

@@ -13,6 +13,15 @@ pub(crate) enum Section {
     V2,
     /// The same for v3, under etcd's benchmark tool
     V3,
+    /// Three members with added network and disk latency
+    #[cfg(target_os = "linux")]
+    Network,
+    /// The highest rate of Kubernetes updates within 100 ms
+    Kubernetes,
+    /// Watch delivery and lease keepalives
+    Events,
+    /// Time, disk writes and memory for values of 4 KiB
+    Values,
     /// A page of 500 keys in a small and a large store
     Pages,
     /// An open loop at up to twice the sustainable rate

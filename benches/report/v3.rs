@@ -1,17 +1,17 @@
 //! The v3 API: requests under etcd's own benchmark tool, and the cost of a page by store size.
 
 use std::io;
-use std::process::Command;
 
 use quorate::load::{Api, Plan, Workload};
 
 use crate::chart::Chart;
-use crate::contender::{Contender, about, etcd_name};
+use crate::contender::{Contender, etcd_name};
 use crate::page::{count, method, table};
 use crate::sample::Metric::{Cpu, P50, P99, Rate};
-use crate::sample::{Sample, interleave};
+use crate::sample::interleave;
 use crate::scaling::SCATTER;
 use crate::settings::Settings;
+use crate::tool;
 
 pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
     let etcd = etcd_name(&settings.etcd3)?;
@@ -36,7 +36,15 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
             let label = format!("{size}, {name}");
             println!("{label}");
             let samples = interleave(settings.rounds, &contenders, |contender| {
-                run_tool(settings, contender, name, arguments).map_err(about(&contender.name))
+                let total = settings.v3_requests;
+                let command = format!("{name} --conns=4 --clients=64 --total={total} {arguments}");
+                tool::run(
+                    settings,
+                    contender,
+                    contender.cluster.leader()?,
+                    &command,
+                    total,
+                )
             })?;
             for metric in [Rate, Cpu] {
                 let values = metric.compare(&samples[0], &samples[1]);
@@ -55,56 +63,6 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
         settings.rounds
     );
     Ok([chart.save(settings, "v3")?, table(&heading, &rows), method].join("\n"))
-}
-
-fn run_tool(
-    settings: &Settings,
-    contender: &Contender,
-    name: &str,
-    arguments: &str,
-) -> io::Result<Sample> {
-    let cluster = &contender.cluster;
-    let mut command = Command::new("timeout");
-    command
-        .arg("120")
-        .arg(&settings.etcd_benchmark)
-        .args([name, "--precise", "--conns=4", "--clients=64"])
-        .args(arguments.split(' '))
-        .arg(format!("--endpoints={}", cluster.leader()?.address))
-        .arg(format!("--total={}", settings.v3_requests));
-    let before = cluster.processor_time()?;
-    let output = command.output()?;
-    let cpu = (cluster.processor_time()? - before).as_secs_f64() / settings.v3_requests as f64;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let failed = || {
-        let errors = String::from_utf8_lossy(&output.stderr);
-        io::Error::other(format!(
-            "{command:?} failed ({}): {text}{errors}",
-            output.status
-        ))
-    };
-    if !output.status.success() || text.contains("Error distribution") {
-        return Err(failed());
-    }
-    let after = |label| {
-        let rest = text
-            .lines()
-            .find_map(|line| line.trim().strip_prefix(label))?;
-        rest.split_whitespace().next()?.parse().ok()
-    };
-    // The tool omits a percentile for which it has too few requests.
-    let percentile = |label| {
-        after(label)
-            .or_else(|| after("Slowest:"))
-            .ok_or_else(failed)
-    };
-    Ok(contender.logged(Sample {
-        rate: after("Requests/sec:").ok_or_else(failed)?,
-        p50: percentile("50% in")?,
-        p99: percentile("99% in")?,
-        p999: percentile("99.9% in")?,
-        cpu,
-    }))
 }
 
 pub(crate) fn pages(settings: &Settings) -> io::Result<String> {

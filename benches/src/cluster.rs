@@ -1,8 +1,8 @@
 //! Starts a quorate or etcd cluster of up to three members for a load test.
 
 use std::io;
-use std::net::SocketAddr;
-use std::path::Path;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::server::{Server, etcd_binary, free_address, quorate_binary};
@@ -12,6 +12,42 @@ use crate::server::{Server, etcd_binary, free_address, quorate_binary};
 pub struct Cluster {
     /// The members.
     pub members: Vec<Server>,
+}
+
+/// The network and the disks of a cluster's members.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Site {
+    /// The address on which members listen for their peers.
+    pub listening: Ipv4Addr,
+    /// The address through which their peers reach them.
+    pub advertised: Ipv4Addr,
+    /// The time that is added to each sync. It needs strace.
+    pub sync_delay: Duration,
+}
+
+impl Site {
+    /// No added latency.
+    pub const LOOPBACK: Self = Self {
+        listening: Ipv4Addr::LOCALHOST,
+        advertised: Ipv4Addr::LOCALHOST,
+        sync_delay: Duration::ZERO,
+    };
+
+    /// Returns the program to start. With `-D`, strace leaves the member its process ID.
+    fn wrap(&self, program: &Path, arguments: &mut Vec<String>) -> PathBuf {
+        if self.sync_delay.is_zero() {
+            return program.to_owned();
+        }
+        let (calls, delay) = ("fdatasync,fsync", self.sync_delay.as_micros());
+        let flags = format!(
+            "-Dfqq --seccomp-bpf --output=/dev/null --trace={calls} \
+             --inject={calls}:delay_exit={delay}"
+        );
+        let flags = flags.split(' ').map(str::to_owned);
+        arguments.splice(..0, flags.chain([program.display().to_string()]));
+        "strace".into()
+    }
 }
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -82,23 +118,42 @@ impl Cluster {
     /// # Errors
     /// If the members are not healthy within 30 seconds.
     pub fn of_size(size: usize, program: &Path, name: &str, flags: &[&str]) -> io::Result<Self> {
+        Self::at_site(&Site::LOOPBACK, size, program, name, flags)
+    }
+
+    /// As [`Self::of_size`], with the network and the disks of `site`.
+    ///
+    /// # Errors
+    /// If the members are not healthy within 30 seconds.
+    pub fn at_site(
+        site: &Site,
+        size: usize,
+        program: &Path,
+        name: &str,
+        flags: &[&str],
+    ) -> io::Result<Self> {
         let mut peers = Vec::new();
         for name in NAMES.into_iter().take(size) {
-            peers.push((name, format!("http://{}", free_address()?)));
+            peers.push((name, free_address()?.port()));
         }
-        let all: Vec<_> = peers.iter().map(|(n, url)| format!("{n}={url}")).collect();
+        let url = |port| format!("http://{}:{port}", site.advertised);
+        let all: Vec<_> = peers
+            .iter()
+            .map(|&(n, port)| format!("{n}={}", url(port)))
+            .collect();
         let all = all.join(",");
         let mut members = Vec::new();
-        for (member, url) in &peers {
+        for &(member, port) in &peers {
             let mut arguments = vec![
                 format!("--name={member}"),
-                format!("--listen-peer-urls={url}"),
-                format!("--initial-advertise-peer-urls={url}"),
+                format!("--listen-peer-urls=http://{}:{port}", site.listening),
+                format!("--initial-advertise-peer-urls={}", url(port)),
                 format!("--initial-cluster={all}"),
             ];
             arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
             let name = format!("{name}-{member}");
-            members.push(Server::begin(program.to_owned(), &name, arguments)?);
+            let program = site.wrap(program, &mut arguments);
+            members.push(Server::begin(program, &name, arguments)?);
         }
         for member in &members {
             member.wait_until_healthy()?;

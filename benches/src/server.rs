@@ -151,6 +151,17 @@ impl Server {
         memory(self.child.id(), "VmHWM:")
     }
 
+    /// The bytes that the process has written to files.
+    ///
+    /// # Errors
+    /// If the process is gone.
+    pub fn written(&self) -> io::Result<u64> {
+        let counters = fs::read_to_string(format!("/proc/{}/io", self.child.id()))?;
+        let mut lines = counters.lines();
+        let bytes = lines.find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
+        bytes.ok_or_else(|| io::Error::other("the kernel does not count written bytes"))
+    }
+
     /// The process ID.
     #[must_use]
     pub fn process(&self) -> u32 {

@@ -326,6 +326,7 @@ impl Replica {
                 disk,
                 format_max,
             } => self.on_peer_connected(peer, disk, format_max),
+            Input::RoundTrip { peer, time } => self.raft.set_round_trip(peer, time),
             Input::Removed => self.on_removal_notice(now),
             Input::SetPolicy(policy) => self.on_policy(policy),
             Input::HistoryEvicted { through } => self.store.history_evicted(through),
@@ -407,7 +408,8 @@ impl Replica {
             self.expiry_deadline(),
             self.checkpoint_deadline(),
             self.leader_to_notify().and(self.forwards.deadline()),
-            self.leader_to_ask().and(self.rounds.deadline()),
+            self.leader_to_ask()
+                .and_then(|_| self.rounds.deadline(|| self.raft.read_window())),
             self.leader_to_ask().and(self.member_requests.deadline()),
             self.removal_query_deadline(),
             self.drain_until,

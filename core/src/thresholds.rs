@@ -72,6 +72,13 @@ pub struct Thresholds {
     pub member_requests_max: usize,
     /// The most membership requests queued at the leader. Senders retry further ones.
     pub member_queue_max: usize,
+    /// The least mean time between two overlapping appends or read rounds. They overlap only if
+    /// the round trip is more than twice as long.
+    pub pipeline_gap_min: Duration,
+    /// The most appends to one peer, or read rounds, that are in flight.
+    pub pipeline_depth_max: usize,
+    /// A peer is sent no further batch while this many bytes are unacknowledged.
+    pub pipeline_bytes_max: usize,
 }
 
 impl Default for Thresholds {
@@ -101,6 +108,9 @@ impl Default for Thresholds {
             repair_padding: 32,
             member_requests_max: 16,
             member_queue_max: 64,
+            pipeline_gap_min: Duration::from_micros(250),
+            pipeline_depth_max: 64,
+            pipeline_bytes_max: 8 << 20,
         }
     }
 }
@@ -116,6 +126,7 @@ impl Thresholds {
             &mut self.forward_bytes_per_timeout,
             &mut self.repair_padding,
             &mut self.member_queue_max,
+            &mut self.pipeline_depth_max,
         ] {
             *size = (*size).max(1);
         }

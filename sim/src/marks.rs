@@ -38,6 +38,7 @@ marks! {
     QuorumAtRisk "quorum-at-risk" "a membership change is refused because voters are unavailable",
     LeaderThrottled "leader-throttled" "a write is refused because a checkpoint is too far behind",
     FollowerThrottled "follower-throttled" "a follower delays entries until its checkpoint is done",
+    AppendsPipelined "appends-pipelined" "a leader has five batches in flight to one peer",
     AutoCompacted "auto-compacted" "a leader compacts history by its policy",
     TransferRefused "transfer-refused" "the leader refuses to transfer leadership to a member",
     IndexAdvanced "index-advanced" "an entry raises the v2 index and clears history",

@@ -1,9 +1,12 @@
 //! Shared, immutable byte strings for keys and values, without spare capacity.
 
+use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::borrow::Borrow;
+use core::cmp::Ordering;
 use core::fmt;
+use core::hash::{Hash, Hasher};
 use core::ops::Deref;
 
 use serde::de::{self, Visitor};
@@ -14,14 +17,59 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 ///
 /// It is a two-word handle to an allocation of the exact size, because a slice of a larger buffer
 /// would keep that buffer alive.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Value(Arc<[u8]>);
+#[derive(Clone)]
+pub struct Value(Storage);
+
+/// From this size on, the reference counts have an allocation of their own. Allocators round sizes
+/// up by as much as a quarter, which the counts would cause for a value of exactly 4 KiB.
+const LARGE_BYTES: usize = 2048;
+
+#[derive(Clone)]
+enum Storage {
+    Small(Arc<[u8]>),
+    Large(Arc<Box<[u8]>>),
+}
+
+const _: () = assert!(size_of::<Value>() == 2 * size_of::<usize>());
 
 impl Value {
     /// Copies `bytes`.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Self {
-        Self(Arc::from(bytes))
+        Self(match bytes.len() {
+            ..LARGE_BYTES => Storage::Small(Arc::from(bytes)),
+            _ => Storage::Large(Arc::new(Box::from(bytes))),
+        })
+    }
+}
+
+impl PartialEq for Value {
+    #[inline]
+    fn eq(&self, other: &Self) -> bool {
+        let (left, right): (&[u8], &[u8]) = (self, other);
+        core::ptr::eq(left, right) || left == right
+    }
+}
+
+impl Eq for Value {}
+
+impl PartialOrd for Value {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Value {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        (**self).cmp(other)
+    }
+}
+
+impl Hash for Value {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (**self).hash(state);
     }
 }
 
@@ -34,15 +82,20 @@ impl Default for Value {
 impl Deref for Value {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
-        &self.0
+        match &self.0 {
+            Storage::Small(bytes) => bytes,
+            Storage::Large(bytes) => bytes,
+        }
     }
 }
 
 /// Allows map lookups by bytes without constructing a `Value`. Both have the same order.
 impl Borrow<[u8]> for Value {
+    #[inline]
     fn borrow(&self) -> &[u8] {
-        &self.0
+        self
     }
 }
 
@@ -54,13 +107,13 @@ impl From<&str> for Value {
 
 impl From<Vec<u8>> for Value {
     fn from(bytes: Vec<u8>) -> Self {
-        Self(Arc::from(bytes))
+        Self::new(&bytes)
     }
 }
 
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0.escape_ascii())
+        write!(f, "{}", self.escape_ascii())
     }
 }
 
@@ -74,11 +127,11 @@ impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         // Only the simulator's JSON plans are human-readable; other formats skip the validation.
         if serializer.is_human_readable()
-            && let Ok(text) = str::from_utf8(&self.0)
+            && let Ok(text) = str::from_utf8(self)
         {
             return serializer.serialize_str(text);
         }
-        serializer.serialize_bytes(&self.0)
+        serializer.serialize_bytes(self)
     }
 }
 

@@ -13,6 +13,7 @@ mod log;
 mod membership;
 mod opening;
 mod output;
+mod pipeline;
 mod progress;
 mod quorum;
 mod read;
@@ -51,6 +52,8 @@ use clock::Anchor;
 use durability::Durability;
 use log::{BatchLimits, Log};
 use membership::Configurations;
+use pipeline::RoundTrips;
+pub(crate) use pipeline::{Pace, Window};
 use read::ReadOrigin;
 use reserve::Allowance;
 use retention::Trimming;
@@ -85,6 +88,7 @@ pub struct Raft {
     configurations: Configurations,
     durability: Durability,
     timers: Timers,
+    round_trips: RoundTrips,
     anchor: Anchor,
     /// Cluster time stops here until more entries are applied.
     clock_limit: Option<ClusterTime>,
@@ -140,6 +144,8 @@ impl Raft {
                     Timer::Heartbeat => self.on_heartbeat_timer(now),
                     Timer::Transfer => self.on_transfer_timeout(now),
                     Timer::Seal => self.seal_due = true,
+                    // The next poll sends it.
+                    Timer::Pipeline => {}
                 }
             }
         }
@@ -388,7 +394,7 @@ impl Raft {
         if let Some(write) = self.poll_write(now) {
             return Some(RaftOutput::Persist(write));
         }
-        if let Some((to, message)) = self.poll_message() {
+        if let Some((to, message)) = self.poll_message(now) {
             return Some(RaftOutput::Send { to, message });
         }
         self.poll_commit(self.committed)
@@ -449,7 +455,7 @@ impl Raft {
         let through = if self.disk_full {
             self.through_on_full_disk(persisted)
         } else if self.is_throttled && !self.is_leader() {
-            // The leader sends no further batch until this one is acknowledged.
+            // Without acknowledgements, the leader's window fills and it stops sending.
             persisted
         } else {
             self.log.last().index
@@ -515,14 +521,14 @@ impl Raft {
     }
 
     /// The next message that is ready to send.
-    fn poll_message(&mut self) -> Option<(NodeId, Message)> {
+    fn poll_message(&mut self, now: Instant) -> Option<(NodeId, Message)> {
         self.maybe_begin_round();
         if let Some((to, term, body)) = self.durability.release(self.hard_state) {
             return Some((to, self.message(to, term, body)));
         }
         let (to, body) = self
             .poll_heartbeat()
-            .or_else(|| self.poll_append())
+            .or_else(|| self.poll_append(now))
             .or_else(|| self.poll_heartbeat_reply())
             .or_else(|| self.poll_acknowledgement())
             .or_else(|| self.poll_timeout_now())?;

@@ -109,6 +109,7 @@ impl Raft {
             durability: Durability::new(opening.persisted, opening.hard_state, persisted),
             thresholds: Thresholds::default(),
             timers: Timers::default(),
+            round_trips: Default::default(),
             anchor: Anchor {
                 stamp: log.last_stamp(),
                 at: now,

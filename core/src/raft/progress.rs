@@ -1,13 +1,17 @@
 //! The leader's replication progress for one peer, which determines what to send next.
 
+use alloc::collections::VecDeque;
+
 use crate::ids::Index;
+use crate::raft::Entry;
 use crate::raft::health::Health;
+use crate::raft::pipeline::{Pace, Window};
 use crate::time::Instant;
 
 /// The leader's view of one peer.
 ///
-/// Invariants: `matched < next`, except while the peer is under repair or needs a snapshot; a batch
-/// in flight ends just before `next`.
+/// Invariants: `matched < next`, except while the peer is under repair or needs a snapshot; the
+/// batches in flight are contiguous, end just before `next`, and exist only in `State::Replicate`.
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
     /// The last index known to be durable on the peer and to match the leader's log.
@@ -15,6 +19,9 @@ pub(super) struct Progress {
     /// The first index of the next append.
     next: Index,
     state: State,
+    /// The unacknowledged batches, oldest first.
+    in_flight: VecDeque<InFlight>,
+    pace: Pace,
     /// The last index of a delivered snapshot, until all later entries have been sent.
     catching_up: Option<Index>,
     /// The peer lost synced entries, and does not count toward a quorum until it is repaired.
@@ -39,15 +46,14 @@ pub(super) struct Progress {
     pub(super) health: Health,
 }
 
-/// The replication mode. One batch is in flight at a time, and entries appended meanwhile form the
-/// next one.
+/// The replication mode. While the peer's [`Window`] is full, new entries form the next batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// The point where the logs match is unknown. Send one append and wait for the reply; if it is
     /// lost, the next heartbeat probes again.
     Probe { sent: bool },
     /// The logs match up to `next`.
-    Replicate { in_flight: Option<InFlight> },
+    Replicate,
     /// The peer needs a trimmed entry. Each heartbeat probes it, and a snapshot is requested only
     /// after it responds, because the transfer would be wasted on a peer that is down.
     Snapshot(Sending),
@@ -69,6 +75,7 @@ enum Sending {
 struct InFlight {
     previous: Index,
     through: Index,
+    bytes: usize,
 }
 
 /// The kind of append to send next.
@@ -87,6 +94,8 @@ impl Progress {
             matched: Index::ZERO,
             next,
             state: State::Probe { sent: false },
+            in_flight: VecDeque::new(),
+            pace: Pace::default(),
             catching_up: None,
             repairing: false,
             last_contact,
@@ -148,16 +157,18 @@ impl Progress {
         );
         self.matched = self.matched.min(agreement);
         self.next = agreement.next();
+        self.in_flight.clear();
         self.state = State::Probe { sent: false };
         false
     }
 
-    /// Handles a transport failure, which probably lost the batch in flight. The next heartbeat
+    /// Handles a transport failure, which probably lost the batches in flight. The next heartbeat
     /// probes the peer.
     pub(super) fn on_unreachable(&mut self) {
         self.probed = Index::ZERO;
+        self.in_flight.clear();
         match self.state {
-            State::Replicate { .. } => {
+            State::Replicate => {
                 self.next = self.matched.next();
                 self.state = State::Probe { sent: true };
             }
@@ -176,7 +187,7 @@ impl Progress {
     pub(super) fn is_heartbeat_due(&self, round: u64, quorum_full: bool, trimmed: Index) -> bool {
         let is_busy = match self.state {
             State::Probe { sent } => sent,
-            State::Replicate { in_flight } => in_flight.is_some(),
+            State::Replicate => !self.in_flight.is_empty(),
             State::Snapshot(_) => false,
         };
         self.control_ping && (is_busy || quorum_full || self.health.disk_full)
@@ -196,8 +207,9 @@ impl Progress {
     pub(super) fn on_trimmed(&mut self) {
         match self.state {
             State::Snapshot(_) => {}
-            State::Probe { .. } | State::Replicate { .. } => {
+            State::Probe { .. } | State::Replicate => {
                 self.state = State::Snapshot(Sending::Due);
+                self.in_flight.clear();
                 self.catching_up = None;
             }
         }
@@ -236,22 +248,34 @@ impl Progress {
         match self.state {
             State::Snapshot(Sending::Through(last)) => Some(last),
             State::Snapshot(Sending::Due | Sending::Asked) => None,
-            State::Probe { .. } | State::Replicate { .. } => {
+            State::Probe { .. } | State::Replicate => {
                 self.catching_up.map(|last| last.max(self.matched))
             }
         }
     }
 
-    /// What to send now, if anything.
-    pub(super) fn due(&self, last: Index, committed: Index, round: u64) -> Option<Due> {
+    /// When the window admits new entries or a new commit index. `None` if there is neither, or
+    /// if an acknowledgement must come first.
+    pub(super) fn slot(&self, last: Index, committed: Index, window: Window) -> Option<Instant> {
+        let has_news = self.next <= last || self.sent_committed < committed;
+        if self.state != State::Replicate || !has_news {
+            return None;
+        }
+        if self.in_flight.is_empty() {
+            return Some(Instant::default());
+        }
+        let bytes = || self.in_flight.iter().map(|it| it.bytes).sum::<usize>();
+        (self.in_flight.len() < window.depth && bytes() < window.bytes).then_some(self.pace.next)
+    }
+
+    /// What to send now, if anything. `has_slot` is whether the [`slot`](Self::slot) has come.
+    pub(super) fn due(&self, last: Index, round: u64, has_slot: bool) -> Option<Due> {
         let is_requested = self.ping || self.sent_round < round;
         match self.state {
             State::Probe { sent: false } => Some(Due::Entries),
-            State::Replicate { in_flight: None } if self.next <= last => Some(Due::Entries),
-            State::Replicate { in_flight: None } if self.sent_committed < committed => {
-                Some(Due::Bare)
-            }
-            State::Probe { sent: true } | State::Replicate { .. } | State::Snapshot(_) => {
+            State::Replicate if has_slot && self.next <= last => Some(Due::Entries),
+            State::Replicate if has_slot => Some(Due::Bare),
+            State::Probe { sent: true } | State::Replicate | State::Snapshot(_) => {
                 is_requested.then_some(Due::Bare)
             }
         }
@@ -270,8 +294,14 @@ impl Progress {
         Index(self.next.0 - 1)
     }
 
-    /// Records that an append with `entries` entries from `next` on was sent.
-    pub(super) fn on_sent(&mut self, due: Due, entries: u64, committed: Index, round: u64) {
+    /// Records that a [`slot`](Self::slot) was used.
+    pub(super) fn on_slot_used(&mut self, now: Instant, window: Window) {
+        self.pace.on_sent(now, window);
+    }
+
+    /// Records that an append with the entries `batch`, from `next` on, was sent.
+    pub(super) fn on_sent(&mut self, due: Due, batch: &[Entry], committed: Index, round: u64) {
+        let entries = batch.len() as u64;
         self.ping = false;
         self.control_ping = false;
         self.sent_round = round;
@@ -281,18 +311,18 @@ impl Progress {
                 *sent = true;
                 self.probed = Index(self.next.0 - 1 + entries);
             }
-            (State::Replicate { in_flight }, Due::Entries) => {
-                assert!(
-                    in_flight.is_none() && entries > 0,
-                    "a second batch in flight"
-                );
+            (State::Replicate, Due::Entries) => {
+                assert!(entries > 0, "an empty batch in flight");
                 let previous = Index(self.next.0 - 1);
                 self.next = Index(self.next.0 + entries);
-                let through = Index(self.next.0 - 1);
-                *in_flight = Some(InFlight { previous, through });
+                self.in_flight.push_back(InFlight {
+                    previous,
+                    through: Index(self.next.0 - 1),
+                    bytes: batch.iter().map(Entry::weight).sum(),
+                });
             }
             (State::Snapshot(_), Due::Entries) => panic!("entries to a peer that needs a snapshot"),
-            (State::Probe { .. } | State::Replicate { .. } | State::Snapshot(_), Due::Bare) => {
+            (State::Probe { .. } | State::Replicate | State::Snapshot(_), Due::Bare) => {
                 assert_eq!(entries, 0, "a bare message with entries");
             }
         }
@@ -338,37 +368,29 @@ impl Progress {
             return;
         }
         self.next = self.next.max(through.next());
-        self.state = match self.state {
-            State::Replicate {
-                in_flight: Some(batch),
-            } if batch.through > through => State::Replicate {
-                in_flight: Some(batch),
-            },
-            // The probe's batch may still be in transit, or on its way to the peer's disk. An empty
-            // append behind it finds out whether it was lost.
-            State::Probe { sent: true } if self.probed >= self.next => {
-                let batch = InFlight {
-                    previous: Index(self.next.0 - 1),
-                    through: self.probed,
-                };
-                self.next = self.probed.next();
-                self.ping = true;
-                State::Replicate {
-                    in_flight: Some(batch),
-                }
-            }
-            State::Probe { .. } | State::Replicate { .. } | State::Snapshot(_) => {
-                State::Replicate { in_flight: None }
-            }
-        };
+        let acknowledged = self.in_flight.partition_point(|it| it.through <= through);
+        self.in_flight.drain(..acknowledged);
+        // The probe's batch may still be in transit, or on its way to the peer's disk. An empty
+        // append behind it finds out whether it was lost. Until then it fills the window.
+        if self.state == (State::Probe { sent: true }) && self.probed >= self.next {
+            self.in_flight.push_back(InFlight {
+                previous: Index(self.next.0 - 1),
+                through: self.probed,
+                bytes: usize::MAX / 2,
+            });
+            self.next = self.probed.next();
+            self.ping = true;
+        }
+        self.state = State::Replicate;
     }
 
     /// Marks a snapshot as requested. Returns `false` if it already was.
     fn request_snapshot(&mut self) -> bool {
         match self.state {
             State::Snapshot(Sending::Asked | Sending::Through(_)) => false,
-            State::Snapshot(Sending::Due) | State::Probe { .. } | State::Replicate { .. } => {
+            State::Snapshot(Sending::Due) | State::Probe { .. } | State::Replicate => {
                 self.state = State::Snapshot(Sending::Asked);
+                self.in_flight.clear();
                 true
             }
         }
@@ -378,10 +400,8 @@ impl Progress {
     fn is_requested(&self, refused: Index) -> bool {
         let bare = refused.next() == self.next;
         match self.state {
-            State::Replicate {
-                in_flight: Some(batch),
-            } => bare || refused == batch.previous,
-            State::Probe { .. } | State::Replicate { in_flight: None } => bare,
+            State::Replicate => bare || self.in_flight.iter().any(|it| it.previous == refused),
+            State::Probe { .. } => bare,
             // The log may have been trimmed since the probe was sent.
             State::Snapshot(_) => refused < self.next,
         }

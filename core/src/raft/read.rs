@@ -1,6 +1,7 @@
 //! ReadIndex (thesis §6.4): a read is served at the commit index from when it arrived, once the
 //! leader has confirmed its leadership.
 
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::mem;
 
@@ -19,13 +20,14 @@ pub(super) enum ReadOrigin {
 }
 
 /// The leader's pending reads. A read round confirms with a quorum that this member still leads.
-/// Each round serves all reads that were waiting when it began, and rounds do not overlap.
+/// Each round serves all reads that were waiting when it began. Rounds overlap on a slow network.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reads {
-    /// Reads that arrived after the current round began, so they need a later one. Each peer has at
-    /// most one here, because it batches the reads of its clients.
+    /// Reads that arrived after the latest round began, so they need another one. Each peer has at
+    /// most one here, because the reply to its latest request serves its earlier ones too.
     waiting: Vec<ReadOrigin>,
-    in_flight: Option<Round>,
+    /// The unconfirmed rounds, oldest first. The last one has the number `round`.
+    in_flight: VecDeque<Round>,
     /// The number of the latest round, or 0 before the first.
     round: u64,
 }
@@ -39,7 +41,7 @@ pub(super) struct Round {
 }
 
 impl Reads {
-    /// Queues a read. A peer's new request replaces its waiting one, which it has abandoned.
+    /// Queues a read. A peer's new request replaces its waiting one.
     pub(super) fn push(&mut self, origin: ReadOrigin) {
         if let ReadOrigin::Peer(node, _) = origin {
             let is_same =
@@ -49,29 +51,29 @@ impl Reads {
         self.waiting.push(origin);
     }
 
-    /// Starts a round if reads are waiting and none is in flight, and returns whether it did. For
-    /// linearizability, `committed` must be read after the reads arrived and before the round's
-    /// first message is sent.
-    pub(super) fn maybe_begin(&mut self, committed: Index) -> bool {
-        if self.is_asking() || self.waiting.is_empty() {
+    /// Starts a round if reads are waiting and fewer than `depth` are in flight, and returns
+    /// whether it did. For linearizability, `committed` must be read after the reads arrived and
+    /// before the round's first message is sent.
+    pub(super) fn maybe_begin(&mut self, committed: Index, depth: usize) -> bool {
+        if self.in_flight.len() >= depth || self.waiting.is_empty() {
             return false;
         }
         self.round += 1;
         let origins = mem::take(&mut self.waiting);
-        self.in_flight = Some(Round {
+        self.in_flight.push_back(Round {
             index: committed,
             origins,
         });
         true
     }
 
-    /// Returns the round in flight if it is complete, given that a quorum acknowledged `round`.
+    /// Returns the oldest round if it is complete, given that a quorum acknowledged `round`.
     pub(super) fn finish(&mut self, round: u64) -> Option<Round> {
         assert!(round <= self.round, "round {round} never began");
-        if round < self.round {
+        if self.round - round >= self.in_flight.len() as u64 {
             None
         } else {
-            self.in_flight.take()
+            self.in_flight.pop_front()
         }
     }
 
@@ -89,7 +91,7 @@ impl Reads {
 
     /// Whether a round is in flight.
     pub(super) fn is_asking(&self) -> bool {
-        self.in_flight.is_some()
+        !self.in_flight.is_empty()
     }
 
     /// The number of the latest round.
@@ -118,16 +120,19 @@ impl Raft {
     /// Starts a round for the waiting reads. The leader must first commit an entry of its own term,
     /// because its commit index may be stale until then (thesis §6.4, step 1).
     pub(super) fn maybe_begin_round(&mut self) {
-        let may_begin = self.has_committed_in_term();
+        if !matches!(&self.role, RoleState::Leader(it) if !it.reads.waiting.is_empty()) {
+            return;
+        }
+        let (may_begin, depth) = (self.has_committed_in_term(), self.read_window().depth);
         if let RoleState::Leader(leadership) = &mut self.role
             && may_begin
-            && leadership.reads.maybe_begin(self.committed)
+            && leadership.reads.maybe_begin(self.committed, depth)
         {
             self.maybe_finish_round();
         }
     }
 
-    /// Responds to the reads of the current round once a quorum has acknowledged it.
+    /// Responds to the reads of the rounds that a quorum has acknowledged.
     pub(super) fn maybe_finish_round(&mut self) {
         let RoleState::Leader(leadership) = &mut self.role else {
             return;
@@ -142,9 +147,13 @@ impl Raft {
             }
             leadership.progress.get(&node).map_or(0, Progress::round)
         });
-        let Some(Round { index, origins }) = leadership.reads.finish(through) else {
-            return;
-        };
+        let rounds: Vec<_> = core::iter::from_fn(|| leadership.reads.finish(through)).collect();
+        for round in rounds {
+            self.respond_to_round(round);
+        }
+    }
+
+    fn respond_to_round(&mut self, Round { index, origins }: Round) {
         let term = self.hard_state.term;
         for origin in origins {
             match origin {
@@ -200,13 +209,13 @@ mod tests {
     #[test]
     fn a_read_is_only_served_by_a_later_round() {
         let mut reads = Reads::default();
-        reads.maybe_begin(Index(3));
+        reads.maybe_begin(Index(3), 1);
         assert_eq!(reads.round(), 0, "nothing waits");
         reads.push(ReadOrigin::Own(RequestId(1)));
         reads.push(ReadOrigin::Own(RequestId(2)));
-        reads.maybe_begin(Index(4));
+        reads.maybe_begin(Index(4), 1);
         reads.push(ReadOrigin::Own(RequestId(3)));
-        reads.maybe_begin(Index(9));
+        reads.maybe_begin(Index(9), 1);
         assert_eq!((reads.round(), reads.len()), (1, 3));
 
         assert_eq!(reads.finish(0), None);
@@ -216,7 +225,7 @@ mod tests {
         };
         assert_eq!(reads.finish(1), Some(first));
         assert_eq!(reads.finish(1), None, "served once");
-        reads.maybe_begin(Index(9));
+        reads.maybe_begin(Index(9), 1);
         let second = Round {
             index: Index(9),
             origins: [ReadOrigin::Own(RequestId(3))].into(),
@@ -225,11 +234,23 @@ mod tests {
     }
 
     #[test]
+    fn overlapping_rounds_each_need_their_own_acknowledgement() {
+        let mut reads = Reads::default();
+        for number in 1..=4 {
+            reads.push(ReadOrigin::Own(RequestId(number)));
+            assert_eq!(reads.maybe_begin(Index(number), 3), number <= 3);
+        }
+        let finished = core::iter::from_fn(|| reads.finish(2)).map(|round| round.index);
+        assert!(finished.eq([Index(1), Index(2)]));
+        assert_eq!(reads.len(), 2);
+    }
+
+    #[test]
     fn all_pending_reads_are_returned() {
         let mut reads = Reads::default();
         reads.push(ReadOrigin::Own(RequestId(1)));
         reads.push(ReadOrigin::Peer(NodeId(7), 1));
-        reads.maybe_begin(Index(1));
+        reads.maybe_begin(Index(1), 1);
         reads.push(ReadOrigin::Own(RequestId(2)));
         assert!(reads.into_requests().eq([RequestId(1), RequestId(2)]));
     }
@@ -240,7 +261,7 @@ mod tests {
         reads.push(ReadOrigin::Peer(NodeId(7), 1));
         reads.push(ReadOrigin::Peer(NodeId(8), 1));
         reads.push(ReadOrigin::Peer(NodeId(7), 2));
-        reads.maybe_begin(Index(1));
+        reads.maybe_begin(Index(1), 1);
         let origins = reads.finish(1).map(|round| round.origins);
         let expected = [
             ReadOrigin::Peer(NodeId(8), 1),

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use crate::ids::{Index, LogId, NodeId};
 use crate::protocol::PeerFault;
 use crate::raft::clock::Anchor;
+use crate::raft::pipeline::Window;
 use crate::raft::progress::{Due, Progress};
 use crate::raft::quorum;
 use crate::raft::role::{PendingReply, RoleState};
@@ -201,9 +202,10 @@ impl Raft {
     }
 
     /// The next append that is due to any peer.
-    pub(super) fn poll_append(&mut self) -> Option<(NodeId, MessageBody)> {
+    pub(super) fn poll_append(&mut self, now: Instant) -> Option<(NodeId, MessageBody)> {
         let (last, start) = (self.log.last().index, self.log.start().index);
         let limits = self.batch_limits();
+        let uses_heartbeats = self.uses_heartbeats();
         let RoleState::Leader(leadership) = &mut self.role else {
             return None;
         };
@@ -212,9 +214,22 @@ impl Raft {
             if progress.next() <= start {
                 progress.on_trimmed();
             }
-            let Some(due) = progress.due(last, self.committed, round) else {
+            // Before cluster format 2, a heartbeat would wait behind every batch in flight.
+            let window = match uses_heartbeats {
+                true => self.round_trips.window_to(to, &self.thresholds),
+                false => Window::SINGLE,
+            };
+            let slot = progress.slot(last, self.committed, window);
+            let has_slot = slot.is_some_and(|at| at <= now);
+            if let Some(at) = slot.filter(|_| !has_slot) {
+                self.timers.set_no_later(Timer::Pipeline, at);
+            }
+            let Some(due) = progress.due(last, round, has_slot) else {
                 continue;
             };
+            if has_slot {
+                progress.on_slot_used(now, window);
+            }
             let after = progress.previous(start);
             let previous = self.log.id_at(after).expect("at or after the log's start");
             let through = match due {
@@ -222,7 +237,7 @@ impl Raft {
                 Due::Bare => after,
             };
             let entries = self.log.slice(after, through, limits);
-            progress.on_sent(due, entries.len() as u64, self.committed, round);
+            progress.on_sent(due, &entries, self.committed, round);
             if progress.next() > last {
                 progress.on_sent_all();
             }

@@ -16,15 +16,18 @@ pub(super) enum Timer {
     Transfer,
     /// The log is idle: seal its last batch.
     Seal,
+    /// The next pipelined append may be sent.
+    Pipeline,
 }
 
 impl Timer {
-    pub(super) const ALL: [Self; 5] = [
+    pub(super) const ALL: [Self; 6] = [
         Self::CheckQuorum,
         Self::Election,
         Self::Heartbeat,
         Self::Transfer,
         Self::Seal,
+        Self::Pipeline,
     ];
 }
 
@@ -37,6 +40,11 @@ pub(super) struct Timers {
 impl Timers {
     pub(super) fn set(&mut self, timer: Timer, at: Instant) {
         self.due[timer as usize] = Some(at);
+    }
+
+    pub(super) fn set_no_later(&mut self, timer: Timer, at: Instant) {
+        let due = self.due[timer as usize].get_or_insert(at);
+        *due = at.min(*due);
     }
 
     pub(super) fn clear(&mut self, timer: Timer) {

@@ -9,6 +9,7 @@ use crate::membership::{ClusterFormat, MembershipChange};
 use crate::protocol::{Command, PeerMessage};
 use crate::session::WatchControl;
 use crate::store::{Changes, Filter, HistoryLost, Query, SliceEvents, SliceId, Store, v3};
+use crate::time::Duration;
 
 /// An event for [`Replica::handle_input`](super::Replica::handle_input).
 ///
@@ -233,6 +234,15 @@ pub enum Input {
         watch: WatchId,
         /// The credit to take.
         bytes: u32,
+    },
+    /// The network's latency to a connected peer. Appends and read rounds to a distant peer
+    /// overlap. Any value is safe, and without this input they do not overlap.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    RoundTrip {
+        /// The peer.
+        peer: NodeId,
+        /// The round-trip time, without queueing or processing.
+        time: Duration,
     },
 }
 

@@ -116,7 +116,7 @@ impl Replica {
         let Some(leader) = self.leader_to_ask() else {
             return false;
         };
-        let Some(nonce) = self.rounds.next(now, leader) else {
+        let Some(nonce) = self.rounds.next(now, leader, || self.raft.read_window()) else {
             return false;
         };
         if leader.1 != self.raft.id() {

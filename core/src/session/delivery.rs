@@ -1,8 +1,11 @@
 //! Flow control and pacing of watch events, for both APIs.
 //!
-//! Waking a receiver costs a socket write, however many events it finds. After a delivery to many
-//! receivers, the next one therefore waits a few times as long as their writes take. Requests run
-//! meanwhile, and the events that they cause share one write per receiver.
+//! A message to a receiver costs about the same, however many events it holds. After a delivery of
+//! many messages, the next one therefore waits a few times as long as they take. Requests run
+//! meanwhile, and the events that they cause share one message per watch.
+//!
+//! Waiting helps only while further events arrive. A pause ends early when they stop, and after one
+//! that gathered nothing, the next deliveries are immediate.
 
 use alloc::vec::{Drain, Vec};
 use core::mem;
@@ -10,11 +13,17 @@ use core::mem;
 use crate::store::v3::{Notification, WatchUpdate};
 use crate::time::{Duration, Instant};
 
-/// The pause after a delivery, for each receiver that it woke.
-const PAUSE_PER_RECEIVER: Duration = Duration::from_micros(25);
-/// Shorter pauses, for fewer than a hundred receivers, are skipped.
-const PAUSE_MIN: Duration = Duration::from_micros(2500);
+/// The pause after a delivery, for each of its messages.
+const PAUSE_PER_MESSAGE: Duration = Duration::from_micros(50);
+/// Shorter pauses, for fewer than a hundred messages, are skipped.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// A pause ends when no event has arrived for this fraction of its length, or for the minimum.
+const QUIET_DIVISOR: u32 = 8;
+const QUIET_MIN: Duration = Duration::from_millis(2);
+/// The pauses that are skipped after one that gathered nothing. Each such pause doubles them.
+const SKIPS_MIN: u32 = 4;
+const SKIPS_MAX: u32 = 32;
 
 /// The credit that the reader of one watch has yet to return.
 #[derive(Clone, Copy, Debug)]
@@ -82,26 +91,60 @@ impl<T> Outbox<T> {
 /// Decides when the outboxes of a member, named by `K`, are delivered.
 #[derive(Clone, Debug)]
 pub struct Pacer<K> {
-    pause_per_receiver: Duration,
+    pause_per_message: Duration,
     listed: Vec<K>,
+    gathered: Gathered,
     paused_until: Instant,
+    quiet: Duration,
+    /// The pauses that are still to be skipped, and how many there were at first.
+    skips: u32,
+    backoff: u32,
+}
+
+/// What was queued since the last delivery.
+#[derive(Clone, Copy, Debug, Default)]
+struct Gathered {
+    /// The number of different changes.
+    changes: u32,
+    /// The latest change, when it arrived, and its items so far.
+    latest: (u64, Instant, usize),
+    /// The most items of one change. A v3 stream has a message for each.
+    widest: usize,
+    /// Whether a change arrived early enough in a pause for another one to follow.
+    has_waited: bool,
 }
 
 impl<K> Default for Pacer<K> {
     fn default() -> Self {
-        Self::new(PAUSE_PER_RECEIVER)
+        Self::new(PAUSE_PER_MESSAGE)
     }
 }
 
 impl<K> Pacer<K> {
-    /// A pacer that pauses this long for each receiver that it has woken.
+    /// A pacer that pauses this long for each message of a delivery.
     #[must_use]
-    pub fn new(pause_per_receiver: Duration) -> Self {
+    pub fn new(pause_per_message: Duration) -> Self {
         Self {
-            pause_per_receiver,
+            pause_per_message,
             listed: Vec::new(),
+            gathered: Gathered::default(),
             paused_until: Instant::default(),
+            quiet: Duration::ZERO,
+            skips: 0,
+            backoff: 0,
         }
+    }
+
+    /// Announces that the next `items` are events of one change, named by its index or revision.
+    pub fn on_change(&mut self, now: Instant, change: u64, items: usize) {
+        let gathered = &mut self.gathered;
+        if gathered.changes == 0 || gathered.latest.0 != change {
+            gathered.changes = gathered.changes.saturating_add(1);
+            gathered.latest.2 = 0;
+        }
+        gathered.latest = (change, now, gathered.latest.2 + items);
+        gathered.widest = gathered.widest.max(gathered.latest.2);
+        gathered.has_waited |= now + self.quiet < self.paused_until;
     }
 
     /// Queues an item that uses `cost` credit, and returns the items to deliver at once.
@@ -127,10 +170,19 @@ impl<K> Pacer<K> {
     /// The receivers whose outboxes are due, unless the pause after the last delivery is running.
     pub fn poll(&mut self, now: Instant) -> Option<Drain<'_, K>> {
         self.deadline().filter(|&at| at <= now)?;
-        let receivers = u32::try_from(self.listed.len()).unwrap_or(u32::MAX);
-        let pause = (self.pause_per_receiver * receivers).min(PAUSE_MAX);
+        let gathered = mem::take(&mut self.gathered);
+        let messages = u32::try_from(self.listed.len().max(gathered.widest)).unwrap_or(u32::MAX);
+        let pause = (self.pause_per_message * messages).min(PAUSE_MAX);
         if pause >= PAUSE_MIN {
-            self.paused_until = now + pause;
+            if gathered.changes > 1 {
+                (self.skips, self.backoff) = (0, 0);
+            } else if gathered.has_waited {
+                self.backoff = (2 * self.backoff).clamp(SKIPS_MIN, SKIPS_MAX);
+                self.skips = self.backoff;
+            }
+            self.paused_until = if self.skips == 0 { now + pause } else { now };
+            self.quiet = QUIET_MIN.max(pause / QUIET_DIVISOR);
+            self.skips = self.skips.saturating_sub(1);
         }
         Some(self.listed.drain(..))
     }
@@ -138,7 +190,8 @@ impl<K> Pacer<K> {
     /// When [`poll`](Self::poll) has work.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        (!self.listed.is_empty()).then_some(self.paused_until)
+        (!self.listed.is_empty())
+            .then(|| self.paused_until.min(self.gathered.latest.1 + self.quiet))
     }
 }
 
@@ -146,12 +199,14 @@ impl Pacer<u64> {
     /// As [`push`](Self::push), for a v3 stream. Only events wait, because credit bounds only them.
     pub fn push_v3<'a>(
         &mut self,
+        now: Instant,
         outbox: &'a mut Outbox<Notification>,
         notification: Notification,
     ) -> Option<Drain<'a, Notification>> {
         let WatchUpdate::Events(batch) = &notification.update else {
             return Some(outbox.take_with(notification));
         };
+        self.on_change(now, batch.revision().cast_unsigned(), 1);
         let cost = batch.credit();
         self.push(notification.stream, outbox, notification, cost)
     }
@@ -161,20 +216,60 @@ impl Pacer<u64> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_wide_delivery_delays_the_next_one_until_half_the_credit_is_used() {
-        let (mut pacer, start) = (Pacer::default(), Instant(0));
-        let mut outboxes = alloc::vec![Outbox::new(6); 100];
+    /// Queues `change` for a hundred receivers.
+    fn publish(pacer: &mut Pacer<usize>, outboxes: &mut [Outbox<u64>], now: Instant, change: u64) {
+        pacer.on_change(now, change, outboxes.len());
         for (receiver, outbox) in outboxes.iter_mut().enumerate() {
-            assert!(pacer.push(receiver, outbox, 'a', 1).is_none());
+            assert!(pacer.push(receiver, outbox, change, 1).is_none());
         }
-        for receiver in pacer.poll(start).expect("nothing was delivered before") {
-            assert!(outboxes[receiver].take_due().eq(['a']));
+    }
+
+    /// Delivers at the deadline. Returns that time and the number of events per receiver.
+    fn deliver(
+        pacer: &mut Pacer<usize>,
+        outboxes: &mut [Outbox<u64>],
+        now: Instant,
+    ) -> (Instant, usize) {
+        let due = pacer.deadline().expect("events are queued").max(now);
+        let receivers = pacer.poll(due).expect("they are due");
+        let counts = receivers.map(|receiver| outboxes[receiver].take_due().len());
+        (due, counts.max().unwrap_or(0))
+    }
+
+    #[test]
+    fn a_stream_of_changes_is_gathered_for_a_whole_pause() {
+        let (mut pacer, mut outboxes) = (Pacer::default(), alloc::vec![Outbox::new(64); 100]);
+        let start = Instant(1);
+        publish(&mut pacer, &mut outboxes, start, 0);
+        assert_eq!(deliver(&mut pacer, &mut outboxes, start), (start, 1));
+        for change in 1..10 {
+            let now = start + PAUSE_MIN / 10 * change;
+            publish(&mut pacer, &mut outboxes, now, change.into());
+            assert!(pacer.poll(now).is_none());
         }
-        assert!(pacer.push(0, &mut outboxes[0], 'b', 2).is_none());
-        assert_eq!(pacer.deadline(), Some(start + PAUSE_MIN));
-        assert!(pacer.poll(start).is_none());
-        let urgent = pacer.push(0, &mut outboxes[0], 'c', 1);
+        let delivery = deliver(&mut pacer, &mut outboxes, start);
+        assert_eq!(delivery, (start + PAUSE_MIN, 9));
+    }
+
+    #[test]
+    fn a_writer_that_waits_for_each_delivery_is_rarely_delayed() {
+        let (mut pacer, mut outboxes) = (Pacer::default(), alloc::vec![Outbox::new(64); 100]);
+        let (mut now, mut delays) = (Instant(1), 0);
+        for change in 0..1000 {
+            publish(&mut pacer, &mut outboxes, now, change);
+            let (due, _) = deliver(&mut pacer, &mut outboxes, now);
+            assert!(due.since(now) <= QUIET_MIN);
+            delays += u32::from(due > now);
+            now = due + PAUSE_MIN / 10;
+        }
+        assert!(delays < 40, "{delays}");
+    }
+
+    #[test]
+    fn events_do_not_wait_once_they_use_half_the_credit() {
+        let (mut pacer, mut outbox) = (Pacer::default(), Outbox::new(6));
+        assert!(pacer.push(0, &mut outbox, 'b', 2).is_none());
+        let urgent = pacer.push(0, &mut outbox, 'c', 1);
         assert!(urgent.is_some_and(|items| items.eq(['b', 'c'])));
     }
 }

@@ -1,22 +1,25 @@
 //! One call of the v3 Watch service: watch IDs, the order of responses, and revocation.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::mem;
 
 use super::permit::{Credentials, Denial, Need};
+use super::responses::{CancelReason, Responses, WatchOptions, WatchResponse};
 use super::watch_set::{StreamLimits, WatchLink, WatchSet};
 use crate::ids::{Index, V3Revision};
 use crate::protocol::{EndReason, RequestError};
-use crate::store::v3::{Batch, KeyRange, Notification, Watch, WatchUpdate};
+use crate::store::v3::{KeyRange, Notification, Watch, WatchUpdate};
 
 /// The memory of a watch besides its keys: its cursor, its index entries and a few unread events.
 const WATCH_BYTES: usize = 2048;
 
 /// The state of one stream.
 ///
-/// After each input, [`poll`](Self::poll) until it returns `None`. Pass further inputs only while
-/// the client reads: its watches then run out of credit, and later catch up from history.
+/// After each input, [`poll`](Self::poll) until it returns `None`. Notifications that are ready
+/// together may be passed first, while the session [`can_combine`](Self::can_combine) them. Pass
+/// further inputs only while the client reads: its watches then run out of credit, and later catch
+/// up from history.
 #[derive(Clone, Debug)]
 pub struct WatchSession {
     set: WatchSet,
@@ -30,81 +33,7 @@ pub struct WatchSession {
     deferred: Option<Deferred>,
     /// The version of the users and roles against which the created watches were checked.
     checked: Option<Index>,
-    responses: VecDeque<WatchResponse>,
-}
-
-/// The fields of a create request besides the filter.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct WatchOptions {
-    /// The watch's ID, or 0 to have one assigned.
-    pub id: i64,
-    /// Whether events include the previous state.
-    pub prev_kv: bool,
-    /// Whether large responses are split.
-    pub fragment: bool,
-    /// Whether the watch gets periodic progress while it is idle.
-    pub progress_notify: bool,
-}
-
-/// A message to the client.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum WatchResponse {
-    /// The oldest unanswered create request has succeeded.
-    Created {
-        /// The watch's ID.
-        id: i64,
-        /// The member's revision at that moment.
-        revision: V3Revision,
-    },
-    /// The oldest unanswered create request has failed.
-    Rejected(CancelReason),
-    /// The next events of a watch.
-    Events {
-        /// The watch's ID.
-        id: i64,
-        /// The options of its create request.
-        options: WatchOptions,
-        /// At least one event.
-        batch: Batch,
-    },
-    /// All events through a revision have been sent.
-    Progress {
-        /// The watch's ID, or [`WatchSet::ALL`].
-        id: i64,
-        /// The revision.
-        revision: V3Revision,
-    },
-    /// A watch has ended, and its ID is free.
-    Canceled {
-        /// The watch's ID.
-        id: i64,
-        /// Why it ended.
-        reason: CancelReason,
-    },
-    /// The member is stopping. End the whole stream, which clients retry, unlike a cancellation.
-    Stopped,
-}
-
-/// Why a watch was rejected or canceled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum CancelReason {
-    /// The client canceled it.
-    Requested,
-    /// Its next revision is below this one, the oldest that is available.
-    Compacted(i64),
-    /// History is unreadable. As after a compaction, the client must list the keys again.
-    HistoryLost,
-    /// The client may not read its keys.
-    Denied(Denial),
-    /// No key can be in its range.
-    EmptyRange,
-    /// Its ID is in use or reserved.
-    DuplicateId,
-    /// The member or the stream has reached a limit.
-    Busy,
+    responses: Responses,
 }
 
 #[derive(Clone, Debug)]
@@ -134,7 +63,7 @@ impl WatchSession {
             creating: 0,
             deferred: None,
             checked: None,
-            responses: VecDeque::new(),
+            responses: Responses::new(limits),
         }
     }
 
@@ -142,6 +71,12 @@ impl WatchSession {
     #[must_use]
     pub const fn accepts_requests(&self) -> bool {
         self.deferred.is_none()
+    }
+
+    /// Whether another notification may be passed in before the waiting responses are polled.
+    #[must_use]
+    pub const fn can_combine(&self) -> bool {
+        self.responses.has_capacity()
     }
 
     /// The number of watches, including those that are being created.
@@ -159,7 +94,7 @@ impl WatchSession {
     /// The memory that the member needs for this stream's watches and their unread events.
     #[must_use]
     pub const fn held_bytes(&self) -> usize {
-        self.watches_bytes + self.set.extra_credit()
+        self.watches_bytes + self.set.extra_credit() + self.responses.credit()
     }
 
     /// Whether [`trim_credit`](Self::trim_credit) has work.
@@ -208,7 +143,7 @@ impl WatchSession {
                 self.watches.insert(id, watch);
                 self.creating += 1;
             }
-            Err(RequestError::Stopping) => self.responses.push_back(WatchResponse::Stopped),
+            Err(RequestError::Stopping) => self.responses.push(WatchResponse::Stopped),
             Err(_) => self.defer(Deferred::Reject(CancelReason::Busy)),
         }
     }
@@ -270,20 +205,18 @@ impl WatchSession {
             WatchUpdate::Events(batch) => {
                 if let Some(watch) = self.watches.get_mut(&id) {
                     watch.is_idle = false;
-                    let options = watch.options;
-                    self.responses
-                        .push_back(WatchResponse::Events { id, options, batch });
+                    self.responses.push_events(id, watch.options, batch);
                 }
             }
             WatchUpdate::Progress { revision } => {
                 self.responses
-                    .push_back(WatchResponse::Progress { id, revision });
+                    .push(WatchResponse::Progress { id, revision });
             }
             WatchUpdate::Compacted { compact_revision } => {
                 self.end(link, id, CancelReason::Compacted(compact_revision));
             }
             WatchUpdate::Ended(EndReason::Stopping) => {
-                self.responses.push_back(WatchResponse::Stopped);
+                self.responses.push(WatchResponse::Stopped);
             }
             WatchUpdate::Ended(EndReason::Busy) => self.end(link, id, CancelReason::Busy),
             WatchUpdate::Ended(EndReason::HistoryLost | EndReason::Cleared { .. }) => {
@@ -296,12 +229,12 @@ impl WatchSession {
     pub fn poll(&mut self, link: &impl WatchLink) -> Option<WatchResponse> {
         match self.deferred.take_if(|_| self.creating == 0) {
             Some(Deferred::Reject(reason)) => {
-                self.responses.push_back(WatchResponse::Rejected(reason));
+                self.responses.push(WatchResponse::Rejected(reason));
             }
             Some(Deferred::Cancel(id)) => self.end(link, id, CancelReason::Requested),
             None => {}
         }
-        self.responses.pop_front()
+        self.responses.pop()
     }
 
     /// Makes etcd's checks in etcd's order, and returns the ID of the new watch.
@@ -349,8 +282,7 @@ impl WatchSession {
         }
         watch.is_created = true;
         self.creating -= 1;
-        self.responses
-            .push_back(WatchResponse::Created { id, revision });
+        self.responses.push(WatchResponse::Created { id, revision });
     }
 
     fn end(&mut self, link: &impl WatchLink, id: i64, reason: CancelReason) {
@@ -359,7 +291,7 @@ impl WatchSession {
         };
         self.watches_bytes -= Self::watch_bytes(&watch.keys);
         self.set.cancel(link, id);
-        self.responses.push_back(if watch.is_created {
+        self.responses.push(if watch.is_created {
             WatchResponse::Canceled { id, reason }
         } else {
             self.creating -= 1;

@@ -2,14 +2,17 @@
 //!
 //! As a disk fills up, the [`Reclaimer`] first evicts history, then reports pressure and has the
 //! tables rewritten. If an allocation fails all the same, [`FullDisk`] releases the reserve and
-//! has writes refused. [`QuotaAlarm`] reports on the limit for live data.
+//! has writes refused. [`QuotaAlarm`] reports on the limit for live data. While space is
+//! plentiful, [`MergePolicy`] uses some of it to write less.
 
 mod alarm;
 mod full_disk;
+mod merge;
 mod reclaim;
 
 pub use alarm::QuotaAlarm;
 pub use full_disk::FullDisk;
+pub use merge::MergePolicy;
 pub use reclaim::{Eviction, Reclaimer, Usage};
 
 use crate::config::Config;

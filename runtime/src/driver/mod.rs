@@ -311,6 +311,10 @@ impl Driver {
                 self.on_hash_message(now, from, message);
                 drop(permit);
             }
+            Arrival::RoundTrip { peer, time } => {
+                self.replica
+                    .handle_input(now, Input::RoundTrip { peer, time });
+            }
             Arrival::Removed => self.replica.handle_input(now, Input::Removed),
             Arrival::Join { joiner, reply } => self.on_join(now, joiner, reply),
             // Another member responded first.
@@ -409,7 +413,7 @@ impl Driver {
                 self.pending.answer(request, result, age);
             }
             Output::Watching { watch, header } => self.streams.begin(watch, header),
-            Output::Notify { watches, event } => self.streams.notify(&watches, event),
+            Output::Notify { watches, event } => self.streams.notify(now, &watches, event),
             Output::Progress { watch, next } => self.streams.mark(watch, next),
             Output::WatchEnd {
                 watch,
@@ -432,7 +436,7 @@ impl Driver {
                     transport.send(to, message);
                 }
             }
-            Output::WatchUpdate(notification) => self.streams.notify_v3(notification),
+            Output::WatchUpdate(notification) => self.streams.notify_v3(now, notification),
             Output::Impairment(impairment) => self.publish_impairment(impairment),
             Output::Free(garbage) => self.workers.free(garbage),
             Output::Fault { peer, fault } => self.on_fault(peer, &fault),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_core::session::{Outbox, Pacer, StreamLimits};
 use quorate_core::store::v3::Notification;
 use quorate_core::store::{Event, Header};
-use quorate_core::{Duration, Instant, V2Index, WatchId};
+use quorate_core::{Instant, V2Index, WatchId};
 use tokio::sync::mpsc;
 
 use crate::mailbox::watcher::{CREDIT_BYTES, Notice, WatchEnd, WatchItem, Watcher};
@@ -19,7 +19,6 @@ pub(crate) struct WatchStreams {
     last: WatchId,
     pacer: Pacer<WatchId>,
     v3: HashMap<u64, (Outbox<Notification>, mpsc::UnboundedSender<Notification>)>,
-    /// Never pauses, because v3 streams share connections and so their socket writes.
     v3_pacer: Pacer<u64>,
 }
 
@@ -39,7 +38,7 @@ impl WatchStreams {
             last: WatchId::ZERO,
             pacer: Pacer::default(),
             v3: HashMap::new(),
-            v3_pacer: Pacer::new(Duration::ZERO),
+            v3_pacer: Pacer::default(),
         }
     }
 
@@ -52,9 +51,9 @@ impl WatchStreams {
         self.v3.remove(&stream);
     }
 
-    pub(crate) fn notify_v3(&mut self, notification: Notification) {
+    pub(crate) fn notify_v3(&mut self, now: Instant, notification: Notification) {
         if let Some((outbox, channel)) = self.v3.get_mut(&notification.stream) {
-            let due = self.v3_pacer.push_v3(outbox, notification);
+            let due = self.v3_pacer.push_v3(now, outbox, notification);
             due.into_iter()
                 .flatten()
                 .for_each(|it| _ = channel.send(it));
@@ -85,7 +84,8 @@ impl WatchStreams {
     }
 
     /// Queues an event, which all of `watches` share.
-    pub(crate) fn notify(&mut self, watches: &[WatchId], event: Arc<Event>) {
+    pub(crate) fn notify(&mut self, now: Instant, watches: &[WatchId], event: Arc<Event>) {
+        self.pacer.on_change(now, event.id.index().0, watches.len());
         let credits = event.credits(CREDIT_BYTES);
         let notice = Arc::new(Notice::new(event));
         for &watch in watches {
@@ -127,7 +127,8 @@ impl WatchStreams {
 
     /// When [`WatchStreams::deliver`] has work, if that is after the current round.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.pacer.deadline()
+        let deadlines = [self.pacer.deadline(), self.v3_pacer.deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     fn queue(&mut self, watch: WatchId, item: WatchItem, credits: u32) {

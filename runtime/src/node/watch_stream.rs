@@ -59,6 +59,16 @@ impl WatchChannel {
         self.updates.recv().await
     }
 
+    /// As [`WatchChannel::recv`], for hand-written futures.
+    pub fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Option<Notification>> {
+        self.updates.poll_recv(context)
+    }
+
+    /// The next notification, if one is ready.
+    pub fn try_recv(&mut self) -> Option<Notification> {
+        self.updates.try_recv().ok()
+    }
+
     fn post(&self, mail: V3Mail) {
         // A driver that has stopped has also closed the queue of updates.
         let _ = self.node.shared.inbox.send(Mail::V3(mail));

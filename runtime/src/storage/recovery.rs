@@ -1,8 +1,10 @@
 //! Verifies a data directory at startup and loads the replica's state from it.
 
 use std::path::Path;
+use std::sync::mpsc;
 use std::thread;
 
+use fjall::Slice;
 use quorate_core::membership::{JoinTicket, Membership};
 use quorate_core::store::Store;
 use quorate_core::wal::{self, LogMismatch, Recovered, Tail, Wal, WalError};
@@ -16,7 +18,10 @@ use crate::storage::directory::{DataDir, wal_error};
 use crate::storage::enrollment::Enrollment;
 use crate::storage::files::{Directory, make_directory};
 use crate::storage::history;
-use crate::storage::tables::{Tables, verify};
+use crate::storage::tables::{Tables, TablesError, verify};
+
+/// The rows that pass between the two threads of [`load`] at a time.
+const BATCH_BYTES: usize = 256 << 10;
 
 pub(crate) struct RecoveredState {
     pub(crate) opening: Opening,
@@ -127,8 +132,35 @@ fn open_tables(directory: &Path) -> Result<(Store, Tables), StartError> {
 
 /// Loads the store from the tables.
 pub(crate) fn load(tables: &Tables) -> Result<Store, String> {
+    // Reading the files and building the store take about equally long, so they overlap.
+    thread::scope(|scope| {
+        let (sender, batches) = mpsc::sync_channel(4);
+        scope.spawn(move || {
+            let mut rows = tables.rows().peekable();
+            while rows.peek().is_some() {
+                let (mut batch, mut bytes) = (Vec::new(), 0);
+                while bytes < BATCH_BYTES
+                    && let Some(row) = rows.next()
+                {
+                    bytes += row
+                        .as_ref()
+                        .map_or(BATCH_BYTES, |it| it.0.len() + it.1.len());
+                    batch.push(row);
+                }
+                if sender.send(batch).is_err() {
+                    return;
+                }
+            }
+        });
+        load_rows(batches.into_iter().flatten())
+    })
+}
+
+fn load_rows(
+    rows: impl Iterator<Item = Result<(Slice, Slice), TablesError>>,
+) -> Result<Store, String> {
     let mut broken = None;
-    let rows = tables.rows().map_while(|row| match row {
+    let rows = rows.map_while(|row| match row {
         Ok(row) => Some(row),
         Err(error) => {
             broken = Some(error.what);

@@ -37,6 +37,8 @@ const INCOMING_BYTES_ALL: u64 = 4 << 20;
 /// The initial round-trip estimate, for a data center. With the default of 333 ms, a lost first
 /// packet would be retransmitted late.
 const INITIAL_ROUND_TRIP_MILLIS: u64 = 20;
+/// With the default of 12 KB, the first writes after a reconnect take several round trips.
+const INITIAL_WINDOW_BYTES: u64 = 64 << 10;
 /// Time for a removed member to verify this member's hello, without which it would not believe
 /// the refusal that follows.
 const HELLO_DELIVERY: Duration = Duration::from_millis(500);
@@ -48,6 +50,8 @@ const _: () = assert!(UNPROVED_BYTES < RECEIVE_BYTES);
 /// The settings for both incoming and outgoing connections.
 pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
+    let mut cubic = CubicConfig::default();
+    cubic.initial_window(INITIAL_WINDOW_BYTES);
     let idle = IdleTimeout::try_from(limits.idle_max).ok();
     config
         .max_concurrent_uni_streams(VarInt::from_u32(STREAMS_ONE_WAY))
@@ -59,7 +63,7 @@ pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
         .keep_alive_interval(Some(limits.keep_alive))
         .initial_rtt(Duration::from_millis(INITIAL_ROUND_TRIP_MILLIS))
         .datagram_receive_buffer_size(None)
-        .congestion_controller_factory(Arc::new(CubicConfig::default()))
+        .congestion_controller_factory(Arc::new(cubic))
         .enable_segmentation_offload(limits.segmentation_offload);
     Arc::new(config)
 }

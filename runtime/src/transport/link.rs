@@ -43,12 +43,12 @@ pub(super) const RECEIVE_BYTES: u32 = 32 << 20;
 /// The send window: bytes sent and not yet acknowledged.
 pub(super) const SEND_BYTES: u64 = 32 << 20;
 /// Streams of forwarded messages at a time, plus `p` and `r`.
-pub(super) const STREAMS_ONE_WAY: u32 = 67;
+pub(super) const STREAMS_ONE_WAY: u32 = 515;
 /// The limit on bidirectional streams, which carry the hello and snapshots.
 pub(super) const STREAMS_BOTH_WAYS: u32 = 4;
 
-/// The most forwarded messages in flight.
-const FORWARDS: usize = 64;
+/// The most forwarded messages in flight. On a slow network, that can be one for each client.
+const FORWARDS: usize = 512;
 /// The most bytes of forwarded messages in flight. It is far below [`SEND_BYTES`], so appends
 /// always have send window.
 const FORWARD_BYTES: usize = 4 << 20;
@@ -326,6 +326,10 @@ impl Link {
             if let Some(node) = self.network.member(self).filter(|_| self.peer.is_listed()) {
                 let seconds = self.connection.rtt().as_secs_f64();
                 metrics.measured(node, &self.peer.name, seconds);
+                // The smoothed time would grow with the load, which is when batching matters most.
+                let time = self.connection.stats().path.min_rtt;
+                let arrival = Arrival::RoundTrip { peer: node, time };
+                self.network.receiver.receive(arrival);
             }
         }
     }

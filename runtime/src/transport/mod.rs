@@ -114,6 +114,8 @@ pub(crate) enum Arrival {
         disk: DiskId,
         format_max: ClusterFormat,
     },
+    /// The shortest round trip on the connection to a member. Sent periodically.
+    RoundTrip { peer: NodeId, time: Duration },
     /// A member reports that this one was removed from the cluster.
     Removed,
     /// A new member asks to claim the ID that was added for its peer URLs.

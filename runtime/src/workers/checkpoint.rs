@@ -57,6 +57,9 @@ pub(crate) struct Checkpointer {
     is_short: bool,
     reclaimer: SpaceManager,
     compaction: Compaction,
+    /// The merges so far, and whether the files that the last one replaced are still on disk.
+    merges: usize,
+    has_merged_files: bool,
 }
 
 /// Why a checkpoint failed.
@@ -93,6 +96,8 @@ impl Checkpointer {
             is_short: false,
             reclaimer,
             compaction: Compaction::Background,
+            merges: 0,
+            has_merged_files: false,
         }
     }
 
@@ -127,18 +132,51 @@ impl Checkpointer {
     /// Frees disk space if it is low: first history, then the dead rows in the tables.
     fn reclaim(&mut self) {
         self.reclaimer.make_room(self.summary.slices(), None);
-        // Reopening would abort the snapshots being sent.
-        let Some(tables) = self.tables.as_ref().filter(|tables| !tables.has_views()) else {
+        self.end_merge();
+        self.reclaim_tables();
+        if let Some(tables) = &mut self.tables
+            && self.compaction == Compaction::Paused
+            && !tables.is_merging()
+            && self.reclaimer.should_merge(tables.level0())
+            && let Err(error) = tables.start_merge()
+        {
+            warn!(what = error.what, "cannot start merging the tables");
+            self.reclaimer.merges.on_failure();
+        }
+    }
+
+    fn end_merge(&mut self) {
+        let Some(merged) = self.tables.as_mut().and_then(Tables::take_merged) else {
+            return;
+        };
+        if let Err(error) = merged {
+            warn!(what = error.what, "cannot merge the tables");
+            self.reclaimer.merges.on_failure();
+        }
+        self.merges += 1;
+        self.has_merged_files = true;
+        self.show();
+    }
+
+    /// Does the work that needs the tables to be reopened.
+    fn reclaim_tables(&mut self) {
+        // Reopening would abort the snapshots being sent, or wait for a merge.
+        let is_idle = |tables: &&Tables| !tables.has_views() && !tables.is_merging();
+        let Some(tables) = self.tables.as_ref().filter(is_idle) else {
             return;
         };
         let is_paused = self.compaction == Compaction::Paused;
-        let compaction = match self.reclaimer.policy.pauses_compaction(is_paused) {
+        let compaction = match self.reclaimer.policy.pauses_compaction(is_paused)
+            || self.reclaimer.merges.is_deferring()
+        {
             true => Compaction::Paused,
             false => Compaction::Background,
         };
         if compaction != self.compaction && !tables.is_compaction_stalled() {
             self.compaction = compaction;
-            self.reopen();
+            self.reopen_quietly();
+        } else if self.has_merged_files {
+            self.reopen_quietly();
         }
         if !self.reclaimer.should_rewrite(&self.directory) {
             return;
@@ -265,7 +303,9 @@ impl Checkpointer {
             self.reclaimer.table_bytes = tables.bytes();
             metrics.table_bytes.set(gauge(self.reclaimer.table_bytes));
             metrics.level0.set(gauge(tables.level0()));
-            metrics.compactions.set(gauge(tables.compactions()));
+            metrics
+                .compactions
+                .set(gauge(tables.compactions() + self.merges));
         }
     }
 
@@ -294,6 +334,12 @@ impl Checkpointer {
 
     fn reopen(&mut self) {
         self.driver.metrics.checkpoint.reopened.inc();
+        self.reopen_quietly();
+    }
+
+    /// Reopens the tables without counting that as a fault.
+    fn reopen_quietly(&mut self) {
+        self.has_merged_files = false;
         let Some(tables) = self.tables.take() else {
             return;
         };

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_core::replica::Input;
-use quorate_core::space::{Eviction, Reclaimer, SpaceLimits, Usage};
+use quorate_core::space::{Eviction, MergePolicy, Reclaimer, SpaceLimits, Usage};
 use quorate_core::store::{Changes, SliceInfo};
 use tracing::warn;
 
@@ -23,6 +23,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct SpaceManager {
     pub(super) policy: Reclaimer,
+    pub(super) merges: MergePolicy,
     /// The size of the tables when they were last open.
     pub(super) table_bytes: u64,
     history: Directory,
@@ -41,6 +42,7 @@ impl SpaceManager {
         let limits = SpaceLimits::new(&options.core, &options.wal, options.reserve_bytes);
         Self {
             policy: Reclaimer::new(limits),
+            merges: MergePolicy::new(&options.core),
             table_bytes: 0,
             history,
             space,
@@ -64,6 +66,7 @@ impl SpaceManager {
         };
         usage.table_bytes = self.table_bytes;
         usage.is_full = self.driver.space.is_full.load(Ordering::Relaxed);
+        self.merges.update(usage, self.row_bytes());
         let was_short = self.policy.is_under_pressure();
         if let Some(eviction) = self.policy.make_room(usage, stored, checkpoint)
             && self.evict(&eviction)
@@ -88,13 +91,23 @@ impl SpaceManager {
 
     /// Whether the tables in `directory` are to be rewritten now.
     pub(super) fn should_rewrite(&mut self, directory: &Path) -> bool {
-        let row_bytes = self.driver.space.row_bytes.load(Ordering::Relaxed);
+        let row_bytes = self.row_bytes();
         self.policy.should_rewrite(row_bytes, || {
             let mut usage = measure(&self.space, directory)?;
             // This includes the leftovers of failed compactions.
             usage.table_bytes = disk_usage(directory);
             Some(usage)
         })
+    }
+
+    /// Whether the tables, with `unmerged` checkpoints in them, are to be merged now.
+    pub(super) fn should_merge(&self, unmerged: usize) -> bool {
+        self.merges
+            .is_due(self.table_bytes, self.row_bytes(), unmerged)
+    }
+
+    fn row_bytes(&self) -> u64 {
+        self.driver.space.row_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns whether all slices were deleted.

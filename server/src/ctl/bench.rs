@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use hdrhistogram::Histogram;
 use quorate::client::{parse_bytes, parse_duration};
-use quorate::load::{Api, Generator, Plan, Report, Target, Workload};
+use quorate::load::{Api, Generator, Plan, RateSearch, Report, Target, Workload};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
@@ -30,9 +30,9 @@ const QUANTILES: [(&str, f64); 5] = [
 pub(crate) struct Bench {
     #[arg(default_value = "put")]
     workload: Workload,
-    /// The API to use
-    #[arg(long, default_value = "v2")]
-    api: Api,
+    /// The API to use [default: v2, or v3 for the kubernetes workload]
+    #[arg(long)]
+    api: Option<Api>,
     /// Requests in flight; in v2, each has its own connection
     #[arg(long, default_value_t = 64)]
     clients: usize,
@@ -60,6 +60,12 @@ pub(crate) struct Bench {
     /// Number of watchers in the watch workload
     #[arg(long, default_value_t = 100)]
     watchers: usize,
+    /// Events of the watch workload that may be undelivered; 1 waits for every watcher
+    #[arg(long, default_value_t = 20)]
+    window: u32,
+    /// Compact every second in the kubernetes workload. This discards the history of all keys
+    #[arg(long)]
+    compact: bool,
     /// Allow stale reads instead of linearizable ones
     #[arg(long)]
     local: bool,
@@ -116,6 +122,8 @@ impl Bench {
         plan.duration = self.duration.unwrap_or(plan.duration);
         plan.connections = self.connections;
         plan.watchers = self.watchers;
+        plan.window = self.window;
+        plan.compacts = self.compact;
         plan.rate = self.rate;
         plan.keys = self.keys;
         plan.value_bytes = usize::try_from(self.value_size).unwrap_or(usize::MAX);
@@ -140,7 +148,11 @@ impl Bench {
             RandomState::new().hash_one(0),
         );
         let prefix = format!("{parent}/quorate-bench-{id:016x}");
-        let mut target = Target::new(endpoints, self.api, &prefix);
+        let api = self.api.unwrap_or(match self.workload {
+            Workload::Kubernetes => Api::V3,
+            _ => Api::V2,
+        });
+        let mut target = Target::new(endpoints, api, &prefix);
         target.trust = options.trust()?;
         target.timeout = options.total_timeout;
         if let Some(given) = &options.username {
@@ -175,8 +187,14 @@ impl Bench {
             [&[name.to_owned()][..], &cells].concat()
         };
         let mut rows = vec![row("latency", &report.latency)];
-        if self.rate.is_some() {
+        if self.rate.is_some() || self.workload == Workload::Kubernetes {
             rows.push(row("service time", &report.service_time));
+        }
+        for (name, times) in [
+            ("watch delay", &report.watch_delay),
+            ("list page", &report.page_time),
+        ] {
+            rows.extend((!times.is_empty()).then(|| row(name, times)));
         }
         if *refused > 0 {
             rows.push(row("refusal time", &report.refusal_time));
@@ -203,8 +221,37 @@ fn measure(
         // One write reveals an unsupported API or value size.
         setup.keys = 1;
     }
-    let report = generator.fill(&setup).and_then(|()| generator.run(plan));
+    let report = generator.fill(&setup).and_then(|()| {
+        let is_open_ended = plan.rate.is_none() && plan.requests == u64::MAX;
+        match plan.workload == Workload::Kubernetes && is_open_ended {
+            true => search(&generator, plan.clone()),
+            false => generator.run(plan),
+        }
+    });
     Ok((report, generator.clean_up()))
+}
+
+/// Returns the run at the highest rate that meets the latency limit.
+fn search(generator: &Generator, mut plan: Plan) -> io::Result<Report> {
+    let (mut search, limit) = (RateSearch::default(), RateSearch::LIMIT);
+    while let Some(rate) = search.next_rate() {
+        plan.rate = Some(rate);
+        let report = generator.run(&plan)?;
+        if generator.interrupted.load(Ordering::Relaxed) {
+            return Ok(report);
+        }
+        let error = report
+            .check()
+            .err()
+            .map(|it| printable(&it.to_string()).to_string());
+        let verdict = match search.record(rate, report) {
+            true => format!("p99 and watch delay are under {limit:?}"),
+            false => error.unwrap_or_else(|| format!("p99 or watch delay is over {limit:?}")),
+        };
+        errln!("{rate:.0} updates per second: {verdict}");
+    }
+    let sustained = search.sustained().map(|(_, report)| report.clone());
+    sustained.ok_or_else(|| io::Error::other(format!("no rate met the limit of {limit:?}")))
 }
 
 fn request_failed(error: io::Error) -> Error {
@@ -229,6 +276,8 @@ fn print_json(report: &Report) {
         "unsent": report.unsent,
         "latencyMs": quantiles(&report.latency),
         "serviceTimeMs": quantiles(&report.service_time),
+        "watchDelayMs": quantiles(&report.watch_delay),
+        "listPageMs": quantiles(&report.page_time),
         "refusalTimeMs": quantiles(&report.refusal_time),
     }));
 }

@@ -14,24 +14,23 @@ use tokio::time::Instant;
 
 use super::report::{Report, record};
 
-/// The most undelivered events. etcd's v2 API drops a watcher that is 100 events behind.
-const WINDOW: u32 = 20;
-
 const MARKER: u8 = b'~';
 
 pub(super) struct FanOut {
     watchers: usize,
     window: Semaphore,
+    window_size: u32,
     /// By request number: when the write was due, and how many watchers still lack its event.
     pending: RefCell<BTreeMap<u64, (Instant, usize)>>,
     report: Rc<RefCell<Report>>,
 }
 
 impl FanOut {
-    pub(super) fn new(watchers: usize, report: Rc<RefCell<Report>>) -> Self {
+    pub(super) fn new(watchers: usize, window_size: u32, report: Rc<RefCell<Report>>) -> Self {
         Self {
             watchers,
-            window: Semaphore::new(WINDOW as usize),
+            window: Semaphore::new(window_size as usize),
+            window_size,
             pending: RefCell::default(),
             report,
         }
@@ -62,7 +61,7 @@ impl FanOut {
 
     /// Waits until every event is delivered.
     pub(super) async fn drained(&self) {
-        drop(self.window.acquire_many(WINDOW).await);
+        drop(self.window.acquire_many(self.window_size).await);
     }
 
     fn deliver(&self, number: u64) {

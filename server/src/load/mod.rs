@@ -3,16 +3,19 @@
 //! It runs on the calling thread alone, because it often shares a machine with the servers.
 //!
 //! Invariants:
-//! - Only keys below [`Target::prefix`] are read, written or deleted.
+//! - Only keys below [`Target::prefix`] are read, written or deleted. [`Plan::compacts`] also
+//!   compacts the history of other keys.
 //! - Every run ends, and its memory does not grow with its length.
 //! - At a fixed rate, latency counts from the time a request was due, so a stalled server is also
 //!   charged for the requests that it delayed.
 
 mod fan_out;
 mod http1;
+mod kubernetes;
 mod plan;
 mod report;
 mod run;
+mod search;
 mod session;
 mod v2;
 mod v3;
@@ -27,6 +30,7 @@ use tokio::task::LocalSet;
 
 pub use plan::{Api, Plan, Target, Workload};
 pub use report::Report;
+pub use search::RateSearch;
 use session::{Dialer, within};
 
 /// Deleting many keys takes longer than an ordinary request.
@@ -61,6 +65,9 @@ impl Generator {
     /// A write fails.
     pub fn fill(&self, plan: &Plan) -> io::Result<()> {
         plan.validate()?;
+        if plan.workload == Workload::Kubernetes {
+            return self.block_on(kubernetes::fill(&self.target, plan, &self.interrupted));
+        }
         if self.target.api == Api::V3 {
             return self.block_on(v3::fill(&self.target, plan, &self.interrupted));
         }

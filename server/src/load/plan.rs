@@ -39,6 +39,8 @@ pub enum Workload {
     Mixed,
     /// Write keys, and measure the delivery of each event to every watcher
     Watch,
+    /// Guarded updates of 1 to 8 KiB objects and node leases, beside watches and lists (v3 only)
+    Kubernetes,
 }
 
 /// A cluster, and the part of its keyspace that the load may use.
@@ -110,6 +112,10 @@ pub struct Plan {
     pub connections: usize,
     /// The number of watchers in [`Workload::Watch`].
     pub watchers: usize,
+    /// The most events of [`Workload::Watch`] that have not reached every watcher.
+    pub window: u32,
+    /// Whether [`Workload::Kubernetes`] compacts the history, which concerns every key.
+    pub compacts: bool,
     /// The most requests.
     pub requests: u64,
     /// The time after which no more requests are sent.
@@ -148,6 +154,9 @@ impl Plan {
             clients,
             connections: 4,
             watchers: 100,
+            // etcd's v2 API drops a watcher that is 100 events behind.
+            window: 20,
+            compacts: false,
             requests: u64::MAX,
             duration: Duration::from_secs(10),
             rate: None,
@@ -172,6 +181,7 @@ impl Plan {
             ("clients", self.clients),
             ("connections", self.connections),
             ("watchers", self.watchers),
+            ("window", self.window as usize),
         ] {
             let problem = format!("{name} must be from 1 to {CLIENTS_MAX}, not {count}");
             require((1..=CLIENTS_MAX).contains(&count), &problem)?;
@@ -202,7 +212,7 @@ impl Plan {
             Workload::Put | Workload::Watch => Operation::Put,
             Workload::Mixed if number.is_multiple_of(10) => Operation::Put,
             Workload::Get | Workload::Mixed => Operation::Get,
-            Workload::Txn => Operation::Txn,
+            Workload::Txn | Workload::Kubernetes => Operation::Txn,
             Workload::Range => Operation::Range,
         }
     }
@@ -217,7 +227,7 @@ pub(super) enum Operation {
     Range,
 }
 
-fn require(condition: bool, problem: &str) -> io::Result<()> {
+pub(super) fn require(condition: bool, problem: &str) -> io::Result<()> {
     condition
         .then_some(())
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, problem))

@@ -43,6 +43,10 @@ pub struct Report {
     pub service_time: Histogram<u64>,
     /// From sending a request until its error response.
     pub refusal_time: Histogram<u64>,
+    /// In a Kubernetes workload, from when an update was due until a watch has its event.
+    pub watch_delay: Histogram<u64>,
+    /// In a Kubernetes workload, the time for one page of a list.
+    pub page_time: Histogram<u64>,
     /// The message of the first refusal or failure.
     pub first_error: Option<String>,
 }
@@ -59,6 +63,8 @@ impl Default for Report {
             latency: histogram(),
             service_time: histogram(),
             refusal_time: histogram(),
+            watch_delay: histogram(),
+            page_time: histogram(),
             first_error: None,
         }
     }

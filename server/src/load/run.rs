@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::fan_out::FanOut;
+use super::kubernetes::ControlPlane;
 use super::report::{Failure, Report, record};
 use super::session::{Dialer, Session, within};
 use super::{Plan, Target, Workload};
@@ -32,6 +33,7 @@ struct Run {
     next: Cell<u64>,
     report: Rc<RefCell<Report>>,
     fan_out: Option<Rc<FanOut>>,
+    control_plane: Option<Rc<ControlPlane>>,
 }
 
 pub(super) async fn run(
@@ -43,7 +45,7 @@ pub(super) async fn run(
     let dialer = Dialer::new(target, plan.connections).await?;
     let report = Rc::new(RefCell::new(Report::default()));
     let fan_out = (plan.workload == Workload::Watch)
-        .then(|| Rc::new(FanOut::new(plan.watchers, Rc::clone(&report))));
+        .then(|| Rc::new(FanOut::new(plan.watchers, plan.window, Rc::clone(&report))));
     let mut watchers = JoinSet::new();
     if let Some(fan_out) = &fan_out {
         for number in 0..plan.watchers {
@@ -58,6 +60,11 @@ pub(super) async fn run(
             watchers.spawn_local(within(target.timeout, watch).await.map_err(failed)?);
         }
     }
+    let mut control_plane = None;
+    if plan.workload == Workload::Kubernetes {
+        let start = ControlPlane::start(&dialer, plan, target.timeout, &report, &mut watchers);
+        control_plane = Some(start.await?);
+    }
     let mut sessions = Vec::new();
     for number in 0..plan.clients {
         sessions.push(within(target.timeout, dialer.session(number)).await?);
@@ -71,12 +78,13 @@ pub(super) async fn run(
         next: Cell::new(0),
         report,
         fan_out,
+        control_plane,
     });
     let _still_connected = tokio::select! {
         sessions = run.run_clients(sessions) => sessions?,
         Some(ended) = watchers.join_next() => {
             let reason = ended?.err().map_or("closed by the server".to_owned(), |e| e.to_string());
-            return Err(io::Error::other(format!("a watch ended early: {reason}")));
+            return Err(io::Error::other(format!("a watch or a list ended early: {reason}")));
         }
     };
     let mut report = run.report.take();
@@ -97,6 +105,9 @@ impl Run {
         if let (Ok(_), Some(fan_out)) = (&sessions, &self.fan_out) {
             self.await_watchers(fan_out.drained()).await?;
         }
+        if let (Ok(_), Some(control_plane)) = (&sessions, &self.control_plane) {
+            self.await_watchers(control_plane.drained()).await?;
+        }
         sessions
     }
 
@@ -108,7 +119,13 @@ impl Run {
                     .await?;
             }
             let sent = Instant::now();
-            let outcome = within(self.timeout, session.send(&self.plan, number, &value)).await;
+            let outcome = match &self.control_plane {
+                Some(it) => {
+                    let update = it.update(session.v3()?, number, due.unwrap_or(sent));
+                    Box::pin(within(self.timeout, update)).await
+                }
+                None => within(self.timeout, session.send(&self.plan, number, &value)).await,
+            };
             self.record(&outcome, due.unwrap_or(sent), sent);
             if let (Err(_), Some(fan_out)) = (&outcome, &self.fan_out) {
                 fan_out.end(number);

@@ -81,6 +81,13 @@ impl Session {
         }
     }
 
+    pub(super) fn v3(&self) -> io::Result<&Rc<v3::Session>> {
+        match self {
+            Self::V2(_) => Err(io::Error::other("this workload needs the v3 API")),
+            Self::V3(session) => Ok(session),
+        }
+    }
+
     pub(super) async fn delete_all(self) -> Result<(), Failure> {
         match self {
             Self::V2(session) => session.delete_all().await,

@@ -22,8 +22,8 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// One connection, shared by several clients.
 pub(super) struct Session {
-    client: GrpcClient,
-    prefix: String,
+    pub(super) client: GrpcClient,
+    pub(super) prefix: String,
 }
 
 impl Session {
@@ -88,6 +88,20 @@ impl Session {
             range_end,
             ..Default::default()
         };
+        self.follow(create, move |event| {
+            if let Some(pair) = &event.kv {
+                EventScanner::default().scan(&pair.value, &fan_out);
+            }
+        })
+        .await
+    }
+
+    /// Opens a watch on a stream of its own. The returned future passes on its events.
+    pub(super) async fn follow(
+        &self,
+        create: pb::WatchCreateRequest,
+        mut on_event: impl FnMut(&pb::Event) + 'static,
+    ) -> Result<Watcher, Failure> {
         let request = pb::WatchRequest {
             request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
         };
@@ -103,9 +117,7 @@ impl Session {
                 if response.canceled {
                     return Err(Failure::Refused(response.cancel_reason));
                 }
-                for pair in response.events.iter().filter_map(|event| event.kv.as_ref()) {
-                    EventScanner::default().scan(&pair.value, &fan_out);
-                }
+                response.events.iter().for_each(&mut on_event);
                 next = responses.message().await?;
             }
             Ok(())
@@ -123,7 +135,7 @@ impl Session {
         Ok(())
     }
 
-    async fn revision(&self) -> Result<i64, Failure> {
+    pub(super) async fn revision(&self) -> Result<i64, Failure> {
         let request = pb::RangeRequest {
             key: self.key(0),
             ..Default::default()

@@ -137,8 +137,17 @@ impl Format {
 
     /// Encodes a response on the current thread.
     pub(super) fn encode(self, message: &impl Message) -> Result<Encoded, Status> {
-        let mut bytes = grpc::begin_message(message.encoded_len())?;
-        message.encode_raw(&mut bytes);
+        self.encode_with(message.encoded_len(), |bytes| message.encode_raw(bytes))
+    }
+
+    /// Encodes the protobuf message of `length` bytes that `write` appends.
+    pub(super) fn encode_with(
+        self,
+        length: usize,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<Encoded, Status> {
+        let mut bytes = grpc::begin_message(length)?;
+        write(&mut bytes);
         let bytes = match self {
             Self::Grpc(encoding) => encoding.compress(bytes),
             Self::Json(method) => {

@@ -8,7 +8,6 @@ use tonic::Status;
 use super::error;
 use crate::proto as pb;
 use crate::proto::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::proto::event::EventType;
 use crate::proto::range_request::{SortOrder, SortTarget};
 use crate::proto::request_op::Request;
 use crate::proto::response_op::Response;
@@ -163,19 +162,6 @@ pub(super) fn result(outcome: OpResult, header: Option<pb::ResponseHeader>) -> R
                 responses: results.into_iter().map(step).collect(),
             })
         }
-    }
-}
-
-pub(super) fn event(event: v3::WatchEvent, with_prev_kv: bool) -> pb::Event {
-    let kind = if event.is_delete {
-        EventType::Delete
-    } else {
-        EventType::Put
-    };
-    pb::Event {
-        r#type: kind.into(),
-        kv: Some(key_value(event.kv)),
-        prev_kv: event.prev_kv.filter(|_| with_prev_kv).map(key_value),
     }
 }
 

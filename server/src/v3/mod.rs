@@ -34,7 +34,10 @@ mod requests;
 mod response;
 mod tasks;
 mod waiters;
+mod wake_filter;
 mod watch;
+mod watch_events;
+mod watch_ticks;
 
 pub(crate) use api::Api;
 pub(crate) use dispatch::{refuse_unavailable, respond, start};

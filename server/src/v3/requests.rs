@@ -12,6 +12,7 @@ use tonic::Status;
 
 use super::call::{Call, Format, INLINE_BYTES_MAX, Messages};
 use super::grpc::Payload;
+use super::wake_filter::WakeFilter;
 use super::{error, grpc, import, json};
 use crate::http::RequestBody;
 use crate::http::body_reader::{BODY_COPIES, BodyError};
@@ -103,6 +104,7 @@ pub(super) struct RequestStream(Arc<Mutex<Reader>>);
 struct Reader {
     format: Format,
     chunks: Messages<Bytes>,
+    filter: WakeFilter,
     /// How the body ended, once it has.
     end: Option<Result<(), Status>>,
     buffer: BytesMut,
@@ -117,6 +119,7 @@ impl RequestStream {
         Self(Arc::new(Mutex::new(Reader {
             format: call.format,
             chunks,
+            filter: WakeFilter::default(),
             end: None,
             buffer: BytesMut::new(),
             charge: call.account.charge(0),
@@ -146,11 +149,12 @@ impl RequestStream {
 
 impl Reader {
     /// Buffers what has arrived, and returns whether anything has.
-    fn fill(&mut self, context: &mut Context<'_>) -> bool {
+    fn fill(&mut self, context: &Context<'_>) -> bool {
         let mut has_read = false;
         while self.end.is_none()
             && self.buffer.len() < READ_AHEAD_BYTES_MAX
-            && let Poll::Ready(chunk) = self.chunks.poll_next_unpin(context)
+            && let Poll::Ready(chunk) =
+                (self.filter).poll(context, |context| self.chunks.poll_next_unpin(context))
         {
             has_read = true;
             match chunk.transpose() {
@@ -164,7 +168,7 @@ impl Reader {
         has_read
     }
 
-    fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    fn poll_message(&mut self, context: &Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             let result = match (self.take_message(), &self.end) {
                 (Ok(Some(message)), _) => return Poll::Ready(Some(Ok(message))),

@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 use super::api::Availability;
 use super::call::{Call, Encoded, Format, Messages, Unary};
 use super::metrics::{CallMetrics, MethodMetrics};
+use super::wake_filter::WakeFilter;
 use super::{audit, error, failover, grpc, json};
 use crate::http::body::{Aborted, Body};
 use crate::http::reply::{self, Reply};
@@ -69,6 +70,7 @@ pub(super) async fn streaming(
         call,
         messages,
         interruption,
+        interruption_filter: WakeFilter::default(),
         peeked: None,
         metrics,
     };
@@ -118,6 +120,7 @@ struct ResponseStream {
     call: Arc<Call>,
     messages: Messages<Encoded>,
     interruption: BoxFuture<'static, Status>,
+    interruption_filter: WakeFilter,
     peeked: Option<Item>,
     metrics: CallMetrics,
 }
@@ -127,7 +130,8 @@ impl ResponseStream {
         if let Some(item) = self.peeked.take() {
             return Poll::Ready(item);
         }
-        if let Poll::Ready(status) = self.interruption.poll_unpin(context) {
+        let interruption = |context: &mut Context<'_>| self.interruption.poll_unpin(context);
+        if let Poll::Ready(status) = self.interruption_filter.poll(context, interruption) {
             let status = failover::redirect(&self.call, None, status);
             self.metrics.code = status.code();
             return Poll::Ready(Some(Err(status)));

@@ -3,30 +3,30 @@
 //! A stream runs only while its connection can take more data.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::Duration;
+use std::task::{Context, Poll};
 
 use futures_util::{StreamExt as _, stream};
-use prost::Message as _;
 use quorate_core::RequestError;
 use quorate_core::session::{
     self, CancelReason, Denial, Need, StreamLimits, WatchOptions, WatchSession, WatchSet,
 };
-use quorate_core::store::v3::{Batch, WatchUpdate};
+use quorate_core::store::v3::{Batch, Notification, WatchUpdate};
 use quorate_runtime::WatchChannel;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until};
 use tonic::Status;
 
 use super::call::{Call, Encoded, INLINE_BYTES_MAX, Messages};
-use super::{audit, convert, error};
+use super::watch_ticks::{Tick, Ticks};
+use super::{audit, convert, error, watch_events};
 use crate::auth::caller::AuthError;
 use crate::auth::driver::admit;
 use crate::http::budget::Charge;
 use crate::proto::watch_request::RequestUnion;
 use crate::proto::{self as pb, WatchResponse};
 
-/// A watch that has gained credit keeps as much as it reads in this time.
-const TRIM_INTERVAL: Duration = Duration::from_secs(1);
+/// The most notifications that are combined without returning to the scheduler.
+const NOTIFICATIONS_PER_TURN: usize = 4096;
 
 /// Larger events wait for memory before they are encoded.
 const UNCHECKED_BYTES_MAX: usize = 8 << 10;
@@ -39,6 +39,12 @@ pub(super) fn watch(call: Arc<Call>, requests: Messages<pb::WatchRequest>) -> Me
     .boxed()
 }
 
+enum Input {
+    Notification(Option<Notification>),
+    Request(Result<pb::WatchRequest, Status>),
+    Tick(Tick),
+}
+
 /// The state of one stream.
 struct Session {
     call: Arc<Call>,
@@ -47,9 +53,8 @@ struct Session {
     machine: WatchSession,
     /// This stream's share of the gauge of open watches.
     counted: usize,
-    auth_changes: tokio::sync::watch::Receiver<()>,
-    progress_timer: Interval,
-    trim_at: Instant,
+    ticks: Ticks,
+    is_requests_turn: bool,
     /// Covers the watches and their unread events.
     charge: Charge,
     /// The fragments of one response.
@@ -58,9 +63,6 @@ struct Session {
 
 impl Session {
     fn new(call: Arc<Call>, requests: Messages<pb::WatchRequest>) -> Self {
-        let period = call.api.options.progress_interval;
-        let mut progress_timer = interval_at(Instant::now() + period, period);
-        progress_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         call.api.metrics.watch_streams.inc();
         Self {
             // A client's half-close does not end its watches.
@@ -68,9 +70,11 @@ impl Session {
             channel: call.node().watch_channel(),
             machine: WatchSession::new(StreamLimits::default()),
             counted: 0,
-            auth_changes: call.node().auth_changes(),
-            progress_timer,
-            trim_at: Instant::now() + TRIM_INTERVAL,
+            ticks: Ticks::new(
+                call.node().auth_changes(),
+                call.api.options.progress_interval,
+            ),
+            is_requests_turn: false,
             charge: call.account.charge(0),
             outbox: VecDeque::new(),
             call,
@@ -89,31 +93,66 @@ impl Session {
                 self.encode(response).await?;
                 continue;
             }
-            tokio::select! {
-                notification = self.channel.recv() => {
-                    let notification = notification.ok_or_else(error::stopped)?;
-                    let is_large = matches!(&notification.update,
-                        WatchUpdate::Events(batch) if batch.credit() as usize > INLINE_BYTES_MAX);
-                    self.machine.allow_extra_credit(self.call.account.is_plentiful());
-                    self.machine.on_notification(&self.channel, &self.call.caller, notification);
-                    // Filtering it may have taken milliseconds, and left nothing to send.
-                    if is_large {
+            match poll_fn(|context| self.poll_input(context)).await {
+                Input::Notification(notification) => {
+                    // Filtering a large one may take milliseconds, and leave nothing to send.
+                    if self.on_notifications(notification.ok_or_else(error::stopped)?) {
                         tokio::task::yield_now().await;
                     }
                 }
-                Some(request) = self.requests.next(), if self.machine.accepts_requests() => {
-                    Box::pin(self.on_request(request?)).await;
+                Input::Request(request) => Box::pin(self.on_request(request?)).await,
+                Input::Tick(Tick::AuthChange) => {
+                    self.machine
+                        .on_auth_change(&self.channel, &self.call.caller);
                 }
-                Ok(()) = self.auth_changes.changed() => {
-                    self.machine.on_auth_change(&self.channel, &self.call.caller);
-                }
-                () = sleep_until(self.trim_at), if self.machine.has_extra_credit() => {
-                    self.trim_at = Instant::now() + TRIM_INTERVAL;
-                    self.machine.trim_credit(&self.channel);
-                }
-                _ = self.progress_timer.tick() => self.machine.on_progress_timer(&self.channel),
+                Input::Tick(Tick::Trim) => self.machine.trim_credit(&self.channel),
+                Input::Tick(Tick::Progress) => self.machine.on_progress_timer(&self.channel),
             }
         }
+    }
+
+    /// Requests and notifications take turns, so that a flood of either cannot starve the other.
+    fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Input> {
+        let trims = self.machine.has_extra_credit();
+        if let Poll::Ready(tick) = self.ticks.poll(context, trims) {
+            return Poll::Ready(Input::Tick(tick));
+        }
+        for _ in 0..2 {
+            self.is_requests_turn = !self.is_requests_turn;
+            if !self.is_requests_turn {
+                if let Poll::Ready(notification) = self.channel.poll_recv(context) {
+                    return Poll::Ready(Input::Notification(notification));
+                }
+            } else if self.machine.accepts_requests()
+                && let Poll::Ready(Some(request)) = self.requests.poll_next_unpin(context)
+            {
+                return Poll::Ready(Input::Request(request));
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Passes on `first` and those that are ready behind it. Returns whether the last was large.
+    fn on_notifications(&mut self, first: Notification) -> bool {
+        self.machine
+            .allow_extra_credit(self.call.account.is_plentiful());
+        let mut next = Some(first);
+        for count in 1.. {
+            let Some(notification) = next.take() else {
+                break;
+            };
+            let is_large = matches!(&notification.update,
+                WatchUpdate::Events(batch) if batch.credit() as usize > INLINE_BYTES_MAX);
+            self.machine
+                .on_notification(&self.channel, &self.call.caller, notification);
+            if is_large {
+                return true;
+            }
+            if count < NOTIFICATIONS_PER_TURN && self.machine.can_combine() {
+                next = self.channel.try_recv();
+            }
+        }
+        false
     }
 
     async fn on_request(&mut self, request: pb::WatchRequest) {
@@ -178,20 +217,10 @@ impl Session {
         options: WatchOptions,
         batch: Batch,
     ) -> Result<(), Status> {
-        let mut response = self.response(id, Some(batch.revision()));
-        let (prev_kv, fragment) = (options.prev_kv, options.fragment);
+        let response = self.response(id, Some(batch.revision()));
         let length = batch.credit() as usize;
-        let mut encode = move |call: &Call, outbox: &mut VecDeque<Encoded>| {
-            response
-                .events
-                .extend(batch.events().map(|event| convert::event(event, prev_kv)));
-            call.api.metrics.events.inc_by(response.events.len() as u64);
-            if fragment {
-                encode_fragments(call, &mut response, outbox)?;
-            }
-            call.format
-                .encode(&response)
-                .map(|last| outbox.push_back(last))
+        let encode = move |call: &Call, outbox: &mut VecDeque<Encoded>| {
+            watch_events::encode(call, response, &batch, options, outbox)
         };
         if length <= UNCHECKED_BYTES_MAX {
             return encode(&self.call, &mut self.outbox);
@@ -259,31 +288,6 @@ impl Drop for Session {
         self.call.api.metrics.watch_streams.dec();
         self.count_watches(0);
     }
-}
-
-/// Moves events into fragments of `--max-request-bytes`, and leaves the last part in `response`.
-fn encode_fragments(
-    call: &Call,
-    response: &mut WatchResponse,
-    outbox: &mut VecDeque<Encoded>,
-) -> Result<(), Status> {
-    let events = std::mem::take(&mut response.events);
-    response.fragment = true;
-    let empty_bytes = response.encoded_len();
-    let mut bytes = empty_bytes;
-    for event in events {
-        let length = event.encoded_len();
-        let field_bytes = 1 + prost::length_delimiter_len(length) + length;
-        if bytes + field_bytes > call.app().value_bytes_max && !response.events.is_empty() {
-            outbox.push_back(call.format.encode(response)?);
-            response.events.clear();
-            bytes = empty_bytes;
-        }
-        bytes += field_bytes;
-        response.events.push(event);
-    }
-    response.fragment = false;
-    Ok(())
 }
 
 /// Formats an error as Go does. clientv3 compares this text to decide whether to log in again.

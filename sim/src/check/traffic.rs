@@ -1,14 +1,15 @@
 //! B5, B6: bounds on peer traffic.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::raft::{Entry, MessageBody};
-use quorate_core::{Config, Index, LogId, NodeId, Term};
+use quorate_core::{Config, Index, LogId, NodeId, Term, Thresholds};
 
 use super::rule::{Rules, Sent};
-use super::{Checks, Verdict, ensure};
+use super::{Checks, Verdict, Violation, ensure};
 use crate::env::clock::{RATE_ERROR_PPM, Time};
+use crate::marks::CoverageMark;
 
 pub(super) const RULES: Rules = Rules {
     send: &[appends_keep_their_window],
@@ -37,12 +38,13 @@ pub fn weighs(node_index: usize, body: &MessageBody, bytes: usize) -> Verdict {
     })
 }
 
-/// The maximum number of unacknowledged batches per peer.
+/// The unacknowledged batches per peer that are allowed besides a full pipeline.
 const BATCHES_MAX: usize = 4;
 
-/// Unacknowledged batches by sender and receiver: their term and the first entry of each.
+/// Unacknowledged batches by sender and receiver: their term and the first entry and size of
+/// each.
 #[derive(Clone, Debug, Default)]
-pub struct Windows(BTreeMap<(usize, NodeId), (Term, BTreeSet<LogId>)>);
+pub struct Windows(BTreeMap<(usize, NodeId), (Term, BTreeMap<LogId, usize>)>);
 
 impl Windows {
     /// `node_index` sends `entries` to a peer.
@@ -58,8 +60,22 @@ impl Windows {
         entries: &[Entry],
         config: &Config,
     ) -> Verdict {
+        let mut limits = Thresholds::default();
+        limits.pipeline_depth_max = 1;
+        let link = (node_index, to, term);
+        self.sends_within(link, entries, config, &limits).map(drop)
+    }
+
+    /// As [`sends`](Self::sends), for a member with a pipeline. Returns the number of batches.
+    fn sends_within(
+        &mut self,
+        (node_index, to, term): (usize, NodeId, Term),
+        entries: &[Entry],
+        config: &Config,
+        limits: &Thresholds,
+    ) -> Result<usize, Violation> {
         let Some(first) = entries.first() else {
-            return Ok(());
+            return Ok(0);
         };
         let bytes: usize = entries.iter().map(Entry::weight).sum();
         let fits = entries.len() == 1
@@ -73,10 +89,14 @@ impl Windows {
             sent.clear();
         }
         *of = term;
-        sent.insert(first.id);
-        ensure(sent.len() <= BATCHES_MAX, "B5", &[node_index], || {
+        sent.insert(first.id, bytes);
+        let pipelined = sent.values().rev().skip(BATCHES_MAX);
+        let fits = pipelined.len() < limits.pipeline_depth_max
+            && pipelined.sum::<usize>() <= limits.pipeline_bytes_max;
+        ensure(fits, "B5", &[node_index], || {
             format!("n{node_index} has too many unacknowledged batches to {to} in term {term}")
-        })
+        })?;
+        Ok(sent.len())
     }
 
     /// Clears the window when `node_index` hears from the peer, loses it, or sends it a snapshot.
@@ -182,8 +202,12 @@ fn appends_keep_their_window(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     if let MessageBody::Append { entries, .. } = &sent.message.body
         && checks.counts
     {
-        let (windows, term) = (&mut checks.windows, sent.message.term);
-        windows.sends(sent.node_index, sent.to, term, entries, &checks.config)?;
+        let link = (sent.node_index, sent.to, sent.message.term);
+        let limits = &sent.replica.policy().thresholds;
+        let batches = (checks.windows).sends_within(link, entries, &checks.config, limits)?;
+        if batches > BATCHES_MAX {
+            checks.model.marks.add(CoverageMark::AppendsPipelined);
+        }
     }
     Ok(())
 }

@@ -409,6 +409,11 @@ impl Network {
         self.cut_for_ever(Fault::N7, self.links_where(is_own));
     }
 
+    /// The least time from `from` to `to` and back.
+    pub(crate) fn round_trip(&self, from: usize, to: usize) -> Duration {
+        self.links[from * self.node_count + to].base + self.links[to * self.node_count + from].base
+    }
+
     /// Sets a constant latency on every link.
     pub fn level(&mut self, base: Duration) {
         for link in &mut self.links {

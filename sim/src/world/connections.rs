@@ -111,18 +111,23 @@ impl World {
         }
         let (peer, format_max) = (self.nodes[from].id, self.versions[from].running);
         let local = self.nodes[to].clock.read(self.now);
+        let known = self.nodes[to].process().map(|it| &it.replica);
+        if !is_new && known.and_then(|replica| replica.peer_format(peer)) == Some(format_max) {
+            return Ok(true);
+        }
+        let round_trip = self.reported_round_trip(to, from);
         let replica = &mut self.nodes[to]
             .process_mut()
             .expect("the process runs")
             .replica;
-        if is_new || replica.peer_format(peer) != Some(format_max) {
-            let disk = disk_id(from);
-            let connected = Input::PeerConnected {
-                peer,
-                disk,
-                format_max,
-            };
-            replica.handle_input(local, connected);
+        let connected = Input::PeerConnected {
+            peer,
+            disk: disk_id(from),
+            format_max,
+        };
+        replica.handle_input(local, connected);
+        if let Some(time) = round_trip {
+            replica.handle_input(local, Input::RoundTrip { peer, time });
         }
         Ok(true)
     }

@@ -58,6 +58,9 @@ fn lower_sizes(it: &mut Thresholds, draw: &mut Draw, percent: u64) {
     );
     lower(draw, percent, &mut it.trim_step, &[1, 8]);
     lower(draw, percent, &mut it.repair_padding, &[2, 8]);
+    lower(draw, percent, &mut it.pipeline_gap_min, &[Duration::ZERO]);
+    lower(draw, percent / 2, &mut it.pipeline_depth_max, &[2, 3, 8]);
+    lower(draw, percent / 2, &mut it.pipeline_bytes_max, &[200, 2_000]);
 }
 
 /// Lowers the limits that delay or refuse requests. The bounds of the heal phase assume
@@ -128,6 +131,14 @@ impl World {
             }
         }
         policy
+    }
+
+    /// The round trip to `peer` that the transport of `node_index` reports. Any value must be safe,
+    /// so half of the links report a distant peer whatever their latency.
+    pub(super) fn reported_round_trip(&self, node_index: usize, peer: usize) -> Option<Duration> {
+        let mut draw = self.policy_draw(node_index, 3 + peer as u64)?;
+        let at_least = Duration::from_millis(*draw.pick(&[0, 0, 2, 30]));
+        Some(self.network.round_trip(node_index, peer).max(at_least))
     }
 
     /// Gives the running members production's limits when the fault phase ends.

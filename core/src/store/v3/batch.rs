@@ -1,6 +1,7 @@
 //! What a v3 watch delivers.
 
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::{KeyValue, Watch};
@@ -51,6 +52,8 @@ pub struct Batch {
     pub(in crate::store) shared: SliceEvents,
     /// The part of `shared` that belongs to this batch.
     pub(in crate::store) span: Range<usize>,
+    /// The parts of the batches that were appended.
+    pub(in crate::store) later: Vec<(SliceEvents, Range<usize>)>,
     pub(in crate::store) filter: Arc<Watch>,
     pub(in crate::store) credit: u32,
 }
@@ -71,7 +74,6 @@ impl Batch {
     /// The events in order.
     pub fn events(&self) -> impl Iterator<Item = WatchEvent> {
         self.rows()
-            .iter()
             .filter(|row| self.filter.matches(row))
             .filter_map(|row| {
                 let (tag, key) = (row.tag()?, row.path.as_key());
@@ -89,13 +91,13 @@ impl Batch {
     /// Whether the filter leaves no event, which can happen with a large revision.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.rows().iter().any(|row| self.filter.matches(row))
+        !self.rows().any(|row| self.filter.matches(row))
     }
 
     /// The last revision in it.
     #[must_use]
     pub fn revision(&self) -> V3Revision {
-        self.rows().last().map_or(0, |row| row.v3_revision())
+        self.rows().next_back().map_or(0, |row| row.v3_revision())
     }
 
     /// The credit to return once it is consumed: about its size in bytes.
@@ -104,8 +106,17 @@ impl Batch {
         self.credit
     }
 
-    fn rows(&self) -> &[Arc<Event>] {
-        &self.shared[self.span.clone()]
+    /// Adds the same watch's next batch.
+    pub(crate) fn append(&mut self, next: Self) {
+        self.credit = self.credit.saturating_add(next.credit);
+        self.later.push((next.shared, next.span));
+        self.later.extend(next.later);
+    }
+
+    fn rows(&self) -> impl DoubleEndedIterator<Item = &Arc<Event>> {
+        let later = self.later.iter();
+        let later = later.flat_map(|(shared, span)| &shared[span.clone()]);
+        self.shared[self.span.clone()].iter().chain(later)
     }
 }
 

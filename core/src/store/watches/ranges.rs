@@ -4,6 +4,7 @@
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::intervals::Intervals;
@@ -223,6 +224,7 @@ impl Watches {
             let batch = Batch {
                 shared: rows,
                 span,
+                later: Vec::new(),
                 filter: filter.clone(),
                 credit,
             };

@@ -9,6 +9,7 @@
 //! - Any error poisons the handle, so the store is reopened. That skips verification: the member
 //!   has the data in memory, and its next start verifies the files.
 
+mod merge;
 mod verify;
 mod writeback;
 
@@ -18,8 +19,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use fjall::compaction::Leveled;
-use fjall::config::{FilterPolicy, FilterPolicyEntry, PinningPolicy};
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, Readable, Slice, Snapshot};
+use fjall::config::{BlockSizePolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy};
+use fjall::{
+    AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, Readable, Slice, Snapshot,
+};
+use merge::Merge;
 pub(crate) use verify::verify;
 use writeback::Writeback;
 
@@ -31,8 +35,10 @@ const STATE: &str = "state";
 /// The target size of a table. The default of 64 MiB measured four times the write amplification.
 const TABLE_BYTES: u64 = 8 << 20;
 /// Table files kept open. fjall's default, 900, exceeds the descriptors that the server sets aside,
-/// and two stores are open while a snapshot arrives.
-const CACHED_FILES_MAX: usize = 32;
+/// and two stores are open while a snapshot arrives. A scan has one open per unmerged checkpoint.
+const CACHED_FILES_MAX: usize = 56;
+/// The tables are only scanned, so large blocks save system calls and cost nothing.
+const BLOCK_BYTES: u32 = 64 << 10;
 /// With more tables than this in level 0, compaction is assumed dead and the store is reopened.
 const LEVEL0_MAX: usize = 64;
 /// Ingestion fails at this many tables in level 0, because the manifest counts runs in one byte.
@@ -43,6 +49,8 @@ const KEY_BYTES_MAX: usize = 65_535;
 /// An open table store. Its methods block, so they must not run on an async thread.
 pub(crate) struct Tables {
     directory: PathBuf,
+    /// Dropped first, which waits for it.
+    merge: Option<Merge>,
     state: Keyspace,
     /// Runs background compactions until dropped.
     database: Database,
@@ -93,6 +101,7 @@ impl Tables {
         sync_directory(&directory.join("keyspaces")).map_err(fjall::Error::from)?;
         Ok(Self {
             directory: directory.to_owned(),
+            merge: None,
             state,
             database,
             closing: Arc::default(),
@@ -114,6 +123,13 @@ impl Tables {
         &self,
         changes: impl IntoIterator<Item = Change>,
     ) -> Result<u64, TablesError> {
+        if let Some(merge) = self
+            .merge
+            .as_ref()
+            .filter(|_| self.level0() >= LEVEL0_LIMIT)
+        {
+            merge.wait();
+        }
         if self.level0() >= LEVEL0_LIMIT {
             return Err(TablesError {
                 full: false,
@@ -149,6 +165,33 @@ impl Tables {
         Ok(self.state.major_compact()?)
     }
 
+    /// Starts to rewrite all tables on another thread, while ingestion continues. The old files
+    /// keep their space until the store is reopened or merged again.
+    pub(crate) fn start_merge(&mut self) -> Result<(), TablesError> {
+        let (state, tracker) = (
+            self.state.clone(),
+            &self.database.supervisor.snapshot_tracker,
+        );
+        let unseen_below = tracker.get_seqno_safe_to_gc();
+        // `Keyspace::major_compact` writes tables of 64 MB, whose syncs would hold up the WAL.
+        let merge = Merge::start(move || {
+            let merged = state.tree.major_compact(TABLE_BYTES, unseen_below);
+            Ok(merged.map_err(fjall::Error::from)?)
+        });
+        self.merge = Some(merge.map_err(fjall::Error::from)?);
+        Ok(())
+    }
+
+    /// Whether a merge was started and its result has not been taken.
+    pub(crate) const fn is_merging(&self) -> bool {
+        self.merge.is_some()
+    }
+
+    /// The result of the merge, once it has ended.
+    pub(crate) fn take_merged(&mut self) -> Option<Result<(), TablesError>> {
+        self.merge.take_if(|it| it.has_ended()).map(Merge::join)
+    }
+
     /// All rows, ascending by key.
     pub(crate) fn rows(&self) -> impl Iterator<Item = Result<(Slice, Slice), TablesError>> {
         self.state
@@ -173,7 +216,7 @@ impl Tables {
 
     /// Whether level 0 has grown so large that compaction must have stopped.
     pub(crate) fn is_compaction_stalled(&self) -> bool {
-        self.level0() > LEVEL0_MAX
+        self.level0() > LEVEL0_MAX && !self.is_merging()
     }
 
     /// The number of tables in level 0, which have not been compacted yet.
@@ -266,6 +309,7 @@ fn options() -> KeyspaceCreateOptions {
         .filter_block_pinning_policy(PinningPolicy::all(false))
         .index_block_pinning_policy(PinningPolicy::all(false))
         .expect_point_read_hits(true)
+        .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
 }
 
 #[cfg(test)]

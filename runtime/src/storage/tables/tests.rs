@@ -64,6 +64,38 @@ fn reopened_tables_accept_writes() {
 }
 
 #[test]
+fn a_merge_keeps_concurrent_checkpoints_and_open_views() {
+    let scratch = Scratch::new();
+    let mut rows = fill(scratch.path());
+    let mut tables = Tables::open_with(scratch.path(), Compaction::Paused).expect("opens");
+    let (view, viewed) = (tables.view(), rows.clone());
+    let mut merges = 0;
+    for round in 3..200 {
+        if let Some(merged) = tables.take_merged() {
+            merged.expect("merged");
+            merges += 1;
+        }
+        if round % 20 == 0 && !tables.is_merging() {
+            tables.start_merge().expect("started");
+        }
+        let changes: Vec<_> = (round..round + 30).map(|n| row(n, round % 7)).collect();
+        tables.ingest(changes.clone()).expect("ingested");
+        for (key, value) in changes {
+            match value {
+                Some(value) => drop(rows.insert(key, value)),
+                None => drop(rows.remove(&key)),
+            }
+        }
+    }
+    let found = view.rows_after(None).map(|row| row.expect("readable"));
+    assert!(found.map(|(k, v)| (k.to_vec(), v.to_vec())).eq(viewed));
+    assert!(merges > 0);
+    drop((view, tables));
+    verify(scratch.path()).expect("sound");
+    assert_eq!(load(scratch.path()).expect("opens"), rows);
+}
+
+#[test]
 fn a_key_that_would_be_cut_is_refused() {
     let scratch = Scratch::new();
     let tables = Tables::open(scratch.path()).expect("a new store");

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use quorate::client::GrpcClient;
+use quorate::config::Trust;
+use quorate::proto::RangeRequest;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
@@ -44,6 +47,32 @@ async fn v2_workloads_remove_only_their_own_keys() {
 #[tokio::test]
 async fn v3_workloads_remove_only_their_own_keys() {
     check_workloads("v3").await;
+}
+
+#[tokio::test]
+async fn the_kubernetes_workload_resolves_conflicts_and_compacts_only_on_request() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    let first = ctl.set("/mine").await;
+    // More clients than objects, so that updates conflict.
+    let flags = "--keys=9 --clients=16 --limit=2 --requests=300 --rate=100";
+    for (flag, is_compacted) in [("", false), (" --compact", true)] {
+        let command = format!("--json bench kubernetes {flags}{flag}");
+        let report: Value = serde_json::from_str(&ctl.ok(&command).await).expect("JSON");
+        assert_eq!(report["succeeded"], 300, "{report}");
+        assert!(report["watchDelayMs"].is_object() && report["listPageMs"].is_object());
+        assert_eq!(ctl.ok("ls /").await, "/mine\n");
+        let url = format!("http://{}", server.address);
+        let client = GrpcClient::new(&url, &Trust::default()).expect("a valid URL");
+        let old = RangeRequest {
+            key: "/mine".into(),
+            revision: first.cast_signed(),
+            ..RangeRequest::default()
+        };
+        assert_eq!(client.range(old).await.is_err(), is_compacted);
+    }
+    ctl.fails("bench kubernetes --api=v2", 4, "needs the v3 API")
+        .await;
 }
 
 #[tokio::test]

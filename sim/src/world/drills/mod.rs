@@ -1,10 +1,13 @@
 //! Short runs of core's small machines on their own, at the start of every seed.
 //!
 //! They use the same checkers as the cluster, and reach what an honest cluster rarely or never
-//! does: misconfigured peers, invalid frames, sizes exactly at a threshold, and greedy clients.
+//! does: misconfigured peers, invalid frames, sizes exactly at a threshold, greedy clients, and
+//! distant members on a network without jitter.
 
 mod admission;
+mod cluster;
 mod greedy;
+mod latency;
 mod space;
 mod transfer;
 
@@ -19,5 +22,6 @@ pub(super) fn run(seed: Seed) -> Verdict {
     admission::run(&mut draw(0))?;
     transfer::run(&mut draw(1))?;
     space::run(&mut draw(2))?;
-    greedy::run(&mut draw(3))
+    greedy::run(&mut draw(3))?;
+    latency::run(&mut draw(4))
 }

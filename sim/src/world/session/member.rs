@@ -241,9 +241,10 @@ impl World {
                 .charges(node_index, watch, batch.credit(), link.limits.credit_bytes)?;
         }
         link.check.queues(self.now, digest(notification));
-        let due = sessions
-            .pacer
-            .push_v3(&mut link.outbox, notification.clone());
+        let due =
+            sessions
+                .pacer
+                .push_v3(Instant(self.now.0), &mut link.outbox, notification.clone());
         let due = due.into_iter().flatten().collect();
         self.deliver_to_task(stream, due, Vec::new())
     }
@@ -261,6 +262,8 @@ impl World {
         let (link, item) = (&mut task.link, (watch, Arc::clone(event)));
         link.check.charges(task.node_index, watch, 1, V2_CREDIT)?;
         link.check.queues(self.now, event.id.index().0);
+        let now = Instant(self.now.0);
+        sessions.pacer.on_change(now, event.id.index().0, 1);
         let due = sessions
             .pacer
             .push(link.stream, &mut link.v2_outbox, item, 1);
@@ -297,7 +300,16 @@ impl World {
                 self.deliver_to_task(stream, due.0, due.1)?;
             }
         }
+        self.schedule_delivery();
         Ok(())
+    }
+
+    fn schedule_delivery(&mut self) {
+        if let Some(at) = self.sessions.pacer.deadline()
+            && !std::mem::replace(&mut self.sessions.is_delivery_scheduled, true)
+        {
+            self.schedule_session(Time(at.0).max(self.now), SessionEvent::Deliver);
+        }
     }
 
     fn deliver_to_task(
@@ -306,11 +318,7 @@ impl World {
         notifications: Vec<Notification>,
         events: Vec<(WatchId, Arc<store::Event>)>,
     ) -> Verdict {
-        if let Some(at) = self.sessions.pacer.deadline()
-            && !std::mem::replace(&mut self.sessions.is_delivery_scheduled, true)
-        {
-            self.schedule_session(Time(at.0).max(self.now), SessionEvent::Deliver);
-        }
+        self.schedule_delivery();
         let (
             id,
             Task {

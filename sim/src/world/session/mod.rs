@@ -38,7 +38,7 @@ use task::{Flow, Job, Task};
 /// Separates these draws from those of the other clients.
 const STREAM: u64 = 1 << 59;
 /// Long enough that a delivery to a single task delays the next one.
-const PAUSE_PER_TASK: Duration = Duration::from_millis(3);
+const PAUSE_PER_TASK: Duration = Duration::from_millis(5);
 
 /// The tasks of all members.
 #[derive(Debug)]

@@ -55,10 +55,14 @@ impl Stream {
         }
         match cx.draw.weighted(&ready.map(u64::from)) {
             0 => {
-                let notification = cx.link.read().expect("the inbox is not empty");
-                self.check.reads(&notification.update);
-                self.machine
-                    .on_notification(cx.link, cx.login, notification);
+                while let Some(notification) = cx.link.read() {
+                    self.check.reads(&notification.update);
+                    self.machine
+                        .on_notification(cx.link, cx.login, notification);
+                    if !self.machine.can_combine() || cx.draw.one_in(8) {
+                        break;
+                    }
+                }
             }
             1 => return Ok(self.on_request(cx)),
             _ => {

@@ -3,7 +3,6 @@
 //! No step may exceed its bound of work (B8). The load may cause no election and no long wait for
 //! the other client, and must itself be served (B9).
 
-mod cluster;
 mod loads;
 
 use quorate_core::replica::{Input, Output, ReplyBody};
@@ -11,9 +10,9 @@ use quorate_core::store::HistoryLost;
 use quorate_core::store::v3::WatchUpdate;
 use quorate_core::{Duration, Instant, RequestId, Term, WatchId};
 
+use super::cluster::{Cluster, LATENCY, MEMBERS};
 use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
-use cluster::{Cluster, MEMBERS};
 use loads::{LOADS, Load};
 
 /// One seed in this many runs the drill, which takes about as long as the rest of a seed.
@@ -55,7 +54,7 @@ impl Drill {
     fn new(load: Load, draw: &mut Draw) -> Self {
         Self {
             load,
-            cluster: Cluster::new(draw),
+            cluster: Cluster::new(draw, 2 * LATENCY),
             member: draw.place(MEMBERS),
             pending: 0,
             events: 0,
@@ -68,10 +67,7 @@ impl Drill {
     }
 
     fn run(mut self) -> Verdict {
-        let has_v3 = |it: &cluster::Member| it.replica.store().revision().0 >= 2;
-        while !self.cluster.members.iter().all(has_v3) {
-            self.cluster.step()?;
-        }
+        self.cluster.start()?;
         let term = self.term();
         let watch = loads::watch(OWN_ID, WatchId(OWN_ID), OWN_KEY, false);
         self.cluster.send(self.member, watch);

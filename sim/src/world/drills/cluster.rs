@@ -10,7 +10,7 @@ use quorate_core::{
     Config, Duration, HardState, Instant, LogId, NodeId, Policy, RecoveredState, Replica, WriteSeq,
 };
 
-use crate::check::{Violation, ensure};
+use crate::check::{Verdict, Violation, ensure};
 use crate::rng::Draw;
 use crate::world::node::bootstrap_record;
 
@@ -21,8 +21,8 @@ pub(super) const MEMBERS: usize = 3;
 const UNIT: Duration = Duration::from_micros(10);
 /// The duration of a step without counted work.
 const STEP_MIN: Duration = Duration::from_micros(50);
-/// The time for a message or a sync.
-const LATENCY: Duration = Duration::from_micros(300);
+/// The time for a sync, or for a message within a site.
+pub(super) const LATENCY: Duration = Duration::from_micros(300);
 /// The work that grows with the size of one request, for the largest one here.
 const REQUEST_WORK_MAX: u64 = 200;
 
@@ -30,6 +30,7 @@ pub(super) struct Cluster {
     pub(super) members: Vec<Member>,
     pub(super) now: Instant,
     pub(super) config: Config,
+    round_trip: Duration,
     inputs: u64,
 }
 
@@ -52,7 +53,7 @@ fn policy(config: &Config) -> Policy {
 }
 
 impl Cluster {
-    pub(super) fn new(draw: &mut Draw) -> Self {
+    pub(super) fn new(draw: &mut Draw, round_trip: Duration) -> Self {
         let config = Config {
             watch_scan_max: 16,
             expiry_batch_max: 4,
@@ -81,6 +82,8 @@ impl Cluster {
                     format_max: ClusterFormat::LATEST,
                 };
                 replica.handle_input(now, connected);
+                let time = round_trip;
+                replica.handle_input(now, Input::RoundTrip { peer, time });
             }
             Member {
                 replica,
@@ -92,19 +95,20 @@ impl Cluster {
             members: members.collect(),
             now,
             config,
+            round_trip,
             inputs: 0,
         }
     }
 
     /// Sends a client's input to a member.
     pub(super) fn send(&mut self, member: usize, input: Input) {
-        self.deliver(member, self.now, input);
+        self.deliver(member, self.now + LATENCY, input);
     }
 
-    fn deliver(&mut self, member: usize, sent: Instant, input: Input) {
+    pub(super) fn deliver(&mut self, member: usize, arrival: Instant, input: Input) {
         self.inputs += 1;
         let inbox = &mut self.members[member].inbox;
-        inbox.insert((sent + LATENCY, self.inputs), input);
+        inbox.insert((arrival, self.inputs), input);
     }
 
     /// Runs the next step of any member, as the runtime's driver does. Returns the member, and its
@@ -120,17 +124,34 @@ impl Cluster {
         for output in outputs {
             match output {
                 Output::Persist(write) => {
-                    self.deliver(index, end, Input::Persisted { through: write.seq });
+                    self.deliver(
+                        index,
+                        end + LATENCY,
+                        Input::Persisted { through: write.seq },
+                    );
                 }
                 Output::Send { to, message } => {
                     let to = (0..MEMBERS).find(|&it| self.id(it) == to);
                     let to = to.expect("members send to members");
-                    self.deliver(to, end, Input::Receive { from, message });
+                    self.deliver(
+                        to,
+                        end + self.round_trip / 2,
+                        Input::Receive { from, message },
+                    );
                 }
                 other => for_clients.push(other),
             }
         }
         Ok((index, for_clients))
+    }
+
+    /// Runs until every member has applied the activation of v3.
+    pub(super) fn start(&mut self) -> Verdict {
+        let has_v3 = |it: &Member| it.replica.store().revision().0 >= 2;
+        while !self.members.iter().all(has_v3) {
+            self.step()?;
+        }
+        Ok(())
     }
 
     fn id(&self, member: usize) -> NodeId {

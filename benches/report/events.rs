@@ -1,0 +1,56 @@
+//! Watch delivery under several shapes of load, and lease keepalives.
+
+use std::io;
+
+use quorate::load::Api;
+use quorate_benches::cluster::Site;
+
+use crate::contender::Contender;
+use crate::page::table;
+use crate::sample::Metric::Rate;
+use crate::sample::{Sample, interleave};
+use crate::settings::Settings;
+use crate::tool;
+
+const WATCH: &str = "watch --streams=20 --watch-per-stream=10 --put-total=1000 --put-rate=1000000";
+const WATCH_EVENTS: u64 = 20 * 10 * 1000;
+
+pub(crate) fn run(settings: &Settings) -> io::Result<String> {
+    let mut rows = Vec::new();
+    let streaming = settings.fan_out(1, 500);
+    let mut lock_step = streaming.clone();
+    lock_step.window = 1;
+    let total = settings.v3_requests;
+    let keepalive = format!("lease-keepalive --conns=4 --clients=64 --total={total}");
+    for (members, size) in [(1, "1 member"), (3, "3 members")] {
+        let v3 = Contender::v3_pair(settings, members, &Site::LOOPBACK)?;
+        let v2 = Contender::pair(settings, members)?;
+        let mut add =
+            |name, pair: &[Contender], load: &dyn Fn(&Contender) -> io::Result<Sample>| {
+                println!("{size}, {name}");
+                let samples = interleave(settings.rounds, pair, load)?;
+                let rates = Rate.compare(&samples[0], &samples[1]);
+                rows.push(format!("{size}, {name} | {rates}"));
+                io::Result::Ok(())
+            };
+        add(
+            "v3 `benchmark watch`, 20 streams of 10 watches",
+            &v3,
+            &|it| tool::run(settings, it, it.cluster.leader()?, WATCH, WATCH_EVENTS),
+        )?;
+        add("v3, 500 watchers", &v3, &|it| {
+            it.measure(Api::V3, &streaming)
+        })?;
+        add("v3, 500 watchers in lock step", &v3, &|it| {
+            it.measure(Api::V3, &lock_step)
+        })?;
+        add("v2, 500 watchers in lock step", &v2, &|it| {
+            it.measure(Api::V2, &lock_step)
+        })?;
+        add("v3 `benchmark lease-keepalive`, 64 clients", &v3, &|it| {
+            tool::run(settings, it, it.cluster.leader()?, &keepalive, total)
+        })?;
+    }
+    let method = format!("Medians of {} rounds.", settings.rounds);
+    Ok([table("Workload | quorate | etcd | Ratio", &rows), method].join("\n"))
+}

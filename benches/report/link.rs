@@ -1,0 +1,69 @@
+//! A network link with latency, for kernels without netem.
+//!
+//! Packets for [`FAR`] leave through a TUN device. After the delay they come back with their two
+//! addresses exchanged, and so reach a listener on [`NEAR`]. TCP and QUIC both see the whole
+//! round trip, unlike with a relay.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use tun_tap::{Iface, Mode};
+
+/// Addresses from the range that is reserved for benchmarks.
+pub(crate) const NEAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+pub(crate) const FAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
+
+const PACKET_BYTES_MAX: usize = 1500;
+const PACKETS_MAX: usize = 32_000;
+
+/// The link exists until the process ends.
+pub(crate) struct Link {
+    one_way_micros: Arc<AtomicU64>,
+}
+
+impl Link {
+    /// Creates the device. The process must be in a network namespace of its own.
+    pub(crate) fn new() -> io::Result<Self> {
+        let device = Arc::new(Iface::without_packet_info("link0", Mode::Tun)?);
+        for step in [
+            "link set lo up",
+            &format!("address add {NEAR}/24 dev link0"),
+            &format!("link set link0 txqueuelen {PACKETS_MAX} up"),
+        ] {
+            if !Command::new("ip").args(step.split(' ')).status()?.success() {
+                return Err(io::Error::other(format!("`ip {step}` failed")));
+            }
+        }
+        let one_way_micros = Arc::<AtomicU64>::default();
+        let (sender, in_transit) = mpsc::sync_channel(PACKETS_MAX);
+        let (reader, delay) = (Arc::clone(&device), Arc::clone(&one_way_micros));
+        thread::spawn(move || {
+            let mut buffer = [0; PACKET_BYTES_MAX];
+            while let Ok(length) = reader.recv(&mut buffer) {
+                if length >= 20 && buffer[0] >> 4 == 4 {
+                    // The checksums are sums, so the order of the addresses does not change them.
+                    buffer[12..20].rotate_left(4);
+                    let delay = Duration::from_micros(delay.load(Ordering::Relaxed));
+                    let _ = sender.send((Instant::now() + delay, buffer[..length].to_vec()));
+                }
+            }
+        });
+        thread::spawn(move || {
+            for (due, packet) in in_transit {
+                thread::sleep(due.saturating_duration_since(Instant::now()));
+                // A packet that the kernel refuses is lost, as on a real link.
+                let _ = device.send(&packet);
+            }
+        });
+        Ok(Self { one_way_micros })
+    }
+
+    pub(crate) fn set_round_trip(&self, millis: u64) {
+        self.one_way_micros.store(millis * 500, Ordering::Relaxed);
+    }
+}

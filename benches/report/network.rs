@@ -1,0 +1,114 @@
+//! Three members with the network and disk latency of real deployments.
+
+use std::io;
+use std::process::Command;
+use std::time::Duration;
+
+use quorate_benches::cluster::Site;
+use quorate_benches::server::Server;
+
+use crate::contender::{Contender, etcd_name};
+use crate::link::{FAR, Link, NEAR};
+use crate::page::table;
+use crate::sample::Metric::{P50, Rate};
+use crate::sample::{Sample, interleave};
+use crate::settings::Settings;
+use crate::tool;
+
+/// Set for the copy of this program that runs in a network namespace.
+pub(crate) const ISOLATED: &str = "QUORATE_REPORT_ISOLATED";
+
+/// A name, the number of clients, the size of a put or 0 for a get, and whether it goes to a
+/// follower.
+type Load = (&'static str, u64, usize, bool);
+
+const PUT: Load = ("put, 16 clients", 16, 256, false);
+const MANY_PUTS: Load = ("put, 256 clients", 256, 256, false);
+const FORWARDED_PUT: Load = ("put at a follower, 16 clients", 16, 256, true);
+const LARGE_PUT: Load = ("32 KiB put, 64 clients", 64, 32 << 10, false);
+const GET: Load = ("get, 16 clients", 16, 0, false);
+const FOLLOWER_GET: Load = ("get at a follower, 16 clients", 16, 0, true);
+
+/// The round trip and the added time per sync in milliseconds, and the loads.
+const SITES: [(u64, u64, &[Load]); 3] = [
+    (
+        30,
+        0,
+        &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET, FOLLOWER_GET],
+    ),
+    (2, 2, &[PUT, MANY_PUTS, LARGE_PUT, GET]),
+    (0, 8, &[PUT, MANY_PUTS]),
+];
+
+/// Runs this section in a copy of the program, which has a network namespace of its own.
+pub(crate) fn isolate() -> io::Result<()> {
+    let status = Command::new("unshare")
+        .args(["--map-root-user", "--net"])
+        .arg(std::env::current_exe()?)
+        .args(std::env::args_os().skip(1))
+        .env(ISOLATED, "1")
+        .status()?;
+    match status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!(
+            "the isolated run ended with {status}"
+        ))),
+    }
+}
+
+pub(crate) fn run(settings: &Settings) -> io::Result<String> {
+    let (link, mut rows) = (Link::new()?, Vec::new());
+    for (round_trip, sync, loads) in SITES {
+        let mut site = Site::LOOPBACK;
+        site.sync_delay = Duration::from_millis(sync);
+        if round_trip > 0 {
+            (site.listening, site.advertised) = (NEAR, FAR);
+            link.set_round_trip(round_trip);
+        }
+        let contenders = Contender::v3_pair(settings, 3, &site)?;
+        let measure = |it: &Contender, load| measure(settings, it, load, round_trip + sync);
+        for contender in &contenders {
+            measure(contender, PUT)?;
+        }
+        for &load in loads {
+            let label = format!("{round_trip} ms | {sync} ms | {}", load.0);
+            println!("{label}");
+            let samples = interleave(settings.rounds, &contenders, |it| measure(it, load))?;
+            let rates = Rate.compare(&samples[0], &samples[1]);
+            let (ours, etcd) = (P50.text(&samples[0]), P50.text(&samples[1]));
+            rows.push(format!("{label} | {rates} | {ours} ({etcd})"));
+        }
+    }
+    let etcd = etcd_name(&settings.etcd3)?;
+    let heading = format!("Round trip | Sync | Workload | quorate | {etcd} | Ratio | p50 (etcd)");
+    let method = format!("Medians of {} rounds.", settings.rounds);
+    Ok([table(&heading, &rows), method].join("\n"))
+}
+
+fn measure(
+    settings: &Settings,
+    contender: &Contender,
+    (_, clients, bytes, is_at_follower): Load,
+    latency_millis: u64,
+) -> io::Result<Sample> {
+    let leader = contender.cluster.leader()?;
+    let is_wanted = |member: &&Server| (member.address != leader.address) == is_at_follower;
+    let member = contender.cluster.members.iter().find(is_wanted);
+    let (command, total_max) = match bytes {
+        0 => ("range /key".to_owned(), settings.v3_requests),
+        _ => (
+            format!("put --key-size=16 --key-space-size=10000 --val-size={bytes}"),
+            settings.v3_requests.min((32 << 20) / bytes as u64),
+        ),
+    };
+    // About a second for a server that needs one round trip and one sync.
+    let total = (clients * 1000 / latency_millis).min(total_max);
+    let command = format!("{command} --conns=4 --clients={clients} --total={total}");
+    tool::run(
+        settings,
+        contender,
+        member.unwrap_or(leader),
+        &command,
+        total,
+    )
+}

@@ -1,0 +1,159 @@
+//! The responses of a v3 watch stream, and the queue that combines their events.
+
+use alloc::collections::{BTreeMap, VecDeque};
+
+use super::permit::Denial;
+use super::watch_set::StreamLimits;
+use crate::ids::V3Revision;
+use crate::store::v3::Batch;
+
+/// Batches are combined up to this much credit, which is far below any client's message limit.
+const COMBINED_BYTES_MAX: u32 = 64 << 10;
+
+/// The fields of a create request besides the filter.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WatchOptions {
+    /// The watch's ID, or 0 to have one assigned.
+    pub id: i64,
+    /// Whether events include the previous state.
+    pub prev_kv: bool,
+    /// Whether large responses are split.
+    pub fragment: bool,
+    /// Whether the watch gets periodic progress while it is idle.
+    pub progress_notify: bool,
+}
+
+/// A message to the client.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum WatchResponse {
+    /// The oldest unanswered create request has succeeded.
+    Created {
+        /// The watch's ID.
+        id: i64,
+        /// The member's revision at that moment.
+        revision: V3Revision,
+    },
+    /// The oldest unanswered create request has failed.
+    Rejected(CancelReason),
+    /// The next events of a watch.
+    Events {
+        /// The watch's ID.
+        id: i64,
+        /// The options of its create request.
+        options: WatchOptions,
+        /// At least one event.
+        batch: Batch,
+    },
+    /// All events through a revision have been sent.
+    Progress {
+        /// The watch's ID, or [`WatchSet::ALL`](super::WatchSet::ALL).
+        id: i64,
+        /// The revision.
+        revision: V3Revision,
+    },
+    /// A watch has ended, and its ID is free.
+    Canceled {
+        /// The watch's ID.
+        id: i64,
+        /// Why it ended.
+        reason: CancelReason,
+    },
+    /// The member is stopping. End the whole stream, which clients retry, unlike a cancellation.
+    Stopped,
+}
+
+/// Why a watch was rejected or canceled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CancelReason {
+    /// The client canceled it.
+    Requested,
+    /// Its next revision is below this one, the oldest that is available.
+    Compacted(i64),
+    /// History is unreadable. As after a compaction, the client must list the keys again.
+    HistoryLost,
+    /// The client may not read its keys.
+    Denied(Denial),
+    /// No key can be in its range.
+    EmptyRange,
+    /// Its ID is in use or reserved.
+    DuplicateId,
+    /// The member or the stream has reached a limit.
+    Busy,
+}
+
+/// The responses that wait for the client.
+///
+/// A message costs the client far more than an event in it, so events join their watch's previous
+/// response if that is still here. They may overtake the events of other watches, but no other
+/// response: progress and cancellations keep their place.
+#[derive(Clone, Debug)]
+pub(super) struct Responses {
+    queue: VecDeque<WatchResponse>,
+    /// For each watch, the position of the response that its next events may join.
+    joinable: BTreeMap<i64, usize>,
+    /// The credit that the queued events used.
+    credit: usize,
+    credit_max: usize,
+    /// Whether the queue holds nothing but small batches.
+    is_light: bool,
+}
+
+impl Responses {
+    pub(super) const fn new(limits: StreamLimits) -> Self {
+        Self {
+            queue: VecDeque::new(),
+            joinable: BTreeMap::new(),
+            credit: 0,
+            credit_max: limits.credit_bytes as usize,
+            is_light: true,
+        }
+    }
+
+    pub(super) const fn credit(&self) -> usize {
+        self.credit
+    }
+
+    pub(super) const fn has_capacity(&self) -> bool {
+        self.is_light && self.credit < self.credit_max
+    }
+
+    /// Queues a response without events.
+    pub(super) fn push(&mut self, response: WatchResponse) {
+        self.is_light = false;
+        self.joinable.clear();
+        self.queue.push_back(response);
+    }
+
+    pub(super) fn push_events(&mut self, id: i64, options: WatchOptions, next: Batch) {
+        self.credit += next.credit() as usize;
+        self.is_light &= next.credit() <= COMBINED_BYTES_MAX;
+        let end = self.queue.len();
+        let position = self.joinable.entry(id).or_insert(end);
+        match self.queue.get_mut(*position) {
+            Some(WatchResponse::Events { batch, .. })
+                if batch.credit().saturating_add(next.credit()) <= COMBINED_BYTES_MAX =>
+            {
+                batch.append(next);
+            }
+            _ => {
+                *position = end;
+                let batch = next;
+                self.queue
+                    .push_back(WatchResponse::Events { id, options, batch });
+            }
+        }
+    }
+
+    pub(super) fn pop(&mut self) -> Option<WatchResponse> {
+        let response = self.queue.pop_front()?;
+        self.joinable.clear();
+        self.is_light |= self.queue.is_empty();
+        if let WatchResponse::Events { batch, .. } = &response {
+            self.credit -= batch.credit() as usize;
+        }
+        Some(response)
+    }
+}

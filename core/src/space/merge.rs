@@ -1,0 +1,113 @@
+//! Trades disk space for fewer writes, by merging the tables rarely and all at once.
+//!
+//! The tables are only ever scanned, so dead rows and unmerged checkpoints cost space but slow down
+//! no request. Continuous compaction rewrites each changed row about three times. Waiting until
+//! half of the rows are dead rewrites it about once.
+
+use super::Usage;
+use crate::config::Config;
+
+/// The live data, in checkpoints, for which merges are deferred. Continuous compaction of a smaller
+/// store is as cheap, and one merge of a larger store would take too long.
+const LIVE_MIN: u64 = 4;
+const LIVE_MAX: u64 = 128;
+
+/// The free space that deferring needs besides two copies of the tables, in checkpoints.
+const SPARE: u64 = 64;
+
+/// A merge takes at least this many checkpoints, and is due at the maximum.
+const UNMERGED_MIN: usize = 4;
+const UNMERGED_MAX: usize = 48;
+
+/// Decides between continuous compaction and deferred merges, and when to merge.
+#[derive(Clone, Debug)]
+pub struct MergePolicy {
+    checkpoint_bytes: u64,
+    is_deferring: bool,
+    has_failed: bool,
+}
+
+impl MergePolicy {
+    /// Begins with continuous compaction.
+    #[must_use]
+    pub const fn new(config: &Config) -> Self {
+        Self {
+            checkpoint_bytes: config.checkpoint_bytes as u64,
+            is_deferring: false,
+            has_failed: false,
+        }
+    }
+
+    /// Chooses the mode for `live_bytes` of current rows. It is harder to begin deferring than to
+    /// continue, because each change reopens the tables.
+    pub fn update(&mut self, usage: Usage, live_bytes: u64) {
+        let with_margin = |it: u64| it.saturating_add(it / 4 * u64::from(!self.is_deferring));
+        let checkpoints = |count| self.checkpoint_bytes.saturating_mul(count);
+        let needed = (usage.table_bytes.saturating_mul(2)).saturating_add(checkpoints(SPARE));
+        self.is_deferring = !self.has_failed
+            && !usage.is_full
+            && live_bytes >= with_margin(checkpoints(LIVE_MIN))
+            && with_margin(live_bytes) <= checkpoints(LIVE_MAX)
+            && usage.available_bytes >= with_margin(needed);
+    }
+
+    /// Whether continuous compaction is to be off.
+    #[must_use]
+    pub const fn is_deferring(&self) -> bool {
+        self.is_deferring
+    }
+
+    /// Whether to merge tables of `table_bytes`, which include `unmerged` checkpoints.
+    #[must_use]
+    pub const fn is_due(&self, table_bytes: u64, live_bytes: u64, unmerged: usize) -> bool {
+        let is_half_dead = table_bytes / 2 > live_bytes && unmerged >= UNMERGED_MIN;
+        self.is_deferring && (is_half_dead || unmerged >= UNMERGED_MAX)
+    }
+
+    /// A merge has failed. Continuous compaction takes over for good, since it needs less space.
+    pub const fn on_failure(&mut self) {
+        (self.is_deferring, self.has_failed) = (false, true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn defers(policy: &mut MergePolicy, live: u64, available: u64) -> bool {
+        let usage = Usage {
+            table_bytes: live * MIB,
+            available_bytes: available * MIB,
+            ..Usage::default()
+        };
+        policy.update(usage, live * MIB);
+        policy.is_deferring()
+    }
+
+    #[test]
+    fn merges_are_deferred_only_for_medium_stores_on_large_disks() {
+        let mut policy = MergePolicy::new(&Config::default());
+        for (live, available, expected) in [
+            (70, 9000, false),
+            (80, 9000, true),
+            (70, 9000, true),
+            (2000, 9000, true),
+            (2100, 9000, false),
+            (2000, 9000, false),
+            (1000, 3500, false),
+            (1000, 4000, true),
+            (1000, 3500, true),
+            (1000, 3000, false),
+            (1000, 9000, true),
+        ] {
+            let found = defers(&mut policy, live, available);
+            assert_eq!(found, expected, "{live} MiB with {available} MiB free");
+        }
+        assert!(policy.is_due(202, 100, 4) && policy.is_due(100, 100, 48));
+        assert!(!policy.is_due(199, 100, 47) && !policy.is_due(900, 100, 3));
+        policy.on_failure();
+        assert!(!defers(&mut policy, 1000, 9000) && !policy.is_due(900, 100, 48));
+    }
+}

@@ -1,0 +1,61 @@
+//! The occasional inputs of a watch stream: its timers, and changes to users and roles.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use tokio::sync::watch;
+use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval_at, sleep};
+
+use super::wake_filter::WakeFilter;
+
+/// A watch that has gained credit keeps as much as it reads in this time.
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) enum Tick {
+    AuthChange,
+    Trim,
+    Progress,
+}
+
+pub(super) struct Ticks {
+    filter: WakeFilter,
+    auth_changes: BoxStream<'static, ()>,
+    progress: Interval,
+    trim: Option<Pin<Box<Sleep>>>,
+}
+
+impl Ticks {
+    pub(super) fn new(auth_changes: watch::Receiver<()>, progress_interval: Duration) -> Self {
+        let mut progress = interval_at(Instant::now() + progress_interval, progress_interval);
+        progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let next = |mut changes: watch::Receiver<()>| async move {
+            changes.changed().await.ok().map(|()| ((), changes))
+        };
+        Self {
+            filter: WakeFilter::default(),
+            auth_changes: stream::unfold(auth_changes, next).fuse().boxed(),
+            progress,
+            trim: None,
+        }
+    }
+
+    /// `trims` is whether the stream has credit to take back.
+    pub(super) fn poll(&mut self, context: &Context<'_>, trims: bool) -> Poll<Tick> {
+        if trims && self.trim.is_none() {
+            self.trim = Some(Box::pin(sleep(TRIM_INTERVAL)));
+            self.filter.reset();
+        }
+        self.filter.poll(context, |context| {
+            if self.auth_changes.poll_next_unpin(context) == Poll::Ready(Some(())) {
+                return Poll::Ready(Tick::AuthChange);
+            }
+            let expired = self.trim.take_if(|it| it.as_mut().poll(context).is_ready());
+            match expired {
+                Some(_) => Poll::Ready(Tick::Trim),
+                None => self.progress.poll_tick(context).map(|_| Tick::Progress),
+            }
+        })
+    }
+}

@@ -1,0 +1,99 @@
+//! V12: on a healthy network, a request does not wait for the round trips of earlier requests.
+//!
+//! A write at the leader and a linearizable read at any of three members take one round trip. A
+//! write at a follower takes one more, to reach the leader and to learn of the commit.
+
+use std::collections::BTreeMap;
+
+use quorate_core::replica::{Input, Output};
+use quorate_core::store::v3::{self, KeyRange, Op, Request};
+use quorate_core::{Duration, RequestId};
+
+use super::cluster::{Cluster, MEMBERS};
+use crate::check::{Verdict, ensure};
+use crate::rng::Draw;
+
+const SEEDS_PER_RUN: u64 = 8;
+const REQUESTS: u64 = 60;
+
+pub(super) fn run(draw: &mut Draw) -> Verdict {
+    if !draw.one_in(SEEDS_PER_RUN) {
+        return Ok(());
+    }
+    let round_trip = Duration::from_millis(*draw.pick(&[30, 80, 150]));
+    measure(Cluster::new(draw, round_trip), round_trip, draw)
+}
+
+fn measure(mut cluster: Cluster, round_trip: Duration, draw: &mut Draw) -> Verdict {
+    cluster.start()?;
+    // For each request: its member, its arrival, and the round trips that it needs.
+    let mut pending = BTreeMap::new();
+    for request in (1..=REQUESTS).map(RequestId) {
+        let (member, is_write) = (draw.place(MEMBERS), draw.percent(60));
+        let offset = u32::try_from(draw.below(300)).unwrap_or_default();
+        let arrival = cluster.now + round_trip * offset / 100;
+        let is_forwarded = is_write && !cluster.members[member].replica.raft().is_leader();
+        pending.insert(request, (member, arrival, 1 + u32::from(is_forwarded)));
+        cluster.deliver(member, arrival, call(request, is_write));
+    }
+    while !pending.is_empty() {
+        let (_, outputs) = cluster.step()?;
+        for (request, &(member, arrival, trips)) in &pending {
+            // The allowance covers the syncs, the steps and the spacing of messages.
+            let (waited, limit) = (cluster.now.since(arrival), round_trip * trips * 5 / 4);
+            ensure(waited <= limit, "V12", &[member], || {
+                format!("request {request} takes over {limit:?} at a round trip of {round_trip:?}")
+            })?;
+        }
+        for output in outputs {
+            if let Output::Reply { request, result } = output {
+                ensure(result.is_ok(), "V12", &[], || {
+                    format!("request {request} fails on a healthy network: {result:?}")
+                })?;
+                pending.remove(&request);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn call(request: RequestId, is_write: bool) -> Input {
+    let operation = match is_write {
+        true => Op::Put(v3::Put {
+            key: "/key".into(),
+            ..v3::Put::default()
+        }),
+        false => Op::Range(v3::Range {
+            keys: KeyRange::new(b"/key", b""),
+            ..v3::Range::default()
+        }),
+    };
+    Input::Call {
+        request,
+        call: Request::Kv(operation).into(),
+        admitted: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::id_of;
+    use crate::rng::{Purpose, Seed};
+
+    #[test]
+    fn requests_take_one_round_trip_only_with_a_pipeline() {
+        let round_trip = Duration::from_millis(30);
+        for (seed, depth, expected) in (0..20).map(|it| (it, 64, "holds")).chain([(0, 1, "V12")]) {
+            let mut draw = Seed::new(seed).draw(Purpose::Options, 0, 0);
+            let mut cluster = Cluster::new(&mut draw, round_trip);
+            for member in &mut cluster.members {
+                let mut policy = member.replica.policy().clone();
+                policy.thresholds.pipeline_depth_max = depth;
+                (member.replica).handle_input(cluster.now, Input::SetPolicy(policy));
+            }
+            let verdict = measure(cluster, round_trip, &mut draw);
+            assert_eq!(id_of(&verdict), expected, "seed {seed}: {verdict:?}");
+        }
+    }
+}
