@@ -134,6 +134,8 @@ pub struct Replica {
     /// During shutdown, the deadline for pending writes. `None` once draining has ended.
     drain_until: Option<Instant>,
     outbox: VecDeque<Output>,
+    /// When the last output was a v3 watch update, unless an input has followed.
+    notifying_at: Option<Instant>,
 }
 
 impl Replica {
@@ -232,6 +234,7 @@ impl Replica {
             shown: ClusterTime::ZERO,
             stopping: false,
             outbox: VecDeque::new(),
+            notifying_at: None,
             config,
             raft,
             store,
@@ -243,6 +246,7 @@ impl Replica {
 
     /// Processes one input. It never fails: a request that cannot be served gets an error reply.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
+        self.notifying_at = None;
         self.follow_clock(now);
         self.propose_due_entries(now);
         match input {
@@ -352,12 +356,17 @@ impl Replica {
     /// Computes the next action. After any input, call it until it returns `None`. Passing several
     /// inputs first gives larger batches.
     pub fn poll_output(&mut self, now: Instant) -> Option<Output> {
-        self.poll_action(now)
-            .or_else(|| self.watches.poll_v3(&self.store).map(Output::WatchUpdate))
-            .or_else(|| {
-                let garbage = self.store.take_garbage();
-                (!garbage.is_empty()).then_some(Output::Free(garbage))
-            })
+        // One change can have thousands of updates, and nothing else becomes due between them.
+        let is_notifying = self.notifying_at.take() == Some(now) && self.watches.has_v3_update();
+        if !is_notifying && let Some(output) = self.poll_action(now) {
+            return Some(output);
+        }
+        if let Some(notification) = self.watches.poll_v3(&self.store) {
+            self.notifying_at = Some(now);
+            return Some(Output::WatchUpdate(notification));
+        }
+        let garbage = self.store.take_garbage();
+        (!garbage.is_empty()).then_some(Output::Free(garbage))
     }
 
     /// The next output of the kinds that the released interface has too.

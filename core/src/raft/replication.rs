@@ -214,8 +214,10 @@ impl Raft {
             if progress.next() <= start {
                 progress.on_trimmed();
             }
+            // A peer that cannot respond must fall behind, or it would not notice and step aside.
+            let responds = now.since(progress.last_contact()) < self.config.election_timeout;
             // Before cluster format 2, a heartbeat would wait behind every batch in flight.
-            let window = match uses_heartbeats {
+            let window = match responds && uses_heartbeats {
                 true => self.round_trips.window_to(to, &self.thresholds),
                 false => Window::SINGLE,
             };

@@ -165,6 +165,10 @@ impl Watches {
         }
     }
 
+    pub(crate) fn has_v3_update(&self) -> bool {
+        !self.ranges.ready.is_empty()
+    }
+
     /// The next update for a v3 watch. Lagging watches advance in [`poll`](Self::poll).
     pub fn poll_v3(&mut self, store: &Store) -> Option<Notification> {
         if self.ranges.ready.is_empty() {
