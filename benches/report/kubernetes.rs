@@ -15,6 +15,8 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let mut plan = settings.plan(Workload::Kubernetes, 256);
     (plan.compacts, plan.connections) = (true, 1);
     plan.duration *= 2;
+    // Large enough for deferred merges.
+    plan.keys = settings.keys / 20;
     let mut rows = Vec::new();
     for (members, size) in [(1, "1 member"), (3, "3 members")] {
         let mut runs = Vec::new();
@@ -31,7 +33,14 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
                     continue;
                 };
                 plan.rate = Some(rate);
-                let report = generator.run(&plan).map_err(about(&contender.name))?;
+                let report = match generator.run(&plan) {
+                    Err(error) if search.sustained().is_some() => {
+                        println!("  {:12} {rate:6.0}/s  {error}", contender.name);
+                        search.record_failure(rate);
+                        continue;
+                    }
+                    report => report.map_err(about(&contender.name))?,
+                };
                 let p99 = report.quantile(0.99);
                 let delay = Duration::from_nanos(report.watch_delay.value_at_quantile(0.99));
                 let name = &contender.name;

@@ -37,6 +37,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
         let resident = relative(member.resident()?);
         let restart = contender.cluster.members[0].restart()?.as_secs_f64();
         let restarted = relative(contender.cluster.members[0].resident()?);
+        settled_writes(&contender.cluster.members[0])?;
         let (_, sustained) = put(&contender, keys, "false")?;
         let values = [
             loading,
@@ -55,8 +56,14 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let labels = [
         ("Time per put, loading", "µs"),
         ("Time per put, overwriting a third", "µs"),
-        ("Bytes written per overwrite, ÷ the value", "×"),
-        ("The same over one further overwrite per key", "×"),
+        (
+            "Bytes written per overwrite, ÷ the value, before the next merge",
+            "×",
+        ),
+        (
+            "The same with a merge, over one further overwrite per key",
+            "×",
+        ),
         ("Heap, ÷ the values", "×"),
         ("Resident memory with mapped files, ÷ the values", "×"),
         ("Restart after `kill -9`", "s"),

@@ -54,7 +54,7 @@ impl Raft {
             return false;
         };
         let persisted = self.durability.persisted();
-        // The leader's window stays full until these entries have been written.
+        // The leader gets no acknowledgement until these entries have been written.
         let is_over_allowance = !self.durability.is_writing()
             && !self.is_installing()
             && persisted < self.committed

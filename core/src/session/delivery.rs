@@ -207,6 +207,10 @@ impl Pacer<u64> {
             return Some(outbox.take_with(notification));
         };
         self.on_change(now, batch.revision().cast_unsigned(), 1);
+        if batch.exhausts_credit {
+            // Otherwise a burst would wait one pause for each growth of the watch's credit.
+            return Some(outbox.take_with(notification));
+        }
         let cost = batch.credit();
         self.push(notification.stream, outbox, notification, cost)
     }

@@ -2,7 +2,8 @@
 //!
 //! The tables are only ever scanned, so dead rows and unmerged checkpoints cost space but slow down
 //! no request. Continuous compaction rewrites each changed row about three times. Waiting until
-//! half of the rows are dead rewrites it about once.
+//! half of the rows are dead rewrites it about once. The number of unmerged checkpoints is limited
+//! too, so the saving shrinks as a store grows beyond 48 checkpoints.
 
 use super::Usage;
 use crate::config::Config;
@@ -19,12 +20,19 @@ const SPARE: u64 = 64;
 const UNMERGED_MIN: usize = 4;
 const UNMERGED_MAX: usize = 48;
 
+/// Checkpoints that have added less than this fraction to the tables are not worth a merge.
+const GROWTH_DIVISOR: u64 = 8;
+
 /// Decides between continuous compaction and deferred merges, and when to merge.
 #[derive(Clone, Debug)]
 pub struct MergePolicy {
     checkpoint_bytes: u64,
     is_deferring: bool,
     has_failed: bool,
+    /// The size of the tables when they last had few unmerged checkpoints.
+    merged_bytes: u64,
+    /// Whether continuous compaction is running to absorb many small checkpoints.
+    is_absorbing: bool,
 }
 
 impl MergePolicy {
@@ -35,6 +43,8 @@ impl MergePolicy {
             checkpoint_bytes: config.checkpoint_bytes as u64,
             is_deferring: false,
             has_failed: false,
+            merged_bytes: 0,
+            is_absorbing: false,
         }
     }
 
@@ -51,17 +61,28 @@ impl MergePolicy {
             && usage.available_bytes >= with_margin(needed);
     }
 
+    /// Notes the tables' size and their `unmerged` checkpoints, while no merge is running. The timer
+    /// of an idle member makes small checkpoints, which must not cause a rewrite of all rows.
+    pub const fn observe(&mut self, table_bytes: u64, unmerged: usize) {
+        if unmerged <= UNMERGED_MIN {
+            (self.merged_bytes, self.is_absorbing) = (table_bytes, false);
+        } else if unmerged >= UNMERGED_MAX {
+            let growth = table_bytes.saturating_sub(self.merged_bytes);
+            self.is_absorbing |= growth < self.merged_bytes / GROWTH_DIVISOR;
+        }
+    }
+
     /// Whether continuous compaction is to be off.
     #[must_use]
     pub const fn is_deferring(&self) -> bool {
-        self.is_deferring
+        self.is_deferring && !self.is_absorbing
     }
 
     /// Whether to merge tables of `table_bytes`, which include `unmerged` checkpoints.
     #[must_use]
     pub const fn is_due(&self, table_bytes: u64, live_bytes: u64, unmerged: usize) -> bool {
         let is_half_dead = table_bytes / 2 > live_bytes && unmerged >= UNMERGED_MIN;
-        self.is_deferring && (is_half_dead || unmerged >= UNMERGED_MAX)
+        self.is_deferring() && (is_half_dead || unmerged >= UNMERGED_MAX)
     }
 
     /// A merge has failed. Continuous compaction takes over for good, since it needs less space.
@@ -109,5 +130,18 @@ mod tests {
         assert!(!policy.is_due(199, 100, 47) && !policy.is_due(900, 100, 3));
         policy.on_failure();
         assert!(!defers(&mut policy, 1000, 9000) && !policy.is_due(900, 100, 48));
+    }
+
+    #[test]
+    fn small_checkpoints_are_compacted_without_a_merge() {
+        let mut policy = MergePolicy::new(&Config::default());
+        assert!(defers(&mut policy, 1000, 9000));
+        policy.observe(1000, 0);
+        policy.observe(1001, 48);
+        assert!(!policy.is_deferring() && !policy.is_due(1001, 1000, 48));
+        policy.observe(1001, 0);
+        assert!(policy.is_deferring());
+        policy.observe(1700, 48);
+        assert!(policy.is_due(1700, 1000, 48));
     }
 }

@@ -133,6 +133,9 @@ impl Checkpointer {
     fn reclaim(&mut self) {
         self.reclaimer.make_room(self.summary.slices(), None);
         self.end_merge();
+        if let Some(tables) = self.tables.as_ref().filter(|it| !it.is_merging()) {
+            self.reclaimer.observe_tables(tables.level0());
+        }
         self.reclaim_tables();
         if let Some(tables) = &mut self.tables
             && self.compaction == Compaction::Paused
@@ -172,7 +175,9 @@ impl Checkpointer {
             true => Compaction::Paused,
             false => Compaction::Background,
         };
-        if compaction != self.compaction && !tables.is_compaction_stalled() {
+        // Checkpoints fail until a stalled level 0 has been compacted.
+        let is_allowed = compaction == Compaction::Background || !tables.is_compaction_stalled();
+        if compaction != self.compaction && is_allowed {
             self.compaction = compaction;
             self.reopen_quietly();
         } else if self.has_merged_files {

@@ -100,6 +100,11 @@ impl SpaceManager {
         })
     }
 
+    /// Notes how many checkpoints in the tables are unmerged.
+    pub(super) fn observe_tables(&mut self, unmerged: usize) {
+        self.merges.observe(self.table_bytes, unmerged);
+    }
+
     /// Whether the tables, with `unmerged` checkpoints in them, are to be merged now.
     pub(super) fn should_merge(&self, unmerged: usize) -> bool {
         self.merges

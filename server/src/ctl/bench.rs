@@ -236,7 +236,18 @@ fn search(generator: &Generator, mut plan: Plan) -> io::Result<Report> {
     let (mut search, limit) = (RateSearch::default(), RateSearch::LIMIT);
     while let Some(rate) = search.next_rate() {
         plan.rate = Some(rate);
-        let report = generator.run(&plan)?;
+        let report = match generator.run(&plan) {
+            // The search overloads the cluster on purpose, so lists and watches may time out.
+            Err(error) if search.sustained().is_some() => {
+                errln!(
+                    "{rate:.0} updates per second: {}",
+                    printable(&error.to_string())
+                );
+                search.record_failure(rate);
+                continue;
+            }
+            report => report?,
+        };
         if generator.interrupted.load(Ordering::Relaxed) {
             return Ok(report);
         }

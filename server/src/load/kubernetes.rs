@@ -5,6 +5,7 @@
 //! watches every resource with `prev_kv`, and one resource per second is listed in pages.
 
 use std::cell::{Cell, RefCell};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,8 +38,6 @@ const OBJECTS_MAX: u64 = 10_000_000;
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 /// Kubernetes compacts to the revision of five minutes ago. A short run needs a shorter interval.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
-/// The events' lease outlasts the run by this long, and then expires by itself.
-const LEASE_MARGIN: Duration = Duration::from_secs(600);
 /// A prime, so that consecutive updates are spread over the objects.
 const STRIDE: u64 = 104_729;
 
@@ -57,12 +56,18 @@ pub(super) struct ControlPlane {
     report: Rc<RefCell<Report>>,
 }
 
-/// Creates the objects of `plan`.
+/// Creates the objects of `plan`, and the lease for its events.
 pub(super) async fn fill(target: &Target, plan: &Plan, interrupted: &AtomicBool) -> io::Result<()> {
     validate(plan)?;
     require(target.api == Api::V3, "this workload needs the v3 API")?;
     let session = Session::connect(&target.endpoints[0], target);
     let (session, noise) = (within(target.timeout, session).await?, noise());
+    let grant = pb::LeaseGrantRequest {
+        ttl: 2 * Plan::DURATION_MAX.as_secs().cast_signed(),
+        id: lease_id(&session),
+    };
+    let granted = within(target.timeout, session.client.lease_grant(grant)).await;
+    granted.map_err(Failure::from)?;
     let objects = (0..plan.keys).take_while(|_| !interrupted.load(Ordering::Relaxed));
     let create = |object| {
         let request = pb::PutRequest {
@@ -77,6 +82,18 @@ pub(super) async fn fill(target: &Target, plan: &Plan, interrupted: &AtomicBool)
     Ok(done.map_err(Failure::from)?)
 }
 
+/// Revokes the events' lease, if there is one.
+pub(super) async fn clean_up(session: &Session) {
+    let id = lease_id(session);
+    let _ = (session.client.lease_revoke(pb::LeaseRevokeRequest { id })).await;
+}
+
+/// All runs below one prefix share a lease.
+fn lease_id(session: &Session) -> i64 {
+    let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&session.prefix);
+    (hash >> 1 | 1).cast_signed()
+}
+
 impl ControlPlane {
     /// Reads the objects' revisions, and adds the watches, lists and compactions to `tasks`.
     pub(super) async fn start(
@@ -88,15 +105,10 @@ impl ControlPlane {
     ) -> io::Result<Rc<Self>> {
         validate(plan)?;
         let session = Rc::clone(dialer.session(0).await?.v3()?);
-        let grant = pb::LeaseGrantRequest {
-            ttl: (plan.duration + LEASE_MARGIN).as_secs().cast_signed(),
-            id: 0,
-        };
-        let lease = within(timeout, session.client.lease_grant(grant)).await;
         let objects = usize::try_from(plan.keys).map_err(io::Error::other)?;
         let this = Rc::new(Self {
             revisions: RefCell::new(vec![0; objects]),
-            lease: lease.map_err(Failure::from)?.id,
+            lease: lease_id(&session),
             noise: noise(),
             epoch: Instant::now(),
             updates: Cell::new(0),

@@ -122,7 +122,11 @@ impl Generator {
             };
             result = self.block_on(within(CLEANUP_TIMEOUT, async {
                 let dialer = Dialer::new(&target, 1).await?;
-                Ok(dialer.session(0).await?.delete_all().await?)
+                let session = dialer.session(0).await?;
+                if let Ok(session) = session.v3() {
+                    kubernetes::clean_up(session).await;
+                }
+                Ok(session.delete_all().await?)
             }));
             if result.is_ok() {
                 break;

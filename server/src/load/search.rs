@@ -38,13 +38,19 @@ impl RateSearch {
     pub fn record(&mut self, rate: f64, report: Report) -> bool {
         let watch_delay = Duration::from_nanos(report.watch_delay.value_at_quantile(0.99));
         let is_met = report.check().is_ok() && report.quantile(0.99).max(watch_delay) < Self::LIMIT;
-        let was_retry = std::mem::take(&mut self.is_retrying);
-        match (is_met, was_retry) {
-            (true, _) => self.sustained = Some((rate, report)),
-            (false, true) => self.failed = Some(rate),
-            (false, false) => self.is_retrying = true,
+        match is_met {
+            true => (self.sustained, self.is_retrying) = (Some((rate, report)), false),
+            false => self.record_failure(rate),
         }
         is_met
+    }
+
+    /// Records a run at `rate` that missed the limit or could not finish.
+    pub const fn record_failure(&mut self, rate: f64) {
+        if self.is_retrying {
+            self.failed = Some(rate);
+        }
+        self.is_retrying = !self.is_retrying;
     }
 
     /// The highest rate that met the limit, and the report of that run.

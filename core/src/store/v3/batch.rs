@@ -56,6 +56,8 @@ pub struct Batch {
     pub(in crate::store) later: Vec<(SliceEvents, Range<usize>)>,
     pub(in crate::store) filter: Arc<Watch>,
     pub(in crate::store) credit: u32,
+    /// Whether the watch gets nothing more until credit is returned.
+    pub(crate) exhausts_credit: bool,
 }
 
 /// A change to one key.

@@ -224,6 +224,7 @@ impl Watches {
     ) {
         let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
         let credit = u32::try_from(bytes).unwrap_or(u32::MAX);
+        cursor.credit -= i64::from(credit);
         if let Target::Range { stream, filter } = &cursor.filter {
             let batch = Batch {
                 shared: rows,
@@ -231,11 +232,11 @@ impl Watches {
                 later: Vec::new(),
                 filter: filter.clone(),
                 credit,
+                exhausts_credit: cursor.credit <= 0,
             };
             self.ranges
                 .send(*stream, Some(watch), WatchUpdate::Events(batch));
         }
-        cursor.credit -= i64::from(credit);
         if cursor.credit <= 0 {
             self.settle(watch, State::Idle);
         }

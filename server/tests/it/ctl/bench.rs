@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::client::GrpcClient;
 use quorate::config::Trust;
-use quorate::proto::RangeRequest;
+use quorate::proto::{LeaseLeasesRequest, RangeRequest};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
@@ -70,6 +70,8 @@ async fn the_kubernetes_workload_resolves_conflicts_and_compacts_only_on_request
             ..RangeRequest::default()
         };
         assert_eq!(client.range(old).await.is_err(), is_compacted);
+        let leases = client.lease_leases(LeaseLeasesRequest {}).await;
+        assert_eq!(leases.expect("a list").leases, []);
     }
     ctl.fails("bench kubernetes --api=v2", 4, "needs the v3 API")
         .await;
