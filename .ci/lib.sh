@@ -49,10 +49,15 @@ cached() {
     ) 9>"$directory.lock"
 }
 
+# Debian's python3 lacks ensurepip, which has no program for `need` to find.
+need_venv() {
+    python3 -c 'import ensurepip' 2>/dev/null || need ensurepip python3-venv
+}
+
 # need_python REQUIREMENT...: installs packages into a temporary environment on PATH.
 need_python() {
     if [ ! -d "$scratch/python" ]; then
-        need python3 python3-venv
+        need_venv
         python3 -m venv "$scratch/python"
         PATH=$scratch/python/bin:$PATH
     fi

@@ -9,7 +9,7 @@ from_conda() {
 }
 
 from_pypi() {
-    need python3 python3-venv
+    need_venv
     python3 -m venv "$1"
     "$1/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
 }

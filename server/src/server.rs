@@ -185,8 +185,11 @@ impl Server {
                 None => return Self::proxy(&options, serving, &router, &tls).await,
             }
         }
-        let start =
-            quorate_runtime::start_with(runtime_options(&options), extended_options(&options));
+        let mut extended = extended_options(&options);
+        if let Some(pod) = pod.as_ref().filter(|_| extended.force_new_cluster) {
+            extended.force_new_cluster = pod.may_force().await;
+        }
+        let start = quorate_runtime::start_with(runtime_options(&options), extended);
         let (node, mut running) = match &pod {
             Some(pod) => pod.supervise(start).await??,
             None => start.await?,

@@ -11,7 +11,9 @@ image:
   pullSecrets: []
 
 # Further server flags, without their dashes. For example, {enable-v2: false}.
-flags: {}
+flags:
+  # Fits the default persistence.size.
+  quota-backend-bytes: 2147483648
 
 # Also serve HTTP/3 on the client port. Needs client TLS.
 http3: false

@@ -13,6 +13,7 @@ use quorate::load::{Api, Generator, Plan, RateSearch, Report, Target, Workload};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
+use crate::client::Client;
 use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, errln, outln, printable};
@@ -30,7 +31,7 @@ const QUANTILES: [(&str, f64); 5] = [
 pub(crate) struct Bench {
     #[arg(default_value = "put")]
     workload: Workload,
-    /// The API to use [default: v2, or v3 for the kubernetes workload]
+    /// The API to use [default: v2, or v3 for the kubernetes workload and if v2 is off]
     #[arg(long)]
     api: Option<Api>,
     /// Requests in flight; in v2, each has its own connection
@@ -148,10 +149,14 @@ impl Bench {
             RandomState::new().hash_one(0),
         );
         let prefix = format!("{parent}/quorate-bench-{id:016x}");
-        let api = self.api.unwrap_or(match self.workload {
-            Workload::Kubernetes => Api::V3,
-            _ => Api::V2,
-        });
+        let api = match self.api {
+            Some(api) => api,
+            None if self.workload == Workload::Kubernetes => Api::V3,
+            None => match Client::connect(&options.anonymous().requiring_v2()).await {
+                Err(error) if error.is_needs_v3() => Api::V3,
+                _ => Api::V2,
+            },
+        };
         let mut target = Target::new(endpoints, api, &prefix);
         target.trust = options.trust()?;
         target.timeout = options.total_timeout;

@@ -71,6 +71,9 @@ pub(crate) struct Client {
 impl Client {
     /// Contacts the cluster and, without `--no-sync`, learns the URLs of all its members.
     pub(crate) async fn connect(options: &Options) -> Result<Self> {
+        if options.v3_fallback.is_some_and(|it| it.if_failed) && !Self::responds(options).await {
+            return Err(Error::needs_v3());
+        }
         let mut client = Self::new(options).await?;
         let code = if options.no_sync {
             exit::REQUEST_FAILED
@@ -88,10 +91,16 @@ impl Client {
         Ok(client)
     }
 
+    /// Whether an endpoint responds. Sends no credentials, because the scheme may be wrong.
+    pub(crate) async fn responds(options: &Options) -> bool {
+        let Ok(client) = Self::new(&options.anonymous()).await else {
+            return false;
+        };
+        let response = client.send(Request::get("/version")).await;
+        response.is_ok_and(|it| it.status != StatusCode::BAD_REQUEST)
+    }
+
     async fn needs_v3(&self, fallback: V3Fallback, is_synced: bool) -> bool {
-        if !is_synced && fallback.if_failed {
-            return true;
-        }
         // Without a sync, nothing has shown yet whether v2 is served.
         if is_synced && self.options.no_sync {
             let _ = self.request_members().await;

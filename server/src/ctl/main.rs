@@ -223,6 +223,11 @@ async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
             if_v2_disabled: command.needs_v2(),
             if_failed: v3.connects_unlike(&options),
         });
+        if let Some(urls) = options.implied_https().filter(|_| v3.is_none())
+            && !client::Client::responds(&options).await
+        {
+            options.endpoints = Some(urls);
+        }
         match command.run(&options).await {
             Err(error) if error.is_needs_v3() && v3.is_some() => {}
             result => return result,

@@ -55,7 +55,7 @@ impl Selection {
 pub(crate) struct V3Fallback {
     /// Also if it is quorate with `--enable-v2=false`.
     pub(crate) if_v2_disabled: bool,
-    /// Also after any other failure, because v3 would connect with other settings.
+    /// Also if no endpoint responds, because v3 would connect with other TLS settings.
     pub(crate) if_failed: bool,
 }
 
@@ -190,6 +190,24 @@ impl Options {
             debug: self.debug,
             ..Self::default()
         }
+    }
+
+    /// These options without the user.
+    pub(crate) fn anonymous(&self) -> Self {
+        Self {
+            username: None,
+            ..self.clone()
+        }
+    }
+
+    /// The endpoints as v3 commands read them, if that differs: TLS flags make `HOST:PORT` https.
+    pub(crate) fn implied_https(&self) -> Option<String> {
+        let has_tls = self.ca_file.is_some() || self.cert_file.is_some();
+        let list = self.endpoints.as_ref();
+        let list = list.filter(|it| has_tls && !it.contains("://"))?;
+        let hosts = list.trim_matches(',').split(',');
+        let urls: Vec<_> = hosts.map(|it| format!("https://{}", it.trim())).collect();
+        Some(urls.join(","))
     }
 
     /// Options with which connecting fails with [`Error::needs_v3`] if the server has v2 off.

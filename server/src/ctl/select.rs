@@ -22,7 +22,13 @@ pub(crate) struct Invocation {
 
 /// Parses the arguments. Prints help or a usage error, in which case there is nothing to run.
 pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
-    let flag = take_api_flag(&mut arguments);
+    // In a line such as `set /args --api=v2`, the word is a value.
+    let is_released_line = try_parse::<Cli>(&arguments)
+        .is_ok_and(|cli| !matches!(cli.command, Some(Command::Bench(_))));
+    let flag = match is_released_line {
+        true => None,
+        false => take_api_flag(&mut arguments),
+    };
     let selection = match (flag, variable("API").as_deref()) {
         (Some("v3"), _) => Selection::V3ByFlag,
         (Some(_), _) | (None, Some("2" | "v2")) => Selection::V2,
@@ -103,7 +109,10 @@ fn keeps_v2(v2: &Cli, selection: Selection) -> bool {
         Selection::None | Selection::V2 => true,
         // Backup jobs set the variable, and a line with `--json` was not written for etcdctl.
         Selection::V3ByVariable => {
-            matches!(v2.command, Some(Command::Snapshot(_))) || v2.options.json
+            let is_snapshot = matches!(v2.command, Some(Command::Snapshot(_)));
+            let replaces_etcdctl = program_name() == "etcdctl"
+                && variable("SNAPSHOT_FORMAT").is_some_and(|it| it == "etcd");
+            is_snapshot && !replaces_etcdctl || v2.options.json
         }
         Selection::V3ByFlag => false,
     }

@@ -285,8 +285,8 @@ fn guarded(put: pb::PutRequest, known: i64) -> pb::TxnRequest {
     }
 }
 
-const fn resource(object: u64) -> usize {
-    MIX[(object % MIX.len() as u64) as usize]
+fn resource(object: u64) -> usize {
+    MIX[usize::try_from(object % MIX.len() as u64).unwrap_or_default()]
 }
 
 fn key(session: &Session, object: u64) -> Bytes {

@@ -145,6 +145,27 @@ impl Pod {
         Ok(())
     }
 
+    /// Waits until it is known whether `--force-new-cluster` is safe, and returns that.
+    pub(crate) async fn may_force(&self) -> bool {
+        loop {
+            let scale = self.kubernetes.scale(&self.set.name).await;
+            let replicas = scale.map(|it| it.spec.replicas.max(it.status.replicas));
+            if let Ok(replicas) = replicas {
+                let others = self.other_pods(replicas).await;
+                if let Some(is_safe) = plan::may_force(self.set.ordinal, replicas, &others) {
+                    if !is_safe {
+                        warn!("not forcing a new cluster: another pod holds a member");
+                    }
+                    return is_safe;
+                }
+            }
+            if self.throttle.allow("wait") {
+                info!("waiting for the Kubernetes API and all pods before forcing a new cluster");
+            }
+            sleep(POLL_INTERVAL / 2).await;
+        }
+    }
+
     /// Awaits the member's `start`, then manages the membership in the background.
     pub(crate) async fn supervise(
         self: &Arc<Self>,
@@ -262,7 +283,7 @@ impl Pod {
             {
                 return Err(format!(
                     "the volume claim {claim} may hold an earlier cluster; scale up to include \
-                     it, or delete it"
+                     it and recover its data (see docs/helm.md), or delete it"
                 ));
             }
             Ok(step)

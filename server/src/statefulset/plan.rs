@@ -20,7 +20,7 @@ pub(super) type Pods = BTreeMap<u32, State>;
 pub(super) enum State {
     /// A data directory with this ID, which has never been part of a cluster.
     Empty(String),
-    /// The same, next to the data of a member that was removed from a cluster.
+    /// The same, next to other data, such as that of a member that was removed from a cluster.
     Removed(String),
     /// A restored backup.
     Restored,
@@ -101,6 +101,16 @@ pub(super) fn next_step(me: u32, own: &State, replicas: u32, others: &Pods) -> S
     Step::Wait(reason.to_owned())
 }
 
+/// Whether pod `me` may force a new cluster, or `None` until all other pods have responded. If
+/// another pod holds a member, two clusters could serve behind one Service.
+pub(super) fn may_force(me: u32, replicas: u32, others: &Pods) -> Option<bool> {
+    if others.values().any(|it| matches!(it, State::Member(_))) {
+        return Some(false);
+    }
+    let is_known = |ordinal| ordinal == me || others.contains_key(&ordinal);
+    (0..replicas).all(is_known).then_some(true)
+}
+
 /// A membership change, by the pod's ordinal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
@@ -130,7 +140,7 @@ pub(super) fn changes(leader: u32, replicas: u32, members: &Members, pods: &Pods
     // Core accepts one unstarted member at a time.
     match (new, unstarted) {
         (Some(new), None) => changes.push(Change::Add(new)),
-        (Some(_), Some((&ordinal, _))) if ordinal < replicas && joining(ordinal).is_none() => {
+        (Some(_), Some((&ordinal, _))) if ordinal < replicas && !pods.contains_key(&ordinal) => {
             changes.push(Change::Remove(ordinal, "its pod has not joined"));
         }
         _ => {}
@@ -221,6 +231,13 @@ mod tests {
     }
 
     #[test]
+    fn a_new_cluster_is_forced_only_if_no_other_pod_holds_a_member() {
+        for (text, expected) in [("-bX", Some(true)), ("-b-", None), ("--M", Some(false))] {
+            assert_eq!(may_force(0, 3, &pods(text, "abc")), expected, "{text}");
+        }
+    }
+
+    #[test]
     fn a_surplus_pod_waits() {
         let step = next_step(1, &State::Empty("b".to_owned()), 1, &pods("a", ""));
         assert!(matches!(step, Step::Wait(_)), "{step:?}");
@@ -248,6 +265,8 @@ mod tests {
         // A pod that has disappeared must not block the next one.
         assert_eq!(plan(5, "abc?", "MMM-X"), "-3");
         assert_eq!(plan(5, "abc?", "MMM--"), "");
+        // This pod has joined since the members were read.
+        assert_eq!(plan(5, "abc?", "MMMMX"), "");
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl Volume {
             let disk = disk_id(&volume.options).map_err(io::Error::other)?;
             Ok(if is_restored(path) {
                 State::Restored
-            } else if fs::exists(&volume.removed)? {
+            } else if fs::exists(&volume.removed)? || has_other_data(path)? {
                 State::Removed(disk.to_string())
             } else {
                 State::Empty(disk.to_string())
@@ -79,6 +79,17 @@ impl Volume {
         let volume = self.clone();
         spawn_blocking(move || work(&volume)).await?
     }
+}
+
+/// Whether a directory next to `data_dir` holds data, as it does if `--data-dir` is mistyped.
+fn has_other_data(data_dir: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(data_dir.join(".."))? {
+        let path = entry?.path();
+        if is_initialized(&path) || is_restored(&path) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn rename(from: &Path, to: &Path) -> io::Result<()> {

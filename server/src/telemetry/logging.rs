@@ -85,7 +85,7 @@ pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
 /// Starts logging as the flags specify. Logging must be started only once.
 ///
 /// # Errors
-/// A log file cannot be opened.
+/// The thread of an output cannot be started.
 pub fn start_with(options: &Options) -> io::Result<(LogLevel, FlushGuard)> {
     let outputs = &options.extended().logs;
     start_outputs(options.log_level, options.log_format, outputs)
@@ -107,7 +107,7 @@ fn open(output: &LogOutput, rotation: Option<Rotation>) -> io::Result<(LogQueue,
             let file = LogFile::open(path, rotation).map_err(|error| {
                 let message = format!(
                     "cannot open the log file {name}: {error}; make its directory exist and be \
-                     writable, or change --log-outputs"
+                     writable, or change --log-outputs. Logging to stderr instead"
                 );
                 io::Error::new(error.kind(), message)
             })?;
@@ -124,8 +124,19 @@ fn start_outputs(
     let level = parse(level).unwrap_or(LevelFilter::INFO);
     let (filter, handle) = reload::Layer::new(targets(level));
     let (mut layers, mut queues, mut logs_panics) = (Vec::new(), Vec::new(), false);
+    let (mut has_stderr, mut failures) = (options.outputs.contains(&LogOutput::Stderr), Vec::new());
     for output in &options.outputs {
-        let (queue, terminal) = open(output, options.rotation)?;
+        let (queue, terminal) = match open(output, options.rotation) {
+            // Version 0.1.0 ignored the flag, and its configurations must still start.
+            Err(error) if matches!(output, LogOutput::File(_)) => {
+                failures.push(error);
+                if std::mem::replace(&mut has_stderr, true) {
+                    continue;
+                }
+                open(&LogOutput::Stderr, None)?
+            }
+            opened => opened?,
+        };
         queues.push(queue.clone());
         let human = match format {
             LogFormat::Human => true,
@@ -142,6 +153,9 @@ fn start_outputs(
         });
     }
     registry().with(layers.with_filter(filter)).init();
+    for failure in failures {
+        error!("{failure}");
+    }
     if logs_panics {
         // The default panic message would miss a log file, and its lines would break a JSON log.
         panic::set_hook(Box::new(|panic| {
@@ -153,7 +167,6 @@ fn start_outputs(
         }));
     }
     let level = LogLevel(Arc::new(move |level| handle.reload(targets(level)).is_ok()));
-    let has_stderr = options.outputs.contains(&LogOutput::Stderr);
     Ok((level, FlushGuard { queues, has_stderr }))
 }
 

@@ -351,6 +351,15 @@ def recover_from_a_lost_majority(release):
     release.helm("forceNewClusterOn=")
     release.wait("the rollout", lambda: all(pod.is_gone for pod in old))
     equal(release.settle(3), after)
+    # As after `helm rollback`.
+    old = release.pods()
+    release.helm("forceNewClusterOn=quorate-2")
+    release.wait("the rollout", lambda: all(pod.is_gone for pod in old))
+    equal(release.settle(3), after)
+    old = release.pods()
+    release.helm("forceNewClusterOn=")
+    release.wait("the rollout", lambda: all(pod.is_gone for pod in old))
+    release.settle(3)
 
 
 def restore_a_backup(release):

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::Scratch;
-use crate::support::process::{Process, check_refused, command};
+use crate::support::process::{Process, command};
 
 type Line = Map<String, Value>;
 
@@ -163,13 +163,14 @@ fn every_output_gets_the_log_and_a_fatal_error() {
     assert_eq!(messages(&second), expected);
 }
 
-#[test]
-fn an_unwritable_log_file_is_refused_before_anything_is_created() {
+#[tokio::test]
+async fn an_unwritable_log_file_is_replaced_by_stderr() {
     let scratch = Scratch::new();
     let path = scratch.join("missing/log").display().to_string();
-    let flag = format!("--log-outputs=stderr,{path}");
-    check_refused(&scratch.join("data"), &[&flag], &[&path, "--log-outputs"]);
-    assert!(!scratch.join("data").exists());
+    let flag = format!("--log-outputs={path}");
+    let cluster = Cluster::start(1, &[&flag]).await;
+    let message = format!("cannot open the log file {path}");
+    cluster.says(0, &message).await;
 }
 
 #[tokio::test]

@@ -9,6 +9,10 @@
 {{- if ne (dig "metadata" "annotations" "quorate/peer-url" $peerUrl .) $peerUrl }}
 {{- fail "the members' peer URLs cannot change: keep clusterDomain, and do not switch tls.peer.source to or from none" }}
 {{- end }}
+{{- $directory := dig "metadata" "annotations" "quorate/directory" $.Values.persistence.directory . }}
+{{- if and .spec.replicas (ne $directory $.Values.persistence.directory) }}
+{{- fail (printf "the members run from the directory %s: keep that persistence.directory, or scale to 0 first" $directory) }}
+{{- end }}
 {{- end }}
 {{- if and .Values.http3 (eq $client.source "none") }}
 {{- fail "http3 needs client TLS: set tls.client.source" }}
@@ -19,6 +23,7 @@ metadata:
   {{- include "quorate.metadata" (list . "") | nindent 2 }}
   annotations:
     quorate/peer-url: {{ $peerUrl | quote }}
+    quorate/directory: {{ .Values.persistence.directory | quote }}
 spec:
   # The pod template must not depend on this, or scaling would restart every member.
   replicas: {{ .Values.replicas }}
@@ -139,8 +144,9 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 15
             failureThreshold: 5
+          # With full disks, clients must still reach a member to read and delete.
           readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
+            httpGet: {path: "/readyz?exclude=disk", port: metrics}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 3

@@ -3,6 +3,8 @@
 use std::ffi::{OsStr, OsString};
 
 use clap::Args;
+use futures_util::future::join_all;
+use quorate::proto::MemberListRequest;
 
 use super::context::Context;
 use super::kv::print_range;
@@ -10,9 +12,9 @@ use super::print::Format;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::lock::{self, Holder, Limits, Queue, v2, v3};
-use crate::options::Selection;
+use crate::options::{Options, Selection};
 use crate::signals::Signals;
-use crate::v3_client::KeyRange;
+use crate::v3_client::{self, KeyRange};
 
 #[derive(Args)]
 pub(super) struct Lock {
@@ -90,7 +92,7 @@ async fn hold(
         .clone()
         .with_attempt_timeout(holder.limits.attempt_timeout());
     let mut queues = vec![Queue::V3(v3::Queue::new(renewing, name.as_encoded_bytes()))];
-    let shared = v2_queue(context, holder, v2_parent, name)
+    let shared = v2_queue(context, &client, holder, v2_parent, name)
         .await
         .map_err(|error| {
             Error::new(format!(
@@ -113,6 +115,7 @@ async fn hold(
 /// `ETCDCTL_API=3`. Holding only the v3 lock would let two such holders run at once.
 async fn v2_queue(
     context: &Context,
+    v3_client: &v3_client::Client,
     holder: &Holder,
     parent: &str,
     name: &OsStr,
@@ -125,11 +128,29 @@ async fn v2_queue(
     };
     let mut options = options.requiring_v2();
     options.timeout = options.timeout.min(holder.limits.attempt_timeout());
-    let queue = match Client::connect(&options).await {
-        Err(error) if error.is_needs_v3() => return Ok(None),
-        client => v2::Queue::new(client?, directory),
+    let client = match Client::connect(&options).await {
+        Err(error) if error.is_needs_v3() => other_v2_member(v3_client, &options).await,
+        client => Some(client?),
+    };
+    let Some(queue) = client.map(|client| v2::Queue::new(client, directory)) else {
+        return Ok(None);
     };
     // A user of etcdctl's protocol gets no v2 keys for a name that v2 has never used.
     let is_needed = options.selection != Selection::V3ByVariable || queue.exists().await?;
     Ok(is_needed.then_some(queue))
+}
+
+/// A client for a member that still serves v2, while v2 is being turned off one member at a time.
+async fn other_v2_member(v3_client: &v3_client::Client, options: &Options) -> Option<Client> {
+    let members = v3_client.call(MemberListRequest::default()).await.ok()?;
+    let is_secure = options.endpoints.iter().any(|it| it.contains("https://"));
+    let urls = members.members.into_iter().flat_map(|it| it.client_ur_ls);
+    let urls = urls.filter(|url| !is_secure || url.starts_with("https://"));
+    let attempts = urls.map(async |url| {
+        let mut options = options.clone();
+        (options.endpoints, options.discovery_srv) = (Some(url), None);
+        options.total_timeout = options.timeout;
+        Client::connect(&options).await.ok()
+    });
+    join_all(attempts).await.into_iter().flatten().next()
 }

@@ -85,7 +85,7 @@ enum Command {
 }
 
 impl Cli {
-    /// Whether the command would use TLS or credentials where a v2 command with `v2` does not.
+    /// Whether the command would use TLS settings that a v2 command with `v2` does not.
     pub(crate) fn connects_unlike(&self, v2: &Options) -> bool {
         let globals = self.globals.clone().with_environment();
         let Ok(Context { options, .. }) = globals.and_then(Globals::into_context) else {
@@ -95,7 +95,6 @@ impl Cli {
         has_https(&options) && !has_https(v2)
             || options.ca_file.is_some() && v2.ca_file.is_none()
             || options.cert_file.is_some() && v2.cert_file.is_none()
-            || options.username.is_some() && v2.username.is_none()
     }
 
     /// Runs the command. `outer` has the selection, and a password that was already typed.

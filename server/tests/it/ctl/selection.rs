@@ -18,6 +18,7 @@ async fn released_lines_keep_their_meaning_and_others_use_v3() {
     assert_eq!(ctl.ok("get --prefix /a").await, "/a\n1\n");
     assert_eq!(ctl.ok("get /a --api v3").await, "/a\n1\n");
     assert_eq!(ctl.ok("set /b --hex").await, "--hex\n");
+    assert_eq!(ctl.ok("set /b --api=v2").await, "--api=v2\n");
     assert!(ctl.ok("member list").await.contains("isLeader=true"));
     assert!(ctl.ok("member list -w table").await.contains("| started |"));
     ctl.fails("--api v2 put a b", 3, "selects v2").await;
@@ -50,7 +51,7 @@ async fn shared_commands_use_v3_if_v2_is_off() {
     assert_eq!(ctl.ok("get a").await, "a\n1\n");
     assert_eq!(ctl.ok("--no-sync get a").await, "a\n1\n");
     ctl.fails("ls", 4, "--enable-v2=false").await;
-    ctl.ok("--api v3 bench --requests 1 --keys 1").await;
+    ctl.ok("bench --requests 1 --keys 1").await;
     assert!(ctl.ok("member list").await.contains("isLeader=true"));
     for change in [
         "user add root:secret",
@@ -91,6 +92,8 @@ async fn tls_flags_imply_https_as_in_etcdctl_v3() {
     let untrusted = format!("put a 1 --cacert {}", file("p521"));
     ctl.fails(&untrusted, 1, "pass that CA").await;
     ctl.ok("put a 1 --insecure-skip-tls-verify").await;
+    let export = ctl.ok(&format!("export / --cacert {}", file("ca"))).await;
+    assert!(export.contains("\"a\""), "{export}");
 }
 
 #[tokio::test]
@@ -153,4 +156,17 @@ async fn help_and_completion_cover_both_apis() {
         let text = help.exits(0).await.stdout;
         assert!(expected.iter().all(|it| text.contains(it)), "{text}");
     }
+}
+
+#[tokio::test]
+async fn a_lock_has_one_holder_while_only_some_members_serve_v2() {
+    let mut cluster = Cluster::start(2, &[]).await;
+    cluster.stop(1).await;
+    cluster.set_flags(1, vec!["--enable-v2=false".to_owned()]);
+    cluster.run(1);
+    cluster.serves(1).await;
+    let [with_v2, without_v2] = [0, 1].map(|it| Ctl::new(&[cluster.addresses()[it]]));
+    let mut holder = without_v2.spawn("lock job");
+    holder.line().await;
+    assert_eq!(with_v2.ok("ls /_locks/job").await.lines().count(), 1);
 }
