@@ -61,6 +61,23 @@ gate_sweep() {
     cargo run --profile ci --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$base"
 }
 
+# The simulator needs only CPU time, while the gates that run servers mostly wait. It therefore runs
+# beside them, at the lowest priority, in a process group that `cleanup` can end.
+gate_start_simulation() {
+    set -m
+    nice -n 19 bash .ci/run determinism sweep >"$scratch/simulation" 2>&1 </dev/null &
+    simulation=$!
+    set +m
+}
+
+gate_await_simulation() {
+    local status=0
+    wait "$simulation" || status=$?
+    simulation=
+    cat "$scratch/simulation"
+    return "$status"
+}
+
 run_cases() {
     timeout 300 "$conformance/run" --url "$url" "$conformance/$1"
 }

@@ -5,8 +5,10 @@
 quorate=${QUORATE_BINARY:-target/debug/quorate}
 scratch=$(mktemp -d)
 servers=()
+simulation=
 
 cleanup() {
+    [ -z "$simulation" ] || kill -- "-$simulation" 2>/dev/null || true
     if ((${#servers[@]})); then
         kill -KILL "${servers[@]}" 2>/dev/null || true
         tail -n 50 "$cluster"/log-*

@@ -61,8 +61,8 @@ impl MergePolicy {
             && usage.available_bytes >= with_margin(needed);
     }
 
-    /// Notes the tables' size and their `unmerged` checkpoints, while no merge is running. The timer
-    /// of an idle member makes small checkpoints, which must not cause a rewrite of all rows.
+    /// Notes the tables' size and their `unmerged` checkpoints, while no merge is running. An idle
+    /// member's timer makes small checkpoints, which must not cause a rewrite of all rows.
     pub const fn observe(&mut self, table_bytes: u64, unmerged: usize) {
         if unmerged <= UNMERGED_MIN {
             (self.merged_bytes, self.is_absorbing) = (table_bytes, false);

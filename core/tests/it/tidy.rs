@@ -141,6 +141,7 @@ fn every_source_file_is_in_the_module_tree() {
             text.lines().any(|line| {
                 let line = line.trim_start();
                 let line = line.strip_prefix("pub(crate) ").unwrap_or(line);
+                let line = line.strip_prefix("pub(super) ").unwrap_or(line);
                 line.strip_prefix("pub ").unwrap_or(line) == format!("mod {name};")
             })
         });

@@ -363,7 +363,8 @@ impl Cluster {
             if member.process.is_none() {
                 continue;
             }
-            let answer = self.ask(position, "GET", "/v2/stats/self", "").await;
+            let mut client = self.client(position).await;
+            let answer = client.try_ask("GET", "/v2/stats/self").await?;
             let this: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
             let leader = this["leaderInfo"]["leader"].as_str().unwrap_or_default();
             known.insert(leader.to_owned());
