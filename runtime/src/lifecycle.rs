@@ -23,6 +23,7 @@ use crate::identity::cluster_secret;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::recovered_auth::RecoveredAuth;
 use crate::mailbox::space::SpaceState;
+use crate::mailbox::times::SharedTimes;
 use crate::mailbox::v3::V3Shared;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::Metrics;
@@ -35,6 +36,7 @@ use crate::storage::local_state::last_write;
 use crate::storage::recovery::RecoveredState;
 use crate::storage::reserve::Reserve;
 use crate::storage::snapshot_source::Summary;
+use crate::storage::times;
 use crate::transport::Transport;
 use crate::util::clock::Clock;
 use crate::workers::Workers;
@@ -203,6 +205,7 @@ fn live(
         is_removed: false.into(),
         space: SpaceState::new(extended.quota_bytes),
         v3: V3Shared::new(data_dir.history()),
+        times: SharedTimes::new(times::load(&data_dir)),
         leader: watch::Sender::new(None),
         impairment: watch::Sender::new(None),
         corruption: watch::Sender::default(),
@@ -299,10 +302,15 @@ fn run(
         Arc::clone(&workers.history),
         Arc::clone(shared),
     );
+    let (times_layout, times_shared) = ((*data_dir).clone(), Arc::clone(shared));
     let threads = [
         spawn("log", shared, move || log.run()),
         spawn("checkpoint", shared, move || checkpoints.run()),
         spawn("history", shared, move || reader.run()),
+        spawn("times", shared, move || {
+            crate::workers::times::run(&times_layout, &times_shared.times);
+            Ok(())
+        }),
     ];
 
     let result = {
@@ -334,6 +342,7 @@ fn run(
 
     // Fails the requests that are still queued.
     shared.inbox.abandon();
+    shared.times.unsaved.close();
     match &result {
         Ok(()) => {
             workers.log.close();
@@ -410,7 +419,7 @@ fn spawn(
     Builder::new()
         .name(format!("quorate-{name}"))
         .spawn(run)
-        .expect("the system gives a member its four threads")
+        .expect("the system gives a member its threads")
 }
 
 fn caught(thread: &'static str, body: impl FnOnce() -> Result<(), Fatal>) -> Result<(), Fatal> {

@@ -7,6 +7,7 @@ mod hash_check;
 mod membership;
 mod pending;
 mod store;
+mod times;
 mod v3;
 mod watches;
 
@@ -74,6 +75,7 @@ pub(crate) struct Driver {
     fitness: fitness::Logged,
     recent_hashes: VecDeque<(Index, u128)>,
     hashes: hash_check::HashCheckState,
+    times: times::TimesState,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
     /// The known leader, and when it last changed.
@@ -93,7 +95,9 @@ impl Driver {
         member_changes: watch::Sender<()>,
         options: &Options,
     ) -> Self {
+        let times = times::TimesState::new(replica.store(), &mut shared.times.lock());
         let mut driver = Self {
+            times,
             peers,
             snapshots,
             traffic: Traffic::default(),
@@ -139,6 +143,7 @@ impl Driver {
         self.streams.deliver(now);
         self.check_membership();
         self.record_hash();
+        self.record_times(now);
         self.step_hash_check(now);
         self.watch_leader(now);
         self.report_rollback();
@@ -311,7 +316,16 @@ impl Driver {
                 self.on_hash_message(now, from, message);
                 drop(permit);
             }
+            Arrival::Times {
+                from,
+                timeline,
+                permit,
+            } => {
+                self.on_times(from, &timeline);
+                drop(permit);
+            }
             Arrival::RoundTrip { peer, time } => {
+                self.share_times(now, peer);
                 self.replica
                     .handle_input(now, Input::RoundTrip { peer, time });
             }

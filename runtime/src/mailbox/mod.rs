@@ -5,6 +5,7 @@
 pub(crate) mod inbox;
 pub(crate) mod recovered_auth;
 pub(crate) mod space;
+pub(crate) mod times;
 pub(crate) mod v3;
 pub(crate) mod watcher;
 
@@ -50,6 +51,7 @@ pub(crate) struct Shared {
     pub(crate) is_removed: AtomicBool,
     pub(crate) space: space::SpaceState,
     pub(crate) v3: v3::V3Shared,
+    pub(crate) times: times::SharedTimes,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     pub(crate) impairment: watch::Sender<Option<Impairment>>,
     pub(crate) corruption: watch::Sender<Alarm>,

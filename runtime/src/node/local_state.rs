@@ -46,7 +46,7 @@ impl Node {
             .await
     }
 
-    async fn inspect<T: Send + 'static>(
+    pub(super) async fn inspect<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Replica, Instant) -> T + Send + 'static,
     ) -> Result<T, RequestError> {

@@ -3,6 +3,7 @@
 mod auth_turn;
 mod cluster;
 mod hash_check;
+pub(crate) mod history;
 mod local_state;
 pub(crate) mod v3;
 pub(crate) mod watch_stream;

@@ -13,6 +13,7 @@
 //! tables.<gen>/  the table store: the last checkpoint
 //! wal/           the log, from that checkpoint or earlier
 //! history/       closed slices of history
+//! times          the wall-clock times of history; optional
 //! incoming/      slices of an incoming snapshot, whose tables are the next generation
 //! reserve        disk space that is released when the disk is full
 //! fixtures/      the `--auto-tls` certificate, which the server crate generates
@@ -60,6 +61,7 @@ pub(super) const FORCED: &str = "forced";
 const CURRENT: &str = "CURRENT";
 pub(super) const WAL: &str = "wal";
 const HISTORY: &str = "history";
+pub(super) const TIMES: &str = "times";
 const TABLES: &str = "tables.";
 const RESERVE: &str = "reserve";
 const INCOMING: &str = "incoming";
@@ -141,7 +143,7 @@ impl Layout {
         metadata_file::store(&mut self.root(), name, &body).map_err(|e| wal_error(&self.path, e))
     }
 
-    fn root(&self) -> Directory {
+    pub(super) fn root(&self) -> Directory {
         Directory::new(self.path.clone(), self.space.clone())
     }
 }
@@ -463,7 +465,7 @@ fn is_empty_directory(path: &Path) -> bool {
 fn is_ours(name: &str) -> bool {
     let known = [
         LOCK, VERSION, FORMATTING, IDENTITY, BOOTSTRAP, TICKET, FORCE_NEW, FORCED, CURRENT, WAL,
-        HISTORY, RESERVE, INCOMING, FIXTURES, RESTORED,
+        HISTORY, RESERVE, INCOMING, FIXTURES, RESTORED, TIMES,
     ];
     let name = name.strip_suffix(".new").unwrap_or(name);
     let generation = name.trim_end_matches(".damaged").strip_prefix(TABLES);

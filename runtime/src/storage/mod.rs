@@ -13,3 +13,4 @@ pub(crate) mod reserve;
 pub(crate) mod slice_cache;
 pub(crate) mod snapshot_source;
 pub(crate) mod tables;
+pub(crate) mod times;

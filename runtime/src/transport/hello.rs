@@ -19,13 +19,16 @@ use super::refusal::{Failure, Reason};
 use crate::identity::Identity;
 
 /// The newest version of what travels between members, streams and hello included.
-const PROTOCOL: u8 = 3;
+const PROTOCOL: u8 = 4;
 
 /// The first version whose members can decode a reminder.
 const PROTOCOL_REMINDERS: u8 = 2;
 
 /// The first version whose members compare state hashes.
 const PROTOCOL_HASHES: u8 = 3;
+
+/// The first version whose members exchange the times of history.
+const PROTOCOL_TIMES: u8 = 4;
 
 /// The size limit for a hello. A legitimate peer's name, URLs and token are far smaller.
 const HELLO_BYTES_MAX: usize = 64 << 10;
@@ -86,6 +89,10 @@ impl Hello {
 
     pub(super) const fn takes_hashes(&self) -> bool {
         self.protocol.highest >= PROTOCOL_HASHES
+    }
+
+    pub(super) const fn takes_times(&self) -> bool {
+        self.protocol.highest >= PROTOCOL_TIMES
     }
 
     fn encode(&self) -> postcard::Result<Vec<u8>> {

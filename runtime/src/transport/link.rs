@@ -35,6 +35,7 @@ use super::peer::Peer;
 use super::queue::Queue;
 use super::refusal::{CODE_SHUTDOWN, CODE_UNWANTED, Failure, RemoteName};
 use super::{Arrival, Lane, lane};
+use crate::util::timeline::{self, Timeline};
 
 /// The receive window of one stream.
 pub(super) const STREAM_BYTES: u32 = 8 << 20;
@@ -126,6 +127,8 @@ pub(super) enum Control {
     Secret(ClusterSecret),
     /// Only for peers that [take it](Link::takes_hashes).
     Hashes(hash_check::Message),
+    /// Only for peers that [take it](Link::takes_times).
+    Times(Timeline),
 }
 
 /// A frame queued for a [`Channel`].
@@ -156,6 +159,8 @@ pub(super) struct Link {
     takes_reminders: bool,
     /// An older peer would close the connection on [`Control::Hashes`].
     pub(super) takes_hashes: bool,
+    /// The same for [`Control::Times`].
+    pub(super) takes_times: bool,
     priority: Channel,
     raft: Channel,
     forwards: Queue<PeerMessage>,
@@ -202,6 +207,7 @@ impl Link {
             is_extended: hello.extension.is_some(),
             takes_reminders: hello.takes_reminders(),
             takes_hashes: hello.takes_hashes(),
+            takes_times: hello.takes_times(),
             priority: channel(),
             raft: channel(),
             forwards: Queue::new(items, bytes),
@@ -273,6 +279,7 @@ impl Link {
             }
             Control::Initialized { .. } | Control::Secret(_) => FIXED_BYTES,
             Control::Hashes(_) => hash_check::MESSAGE_BYTES_MAX,
+            Control::Times(_) => timeline::BYTES_MAX,
         };
         let queue = &self.channel(Kind::Priority).queue;
         if !queue.push(Item::Control(control), bytes) {
@@ -528,6 +535,22 @@ impl Link {
                     self.network.receiver.receive(Arrival::Hashes {
                         from,
                         message,
+                        permit,
+                    });
+                }
+                Ok(())
+            }
+            Control::Times(timeline) => {
+                let controls = Arc::clone(&self.peer.waiting_controls);
+                let bytes = bytes.max(CONTROL_BYTES / CONFIRMATIONS_MAX);
+                // Waiting would delay heartbeats, and the peer sends its timeline again.
+                if let Some(from) = self.network.member(self)
+                    && let Ok(permit) =
+                        controls.try_acquire_many_owned(permits(bytes, CONTROL_BYTES))
+                {
+                    self.network.receiver.receive(Arrival::Times {
+                        from,
+                        timeline,
                         permit,
                     });
                 }

@@ -46,6 +46,7 @@ use tracing::warn;
 use crate::error::StartError;
 use crate::identity::Identity;
 use crate::metrics::PeerMetrics;
+use crate::util::timeline::Timeline;
 pub use diagnosis::{PeerError, PeerErrorKind};
 pub(crate) use join::JoinReply;
 use network::Network;
@@ -97,6 +98,13 @@ pub(crate) enum Arrival {
     Hashes {
         from: NodeId,
         message: hash_check::Message,
+        /// Held until the driver has processed the message.
+        permit: Permit,
+    },
+    /// The wall-clock times that a member knows.
+    Times {
+        from: NodeId,
+        timeline: Timeline,
         /// Held until the driver has processed the message.
         permit: Permit,
     },
@@ -223,6 +231,13 @@ impl Transport {
         if let Some(link) = self.network.link_to(to).filter(|it| it.takes_hashes) {
             link.control(link::Control::Hashes(message));
         }
+    }
+
+    /// Queues a timeline. Returns `false` if the member is not connected or cannot take it.
+    pub(crate) fn send_times(&self, to: NodeId, timeline: Timeline) -> bool {
+        let link = self.network.link_to(to).filter(|it| it.takes_times);
+        link.map(|it| it.control(link::Control::Times(timeline)))
+            .is_some()
     }
 
     /// Makes this member `node` of the cluster `bootstrap`, so that it exchanges messages with

@@ -4,3 +4,4 @@ pub(crate) mod background;
 pub(crate) mod clock;
 pub(crate) mod dns_cache;
 pub(crate) mod log_throttle;
+pub(crate) mod timeline;

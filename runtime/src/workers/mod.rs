@@ -3,6 +3,7 @@
 pub(crate) mod checkpoint;
 pub(crate) mod history;
 pub(crate) mod reclaim;
+pub(crate) mod times;
 pub(crate) mod wal;
 
 use std::sync::Arc;

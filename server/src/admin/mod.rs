@@ -3,5 +3,6 @@
 pub(crate) mod backup;
 pub mod debug;
 pub mod health;
+pub(crate) mod history;
 pub mod metrics;
 pub mod status;

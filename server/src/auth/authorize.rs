@@ -71,6 +71,15 @@ impl Authorizer<'_> {
         driver::admit(self.node, self, need).await.map(Permit)
     }
 
+    /// Authorizes by v3's rules, with a password, a token or a certificate.
+    pub(crate) async fn admit_any(&self, need: Need<'_>) -> Result<session::Permit, Denied> {
+        if Credentials::read(&self.head.headers).is_ok() {
+            return driver::admit(self.node, self, need).await;
+        }
+        let permit = driver::admit(self.node, &self.caller(), need).await;
+        permit.map_err(|_| Denied::Credentials)
+    }
+
     /// Requires the root role under the given users and roles.
     pub(crate) async fn check_root(&self, auth: Arc<Auth>) -> Result<(), Denied> {
         driver::check(self, auth, Need::Root).await??;

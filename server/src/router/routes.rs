@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Request, StatusCode, Version, header};
 
-use crate::admin::{backup, debug, health, metrics, status};
+use crate::admin::{backup, debug, health, history, metrics, status};
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
@@ -130,6 +130,12 @@ impl App {
             b"/metrics" => metrics::serve(self).await,
             b"/admin/status" => status::serve(self, head, enabled.v2).await,
             b"/admin/backup" => backup::download(self, head)
+                .await
+                .unwrap_or_else(|it| it.reply()),
+            b"/admin/history" => Box::pin(history::changes(self, head))
+                .await
+                .unwrap_or_else(|it| it.reply()),
+            b"/admin/revision" => Box::pin(history::revision(self, head))
                 .await
                 .unwrap_or_else(|it| it.reply()),
             b"/admin/index" => backup::advance_index(self, head, body)

@@ -72,22 +72,25 @@ pub struct WatchEvent {
     pub prev_kv: Option<KeyValue>,
 }
 
+impl WatchEvent {
+    pub(super) fn of(row: &Event) -> Option<Self> {
+        let (tag, key) = (row.tag()?, row.path.as_key());
+        let previous = row.previous.as_ref().and_then(|node| node.value.clone());
+        let value = row.node.value.clone().unwrap_or_default();
+        Some(Self {
+            is_delete: tag.effect == Effect::Delete,
+            kv: tag.after().to_kv(key.clone(), value),
+            prev_kv: previous.map(|value| tag.before.to_kv(key.clone(), value)),
+        })
+    }
+}
+
 impl Batch {
     /// The events in order.
     pub fn events(&self) -> impl Iterator<Item = WatchEvent> {
         self.rows()
             .filter(|row| self.filter.matches(row))
-            .filter_map(|row| {
-                let (tag, key) = (row.tag()?, row.path.as_key());
-                let previous = row.previous.as_ref().and_then(|node| node.value.clone());
-                Some(WatchEvent {
-                    is_delete: tag.effect == Effect::Delete,
-                    kv: tag
-                        .after()
-                        .to_kv(key.clone(), row.node.value.clone().unwrap_or_default()),
-                    prev_kv: previous.map(|value| tag.before.to_kv(key.clone(), value)),
-                })
-            })
+            .filter_map(|row| WatchEvent::of(row))
     }
 
     /// Whether the filter leaves no event, which can happen with a large revision.

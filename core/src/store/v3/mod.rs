@@ -6,6 +6,7 @@
 //! | `plan`, `check`, `apply` | Choose a write's branches, check them, and run them in steps |
 //! | `cost` | Estimate a transaction's work before it enters the log |
 //! | `mutate` | Change one key, and keep v2's view of it consistent |
+//! | `history_view` | List changes in pages, regardless of compaction |
 //! | `lease` | Leases and their keys |
 //! | `read`, `source`, `outcome`, `cache` | Capture what a read needs, and evaluate it later |
 //!
@@ -16,6 +17,7 @@ mod batch;
 mod cache;
 mod check;
 mod cost;
+mod history_view;
 mod lease;
 mod mutate;
 mod outcome;
@@ -28,6 +30,9 @@ use serde::{Deserialize, Serialize};
 pub use batch::{Batch, Notification, WatchEvent, WatchUpdate};
 pub use cache::View;
 pub(crate) use cache::ViewCache;
+pub use history_view::{
+    HistoryEvent, HistoryGone, HistoryPage, HistoryPosition, HistoryQuery, HistoryView,
+};
 pub(super) use lease::{SharedLease, SharedLeases};
 pub use outcome::Outcome;
 

@@ -127,7 +127,7 @@ impl Source {
 }
 
 impl Segment {
-    fn load(&self, load: &mut Loader<'_>) -> Result<SliceEvents, Error> {
+    pub(super) fn load(&self, load: &mut Loader<'_>) -> Result<SliceEvents, Error> {
         match &self.rows {
             SegmentRows::Hot(rows) => Ok(rows.clone()),
             // Retention may have deleted the file since the read began.

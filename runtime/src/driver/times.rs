@@ -1,0 +1,138 @@
+//! Maintains the [`Timeline`]: reads the leader's wall clock, and exchanges spans with peers.
+
+use std::collections::BTreeMap;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use quorate_core::store::Store;
+use quorate_core::{ClusterTime, Duration, Index, Instant, LogId, NodeId};
+
+use super::Driver;
+use crate::util::timeline::{Span, Timeline};
+
+/// How far the offset between the clocks may move before the leader starts a new span.
+const DRIFT_MAX_MS: u64 = 100;
+
+/// A span lasts about this part of the history's age, so that one begins in every long idle period.
+const SPANS_PER_HISTORY: u32 = 16;
+const SPAN_LENGTH_MIN: Duration = Duration::from_secs(1);
+
+/// How often a peer gets the timeline even if nothing has changed, in case it missed a change.
+const RESEND_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) struct TimesState {
+    /// The store's position after the previous round.
+    applied: LogId,
+    clock: ClusterTime,
+    revision: i64,
+    /// The last span that this member started.
+    own: Option<Span>,
+    /// When each peer was last sent the timeline, unless it is known to need it again.
+    sent: BTreeMap<NodeId, Instant>,
+}
+
+impl TimesState {
+    pub(super) fn new(store: &Store, timeline: &mut Timeline) -> Self {
+        timeline.confirm(store.applied().term.0, store.clock());
+        Self {
+            applied: store.applied(),
+            clock: store.clock(),
+            revision: store.v3_revision(),
+            own: None,
+            sent: BTreeMap::new(),
+        }
+    }
+}
+
+impl Driver {
+    /// Runs after each round.
+    pub(super) fn record_times(&mut self, now: Instant) {
+        let span = self.next_span(now);
+        let (raft, store) = (self.replica.raft(), self.replica.store());
+        let (state, applied) = (&mut self.times, store.applied());
+        if span.is_none() && applied == state.applied {
+            return;
+        }
+        let mut timeline = self.shared.times.lock();
+        if let Some(span) = span {
+            state.own = Some(span);
+            timeline.insert(span);
+        }
+        let is_new_term = applied.term != state.applied.term;
+        if is_new_term {
+            // The round may have applied the ends of earlier terms, unless it took a snapshot.
+            let first = state.applied.index.max(raft.log_start().index).next();
+            for entry in (first.0..applied.index.0).map_while(|index| raft.entry(Index(index))) {
+                timeline.confirm(entry.id.term.0, entry.stamp);
+            }
+        }
+        timeline.confirm(applied.term.0, store.clock());
+        drop(timeline);
+        (state.applied, state.clock) = (applied, store.clock());
+        state.revision = store.v3_revision();
+        if span.is_some() || is_new_term {
+            self.shared.times.save_soon();
+            self.times.sent.clear();
+            let members = self.replica.membership().configuration().members();
+            for peer in members.collect::<Vec<_>>() {
+                self.share_times(now, peer);
+            }
+        }
+    }
+
+    /// The span that this member starts now, if it is the leader and needs one.
+    fn next_span(&self, now: Instant) -> Option<Span> {
+        let (raft, store) = (self.replica.raft(), self.replica.store());
+        let (state, term) = (&self.times, raft.hard_state().term);
+        let own = state.own.filter(|span| span.term == term.0);
+        let has_applied = store.applied().term == term && store.clock() > state.clock;
+        if !raft.is_leader() || own.is_some() && !has_applied {
+            return None;
+        }
+        let unix = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
+        let unix_ms = i64::try_from(unix.as_millis()).ok()?;
+        let origin_ms = Span::origin(raft.cluster_time(self.clock.now()), unix_ms);
+        let start = match own {
+            // The leader's first entry, which this round has appended, has this stamp.
+            None => raft.cluster_time(now),
+            Some(own) => {
+                let length = store.settings().history_age / SPANS_PER_HISTORY;
+                let is_old = store.clock().since(own.start) > length.max(SPAN_LENGTH_MIN);
+                if !is_old && own.origin_ms.abs_diff(origin_ms) <= DRIFT_MAX_MS {
+                    return None;
+                }
+                state.clock.max(own.start) + Duration::from_nanos(1)
+            }
+        };
+        Some(Span {
+            term: term.0,
+            start,
+            end: None,
+            origin_ms,
+            revision: state.revision,
+        })
+    }
+
+    /// Sends the timeline to a connected peer if it is due.
+    pub(super) fn share_times(&mut self, now: Instant, peer: NodeId) {
+        let sent = &mut self.times.sent;
+        if sent
+            .get(&peer)
+            .is_none_or(|&at| now.since(at) > RESEND_INTERVAL)
+            && let Some(transport) = self.peers.transport()
+            && transport.send_times(peer, self.shared.times.lock().clone())
+        {
+            sent.insert(peer, now);
+        }
+    }
+
+    pub(super) fn on_times(&mut self, from: NodeId, received: &Timeline) {
+        let (mut timeline, store) = (self.shared.times.lock(), self.replica.store());
+        if timeline.merge(received) {
+            self.shared.times.save_soon();
+        }
+        timeline.confirm(store.applied().term.0, store.clock());
+        if received.len() < timeline.len() {
+            self.times.sent.remove(&from);
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! The timeline that the driver maintains, the times thread saves, and history reads copy.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::inbox::Inbox;
+use crate::util::timeline::Timeline;
+
+#[derive(Debug)]
+pub(crate) struct SharedTimes {
+    timeline: Mutex<Timeline>,
+    /// Holds an item while the timeline has unsaved changes.
+    pub(crate) unsaved: Inbox<()>,
+}
+
+impl SharedTimes {
+    pub(crate) fn new(timeline: Timeline) -> Self {
+        Self {
+            timeline: Mutex::new(timeline),
+            unsaved: Inbox::new(1),
+        }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Timeline> {
+        self.timeline.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn save_soon(&self) {
+        let _ = self.unsaved.offer((), 0);
+    }
+}

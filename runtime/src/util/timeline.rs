@@ -1,0 +1,240 @@
+//! Maps the cluster time in history to approximate wall-clock times.
+//!
+//! Cluster time runs at a known rate, but stops during outages. A *span* is a stretch of it with
+//! one offset to the wall clock. The leader starts a span when it is elected and when the offset
+//! changes, and members exchange their spans. Each member extends a span over the entries of its
+//! term, so a term without a span, such as that of an older release, has unknown times.
+//!
+//! Nothing here is replicated state, and no decision of the cluster depends on it.
+
+use std::time::Duration;
+
+use quorate_core::ClusterTime;
+use quorate_core::time::{certain, until_certain};
+use serde::{Deserialize, Serialize};
+
+/// Beyond this many spans, the oldest are dropped.
+const SPANS_MAX: usize = 1024;
+
+/// The most bytes in an encoded [`Timeline`].
+pub(crate) const BYTES_MAX: usize = 16 + SPANS_MAX * 56;
+
+/// A stretch of cluster time, as one leader's wall clock saw it. Stored and sent to peers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Span {
+    pub(crate) term: u64,
+    pub(crate) start: ClusterTime,
+    /// The stamp of the last entry that is known to be committed in it.
+    pub(crate) end: Option<ClusterTime>,
+    /// The Unix time in milliseconds that corresponds to cluster time zero.
+    pub(crate) origin_ms: i64,
+    /// A v3 revision that the store had reached at `start`. It dates a state whose own change has
+    /// left the history.
+    pub(crate) revision: i64,
+}
+
+impl Span {
+    /// The origin with which `stamp` is `unix_ms`.
+    pub(crate) fn origin(stamp: ClusterTime, unix_ms: i64) -> i64 {
+        unix_ms.saturating_sub(real_ms(stamp))
+    }
+
+    pub(crate) fn time_of(&self, stamp: ClusterTime) -> i64 {
+        self.origin_ms.saturating_add(real_ms(stamp))
+    }
+
+    /// The last stamp whose time is at most `unix_ms`, if the span continued that long.
+    pub(crate) fn stamp_at(&self, unix_ms: i64) -> ClusterTime {
+        let elapsed = u64::try_from(unix_ms.saturating_sub(self.origin_ms)).unwrap_or(0);
+        ClusterTime::ZERO + certain(Duration::from_millis(elapsed) + Duration::new(0, 999_999))
+    }
+
+    const fn key(&self) -> (u64, ClusterTime) {
+        (self.term, self.start)
+    }
+}
+
+fn real_ms(stamp: ClusterTime) -> i64 {
+    let real = until_certain(stamp.since(ClusterTime::ZERO));
+    i64::try_from(real.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// The spans that a member knows, ordered by term and start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Timeline(Vec<Span>);
+
+impl Timeline {
+    pub(crate) const fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Adds a span, or extends its copy. Returns whether that is worth saving; the end of the
+    /// newest span is not, because the store's clock restores it.
+    pub(crate) fn insert(&mut self, span: Span) -> bool {
+        match self.0.binary_search_by_key(&span.key(), Span::key) {
+            Ok(position) => {
+                let end = &mut self.0[position].end;
+                let is_longer = span.end > *end;
+                *end = span.end.max(*end);
+                is_longer && position + 1 < self.0.len()
+            }
+            Err(0) if self.0.len() >= SPANS_MAX => false,
+            Err(position) => {
+                self.0.insert(position, span);
+                self.0.drain(..self.0.len().saturating_sub(SPANS_MAX));
+                true
+            }
+        }
+    }
+
+    /// Inserts the newest spans of `other`, and returns whether any was worth saving.
+    pub(crate) fn merge(&mut self, other: &Self) -> bool {
+        let newest = &other.0[other.len().saturating_sub(SPANS_MAX)..];
+        let inserted = newest.iter().filter(|&&span| self.insert(span));
+        inserted.count() > 0
+    }
+
+    /// Records that an entry of `term` with this stamp is committed.
+    pub(crate) fn confirm(&mut self, term: u64, stamp: ClusterTime) {
+        let earlier = self.0.partition_point(|span| span.key() <= (term, stamp));
+        if let Some(span) = self.0[..earlier].last_mut().filter(|it| it.term == term) {
+            span.end = span.end.max(Some(stamp));
+        }
+    }
+
+    /// The spans that cover entries, oldest first and without overlaps.
+    pub(crate) fn dates(&self) -> Dates {
+        let mut spans: Vec<(Span, ClusterTime)> = Vec::new();
+        for &span in self.0.iter().rev() {
+            let end = match spans.last() {
+                // A leader's span lasts until its next one, even if no member saw its last entry.
+                Some((next, _)) if next.term == span.term => before(next.start),
+                Some((next, _)) => span.end.min(before(next.start)),
+                None => span.end,
+            };
+            spans.extend(end.filter(|&end| end >= span.start).map(|end| (span, end)));
+        }
+        spans.reverse();
+        Dates(spans)
+    }
+}
+
+pub(crate) fn before(stamp: ClusterTime) -> Option<ClusterTime> {
+    stamp.0.checked_sub(1).map(ClusterTime)
+}
+
+/// A [`Timeline`] prepared for lookups: each span with its end.
+#[derive(Clone, Debug)]
+pub(crate) struct Dates(pub(crate) Vec<(Span, ClusterTime)>);
+
+impl Dates {
+    /// The Unix time of an entry in milliseconds, if it is known.
+    pub(crate) fn time_of(&self, stamp: ClusterTime) -> Option<i64> {
+        let (span, _) = self.0.get(self.0.partition_point(|it| it.1 < stamp))?;
+        (span.start <= stamp).then(|| span.time_of(stamp))
+    }
+
+    /// The position of the span for a time. If the clock was set back, that is the later one.
+    pub(crate) fn find(&self, unix_ms: i64) -> Option<usize> {
+        let has_begun = |(span, _): &(Span, _)| span.time_of(span.start) <= unix_ms;
+        self.0.iter().rposition(has_begun)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stamp(seconds: u64) -> ClusterTime {
+        ClusterTime::ZERO + certain(Duration::from_secs(seconds))
+    }
+
+    /// A span that begins `start` real seconds into cluster time, at the Unix time `unix`.
+    fn span(term: u64, start: u64, unix: i64) -> Span {
+        Span {
+            term,
+            start: stamp(start),
+            end: None,
+            origin_ms: Span::origin(stamp(start), unix * 1000),
+            revision: 0,
+        }
+    }
+
+    fn times<const N: usize>(timeline: &Timeline, seconds: [u64; N]) -> [Option<i64>; N] {
+        let dates = timeline.dates();
+        seconds.map(|it| Some((dates.time_of(stamp(it))? + 500) / 1000))
+    }
+
+    #[test]
+    fn an_outage_shifts_only_later_times() {
+        let mut timeline = Timeline::default();
+        timeline.insert(span(1, 10, 1000));
+        timeline.confirm(1, stamp(259_210));
+        // This leader committed nothing.
+        timeline.insert(span(2, 259_215, 400_000));
+        timeline.insert(span(3, 259_211, 500_000));
+        timeline.confirm(3, stamp(259_220));
+        assert_eq!(
+            times(&timeline, [9, 10, 259_210, 259_220, 259_221]),
+            [None, Some(1000), Some(260_200), Some(500_009), None]
+        );
+        let found = [999, 1000, 450_000, 500_000].map(|it| timeline.dates().find(it * 1000));
+        assert_eq!(found, [None, Some(0), Some(0), Some(1)]);
+    }
+
+    #[test]
+    fn a_term_without_a_span_has_unknown_times() {
+        let mut timeline = Timeline::default();
+        timeline.insert(span(1, 0, 1000));
+        timeline.confirm(1, stamp(10));
+        timeline.confirm(2, stamp(20));
+        timeline.insert(span(3, 30, 2000));
+        timeline.confirm(3, stamp(30));
+        assert_eq!(
+            times(&timeline, [10, 20, 30]),
+            [Some(1010), None, Some(2000)]
+        );
+    }
+
+    #[test]
+    fn after_the_clock_is_set_back_a_time_means_its_later_occurrence() {
+        let mut timeline = Timeline::default();
+        timeline.insert(span(1, 0, 1000));
+        timeline.confirm(1, stamp(120));
+        timeline.insert(span(1, 100, 1050));
+        timeline.confirm(1, stamp(120));
+        assert_eq!(times(&timeline, [60, 110]), [Some(1060), Some(1060)]);
+        assert_eq!(timeline.dates().find(1_060_000), Some(1));
+    }
+
+    #[test]
+    fn the_time_of_a_stamp_leads_back_to_it() {
+        let span = span(1, 5, 1_800_000_000);
+        for nanos in (0..1000).map(|n| 5_000_000_000 + n * 987_654_321_987) {
+            let time = span.time_of(ClusterTime(nanos));
+            assert!(span.stamp_at(time - 1) < ClusterTime(nanos));
+            assert!(span.stamp_at(time) >= ClusterTime(nanos));
+        }
+    }
+
+    #[test]
+    fn members_converge_on_the_newest_spans() {
+        let [mut even, mut odd] = [0, 1].map(|parity| {
+            let mut timeline = Timeline::default();
+            for term in (parity..3000).step_by(2) {
+                timeline.insert(Span {
+                    term: u64::MAX - term,
+                    start: ClusterTime(u64::MAX),
+                    end: Some(ClusterTime(u64::MAX)),
+                    origin_ms: i64::MIN,
+                    revision: i64::MIN,
+                });
+            }
+            timeline
+        });
+        assert!(even.merge(&odd) && odd.merge(&even));
+        assert!(!even.merge(&odd));
+        assert_eq!((even.len(), &even), (SPANS_MAX, &odd));
+        assert!(postcard::to_allocvec(&even).expect("plain data").len() <= BYTES_MAX);
+    }
+}

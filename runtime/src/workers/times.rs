@@ -1,0 +1,24 @@
+//! The thread that saves the timeline. Nothing waits for it, and its failures stop nothing.
+
+use std::time::{Duration, Instant};
+
+use tracing::warn;
+
+use crate::mailbox::times::SharedTimes;
+use crate::storage::directory::Layout;
+use crate::storage::times;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Runs until the queue of changes is closed.
+pub(crate) fn run(layout: &Layout, shared: &SharedTimes) {
+    let mut retry = None;
+    while shared.unsaved.receive(&mut Vec::new(), retry) {
+        let timeline = shared.lock().clone();
+        let saved = times::store(layout, &timeline);
+        if let (Err(error), None) = (&saved, retry) {
+            warn!(%error, "cannot save the times of history; retrying every minute");
+        }
+        retry = saved.is_err().then(|| Instant::now() + RETRY_INTERVAL);
+    }
+}

@@ -1,0 +1,269 @@
+//! `/admin/history` lists changes with their times, and `/admin/revision` finds the revision at a
+//! time. docs/undo.md describes both.
+
+use std::io::Write as _;
+use std::str::FromStr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use base64::write::EncoderWriter;
+use http::header::{self, HeaderValue};
+use http::request::Parts;
+use http::{Method, StatusCode};
+use quorate_core::session::Need;
+use quorate_core::store::v3::{
+    HistoryEvent, HistoryPage, HistoryPosition, HistoryQuery, KeyRange, KeyValue,
+};
+use quorate_runtime::{History, UnknownRevision, V3Error};
+use serde_json::json;
+
+use crate::calendar::write_rfc3339;
+use crate::http::budget::Account;
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
+
+const LIMIT_DEFAULT: usize = 1000;
+
+/// The size of a page before base64, and that size while client memory is scarce.
+const PAGE_BYTES: usize = 3 << 20;
+const SCARCE_PAGE_BYTES: usize = 256 << 10;
+
+/// `GET /admin/history`.
+pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
+    if head.method != Method::GET {
+        return Ok(reply::not_allowed("GET"));
+    }
+    let (mut query, from) = parse_query(head)?;
+    let (authorizer, keys) = (app.authorizer(head), query.keys.clone());
+    let permit = authorizer.admit_any(Need::Range(&keys)).await?;
+    let is_root = permit.user().is_none();
+    let account = Account::of(head).cloned();
+    let read = app.node.read_history(move |history| {
+        let view = history.view();
+        let oldest = match is_root {
+            true => view.oldest,
+            // The events of the compacted revision itself hold older values.
+            false => view.oldest.max(view.compacted + 1),
+        };
+        query.from = from.unwrap_or(HistoryPosition::new(oldest, 0));
+        if query.from.revision < oldest {
+            let is_retained = query.from.revision >= view.oldest;
+            return Ok(gone(query.from.revision, oldest, is_retained));
+        }
+        query.bytes_max = match account.as_ref().is_none_or(Account::is_plentiful) {
+            true => PAGE_BYTES,
+            false => SCARCE_PAGE_BYTES,
+        };
+        let page = match history.page(&query) {
+            Ok(page) => page,
+            Err(lost) => return Ok(gone(query.from.revision, lost.oldest, false)),
+        };
+        let capacity = 128 + page.bytes / 3 * 4;
+        // The router charges the response again until it is sent.
+        let charge = account.map(|it| it.try_charge(capacity)).transpose();
+        let _charge = charge.map_err(|error| Failure::busy(error.to_string()))?;
+        let mut out = Vec::with_capacity(capacity);
+        write_page(&mut out, history, &page, oldest, query.has_values);
+        out.shrink_to_fit();
+        Ok(reply::json(StatusCode::OK, out))
+    });
+    let reply: Result<Reply, Failure> = read.await.map_err(unavailable)?;
+    // Catching up may have enabled authentication or revoked a permission.
+    let need = if is_root {
+        Need::Root
+    } else {
+        Need::Range(&keys)
+    };
+    authorizer.admit_any(need).await?;
+    reply.map(uncached)
+}
+
+/// `GET /admin/revision`.
+pub(crate) async fn revision(app: &App, head: &Parts) -> Result<Reply, Failure> {
+    if head.method != Method::GET {
+        return Ok(reply::not_allowed("GET"));
+    }
+    let at = parameter(head, "at", "a Unix time in milliseconds", number::<i64>)?;
+    let at = at.ok_or_else(|| Failure::bad("missing at=, a Unix time in milliseconds"))?;
+    let authorizer = app.authorizer(head);
+    authorizer.admit_any(Need::User).await?;
+    let read = app.node.read_history(move |it| it.revision_at(at));
+    let found = read.await.map_err(unavailable)?;
+    authorizer.admit_any(Need::User).await?;
+    let (reason, oldest_ms) = match found {
+        Ok(revision) => {
+            let document = json!({ "revision": revision.to_string() });
+            return Ok(uncached(reply::json(StatusCode::OK, document.to_string())));
+        }
+        Err(UnknownRevision::TooOld { oldest_ms }) => match oldest_ms {
+            Some(oldest) => (
+                format!("the oldest known time is {}", date(oldest)),
+                oldest_ms,
+            ),
+            None => ("this member knows no times".to_owned(), None),
+        },
+        Err(UnknownRevision::Undated { after }) => (
+            format!("the changes after revision {after} have no recorded time"),
+            None,
+        ),
+        Err(_) => ("the history of that time cannot be read".to_owned(), None),
+    };
+    let message = format!("the revision at {} is unknown: {reason}", date(at));
+    let document = json!({ "message": message, "oldestTimeMs": oldest_ms });
+    Ok(uncached(reply::json(
+        StatusCode::GONE,
+        document.to_string(),
+    )))
+}
+
+fn parse_query(head: &Parts) -> Result<(HistoryQuery, Option<HistoryPosition>), Failure> {
+    const BASE64: &str = "URL-encoded base64";
+    // A `+` that the client did not escape arrives as a space.
+    let base64 = |text: &str| STANDARD.decode(text.replace(' ', "+")).ok();
+    let key = parameter(head, "key", BASE64, base64)?;
+    let key = key.ok_or_else(|| Failure::bad("missing key=, the first key in base64"))?;
+    let end = parameter(head, "range_end", BASE64, base64)?.unwrap_or_default();
+    let from = parameter(head, "from", "a revision, or a page's next", |text| {
+        let (revision, offset) = text.split_once('.').unwrap_or((text, "0"));
+        Some(HistoryPosition::new(number(revision)?, number(offset)?))
+    })?;
+    let mut query = HistoryQuery::new(KeyRange::new(&key, &end), HistoryPosition::new(0, 0));
+    query.to = parameter(head, "to", "a revision", number)?.unwrap_or(i64::MAX);
+    let limit = parameter(head, "limit", "a positive number", |text| {
+        number(text).filter(|&limit| limit > 0)
+    });
+    query.limit = limit?.unwrap_or(LIMIT_DEFAULT);
+    let has_values = parameter(head, "values", "true or false", |text| text.parse().ok());
+    query.has_values = has_values?.unwrap_or(true);
+    Ok((query, from))
+}
+
+fn parameter<T>(
+    head: &Parts,
+    name: &str,
+    expected: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<Option<T>, Failure> {
+    let mut pairs = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let Some((_, text)) = pairs.find(|(found, _)| found == name) else {
+        return Ok(None);
+    };
+    let invalid = || Failure::bad(format!("invalid {name}={text:.100}: expected {expected}"));
+    parse(&text).map(Some).ok_or_else(invalid)
+}
+
+fn number<T: FromStr>(text: &str) -> Option<T> {
+    text.parse().ok().filter(|_| !text.starts_with('-'))
+}
+
+fn gone(from: i64, oldest: i64, is_retained: bool) -> Reply {
+    let reason = match is_retained {
+        true => "has been compacted, and only the root role may read it",
+        false => "is no longer in this member's history",
+    };
+    let message = format!("revision {from} {reason}; the oldest available one is {oldest}");
+    let document = json!({ "message": message, "oldest": oldest.to_string() });
+    reply::json(StatusCode::GONE, document.to_string())
+}
+
+fn write_page(
+    out: &mut Vec<u8>,
+    history: &History,
+    page: &HistoryPage,
+    oldest: i64,
+    has_values: bool,
+) {
+    let next = json!(page.next.map(|next| match next.offset {
+        0 => next.revision.to_string(),
+        offset => format!("{}.{offset}", next.revision),
+    }));
+    let revision = history.view().revision;
+    let _ = write!(
+        out,
+        r#"{{"revision":"{revision}","oldest":"{oldest}","next":{next},"events":["#
+    );
+    for (position, event) in page.events.iter().enumerate() {
+        out.extend((position > 0).then_some(b','));
+        write_event(out, history, event, has_values);
+    }
+    out.extend(b"]}\n");
+}
+
+fn write_event(out: &mut Vec<u8>, history: &History, event: &HistoryEvent, has_values: bool) {
+    let change = &event.change;
+    let _ = write!(
+        out,
+        r#"{{"type":"{}","revision":"{}","timeMs":{},"kv":"#,
+        if change.is_delete { "DELETE" } else { "PUT" },
+        change.kv.mod_revision,
+        json!(history.time_ms(event.at)),
+    );
+    write_kv(out, &change.kv, has_values);
+    if let Some(previous) = &change.prev_kv {
+        out.extend(br#","prev_kv":"#);
+        write_kv(out, previous, has_values);
+    }
+    for (name, deadline) in [
+        ("ttl", event.deadline),
+        ("prevTtl", event.previous_deadline),
+    ] {
+        if let Some(deadline) = deadline {
+            let seconds = history.remaining(deadline).as_millis().div_ceil(1000);
+            let _ = write!(out, r#","{name}":{seconds}"#);
+        }
+    }
+    if event.is_expiry {
+        out.extend(br#","expired":true"#);
+    }
+    out.push(b'}');
+}
+
+/// As in the v3 JSON gateway, numbers are strings, and zero and empty fields are left out.
+fn write_kv(out: &mut Vec<u8>, kv: &KeyValue, has_value: bool) {
+    out.extend(br#"{"key":"#);
+    write_base64(out, &kv.key);
+    for (name, number) in [
+        ("create_revision", kv.create_revision),
+        ("mod_revision", kv.mod_revision),
+        ("version", kv.version),
+        ("lease", kv.lease),
+    ] {
+        if number != 0 {
+            let _ = write!(out, r#","{name}":"{number}""#);
+        }
+    }
+    if has_value && !kv.value.is_empty() {
+        out.extend(br#","value":"#);
+        write_base64(out, &kv.value);
+    }
+    out.push(b'}');
+}
+
+fn write_base64(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.push(b'"');
+    // Dropping the encoder writes the padding.
+    let _ = EncoderWriter::new(&mut *out, &STANDARD).write_all(bytes);
+    out.push(b'"');
+}
+
+fn date(unix_ms: i64) -> String {
+    let mut out = Vec::new();
+    write_rfc3339(&mut out, u128::try_from(unix_ms).unwrap_or(0) * 1_000_000);
+    String::from_utf8_lossy(&out).into_owned()
+}
+
+fn uncached(mut reply: Reply) -> Reply {
+    let no_store = HeaderValue::from_static("no-store");
+    reply.headers_mut().insert(header::CACHE_CONTROL, no_store);
+    reply
+}
+
+fn unavailable(error: V3Error) -> Failure {
+    match error {
+        V3Error::Request(error) => Failure::busy(format!("cannot read the history: {error}")),
+        V3Error::Rejected(_) => Failure::new(
+            StatusCode::CONFLICT,
+            "revisions need cluster format 3; upgrade all members first",
+        ),
+    }
+}
