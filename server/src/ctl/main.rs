@@ -17,6 +17,7 @@ mod file_kind;
 mod go_flags;
 mod health;
 mod help;
+mod history;
 mod import;
 mod job;
 mod keys;
@@ -34,6 +35,7 @@ mod status;
 mod subtree;
 mod survey;
 mod tree;
+mod undo;
 mod v3;
 mod v3_client;
 mod watch;
@@ -73,6 +75,10 @@ enum Command {
     Watch(watch::Watch),
     /// Run a command each time a key changes
     ExecWatch(watch::ExecWatch),
+    /// List the changes to the keys with a prefix, with their times
+    History(history::History),
+    /// Restore the keys with a prefix to an earlier revision or time, or from a backup
+    Undo(undo::Undo),
     /// Run a command while holding a distributed lock
     Lock(lock::Lock),
     /// Take part in a leader election, or observe one
@@ -153,6 +159,8 @@ impl Command {
             Self::Tree(command) => command.run(options).await,
             Self::Watch(command) => command.run(options).await,
             Self::ExecWatch(command) => command.run(options).await,
+            Self::History(command) => command.run(options).await,
+            Self::Undo(command) => command.run(options).await,
             Self::Lock(command) => command.run(options).await,
             Self::Elect(command) => command.run(options).await,
             Self::Status => status::run(options).await,

@@ -4,9 +4,11 @@ mod bench;
 mod commands;
 mod doctor;
 mod failover;
+mod history;
 mod locks;
 mod members;
 mod selection;
+mod undo;
 mod v3_outages;
 mod v3_subtrees;
 

@@ -1,0 +1,214 @@
+//! `undo`: returns the keys with a prefix to an earlier state, in a running cluster.
+//!
+//! It keeps no state of its own. Keys that already match are left out of the plan, so running it
+//! again finishes an interrupted undo.
+
+mod plan;
+mod report;
+mod sources;
+mod write;
+
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args};
+
+use crate::atomic_file::in_file;
+use crate::client::Client;
+use crate::error::{Error, Result, exit};
+use crate::history::filter::KeyFilter;
+use crate::history::pages::resolve;
+use crate::history::point::{Point, format_time, now_ms};
+use crate::options::Options;
+use crate::output::{self, errln, outln};
+use crate::snapshot::input::Input;
+use crate::v3_client;
+use plan::{Differences, Expired, Step};
+use report::{Report, keys};
+
+/// The most keys of each kind that are listed before the question.
+const PREVIEW_LINES: usize = 100;
+
+/// How far a time may be ahead of this machine's clock, since the leader's clock dates changes.
+const CLOCK_SKEW_MS: i64 = 60_000;
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("source").args(["to", "from"]).required(true).multiple(true)))]
+pub(crate) struct Undo {
+    #[command(flatten)]
+    keys: KeyFilter,
+    /// The state to restore: a revision, a time (RFC 3339), or a duration before now such as 10m
+    #[arg(long, value_name = "POINT", value_parser = Point::parse)]
+    to: Option<Point>,
+    /// Undo only the changes up to this point, and leave keys that changed later as they are
+    #[arg(long, value_name = "POINT", value_parser = Point::parse, conflicts_with = "from")]
+    until: Option<Point>,
+    /// Take the state from a backup file or an etcd snapshot instead of the cluster's history
+    #[arg(long, value_name = "FILE")]
+    from: Option<PathBuf>,
+    /// What to do with a key whose lease or v2 TTL has ended since
+    #[arg(long, value_name = "POLICY", default_value = "skip")]
+    expired: Expired,
+    /// List what differs, and write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask before writing
+    #[arg(long, short)]
+    yes: bool,
+}
+
+impl Undo {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        self.keys.check()?;
+        if matches!(self.to, Some(Point::Time(time)) if time > now_ms() + CLOCK_SKEW_MS) {
+            return Err(Error::new("--to is in the future; check its time zone"));
+        }
+        let client = v3_client::Client::new(options).await?;
+        let client = client.with_attempt_timeout(options.timeout);
+        let mut report = Report {
+            is_json: options.is_json(),
+            ..Report::default()
+        };
+        let (differences, source) = match (&self.from, self.to) {
+            (Some(from), _) => self.compare_backup(&client, from, &mut report).await?,
+            (None, Some(to)) => self.compare_history(options, to, &mut report).await?,
+            (None, None) => return Err(Error::new("pass --to or --from")),
+        };
+        let leases = write::live_leases(&client, &differences).await?;
+        let steps = plan::steps(differences, report.until, &leases, self.expired);
+        if !report.is_json {
+            outln!("Restoring the prefix {} to {source}:", self.keys.describe());
+        }
+        let lines_max = if self.dry_run {
+            usize::MAX
+        } else {
+            PREVIEW_LINES
+        };
+        report.plan(&steps, lines_max);
+        let writes: Vec<_> = steps.iter().filter(|step| step.is_write()).collect();
+        let mut result = Ok(());
+        if !self.dry_run && !writes.is_empty() {
+            self.confirm()?;
+            result = apply(&client, &writes, &mut report).await;
+        }
+        if report.is_json {
+            output::json(&report);
+        }
+        result?;
+        match report.conflicts + report.refused {
+            count @ 1.. if !self.dry_run => Err(Error::new(format!(
+                "{} not restored: {} changed meanwhile, and the server refused {}",
+                keys(count),
+                report.conflicts,
+                report.refused
+            ))
+            .with_exit(exit::INCOMPLETE)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the differences and a description of their source.
+    async fn compare_history(
+        &self,
+        options: &Options,
+        to: Point,
+        report: &mut Report,
+    ) -> Result<(Differences, String)> {
+        let client = Client::connect(options).await?;
+        let revision_of = async |point| {
+            let revision = resolve(&client, point).await?;
+            revision.map_err(|reason| sources::out_of_reach(&reason))
+        };
+        let revision = revision_of(to).await?;
+        let until = match self.until {
+            Some(until) => revision_of(until).await?,
+            None => i64::MAX,
+        };
+        if until < revision {
+            return Err(Error::new(format!(
+                "--until (revision {until}) is before --to (revision {revision}); swap them"
+            )));
+        }
+        let read = sources::read_history(&client, &self.keys, revision, until);
+        let (differences, current) = read.await?;
+        if revision > current {
+            return Err(Error::new(format!(
+                "--to {revision} is after the current revision {current}; `quoratectl history` \
+                 lists revisions, which differ from v2 indexes"
+            )));
+        }
+        (report.to, report.until) = (Some(revision), until.min(current));
+        report.revision = current;
+        let time = match to {
+            Point::Time(time) => format_time(time).map(|time| format!(" ({time})")),
+            Point::Revision(_) => None,
+        };
+        let source = format!("revision {revision}{}", time.unwrap_or_default());
+        Ok((differences, source))
+    }
+
+    async fn compare_backup(
+        &self,
+        client: &v3_client::Client,
+        from: &Path,
+        report: &mut Report,
+    ) -> Result<(Differences, String)> {
+        if self.to.is_some() {
+            return Err(Error::new("a backup file holds one state; leave out --to"));
+        }
+        let contents = Input::open(from, true)?.into_contents();
+        let time = format_time(contents.header.taken_at.saturating_mul(1000));
+        let mut differences = sources::read_backup(contents, &self.keys).map_err(in_file(from))?;
+        report.until = sources::compare_with_cluster(client, &self.keys, &mut differences).await?;
+        report.revision = report.until;
+        let time = time.as_deref().unwrap_or("an unknown time");
+        Ok((differences, format!("the backup of {time}")))
+    }
+
+    fn confirm(&self) -> Result<()> {
+        if self.yes {
+            return Ok(());
+        }
+        let _ = write!(io::stderr(), "Apply these changes? [y/N] ");
+        let response = io::stdin().lines().next().transpose()?;
+        match response.map(|it| it.trim().to_ascii_lowercase()).as_deref() {
+            Some("y" | "yes") => Ok(()),
+            Some(_) => Err(Error::new("canceled; nothing was written")),
+            None => Err(Error::new(
+                "no response on standard input, so nothing was written; --yes skips the question",
+            )),
+        }
+    }
+}
+
+async fn apply(client: &v3_client::Client, writes: &[&Step], report: &mut Report) -> Result<()> {
+    // A duration would mean another revision next time.
+    let advice = match report.to {
+        Some(to) => format!("repeat the command with --to {to} --until {}", report.until),
+        None => "repeat the command".to_owned(),
+    };
+    errln!("Writing. After an interruption, {advice}.");
+    let progress = output::count_progress("Writing", Some(writes.len() as u64));
+    let written = write::apply(client, writes, |step, outcome| {
+        progress.inc(1);
+        match outcome {
+            write::Outcome::Restored => report.outcome(step, outcome),
+            write::Outcome::Conflict | write::Outcome::Expired | write::Outcome::Refused(_) => {
+                progress.suspend(|| report.outcome(step, outcome));
+            }
+        }
+    });
+    let written = written.await;
+    drop(progress);
+    let restored = keys(report.restored);
+    if let Err(status) = written {
+        let cause = Error::from(status);
+        let message = format!("stopped after {restored}: {cause}; to finish, {advice}");
+        return Err(Error::new(message).with_exit(exit::REQUEST_FAILED));
+    }
+    if !report.is_json {
+        let before = report.revision;
+        outln!("Restored {restored}. To reverse this, undo to revision {before}.");
+    }
+    Ok(())
+}

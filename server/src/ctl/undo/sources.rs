@@ -1,0 +1,126 @@
+//! Finds the earlier and the current state of the keys, from history or from a backup.
+
+use std::collections::btree_map::Entry;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate::backup::format::Contents;
+use quorate_core::store::backup::Record;
+
+use super::plan::{Difference, Differences, Expiry, State};
+use crate::client::Client;
+use crate::error::{Error, Result, exit};
+use crate::history::filter::KeyFilter;
+use crate::history::pages::{KeyValue, Kind, Next, Pages};
+use crate::history::point::now_ms;
+use crate::output;
+use crate::v3_client::{self, Scan};
+
+/// The keys that changed after the revision `to` and up to `until`, and the current revision.
+/// A key's first change holds its earlier state, and its last change the current one.
+pub(super) async fn read_history(
+    client: &Client,
+    keys: &KeyFilter,
+    to: i64,
+    until: i64,
+) -> Result<(Differences, i64)> {
+    let state = |kv: KeyValue, ttl: Option<u64>| State {
+        expiry: Expiry::new(kv.lease, ttl.map(Duration::from_secs)),
+        value: kv.value,
+        create_revision: kv.create_revision,
+    };
+    let progress = output::count_progress("Reading changes", None);
+    let mut pages = Pages::new(client, keys.range(), Some(to.saturating_add(1)));
+    let mut differences = Differences::new();
+    loop {
+        let changes = match pages.next().await? {
+            Next::Changes(changes) => changes,
+            Next::Gap(reason) => return Err(out_of_reach(&reason)),
+            Next::End => return Ok((differences, pages.to)),
+        };
+        progress.inc(changes.len() as u64);
+        for change in changes.into_iter().filter(|it| keys.contains(&it.kv.key)) {
+            let difference = match differences.entry(change.kv.key.clone()) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(_) if change.revision > until => continue,
+                Entry::Vacant(entry) => entry.insert(Difference {
+                    target: change.previous.map(|kv| state(kv, change.prev_ttl)),
+                    ..Difference::default()
+                }),
+            };
+            difference.changed_at = change.revision;
+            difference.current = (change.kind == Kind::Put).then(|| state(change.kv, change.ttl));
+        }
+    }
+}
+
+pub(super) fn out_of_reach(reason: &Error) -> Error {
+    let advice = "choose a later point from `quoratectl history`, or use --from with a backup";
+    Error::new(format!("{reason}; {advice}")).with_exit(exit::REQUEST_FAILED)
+}
+
+/// The selected keys of a backup, as targets. Reads it to the end, which verifies its checksum.
+pub(super) fn read_backup(
+    contents: Contents,
+    keys: &KeyFilter,
+) -> std::result::Result<Differences, String> {
+    let age = (now_ms() / 1000).saturating_sub(contents.header.taken_at);
+    let age = Duration::from_secs(age.try_into().unwrap_or(0));
+    let progress = output::count_progress("Reading the backup", Some(contents.header.keys));
+    let mut differences = Differences::new();
+    for record in progress.wrap_iter(contents.records) {
+        let record = record?;
+        let (key, value, lease, create_revision) = if let Record::Kv { kv, .. } = &record {
+            (&kv.key[..], &kv.value, kv.lease, kv.create_revision)
+        } else if let Record::Key { node, value, .. } = &record {
+            (&node.path[..], value, 0, node.created.cast_signed())
+        } else {
+            continue;
+        };
+        if keys.contains(key) {
+            let ttl = record.node().and_then(|node| node.ttl);
+            let target = Some(State {
+                value: Bytes::copy_from_slice(value),
+                expiry: Expiry::new(lease, ttl.map(|ttl| ttl.saturating_sub(age))),
+                create_revision,
+            });
+            let difference = Difference {
+                target,
+                ..Difference::default()
+            };
+            differences.insert(Bytes::copy_from_slice(key), difference);
+        }
+    }
+    Ok(differences)
+}
+
+/// Adds the cluster's keys to the targets from a backup, and returns their revision.
+pub(super) async fn compare_with_cluster(
+    client: &v3_client::Client,
+    keys: &KeyFilter,
+    differences: &mut Differences,
+) -> Result<i64> {
+    let mut scan = Scan::new(client, vec![keys.range()]);
+    while let Some(mut kv) = scan.next().await? {
+        if !keys.contains(&kv.key) {
+            continue;
+        }
+        // The copies let the page be freed.
+        let key = Bytes::copy_from_slice(&kv.key);
+        kv.value = Bytes::copy_from_slice(&kv.value);
+        let mut difference = differences.remove(&key).unwrap_or_default();
+        difference.changed_at = kv.mod_revision;
+        let mut current = State::from(kv);
+        // v3 does not show a v2 TTL, so a key with the same value is taken to have kept it.
+        if let Some(target) = &difference.target
+            && let (Expiry::Ttl(_), Expiry::Never) = (target.expiry, current.expiry)
+        {
+            current.expiry = target.expiry;
+        }
+        difference.current = Some(current);
+        if !difference.is_empty() {
+            differences.insert(key, difference);
+        }
+    }
+    Ok(scan.revision)
+}

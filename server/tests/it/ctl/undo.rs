@@ -1,0 +1,305 @@
+//! `undo`, from history and from backups.
+
+use std::collections::BTreeMap;
+use std::process::Stdio;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate::client::GrpcClient;
+use quorate::proto as pb;
+use tokio::io::{AsyncWriteExt as _, BufReader};
+use tokio::time::sleep;
+
+use super::{Ctl, Finished, Running};
+use crate::support::cluster::Cluster;
+use crate::support::harness::{Scratch, TestServer};
+use crate::v3::{connect, get, put, put_op, range_request, txn_request};
+
+type Contents = BTreeMap<Bytes, (Bytes, i64)>;
+
+/// The revision, and each key's value and lease.
+async fn contents(client: &GrpcClient) -> (i64, Contents) {
+    let all = client.range(range_request("\0", "\0")).await;
+    let all = all.expect("a range");
+    let kvs = all.kvs.into_iter().map(|kv| (kv.key, (kv.value, kv.lease)));
+    (all.header.expect("a header").revision, kvs.collect())
+}
+
+async fn value(client: &GrpcClient, key: &str) -> Option<Bytes> {
+    get(client, key).await.map(|kv| kv.value)
+}
+
+async fn put_bytes(client: &GrpcClient, key: &'static [u8], value: &'static [u8], lease: i64) {
+    let request = pb::PutRequest {
+        key: key.into(),
+        value: value.into(),
+        lease,
+        ..Default::default()
+    };
+    client.put(request).await.expect("a put");
+}
+
+async fn grant(client: &GrpcClient, id: i64) {
+    let lease = pb::LeaseGrantRequest { id, ttl: 600 };
+    client.lease_grant(lease).await.expect("a lease");
+}
+
+/// Starts an undo, and waits until it has shown its plan.
+async fn preview(ctl: &Ctl, arguments: &str) -> Running {
+    let mut command = ctl.command(arguments);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let child = command.stderr(Stdio::piped()).kill_on_drop(true).spawn();
+    let mut child = child.expect("the program starts");
+    let stdout = BufReader::new(child.stdout.take().expect("piped"));
+    let mut running = Running { child, stdout };
+    while !running.line().await.ends_with("to delete.") {}
+    running
+}
+
+async fn respond(running: &mut Running, line: &str) {
+    let mut stdin = running.child.stdin.take().expect("piped");
+    stdin.write_all(line.as_bytes()).await.expect("written");
+}
+
+#[track_caller]
+fn assert_shows(finished: &Finished, text: &str) {
+    assert!(finished.stdout.contains(text), "{text:?}: {finished:?}");
+}
+
+#[tokio::test]
+async fn a_prefix_returns_to_a_compacted_revision_or_time_without_v2() {
+    let server = TestServer::start(&["--enable-v2=false"]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    grant(&client, 7).await;
+    put_bytes(&client, b"app/\xff", b"\0\xfe", 0).await;
+    put_bytes(&client, b"app/leased", b"", 7).await;
+    put(&client, "app/changed", "old").await;
+    put(&client, "app/same", "1").await;
+    let (revision, mut expected) = contents(&client).await;
+    let time = ctl.json("history app/").await["time"].clone();
+    sleep(Duration::from_millis(5)).await;
+    ctl.ok("del --prefix app/").await;
+    for (key, value) in [("changed", "new"), ("same", "1"), ("added", "2")] {
+        put(&client, &format!("app/{key}"), value).await;
+    }
+    let last = put(&client, "apple", "kept").await;
+    expected.insert("apple".into(), ("kept".into(), 0));
+    ctl.ok(&format!("compaction {last}")).await;
+
+    let (undo, damaged) = (
+        format!("undo app/ --to {revision}"),
+        contents(&client).await,
+    );
+    assert_eq!(
+        ctl.ok(&format!("{undo} --dry-run")).await,
+        "Restoring the prefix \"app/\" to revision 5:\n\
+         delete    app/added  [now: 2]\n\
+         update    app/changed = old  [now: new]\n\
+         create    app/leased =   [with its lease 0000000000000007]\n\
+         create    app/\\xff = (binary, 2 bytes)\n\
+         3 keys to write, 1 to delete.\n"
+    );
+    ctl.fails(&undo, 1, "--yes").await;
+    let mut declined = preview(&ctl, &undo).await;
+    respond(&mut declined, "\n").await;
+    declined.exits(1).await;
+    ctl.fails("undo app/ --to 99", 1, "after the current").await;
+    ctl.fails("undo app/ --to 2999-01-01T00:00:00Z", 1, "future")
+        .await;
+    ctl.fails("undo app/ --to 5 --until 4", 1, "swap").await;
+    ctl.fails("undo app/", 1, "--to").await;
+    assert_eq!(contents(&client).await, damaged);
+
+    let by_time = format!("undo app/ -y --to {}", time.as_str().expect("a time"));
+    assert_eq!(ctl.json(&by_time).await["restored"], 4);
+    assert_eq!(contents(&client).await.1, expected);
+    assert!(ctl.ok(&undo).await.ends_with("Nothing differs.\n"));
+    ctl.ok(&format!("--api v3 undo app/ -y --to {last}")).await;
+    assert_eq!(contents(&client).await.1, damaged.1);
+}
+
+#[tokio::test]
+async fn keys_that_change_meanwhile_are_reported_and_kept() {
+    let server = TestServer::start(&[]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    for key in ["/a", "/b", "/c"] {
+        put(&client, key, "old").await;
+    }
+    ctl.ok("del --prefix /").await;
+    put(&client, "/b", "wrong").await;
+    let until = put(&client, "/d", "wrong").await;
+    let mut undo = preview(&ctl, "undo / --to 4").await;
+    for key in ["/a", "/b", "/d"] {
+        put(&client, key, "theirs").await;
+    }
+    respond(&mut undo, "y\n").await;
+    let finished = undo.exits(8).await;
+    let repeat = format!("--to 4 --until {until}");
+    assert!(finished.stderr.contains(&repeat), "{finished:?}");
+    let repeated = ctl.spawn(&format!("undo / -y {repeat}")).exits(8).await;
+    for key in ["/a", "/b", "/d"] {
+        assert_shows(&finished, &format!("conflict  {key} "));
+        assert_shows(&repeated, &format!("conflict  {key} "));
+        assert_eq!(value(&client, key).await, Some("theirs".into()));
+    }
+    assert_eq!(value(&client, "/c").await, Some("old".into()));
+}
+
+#[tokio::test]
+async fn leases_and_ttls_that_have_ended_are_not_made_permanent_unasked() {
+    let server = TestServer::start(&[]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    grant(&client, 7).await;
+    grant(&client, 8).await;
+    put_bytes(&client, b"/d/revoked", b"1", 7).await;
+    put_bytes(&client, b"/d/late", b"1", 8).await;
+    ctl.ok("set /d/plain 1").await;
+    ctl.ok("set /d/long 1 --ttl 1000").await;
+    ctl.set("/d/sub/_hidden").await;
+    ctl.ok("set /d/short 1 --ttl 1").await;
+    while get(&client, "/d/short").await.is_some() {
+        sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(ctl.json("history /d/").await["type"], "expire");
+    ctl.ok("lease revoke 7").await;
+    ctl.ok("rm --recursive /d").await;
+
+    let plan = ctl.spawn("undo /d/ --to 7 --dry-run").exits(0).await;
+    assert_shows(&plan, "/d/revoked  [its lease 0000000000000007 has ended]");
+    assert_shows(&plan, "expired   /d/short  [its TTL has ended]");
+    let mut undo = preview(&ctl, "undo /d/ --to 7").await;
+    ctl.ok("lease revoke 8").await;
+    respond(&mut undo, "yes\n").await;
+    assert_shows(&undo.exits(0).await, "expired   /d/late ");
+    assert_eq!(contents(&client).await.1.len(), 3);
+    assert_eq!(ctl.ok("get /d/sub/_hidden").await, "value\n");
+    let ttl = ctl.json("get /d/long").await["node"]["ttl"].as_u64();
+    assert!((Some(800)..=Some(1001)).contains(&ttl), "{ttl:?}");
+
+    for restored in [3, 0] {
+        let summary = ctl.json("undo /d/ --to 7 -y --expired permanent").await;
+        assert_eq!(summary["restored"], restored, "{summary}");
+    }
+    let leased = contents(&client)
+        .await
+        .1
+        .into_iter()
+        .filter(|it| it.1.1 != 0);
+    assert!(leased.map(|it| it.0).eq(["/d/long"]));
+}
+
+#[tokio::test]
+async fn a_restricted_user_restores_what_it_may_write() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    for change in [
+        "put /app/mine/a 1",
+        "put /app/theirs 1",
+        "del --prefix /app/",
+        "compaction 3",
+        "user add root:pw",
+        "user add alice:pw",
+        "role add app",
+        "role grant-permission app read --prefix /app/",
+        "role grant-permission app readwrite --prefix /app/mine/",
+        "user grant-role alice app",
+        "auth enable",
+    ] {
+        ctl.ok(&format!("--api v3 {change}")).await;
+    }
+    ctl.fails("-u alice:pw undo / --to 3", 4, "permission denied")
+        .await;
+    ctl.fails("-u alice:pw undo /app/ --to 2", 4, "only the root role")
+        .await;
+    let undo = "-u alice:pw undo /app/ --to 3 -y";
+    assert_shows(&ctl.spawn(undo).exits(8).await, "refused   /app/theirs ");
+    let keys = ctl.ok("-u alice:pw get --prefix /app/").await;
+    assert_eq!(keys, "/app/mine/a\n1\n");
+    let root = ctl.json("-u root:pw undo /app/ --to 1 -y").await;
+    assert_eq!(root["restored"], 1);
+}
+
+#[tokio::test]
+async fn a_backup_or_an_etcd_snapshot_stands_in_for_lost_history() {
+    let scratch = Scratch::new();
+    let file = scratch.join("saved").display().to_string();
+    let server = TestServer::start(&["--history-events=1"]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    grant(&client, 7).await;
+    put_bytes(&client, b"/app/\xff", b"\0", 7).await;
+    ctl.ok("set /app/a 1").await;
+    ctl.ok("set /app/ttl 1 --ttl 1000").await;
+    for save in ["snapshot save", "--api v3 snapshot save"] {
+        ctl.ok(&format!("{save} {file}")).await;
+        let (revision, mut expected) = contents(&client).await;
+        ctl.ok("del --prefix /app/").await;
+        ctl.ok("set /app/ttl 1 --ttl 1000").await;
+        for key in ["/app/added", "/app/excluded", "/outside"] {
+            put(&client, key, save).await;
+            expected.insert(key.into(), (save.into(), 0));
+        }
+        expected.remove(&b"/app/added"[..]);
+        ctl.fails(&format!("undo /app/ --to {revision}"), 4, "--from")
+            .await;
+        let undo = format!("undo /app/ --from {file} --exclude **excluded -y");
+        assert_eq!(ctl.json(&undo).await["restored"], 3);
+        assert_eq!(contents(&client).await.1, expected);
+
+        put(&client, "/app/a", "2").await;
+        let saved = std::fs::read(&file).expect("a backup");
+        std::fs::write(&file, &saved[..saved.len() - 1]).expect("written");
+        ctl.fails(&undo, 1, &file).await;
+        assert_eq!(value(&client, "/app/a").await, Some("2".into()));
+    }
+}
+
+#[tokio::test]
+async fn an_undo_outlasts_its_leader_and_is_finished_after_a_lost_quorum() {
+    const KEYS: usize = 1000;
+    let mut cluster = Cluster::start(3, &[]).await;
+    let leader = cluster.leader().await;
+    let (second, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
+    let mut addresses = cluster.addresses();
+    let client = connect(addresses[survivor]);
+    addresses.swap(0, leader);
+    let ctl = Ctl::new(&addresses);
+    for batch in 0..KEYS / 100 {
+        let puts = || (0..100).map(|n| put_op(&format!("/k/{batch}/{n}"), "v"));
+        let write = || async { client.txn(txn_request(puts())).await.ok() };
+        cluster.until("a write", write).await;
+    }
+    let read = || async {
+        let mut request = range_request("/k/", "/k0");
+        request.count_only = true;
+        client.range(request).await.ok()
+    };
+    let before = cluster
+        .until("a read", read)
+        .await
+        .header
+        .expect("a header");
+    ctl.ok("--api v2 rm --recursive /k").await;
+    let undo = format!("undo /k/ --to {}", before.revision);
+
+    let mut interrupted = preview(&ctl, &format!("{undo} --total-timeout 3s")).await;
+    respond(&mut interrupted, "y\n").await;
+    let has_begun = || async { read().await.filter(|it| it.count > 0) };
+    cluster.until("the first writes", has_begun).await;
+    cluster.kill(leader);
+    cluster.kill(second);
+    let finished = interrupted.finish().await;
+    let is_stopped = finished.code == Some(4) && finished.stderr.contains("to finish, repeat");
+    assert!(is_stopped || finished.code == Some(0), "{finished:?}");
+
+    cluster.run(leader);
+    cluster.run(second);
+    let leader = cluster.leader().await;
+    let mut repeated = ctl.spawn(&format!("{undo} -y"));
+    repeated.line().await;
+    cluster.kill(leader);
+    repeated.exits(0).await;
+    let restored = ctl.json("get --prefix /k/ --keys-only").await;
+    let kvs = restored["kvs"].as_array().expect("keys");
+    assert_eq!(kvs.len(), KEYS);
+    assert!(kvs.iter().all(|kv| kv["version"] == 1), "written twice");
+}
