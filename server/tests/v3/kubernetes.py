@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from apiserver import ApiServer, config_map, name_of, version_of
 from cluster import Cluster, argument_parser, b64, equal, eventually, run_cases
+from kubernetes_undo import undo_deleted_namespace
 
 
 def in_parallel(function, items):
@@ -234,7 +235,7 @@ def main():
         cases = [crud, conflicts, custom_resources, paged_list_during_writes, watches]
         if cache == "true":
             cases.append(consistent_list_from_cache)
-        cases += [event_expiry, killed_leader, gone_after_compaction]
+        cases += [event_expiry, killed_leader, gone_after_compaction, undo_deleted_namespace]
         if not arguments.short:
             cases.append(restart_with_periodic_compaction)
         flags = [f"--watch-cache={cache}", "--event-ttl=4s", "--etcd-compaction-interval=1h"]
