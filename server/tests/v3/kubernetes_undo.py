@@ -76,7 +76,8 @@ def undo_deleted_namespace(api, scale):
     assert all(change["time"] for change in changes), changes
     patterns = ["--match=/registry/namespaces/shop", "--match=/registry/**/shop/*"]
     undo = ["undo", "/registry/", *patterns, f"--to={changes[1]['revision'] - 1}", "--yes"]
-    equal(quoratectl(*undo)[-1]["restored"], len(before))
+    summary = quoratectl(*undo)[-1]
+    equal(summary["restored"], len(before))
 
     equal(contents(api), before)
     names = [name_of(item) for item in api.call("GET", MAPS)["items"]]
@@ -84,7 +85,8 @@ def undo_deleted_namespace(api, scale):
     equal(sorted((kind, name_of(item)) for kind, item in added), [("ADDED", it) for it in names])
     equal(len({version_of(item) for _, item in added}), len(names))
     equal([name_of(item) for item in api.call("GET", others)["items"]], ["later", "shop"])
-    equal(quoratectl(*undo)[-1]["planned"], 0)
+    # --until keeps what came later, such as the API server's Event about the Service.
+    equal(quoratectl(*undo, f"--until={summary['until']}")[-1]["planned"], 0)
 
     # The API server reserves the Service's address again, and admits new objects.
     reserved = f"/apis/networking.k8s.io/v1/ipaddresses/{address}"
