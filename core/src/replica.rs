@@ -21,6 +21,7 @@ mod member_requests;
 mod outage;
 mod output;
 mod policy;
+mod purge;
 mod queues;
 mod read_index;
 mod reads;
@@ -48,6 +49,8 @@ pub use join::JoinRefusal;
 use member_requests::MemberRequests;
 pub use output::Output;
 pub use policy::Policy;
+pub use purge::PurgeStage;
+use purge::Purger;
 pub use queues::Queues;
 use read_index::Rounds;
 use reads::Read;
@@ -122,6 +125,7 @@ pub struct Replica {
     expiry: Expiry,
     fitness: Fitness,
     schedule: Schedule,
+    purger: Purger,
     /// A received snapshot, until it is installed or dropped.
     arrived: Option<Box<Store>>,
     /// The last entry in a durable checkpoint.
@@ -217,6 +221,7 @@ impl Replica {
             fitness: Fitness::default(),
             expiry: Expiry::new(&config, now),
             schedule: Schedule::new(&config, now),
+            purger: Purger::default(),
             watches: Watches::new(
                 config.watches_max,
                 config.watch_scan_max,
@@ -338,6 +343,8 @@ impl Replica {
             Input::Unreachable { peer } => self.on_unreachable(peer),
             Input::PeersDown(peers) => self.on_peers_down(now, peers),
             Input::Corrupt(is_corrupt) => self.on_corrupt(now, is_corrupt),
+            Input::LogPurged { index, result } => self.on_log_purged(now, index, result),
+            Input::Purged { index } => self.on_purged(index),
             Input::DiskFull(full) => {
                 self.raft.disk_full(now, full);
                 // The driver must know the impairment before the first refusal.
@@ -425,6 +432,7 @@ impl Replica {
             self.fitness.deadline(),
             self.v3.keepalives.deadline(),
             self.compaction_deadline(),
+            self.purge_deadline(),
         ];
         timers.into_iter().flatten().min()
     }
@@ -701,6 +709,7 @@ impl Replica {
         self.maybe_close(now);
         self.maybe_compact(now);
         self.v3.views.trim(now, &self.store);
+        self.advance_purge(now);
         self.expiry.forget(self.raft.cluster_time(now));
         if self.expiry_deadline().is_some_and(|at| at <= now) {
             let entry = self.expiry.entry(now, &self.raft, &self.store);

@@ -74,7 +74,7 @@ pub use node::history::{History, UnknownRevision};
 pub use node::v3::{V3Error, V3Response};
 pub use node::watch_stream::{WatchChannel, WatchStream};
 pub use node::{Node, WatchError};
-pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus};
+pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
 pub use storage::directory::offline::read_stopped;

@@ -213,6 +213,7 @@ fn live(
         auth_edits: tokio::sync::Mutex::new(tokio::time::Instant::now()),
         transfer_timeout: 2 * options.core.election_timeout,
         format_gate: FormatGate::new((*data_dir).clone()),
+        purge_error: ArcSwapOption::empty(),
         data_dir: options.data_dir.clone(),
         last_write_before_start,
     });
@@ -323,6 +324,9 @@ fn run(
                 Replica::with_cluster(options.core.clone(), start.opening, cluster, clock.now());
             shared.membership.store(Arc::clone(replica.membership()));
             replica.handle_input(clock.now(), Input::SetPolicy(policy(options, extended)));
+            if let Some(index) = data_dir.purged() {
+                replica.handle_input(clock.now(), Input::Purged { index });
+            }
             let inbox = Arc::clone(&shared.inbox);
             let snapshots = Snapshots::new(incoming, inbox, runtime.clone());
             let driver = Driver::new(

@@ -48,12 +48,12 @@ impl Handshake {
             token,
             cluster: None,
             node: None,
-            formats: ClusterFormat::V1..=ClusterFormat::LATEST,
+            formats: ClusterFormat::V1..=ClusterFormat::MAX,
             is_joining: false,
             is_own_process: false,
             addressee: None,
             dialed: None,
-            own_formats: ClusterFormat::V1..=ClusterFormat::LATEST,
+            own_formats: ClusterFormat::V1..=ClusterFormat::MAX,
             has_leader: false,
         }
     }

@@ -56,6 +56,12 @@ pub enum MembershipChange {
         /// The new URLs. The caller validates their syntax.
         peer_urls: Vec<String>,
     },
+    /// Activates a format above [`ClusterFormat::LATEST`], if every started member supports it.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    RaiseFormat {
+        /// The format.
+        format: ClusterFormat,
+    },
 }
 
 impl MembershipChange {
@@ -68,6 +74,9 @@ impl MembershipChange {
             Self::Add { id, peer_urls, .. } => *id != NodeId::ZERO && are_valid(peer_urls),
             Self::UpdateUrls { peer_urls, .. } => are_valid(peer_urls),
             Self::Claim { identity, .. } => is_short(&identity.name),
+            Self::RaiseFormat { format } => {
+                (ClusterFormat::V4..=ClusterFormat::MAX).contains(format)
+            }
             Self::Promote { .. } | Self::Remove { .. } => true,
         }
     }
@@ -87,6 +96,7 @@ impl Membership {
             } => next.add(*id, peer_urls, !learner)?,
             MembershipChange::Claim { id, identity } => next.claim(*id, identity)?,
             MembershipChange::Promote { id } => next.promote(*id)?,
+            MembershipChange::RaiseFormat { format } => next.format = self.format.max(*format),
             MembershipChange::UpdateUrls { id, peer_urls } => {
                 let member = next.member_mut(*id)?;
                 member.peer_urls = self.unused_urls(*id, peer_urls)?;

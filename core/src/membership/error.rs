@@ -52,6 +52,12 @@ pub enum MembershipError {
     InvalidMember,
     /// A configuration given to [`Raft::propose`](crate::raft::Raft::propose) is unsafe.
     InvalidTransition,
+    /// The requested cluster format cannot be activated.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    FormatUnsupported {
+        /// The members that do not support it, or have not told the leader that they do.
+        members: Vec<NodeId>,
+    },
 }
 
 impl fmt::Display for MembershipError {
@@ -101,6 +107,11 @@ impl fmt::Display for MembershipError {
                 "a member needs a nonzero ID and 1 to {URLS_MAX} peer URLs; names and URLs are \
                  limited to {TEXT_BYTES_MAX} bytes"
             ),
+            Self::FormatUnsupported { members } => {
+                f.write_str("not all members are known to support the cluster format; ")?;
+                f.write_str("upgrade, start or remove these members:")?;
+                members.iter().try_for_each(|id| write!(f, " {id}"))
+            }
             Self::InvalidTransition => write!(
                 f,
                 "a configuration needs a voter, and changing several voters needs a joint step"

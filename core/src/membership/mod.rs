@@ -43,8 +43,13 @@ impl ClusterFormat {
     pub const V2: Self = Self(2);
     /// Adds the v3 API: revisions, byte keys, shared leases and range permissions.
     pub const V3: Self = Self(3);
-    /// The highest format that this version supports.
+    /// Adds purges. Only [`MembershipChange::RaiseFormat`] activates it, so that a cluster which
+    /// never purges can still run a release without it.
+    pub const V4: Self = Self(4);
+    /// The highest format that a cluster activates by itself.
     pub const LATEST: Self = Self::V3;
+    /// The highest format that this version supports.
+    pub const MAX: Self = Self::V4;
 }
 
 impl Default for ClusterFormat {

@@ -59,7 +59,7 @@ impl ClusterOptions {
     #[must_use]
     pub const fn new(secret: ClusterSecret) -> Self {
         Self {
-            format_max: ClusterFormat::LATEST,
+            format_max: ClusterFormat::MAX,
             secret,
             ticket: None,
         }

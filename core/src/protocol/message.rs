@@ -298,7 +298,7 @@ fn check_entries(previous: LogId, entries: &[Entry]) -> Result<(), &'static str>
             return Err("a configuration without voters");
         }
         if let Payload::Membership(membership) = &entry.payload
-            && !(ClusterFormat::V2..=ClusterFormat::LATEST).contains(&membership.format())
+            && !(ClusterFormat::V2..=ClusterFormat::MAX).contains(&membership.format())
         {
             return Err("a membership entry of an unsupported cluster format");
         }

@@ -10,6 +10,8 @@ use crate::raft::role::RoleState;
 pub(super) struct Trimming {
     /// A durable checkpoint covers the entries below this index.
     pub(super) checkpointed_below: Index,
+    /// The entries below this index are not kept for peers.
+    purged_below: Index,
     /// The last log index at the previous trimming step.
     last: Index,
     /// Whether more entries remain to be trimmed.
@@ -21,6 +23,12 @@ impl Raft {
     /// peers may still need are kept, up to `Config::log_bytes_max`.
     pub fn trim(&mut self, below: Index) {
         self.trimming.checkpointed_below = self.trimming.checkpointed_below.max(below);
+        self.maybe_trim();
+    }
+
+    /// Stops keeping the entries through `index` for peers, which then need a snapshot.
+    pub(crate) fn discard_through(&mut self, index: Index) {
+        self.trimming.purged_below = index.next();
         self.maybe_trim();
     }
 
@@ -57,7 +65,7 @@ impl Raft {
             .checkpointed_below
             .min(unapplied)
             .min(unwritten);
-        let wanted = self.wanted_by_peers();
+        let wanted = self.wanted_by_peers().max(self.trimming.purged_below);
         // Keep more log during a snapshot transfer, which is wasted if the entries after the
         // snapshot are trimmed before the peer has received them.
         let bytes_max = match self.is_sending_snapshot() {

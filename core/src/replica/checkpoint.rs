@@ -25,6 +25,8 @@ pub(super) struct Schedule {
     /// Live bytes deleted since the last checkpoint began.
     freed: u64,
     is_under_pressure: bool,
+    /// Whether a purge waits for the next checkpoint.
+    is_expedited: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -46,11 +48,17 @@ impl Schedule {
             failures: 0,
             freed: 0,
             is_under_pressure: false,
+            is_expedited: false,
         }
     }
 
     pub(super) const fn set_disk_pressure(&mut self, is_short: bool) {
         self.is_under_pressure = is_short;
+    }
+
+    /// Makes the next checkpoint due at once.
+    pub(super) const fn expedite(&mut self) {
+        self.is_expedited = true;
     }
 
     /// Records that an entry shrank the live data by `bytes`.
@@ -70,6 +78,9 @@ impl Schedule {
         if self.in_flight.is_some() {
             return None;
         }
+        if self.is_expedited {
+            return Some(changed_at.max(self.not_before));
+        }
         let reclaimable = self.freed.saturating_add(self.bytes as u64);
         let is_urgent =
             self.is_under_pressure && reclaimable >= self.bytes_max as u64 / PRESSURE_DIVISOR;
@@ -85,6 +96,7 @@ impl Schedule {
     pub(super) fn begin(&mut self, applied: LogId) {
         assert!(self.in_flight.is_none(), "two checkpoints in flight");
         self.freed = 0;
+        self.is_expedited = false;
         let bytes = core::mem::take(&mut self.bytes);
         self.in_flight = Some(InFlight {
             applied,
@@ -116,6 +128,7 @@ impl Schedule {
     /// Records that a snapshot replaced all applied state.
     pub(super) fn superseded(&mut self) {
         assert!(self.in_flight.is_none(), "superseded in flight");
+        self.is_expedited = false;
         self.bytes = 0;
         self.changed_at = None;
     }

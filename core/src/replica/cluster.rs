@@ -20,6 +20,9 @@ const INTRODUCED_MAX: usize = 4096;
 pub(super) struct ClusterView {
     pub(super) bootstrap: BootstrapRecord,
     pub(super) options: ClusterOptions,
+    /// The highest format that this member accepts. `options` has the highest that it activates
+    /// without a request.
+    offered: ClusterFormat,
     /// The applied membership, or that of the join ticket while it is newer.
     committed: Arc<Membership>,
     directory: Arc<PeerDirectory>,
@@ -36,11 +39,13 @@ impl ClusterView {
         applied: Arc<Membership>,
         next_query: Instant,
     ) -> Self {
+        let offered = options.format_max.min(ClusterFormat::MAX);
         options.format_max = options.format_max.min(ClusterFormat::LATEST);
         let ticket = options.ticket.take();
         Self {
             bootstrap,
             options,
+            offered,
             committed: ticket.map_or(applied, |ticket| ticket.membership),
             directory: Arc::default(),
             formats: BTreeMap::new(),
@@ -111,6 +116,14 @@ impl Replica {
     #[must_use]
     pub fn peer_format(&self, peer: NodeId) -> Option<ClusterFormat> {
         self.cluster.formats.get(&peer).copied()
+    }
+
+    /// Whether `member` is this member or has connected to it, and accepts `format`.
+    pub(super) fn supports_format(&self, member: NodeId, format: ClusterFormat) -> bool {
+        match member == self.raft.id() {
+            true => self.cluster.offered >= format,
+            false => self.peer_format(member).is_some_and(|max| max >= format),
+        }
     }
 
     /// Whether this member's removal is committed. The driver should then shut it down.

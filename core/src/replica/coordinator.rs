@@ -4,6 +4,7 @@
 //! Nothing here needs a timer of its own, because a leader is polled at every heartbeat.
 
 use alloc::collections::VecDeque;
+use alloc::vec::Vec;
 
 use super::Replica;
 use crate::ids::{Index, NodeId, Term};
@@ -188,6 +189,14 @@ impl Replica {
         raft.check_quorum_of(raft.configuration())
             .map_err(at_risk)?;
         let next = raft.membership().changed(change)?;
+        if next.format() > raft.membership().format() {
+            let started = next.identities().map(|(id, _)| id);
+            let unsupported = started.filter(|&id| !self.supports_format(id, next.format()));
+            let members: Vec<_> = unsupported.collect();
+            if !members.is_empty() {
+                return Err(MembershipError::FormatUnsupported { members });
+            }
+        }
         if let MembershipChange::Promote { id } = *change
             && !(raft.is_available(id) && self.is_caught_up(now, id))
         {

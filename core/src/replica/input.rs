@@ -10,6 +10,7 @@ use crate::protocol::{Command, PeerMessage};
 use crate::session::WatchControl;
 use crate::store::{Changes, Filter, HistoryLost, Query, SliceEvents, SliceId, Store, v3};
 use crate::time::Duration;
+use crate::wal::LogPurge;
 
 /// An event for [`Replica::handle_input`](super::Replica::handle_input).
 ///
@@ -243,6 +244,22 @@ pub enum Input {
         peer: NodeId,
         /// The round-trip time, without queueing or processing.
         time: Duration,
+    },
+    /// Completes [`Output::PurgeLog`](super::Output::PurgeLog).
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    LogPurged {
+        /// The entry of the purge.
+        index: Index,
+        /// What [`Wal::purge`](crate::wal::Wal::purge) returned.
+        result: LogPurge,
+    },
+    /// Completes [`Output::PurgeTables`](super::Output::PurgeTables). A driver that has recorded
+    /// this durably passes it again before the first poll after a restart. Otherwise the member
+    /// repeats the work.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Purged {
+        /// The entry of the purge.
+        index: Index,
     },
 }
 

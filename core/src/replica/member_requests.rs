@@ -89,6 +89,14 @@ impl Replica {
         let (token, since, change) = (open.token, open.since, open.change.clone());
         if to == self.raft.id() {
             self.enqueue_change(now, to, token, since, change);
+        } else if let MembershipChange::RaiseFormat { format } = change
+            && !self.supports_format(to, format)
+        {
+            // This leader could not decode the request. An earlier one may have accepted it.
+            if is_first_attempt {
+                let members = alloc::vec![to];
+                self.refuse_change(now, request, MembershipError::FormatUnsupported { members });
+            }
         } else if self.supports_membership(to) {
             let message = MembershipMessage::Request {
                 token,

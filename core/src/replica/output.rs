@@ -107,4 +107,19 @@ pub enum Output {
         /// The violation.
         fault: PeerFault,
     },
+    /// Call [`Wal::purge`](crate::wal::Wal::purge) after the writes requested so far, then report
+    /// [`Input::LogPurged`](super::Input::LogPurged).
+    PurgeLog {
+        /// The entry of the purge.
+        index: Index,
+        /// A durable checkpoint covers the entries below this index.
+        below: Index,
+    },
+    /// Erase from the disk every row and history slice that the last checkpoint does not contain,
+    /// including those of unfinished snapshots. Retry until that succeeds, then report
+    /// [`Input::Purged`](super::Input::Purged).
+    PurgeTables {
+        /// The entry of the purge, which the last checkpoint includes.
+        index: Index,
+    },
 }

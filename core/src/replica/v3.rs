@@ -125,6 +125,10 @@ impl Replica {
         let Operation::V3(call) = &command.operation else {
             return false;
         };
+        let is_active = match matches!(call.request, Request::Purge(_)) {
+            true => self.membership().format() >= ClusterFormat::V4,
+            false => is_active,
+        };
         if is_active && !call.request.is_too_deep() {
             return false;
         }

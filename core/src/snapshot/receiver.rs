@@ -8,7 +8,7 @@ use core::mem;
 use super::{
     Assembly, Part, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply, TransferLimits,
 };
-use crate::ids::LogId;
+use crate::ids::{Index, LogId};
 use crate::store::{SliceId, SliceSum, Store, slices_to_evict};
 use crate::time::{Duration, Instant};
 
@@ -36,6 +36,8 @@ pub struct Receiver {
     /// since a corrupt local slice would otherwise fail every later transfer too.
     reuses_slices: bool,
     installed: Option<LogId>,
+    /// The entry of the last purge. An older snapshot would bring its values back to the disk.
+    purged: Index,
 }
 
 #[derive(Clone, Debug)]
@@ -60,6 +62,7 @@ impl Receiver {
             stage: Stage::Idle,
             reuses_slices: true,
             installed: None,
+            purged: Index::ZERO,
         }
     }
 
@@ -73,6 +76,9 @@ impl Receiver {
     ) -> Offer {
         let respond = |reply| Offer { reply, build: None };
         if self.installed.is_some_and(|last| last >= header.last) {
+            return respond(SnapshotReply::Received);
+        }
+        if header.last.index < self.purged {
             return respond(SnapshotReply::Received);
         }
         let (assembly, build) = match &self.stage {
@@ -181,6 +187,16 @@ impl Receiver {
             self.stage = Stage::Idle;
         }
         is_due
+    }
+
+    /// The member has applied a purge at `index`, and so needs no older snapshot. Returns whether
+    /// the receiver is now idle, in which case the driver must remove any interrupted snapshot.
+    pub fn on_purge(&mut self, index: Index) -> bool {
+        self.purged = self.purged.max(index);
+        if matches!(self.stage, Stage::Interrupted { .. }) {
+            self.stage = Stage::Idle;
+        }
+        matches!(self.stage, Stage::Idle)
     }
 
     /// The last entry of the verified snapshot that waits for the replica.

@@ -203,6 +203,7 @@ impl Store {
             .chain(members)
             .chain(self.cluster.row().map(|row| (ClusterRow::key(), row)))
             .chain(self.revisions_row())
+            .chain(self.last_purge().map(|purge| purge.row()))
             .chain(self.history.revision_rows())
             .chain(self.keyspace.leases.rows())
             .chain(self.keyspace.directory_rows())

@@ -27,7 +27,7 @@ impl ClusterRow {
         let decoded: Self = encoding::take(&row.value).ok()?;
         let mut membership = decoded.membership.iter();
         let has_voters = membership.all(|found| !found.configuration().voters.is_empty());
-        (has_voters && decoded.format <= ClusterFormat::LATEST).then_some(decoded)
+        (has_voters && decoded.format <= ClusterFormat::MAX).then_some(decoded)
     }
 
     /// The row of restored data, which has no members yet.

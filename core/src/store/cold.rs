@@ -108,6 +108,12 @@ impl ColdSlices {
         self.readers.len()
     }
 
+    /// Drops the loaded slices before `first`. Their readers end when they next scan.
+    pub(super) fn forget_before(&mut self, first: SliceId) {
+        self.slots
+            .retain(|&id, slot| id >= first || slot.events.is_none());
+    }
+
     /// Empties the cache. Results of loads in flight will be ignored.
     pub(super) fn clear(&mut self) {
         let Self {

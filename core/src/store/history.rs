@@ -6,6 +6,7 @@
 //! applying entries, so replicas agree at each index. Caching is local: a closed slice may be
 //! dropped from memory once it is on disk, and is read back for watches that need it.
 
+mod cut;
 mod key_filter;
 mod revisions;
 
@@ -17,6 +18,7 @@ use core::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use cut::Cut;
 pub(super) use key_filter::KeyFilter;
 pub(super) use revisions::{Segment, SegmentRows};
 

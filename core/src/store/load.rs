@@ -19,7 +19,7 @@ use super::reserved;
 use super::row::{FORMAT, Head, Row, RowKey};
 use super::tombstones::Tombstones;
 use super::tracker::ChangeTracker;
-use super::v3::{Revisions, SharedLease, SharedLeases, TTL_MAX};
+use super::v3::{Purge, Revisions, SharedLease, SharedLeases, TTL_MAX};
 use super::{Member, Settings, Store, StoreStats};
 use crate::encoding;
 use crate::ids::{ChangeId, LeaseId, NodeId};
@@ -120,6 +120,7 @@ struct LoadedRows {
     tracker: ChangeTracker,
     keys: Vec<(Value, Key)>,
     revisions: Revisions,
+    purge: Option<Purge>,
     slice_revisions: BTreeMap<u64, i64>,
     shared_leases: SharedLeases,
     directories: Vec<(Value, DirectoryRow)>,
@@ -233,7 +234,9 @@ impl LoadedRows {
                 self.slice_revisions
                     .insert(index, encoding::take(&row.value).ok()?);
             }
-            (SystemTable::Cluster | SystemTable::Revisions | SystemTable::Auth, _) => return None,
+            (SystemTable::Purge, []) => self.purge = Some(encoding::take(&row.value).ok()?),
+            (SystemTable::Cluster | SystemTable::Revisions | SystemTable::Auth, _)
+            | (SystemTable::Purge, _) => return None,
         }
         Some(())
     }
@@ -286,6 +289,7 @@ impl LoadedRows {
             stats: StoreStats::default(),
             lease_stats: super::LeaseStats::default(),
         };
+        store.v3.purge = self.purge;
         // Verify the hash first, so that corruption is not reported as an inconsistency.
         if store.hash() != head.hash {
             return Err(LoadError::Hash {
@@ -302,6 +306,12 @@ impl LoadedRows {
                 .restore_revisions(self.slice_revisions, store.v3.revision)
         {
             return Err(broken("inconsistent v3 revisions"));
+        }
+        if let Some(purge) = store.v3.purge
+            && (purge.index > head.applied.index
+                || !(1..=store.v3.revision).contains(&purge.revision))
+        {
+            return Err(broken("the last purge is in the future"));
         }
         let broken = |(key, description): (Value, _)| inconsistent(key, description);
         store.keyspace.check(store.v3.revision).map_err(broken)?;

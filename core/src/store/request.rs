@@ -6,11 +6,12 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use super::backlog::BYTES_PER_UNIT;
 use super::event::Event;
 use super::row::{Row, RowKey};
 use super::tracker::ChangeTracker;
 use crate::ids::{Index, V2Index};
-use crate::protocol::{ClientRequest, Settings, StoreError, Value};
+use crate::protocol::{ClientRequest, Refusal, Settings, StoreError, Value};
 use crate::time::{ClusterTime, Duration};
 
 /// The stored response to a request, which is returned again for retries.
@@ -107,6 +108,13 @@ struct ResponseCache<N> {
     named: BTreeMap<N, Arc<CachedResponse>>,
     arrivals: BTreeMap<Index, N>,
     bytes: u64,
+}
+
+/// How far a purge has got: for each kind of request ID, the next entry index to visit.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Redaction {
+    opaque: Index,
+    numbered: Index,
 }
 
 impl Requests {
@@ -226,6 +234,20 @@ impl Requests {
             let (_, &client) = self.idle.first_key_value().expect("each session was used");
             self.write_session(tracker, client, None);
         }
+    }
+
+    /// Replaces the responses that can hold keys or values with [`Refusal::Expired`], so that a
+    /// retry is still not executed again. Returns whether the budget sufficed.
+    pub(super) fn redact(
+        &mut self,
+        tracker: &mut ChangeTracker,
+        progress: &mut Redaction,
+        budget: &mut usize,
+    ) -> bool {
+        let opaque = |id: &Value| RowKey::Opaque(id.clone());
+        let numbered = |&(client, sequence): &(u64, u64)| RowKey::Numbered(client, sequence);
+        (self.opaque).redact(tracker, opaque, &mut progress.opaque, budget)
+            && (self.numbered).redact(tracker, numbered, &mut progress.numbered, budget)
     }
 
     /// Records that responses to opaque IDs were evicted through the entry `last`.
@@ -350,6 +372,40 @@ impl<N: Ord + Clone> ResponseCache<N> {
         self.bytes = self.bytes.saturating_add(bytes);
         let first = self.arrivals.insert(answer.at, name.clone()).is_none();
         self.named.insert(name, answer).is_none() && first
+    }
+
+    fn redact(
+        &mut self,
+        tracker: &mut ChangeTracker,
+        key: impl Fn(&N) -> RowKey,
+        next: &mut Index,
+        budget: &mut usize,
+    ) -> bool {
+        for (at, name) in self.arrivals.range(*next..) {
+            if *budget == 0 {
+                return false;
+            }
+            (*next, *budget) = (at.next(), *budget - 1);
+            let answer = self.named.get_mut(name).expect("each arrival is named");
+            let may_hold_values = match &answer.outcome {
+                // An event at the root encodes a v3 reply, which is stored without keys.
+                Ok(event) => event.as_ref().is_some_and(|it| !it.path.is_root()),
+                Err(error) => error.reason != Refusal::Expired,
+            };
+            if may_hold_values {
+                let (reason, revision) = (Refusal::Expired, answer.revision);
+                let redacted = Arc::new(CachedResponse {
+                    outcome: Err(StoreError { reason, revision }),
+                    ..**answer
+                });
+                let old = Row::Answer(core::mem::replace(answer, redacted.clone()));
+                let (old, new) = tracker.change(key(name), Some(old), Some(Row::Answer(redacted)));
+                self.bytes = self.bytes - old + new;
+                let hashed = usize::try_from(old).unwrap_or(usize::MAX);
+                *budget = budget.saturating_sub(hashed / BYTES_PER_UNIT);
+            }
+        }
+        true
     }
 
     /// Returns the ID of the oldest response, if a limit requires evicting it.

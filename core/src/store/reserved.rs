@@ -28,15 +28,18 @@ pub enum SystemTable {
     SliceRevisions,
     /// Range permissions, guest access and the token secret.
     Auth,
+    /// One row: the latest purge.
+    Purge,
 }
 
 impl SystemTable {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Cluster,
         Self::Revisions,
         Self::Leases,
         Self::SliceRevisions,
         Self::Auth,
+        Self::Purge,
     ];
 
     /// The table to which a name in the key table belongs, and the row's name within that table.
@@ -59,6 +62,7 @@ impl SystemTable {
             Self::Leases => b"\0lease",
             Self::SliceRevisions => b"\0slice",
             Self::Auth => b"\0auth",
+            Self::Purge => b"\0purge",
         }
     }
 }

@@ -372,6 +372,7 @@ impl Watches {
     /// Returns the next output. `None` can mean that one chunk of history held no matching event,
     /// so poll again while [`has_work`](Self::has_work) is true.
     pub fn poll(&mut self, store: &Store) -> Option<WatchOutput> {
+        self.forget_purged(store);
         self.remove_closed();
         self.applied(store);
         if self.ready.is_empty() {
@@ -385,6 +386,18 @@ impl Watches {
         self.gone.clear();
         let slice = self.cold.ask()?;
         Some(WatchOutput::ReadHistory { slice })
+    }
+
+    /// Drops what is cached of purged history, including slices whose reads have ended since.
+    fn forget_purged(&mut self, store: &Store) {
+        if store.last_purge().is_some() {
+            let first = store.history.first_row().unwrap_or(SliceId {
+                revision: store.revision().next(),
+                sub: 0,
+            });
+            self.cold.forget_before(first);
+            self.indexes.forget_before(first);
+        }
     }
 
     /// Removes closed watches from `output`, and returns whether it still has a recipient.

@@ -42,7 +42,7 @@ pub use files::{FileError, Files};
 pub use memory::MemoryFiles;
 pub use recover::{Damage, Recovered, Torn};
 pub use tail::{LogMismatch, Tail};
-pub use writer::{Wal, WalLimits};
+pub use writer::{LogPurge, Wal, WalLimits};
 
 // The names of the first releases.
 #[doc(hidden)]

@@ -32,6 +32,8 @@ pub(super) struct Pool {
     spare: Vec<String>,
     /// The generation of the next segment.
     generation: u64,
+    /// The segments below this generation may hold purged entries, and are never recycled.
+    condemned_below: u64,
     /// After corruption, the index through which the log must be repaired.
     pub(super) held: Option<Index>,
 }
@@ -51,6 +53,7 @@ impl Pool {
             ready: ready.into(),
             spare: Vec::new(),
             generation: 1,
+            condemned_below: 0,
             held,
         };
         // Exceed the generation of every existing file, so that stale records never verify.
@@ -119,12 +122,16 @@ impl Pool {
             return Ok(());
         }
         // Segments are used in list order, so the larger one must replace the ready ones.
-        let small = mem::take(&mut self.ready);
+        self.replace_ready(disk, bytes)
+    }
+
+    fn replace_ready<F: Files>(&mut self, disk: &mut Disk<F>, bytes: u64) -> Result<(), WalError> {
+        let old = mem::take(&mut self.ready);
         if let Err(error) = self.add(disk, bytes) {
-            self.ready = small;
+            self.ready = old;
             return Err(error);
         }
-        self.retire(disk, small)
+        self.retire(disk, old)
     }
 
     /// Unlists the leading segments whose entries are all below `below`, except the active one.
@@ -136,6 +143,30 @@ impl Pool {
         let old = self.live.iter().take_while(|live| live.last < below);
         // Keep the last segment: it alone records the current term, vote and end of the log.
         let old = old.count().min(self.live.len() - 1);
+        self.unlist(disk, old)
+    }
+
+    /// Marks all existing files for deletion, and replaces the ready ones with a new file.
+    pub(super) fn condemn<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
+        self.condemned_below = self.generation;
+        self.sweep(disk)?;
+        self.replace_ready(disk, self.limits.segment_bytes)
+    }
+
+    /// Unlists and deletes the condemned segments, which must not include the active one.
+    pub(super) fn remove_condemned<F: Files>(
+        &mut self,
+        disk: &mut Disk<F>,
+    ) -> Result<(), WalError> {
+        let is_condemned = |live: &&Live| live.listed.generation < self.condemned_below;
+        let old = self.live.iter().take_while(is_condemned).count();
+        assert!(old < self.live.len(), "the active segment is condemned");
+        self.unlist(disk, old)?;
+        disk.sync_dir()
+    }
+
+    /// Unlists the first `old` live segments.
+    fn unlist<F: Files>(&mut self, disk: &mut Disk<F>, old: usize) -> Result<(), WalError> {
         if old == 0 {
             return Ok(());
         }
@@ -269,6 +300,8 @@ impl Pool {
             if listed.cut.is_some() {
                 // Never recycle a corrupt segment. If the log later ended just before an unreadable
                 // sector, recovery could not tell whether records were lost there.
+                disk.remove(&name)?;
+            } else if listed.generation < self.condemned_below {
                 disk.remove(&name)?;
             } else {
                 self.retire_file(disk, name)?;

@@ -1,4 +1,4 @@
-//! Writing the log: append, trim, reset.
+//! Writing the log: append, trim, reset, purge.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -58,6 +58,27 @@ impl Default for WalLimits {
     }
 }
 
+/// How far [`Wal::purge`] has got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LogPurge {
+    /// No file holds an entry through the purge's index.
+    Done,
+    /// The old segments can be deleted once a checkpoint covers this entry.
+    Awaits(Index),
+    /// The disk has no space for a new segment or a new segment list.
+    Full,
+}
+
+/// The switch to new files for a purge.
+#[derive(Clone, Copy, Debug)]
+struct Rotation {
+    /// The entry of the purge.
+    index: Index,
+    /// The last entry in the old segments.
+    last: Index,
+}
+
 /// A member's write-ahead log.
 ///
 /// Invariants after it is resumed: everything up to `position` is durable. Any later bytes on disk
@@ -75,6 +96,9 @@ pub struct Wal<F> {
     pending: Option<Pending>,
     /// The record being built, kept to reuse its allocation.
     buffer: Vec<u8>,
+    /// Cleared when the last entry of the old segments is replaced, since the log may never reach
+    /// its index again.
+    rotation: Option<Rotation>,
 }
 
 /// Problems that recovery found and `resume` must fix.
@@ -116,6 +140,7 @@ impl<F: Files> Wal<F> {
             seals: Seals::default(),
             pending: None,
             buffer: Vec::new(),
+            rotation: None,
         };
         wal.pool.begin(secret);
         wal.pool.sweep(&mut wal.disk)?;
@@ -159,6 +184,7 @@ impl<F: Files> Wal<F> {
                 stale,
             }),
             buffer: Vec::new(),
+            rotation: None,
         };
         Ok((wal, recovered))
     }
@@ -253,6 +279,9 @@ impl<F: Files> Wal<F> {
                     buffer.truncate(before);
                     break;
                 }
+                let first = write.entries.first().map(|entry| entry.id.index);
+                self.rotation
+                    .take_if(|it| first.is_some_and(|first| first <= it.last));
                 highest = highest.max(advance(&mut after, write));
                 count += u32::try_from(write.entries.len()).expect("a batch is bounded");
                 rest.next();
@@ -292,6 +321,41 @@ impl<F: Files> Wal<F> {
         self.pool.trim(&mut self.disk, below)
     }
 
+    /// Deletes every file that holds an entry through `index`, which must have been appended.
+    ///
+    /// Segments are recycled without being cleared, so the first call continues the log in new
+    /// files. The old ones are deleted once their entries are all below `below`, which a durable
+    /// checkpoint must cover. Repeat the call until it returns [`LogPurge::Done`].
+    ///
+    /// # Errors
+    /// All errors are fatal.
+    pub fn purge(&mut self, index: Index, below: Index) -> Result<LogPurge, WalError> {
+        match self.try_purge(index, below) {
+            Err(WalError::Full) => Ok(LogPurge::Full),
+            result => result,
+        }
+    }
+
+    fn try_purge(&mut self, index: Index, below: Index) -> Result<LogPurge, WalError> {
+        self.resume()?;
+        let last = match self.rotation.filter(|it| it.index == index) {
+            Some(rotation) => rotation.last,
+            None => {
+                self.rotation = None;
+                self.buffer = Vec::new();
+                self.pool.condemn(&mut self.disk)?;
+                self.leave(0)?;
+                let last = self.position.last.index;
+                self.rotation.insert(Rotation { index, last }).last
+            }
+        };
+        if last >= below {
+            return Ok(LogPurge::Awaits(last));
+        }
+        self.pool.remove_condemned(&mut self.disk)?;
+        Ok(LogPurge::Done)
+    }
+
     /// Discards all entries and restarts the log after `start`, which must be in the tables. The
     /// term, vote and write sequence number are kept.
     ///
@@ -304,6 +368,7 @@ impl<F: Files> Wal<F> {
             ..self.position
         };
         self.pool.restart(&mut self.disk, position)?;
+        self.rotation = None;
         self.position = position;
         self.offset = 0;
         Ok(())

@@ -49,10 +49,10 @@ impl Peers {
         let format_max = context
             .extended
             .cluster_format
-            .unwrap_or(ClusterFormat::LATEST);
+            .unwrap_or(ClusterFormat::MAX);
         Self {
             options: TransportOptions {
-                format_max: format_max.clamp(ClusterFormat::V1, ClusterFormat::LATEST),
+                format_max: format_max.clamp(ClusterFormat::V1, ClusterFormat::MAX),
                 tls_options: context.extended.peer_tls.clone(),
                 ..TransportOptions::new(listen, tls, token, me, BTreeMap::new())
             },

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use quorate_core::{Instant, MemberIdentity, NodeId};
 
 use super::Driver;
-use crate::status::diagnostics::{Diagnostics, DiskStatus, PeerStatus};
+use crate::status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
 
 /// Enough that members queried at about the same time share an index, even under load. The hash
 /// check also relies on that, and on members sampling the same indexes often.
@@ -73,6 +73,11 @@ impl Driver {
             },
             is_quorum_full: replica.is_quorum_full(),
             recent_hashes: self.recent_hashes.iter().copied().collect(),
+            purge: replica.store().last_purge().map(|purge| PurgeStatus {
+                purge,
+                stage: replica.purge_stage(),
+                error: self.shared.purge_error.load().as_deref().cloned(),
+            }),
         }
     }
 }

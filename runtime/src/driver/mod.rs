@@ -409,6 +409,10 @@ impl Driver {
                 self.report_row_bytes();
                 self.workers.checkpoint(changes);
             }
+            Output::PurgeLog { index, below } => {
+                self.workers.write(LogMail::Purge { index, below })
+            }
+            Output::PurgeTables { index } => self.workers.purge(index),
             Output::SendSnapshot { to } => self.workers.hold(to),
             Output::DropSnapshot { last } => self.workers.discard(last),
             Output::ReadHistory { slice } => self.workers.read(slice),

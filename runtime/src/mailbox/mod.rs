@@ -61,6 +61,8 @@ pub(crate) struct Shared {
     /// How long a client waits for a leadership transfer.
     pub(crate) transfer_timeout: Duration,
     pub(crate) format_gate: FormatGate,
+    /// Why the checkpoint thread's last attempt at a purge failed, until one succeeds.
+    pub(crate) purge_error: ArcSwapOption<String>,
     pub(crate) data_dir: PathBuf,
     /// When the previous run last wrote the WAL.
     pub(crate) last_write_before_start: std::time::SystemTime,

@@ -3,15 +3,15 @@
 use std::fmt;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
-use quorate_core::LogId;
 use quorate_core::replica::Input;
 use quorate_core::snapshot::{
     Part, Receiver, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply, TransferLimits,
 };
 use quorate_core::wal::slice;
+use quorate_core::{Index, LogId};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task;
@@ -358,6 +358,30 @@ impl Incoming {
         drop(snapshot);
         self.paths(generation + 1).clear();
         self.lock().receiver.on_discarded();
+    }
+
+    /// Refuses snapshots from before the purge at `index`, and drops an interrupted one. Runs
+    /// `clean` while no snapshot has files in use and `tables` are the current ones, or returns
+    /// `None` if that is not so yet.
+    pub(crate) fn purge<T>(
+        &self,
+        index: Index,
+        tables: &Path,
+        clean: impl FnOnce(&Layout) -> T,
+    ) -> Option<T> {
+        let turn = match self.building.try_lock() {
+            Ok(turn) => Some(turn),
+            Err(TryLockError::Poisoned(turn)) => Some(turn.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        };
+        let mut state = self.lock();
+        if !state.receiver.on_purge(index) {
+            return None;
+        }
+        state.interrupted = None;
+        let is_current = self.layout.tables(state.generation) == tables;
+        drop(state);
+        (turn.is_some() && is_current).then(|| clean(&self.layout))
     }
 
     /// Drops an interrupted snapshot, because the member stops.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::membership::{ClusterFormat, MemberProgress, Membership};
+use quorate_core::replica::PurgeStage;
+use quorate_core::store::v3::Purge;
 use quorate_core::{Duration, Index, NodeId};
 
 use crate::transport::PeerError;
@@ -25,6 +27,20 @@ pub struct Diagnostics {
     /// The state hash after each recently applied batch, oldest first. Members must agree at every
     /// index that they both list.
     pub recent_hashes: Vec<(Index, u128)>,
+    /// The latest purge that this member has applied.
+    pub purge: Option<PurgeStatus>,
+}
+
+/// A member's progress with a purge.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PurgeStatus {
+    /// The purge.
+    pub purge: Purge,
+    /// What remains to be done.
+    pub stage: PurgeStage,
+    /// Why the last attempt to rewrite the tables failed. The member retries by itself.
+    pub error: Option<String>,
 }
 
 /// Another member, as this one sees it.

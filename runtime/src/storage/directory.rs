@@ -10,6 +10,7 @@
 //! force-new-cluster  present while `--force-new-cluster` changes the directory
 //! forced         present if the last start had `--force-new-cluster`
 //! CURRENT        the current generation of tables
+//! purged         the log index of the last purge that this member has finished
 //! tables.<gen>/  the table store: the last checkpoint
 //! wal/           the log, from that checkpoint or earlier
 //! history/       closed slices of history
@@ -29,7 +30,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::wal::{FileError, Wal, WalError, WalLimits, metadata_file};
-use quorate_core::{BootstrapState, DiskId};
+use quorate_core::{BootstrapState, DiskId, Index};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
@@ -42,7 +43,7 @@ use crate::storage::tables::Tables;
 /// The format of a new directory, kept as long as it holds only data of cluster format 1.
 const FORMAT: u32 = 3;
 /// The format of a directory that may hold data of the latest cluster format.
-const FORMAT_LATEST: u32 = directory_format(ClusterFormat::LATEST);
+const FORMAT_LATEST: u32 = directory_format(ClusterFormat::MAX);
 
 /// Each cluster format raises the directory format by one.
 const fn directory_format(format: ClusterFormat) -> u32 {
@@ -59,6 +60,7 @@ pub(super) const TICKET: &str = "ticket";
 pub(super) const FORCE_NEW: &str = "force-new-cluster";
 pub(super) const FORCED: &str = "forced";
 const CURRENT: &str = "CURRENT";
+const PURGED: &str = "purged";
 pub(super) const WAL: &str = "wal";
 const HISTORY: &str = "history";
 pub(super) const TIMES: &str = "times";
@@ -119,6 +121,28 @@ impl Layout {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// The last purge that this member has finished. If the file is unreadable, it is repeated.
+    pub(crate) fn purged(&self) -> Option<Index> {
+        self.load(PURGED).ok()
+    }
+
+    /// Durably records that the purge at `index` is finished.
+    pub(crate) fn set_purged(&self, index: Index) -> Result<(), StartError> {
+        self.store(PURGED, &index)
+    }
+
+    /// Durably deletes the incoming slices and all tables but `current`, including corrupt ones
+    /// that were set aside. No snapshot may be arriving.
+    pub(crate) fn remove_leftovers(&self, current: &Path) -> Result<(), StartError> {
+        for name in names(&self.path)? {
+            let path = self.path.join(&name);
+            if (name == INCOMING || name.starts_with(TABLES) && is_ours(&name)) && path != current {
+                fs::remove_dir_all(&path).map_err(|e| StartError::io("remove", &path, e))?;
+            }
+        }
+        sync_directory(&self.path).map_err(|e| StartError::io("sync", &self.path, e))
     }
 
     /// Durably marks the directory for `format`, so that releases without it refuse to open it.
@@ -465,7 +489,7 @@ fn is_empty_directory(path: &Path) -> bool {
 fn is_ours(name: &str) -> bool {
     let known = [
         LOCK, VERSION, FORMATTING, IDENTITY, BOOTSTRAP, TICKET, FORCE_NEW, FORCED, CURRENT, WAL,
-        HISTORY, RESERVE, INCOMING, FIXTURES, RESTORED, TIMES,
+        HISTORY, RESERVE, INCOMING, FIXTURES, RESTORED, TIMES, PURGED,
     ];
     let name = name.strip_suffix(".new").unwrap_or(name);
     let generation = name.trim_end_matches(".damaged").strip_prefix(TABLES);

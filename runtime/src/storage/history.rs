@@ -46,7 +46,7 @@ pub(crate) fn remove_others<'a>(
 }
 
 /// Continues past a failed removal, and returns the first error.
-fn try_remove_others<'a>(
+pub(crate) fn try_remove_others<'a>(
     files: &mut Directory,
     kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
 ) -> Result<(), WalError> {

@@ -46,6 +46,12 @@ impl SliceCache {
         Ok(events)
     }
 
+    pub(crate) fn clear(&self) {
+        // Freeing a slice takes long, so it happens without the lock.
+        let slices = std::mem::take(&mut *self.lock());
+        drop(slices);
+    }
+
     fn lock(&self) -> MutexGuard<'_, VecDeque<(SliceId, SliceEvents)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -119,7 +119,7 @@ impl Versions {
     /// The cluster formats that this program supports.
     const FORMATS: Self = Self {
         lowest: ClusterFormat::V1.0,
-        highest: ClusterFormat::LATEST.0,
+        highest: ClusterFormat::MAX.0,
     };
 
     #[cfg(test)]
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(reason(&[PROTOCOL + 1, PROTOCOL + 2]), Some(Reason::Version));
         assert_eq!(reason(&[PROTOCOL, PROTOCOL + 2]), Some(Reason::Malformed));
         let mut other = hello();
-        other.formats = Versions::only(ClusterFormat::LATEST.0 + 1);
+        other.formats = Versions::only(ClusterFormat::MAX.0 + 1);
         let bytes = postcard::to_allocvec(&other).expect("the value encodes");
         assert_eq!(reason(&bytes), Some(Reason::Version));
         assert_eq!(reason(&[]), Some(Reason::Malformed));

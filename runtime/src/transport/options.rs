@@ -79,7 +79,7 @@ impl TransportOptions {
             token,
             me,
             peers,
-            format_max: ClusterFormat::LATEST,
+            format_max: ClusterFormat::MAX,
             limits: Limits::default(),
         }
     }

@@ -1,5 +1,7 @@
 //! The thread that writes checkpoints to the table store.
 
+mod purge;
+
 use std::fs;
 use std::mem;
 use std::path::PathBuf;
@@ -9,7 +11,7 @@ use std::time::Instant;
 use quorate_core::replica::Input;
 use quorate_core::store::{Changes, SliceEvents};
 use quorate_core::wal::WalError;
-use quorate_core::{LogId, NodeId};
+use quorate_core::{Index, LogId, NodeId};
 use tracing::{debug, error, info, warn};
 
 use crate::error::Fatal;
@@ -22,8 +24,9 @@ use crate::storage::history;
 use crate::storage::snapshot_source::{SnapshotSource, Summary};
 use crate::storage::tables::{Compaction, Tables, TablesError};
 use crate::util::background;
-use crate::workers::reclaim::{CHECK_INTERVAL, SpaceManager};
+use crate::workers::reclaim::SpaceManager;
 use crate::workers::wal::LogMail;
+use purge::Purge;
 
 /// A request to the checkpoint thread.
 #[derive(Debug)]
@@ -38,6 +41,8 @@ pub(crate) enum CheckpointMail {
     Discard(LogId),
     /// Drop this history here: freeing a large slice would stall the driver.
     Free(Vec<SliceEvents>),
+    /// Erase what the last checkpoint does not contain, for the purge at this entry.
+    Purge(Index),
 }
 
 /// Owns the table store.
@@ -60,6 +65,9 @@ pub(crate) struct Checkpointer {
     /// The merges so far, and whether the files that the last one replaced are still on disk.
     merges: usize,
     has_merged_files: bool,
+    purge: Option<Purge>,
+    /// The members whose snapshots have yet to be pinned.
+    holds: Vec<NodeId>,
 }
 
 /// Why a checkpoint failed.
@@ -98,6 +106,8 @@ impl Checkpointer {
             compaction: Compaction::Background,
             merges: 0,
             has_merged_files: false,
+            purge: None,
+            holds: Vec::new(),
         }
     }
 
@@ -110,28 +120,43 @@ impl Checkpointer {
         let mut batch = Vec::new();
         while self
             .inbox
-            .receive(&mut batch, Some(Instant::now() + CHECK_INTERVAL))
+            .receive(&mut batch, Some(Instant::now() + self.check_interval()))
         {
             for mail in batch.drain(..) {
                 match mail {
                     CheckpointMail::Write(changes) => self.checkpoint(*changes),
                     CheckpointMail::Hold(to) => {
-                        let source = self.hold();
-                        let _ = self.driver.inbox.send(Mail::Held { to, source });
+                        self.holds.push(to);
+                        self.serve_holds();
                     }
+                    CheckpointMail::Purge(index) => self.begin_purge(index),
                     CheckpointMail::Replace(installed) => self.replace(*installed),
                     CheckpointMail::Discard(last) => self.incoming.discard(last),
                     CheckpointMail::Free(garbage) => drop(garbage),
                 }
             }
+            self.advance_purge();
+            self.serve_holds();
             self.reclaim();
         }
         Ok(())
     }
 
+    fn serve_holds(&mut self) {
+        if !self.purge_needs_tables() {
+            for to in mem::take(&mut self.holds) {
+                let source = self.hold();
+                let _ = self.driver.inbox.send(Mail::Held { to, source });
+            }
+        }
+    }
+
     /// Frees disk space if it is low: first history, then the dead rows in the tables.
     fn reclaim(&mut self) {
         self.reclaimer.make_room(self.summary.slices(), None);
+        if self.purge_needs_tables() {
+            return;
+        }
         self.end_merge();
         if let Some(tables) = self.tables.as_ref().filter(|it| !it.is_merging()) {
             self.reclaimer.observe_tables(tables.level0());

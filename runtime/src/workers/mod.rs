@@ -9,7 +9,7 @@ pub(crate) mod wal;
 use std::sync::Arc;
 
 use quorate_core::store::{Changes, SliceEvents, SliceId};
-use quorate_core::{LogId, NodeId};
+use quorate_core::{Index, LogId, NodeId};
 
 use crate::mailbox::inbox::Inbox;
 use checkpoint::CheckpointMail;
@@ -44,6 +44,10 @@ impl Workers {
 
     pub(crate) fn free(&self, garbage: Vec<SliceEvents>) {
         let _ = self.checkpoints.send(CheckpointMail::Free(garbage));
+    }
+
+    pub(crate) fn purge(&self, index: Index) {
+        let _ = self.checkpoints.send(CheckpointMail::Purge(index));
     }
 
     pub(crate) fn read(&self, slice: SliceId) {

@@ -29,6 +29,8 @@ pub(crate) enum LogMail {
     Write(Write),
     /// Entries below this index are no longer needed.
     Trim(Index),
+    /// Delete the entries through `index`: see [`Wal::purge`].
+    Purge { index: Index, below: Index },
     /// A checkpoint failed because the disk is full.
     CheckpointOutOfSpace,
     /// A checkpoint has succeeded since then.
@@ -84,11 +86,12 @@ impl WalWriter {
         }
         let mut batch = Vec::new();
         while self.receive(&mut batch) {
-            let mut trim = None;
+            let (mut trim, mut purge) = (None, None);
             for mail in batch.drain(..) {
                 match mail {
                     LogMail::Write(write) => self.waiting.push(write),
                     LogMail::Trim(below) => trim = trim.max(Some(below)),
+                    LogMail::Purge { index, below } => purge = Some((index, below)),
                     LogMail::CheckpointOutOfSpace => {
                         self.disk.set_checkpoint_waiting(true);
                         self.declare_full();
@@ -101,6 +104,9 @@ impl WalWriter {
                 self.trim(below)?;
             }
             self.write()?;
+            if let Some((index, below)) = purge {
+                self.purge(index, below)?;
+            }
             self.heal()?;
         }
         Ok(())
@@ -182,6 +188,14 @@ impl WalWriter {
             Ok(()) | Err(WalError::Full) => Ok(()),
             Err(error) => Err(fatal(&error)),
         }
+    }
+
+    fn purge(&mut self, index: Index, below: Index) -> Result<(), Fatal> {
+        let result = self.log.purge(index, below).map_err(|e| fatal(&e))?;
+        self.notify_driver(Input::LogPurged { index, result });
+        let metrics = &self.driver.metrics.log;
+        metrics.disk_bytes.set(gauge(self.log.disk_bytes()));
+        self.prepare()
     }
 
     /// An allocation has failed. Returns whether that released the reserve.

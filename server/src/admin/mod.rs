@@ -5,4 +5,5 @@ pub mod debug;
 pub mod health;
 pub(crate) mod history;
 pub mod metrics;
+pub mod purge;
 pub mod status;

@@ -4,9 +4,11 @@
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::RequestError;
+use quorate_core::membership::ClusterFormat;
 use quorate_runtime::Node;
 use serde::{Deserialize, Serialize};
 
+use crate::admin::purge::PurgeProgress;
 use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
@@ -30,7 +32,7 @@ pub struct MemberStatus {
     pub repairing: bool,
     /// The active cluster format.
     pub format: u8,
-    /// The highest cluster format this member offers.
+    /// The highest cluster format this member offers. Format 4 counts only once it is active.
     pub format_max: u8,
     /// The number of keys and directories.
     pub keys: usize,
@@ -56,6 +58,9 @@ pub struct MemberStatus {
     pub peers: Vec<PeerLink>,
     /// Recent applied indexes with their state hashes, oldest first.
     pub state_hashes: Vec<(u64, String)>,
+    /// The latest purge that this member has applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub purge: Option<PurgeProgress>,
 }
 
 /// The state of the connection to one peer.
@@ -112,6 +117,8 @@ async fn collect(node: &Node, serves_v2: bool) -> Result<MemberStatus, RequestEr
         error: peer.error.as_ref().map(|error| error.message.clone()),
     });
     let hashes = diagnostics.recent_hashes.iter();
+    // Otherwise a cluster that has never purged would appear to be in the middle of an upgrade.
+    let expected_format = diagnostics.membership.format().max(ClusterFormat::LATEST);
     Ok(MemberStatus {
         id: raft.id.to_string(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -120,7 +127,7 @@ async fn collect(node: &Node, serves_v2: bool) -> Result<MemberStatus, RequestEr
         applied: raft.applied.index.0,
         repairing: raft.repairing.is_some(),
         format: diagnostics.membership.format().0,
-        format_max: diagnostics.format_max.0,
+        format_max: diagnostics.format_max.min(expected_format).0,
         keys: view.counts.0,
         data_bytes: disk.wal_bytes + disk.table_bytes + disk.history_bytes,
         disk_free_bytes: disk.available_bytes,
@@ -135,5 +142,6 @@ async fn collect(node: &Node, serves_v2: bool) -> Result<MemberStatus, RequestEr
         state_hashes: hashes
             .map(|(index, hash)| (index.0, format!("{hash:032x}")))
             .collect(),
+        purge: diagnostics.purge.as_ref().map(PurgeProgress::of),
     })
 }

@@ -49,7 +49,7 @@ pub struct Extended {
 
 impl Extended {
     pub(super) fn check(flags: &Flags, warnings: &mut Vec<String>) -> Result<Self, UsageError> {
-        let formats = [ClusterFormat::V1, ClusterFormat::V2, ClusterFormat::V3];
+        let formats = [1, 2, 3, 4].map(ClusterFormat);
         let cluster_format = flags.one_of("cluster-format", formats);
         if cluster_format < ClusterFormat::V3 && !flags.is_on("enable-v2") {
             return Err(UsageError::new(

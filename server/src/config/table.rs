@@ -192,9 +192,9 @@ const CLUSTERING: &[Flag] = &[
     flag(Own, "import-etcd-data", "", "false",
         "If the data directory is etcd's, convert it into its subdirectory quorate, and form a \
          cluster of etcd's members. etcd's files are not changed."),
-    flag(Own, "cluster-format", "1|2|3", "3",
-        "Highest cluster format to activate; v3 needs 3, and 1 keeps a rollback to the previous \
-         release possible."),
+    flag(Own, "cluster-format", "1|2|3|4", "4",
+        "Highest cluster format to activate; v3 needs 3, and only a purge activates 4. A lower \
+         one keeps a rollback to an earlier release possible."),
     ignored("strict-reconfig-check", ""),
     ignored("pre-vote", ""),
 ];

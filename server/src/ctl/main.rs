@@ -26,6 +26,7 @@ mod member;
 mod options;
 mod output;
 mod policy;
+mod purge;
 mod request;
 mod role_ranges;
 mod select;
@@ -106,6 +107,8 @@ enum Command {
     /// Save, inspect and restore backups
     #[command(subcommand)]
     Snapshot(snapshot::Command),
+    /// Erase overwritten and deleted values from every member's memory and disk
+    Purge(purge::Purge),
     /// Write a subtree as JSON
     Export(export::Export),
     /// Import keys from a JSON file, a running etcd or etcd's data directory
@@ -172,6 +175,7 @@ impl Command {
             Self::Auth(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::MoveLeader(command) => command.run(options).await,
             Self::Snapshot(command) => command.run(options).await,
+            Self::Purge(command) => command.run(options).await,
             Self::Export(command) => command.run(options).await,
             Self::Import(command) => command.run(options).await,
             Self::Bench(command) => command.run(options).await,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Request, StatusCode, Version, header};
 
-use crate::admin::{backup, debug, health, history, metrics, status};
+use crate::admin::{backup, debug, health, history, metrics, purge, status};
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
@@ -139,6 +139,9 @@ impl App {
                 .await
                 .unwrap_or_else(|it| it.reply()),
             b"/admin/index" => backup::advance_index(self, head, body)
+                .await
+                .unwrap_or_else(|it| it.reply()),
+            b"/admin/purge" => purge::serve(self, head, body)
                 .await
                 .unwrap_or_else(|it| it.reply()),
             b"/debug/vars" => debug::variables(self, &head.method).await,

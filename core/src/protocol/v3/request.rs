@@ -76,6 +76,10 @@ pub enum Request {
         /// The keys. Their leases must exist.
         kvs: Vec<KeyValue>,
     },
+    /// Removes the events through this revision from history, and makes every member erase its
+    /// copies of them. It needs cluster format 4.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Purge(i64),
 }
 
 /// An operation on keys, alone or inside a transaction.

@@ -38,6 +38,7 @@ impl Request {
             Self::Kv(op) => op.any(|op| matches!(op, Op::Put(_) | Op::Delete(_))),
             Self::TimeToLive { .. } | Self::Leases | Self::HashKv(_) => false,
             Self::Compact(_)
+            | Self::Purge(_)
             | Self::Grant { .. }
             | Self::Revoke(_)
             | Self::KeepAlive(_)
@@ -131,6 +132,7 @@ impl Call {
                     .sum::<usize>();
             }
             Request::Compact(_)
+            | Request::Purge(_)
             | Request::Grant { .. }
             | Request::Revoke(_)
             | Request::KeepAlive(_)

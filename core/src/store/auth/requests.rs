@@ -17,6 +17,7 @@ impl Permissions<'_> {
             | Request::TimeToLive { .. }
             | Request::Leases => true,
             Request::Compact(_)
+            | Request::Purge(_)
             | Request::Renew(_)
             | Request::HashKv(_)
             | Request::Import { .. } => self.is_root(),

@@ -4,6 +4,7 @@
 //! it is complete. Between steps the store shows its counters from before the entry, and its keys
 //! must not be read. The result does not depend on how the work was divided.
 
+use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::mem;
@@ -11,6 +12,7 @@ use core::num::NonZeroUsize;
 
 use super::outcome::{Outcome, Part};
 use super::plan::{Planner, Step};
+use super::purge::Purging;
 use super::source::Source;
 use super::{Call, Delete, Error, Op, OpResult, Reply, Request};
 use crate::ids::{LogId, V2Index, V3Revision};
@@ -58,6 +60,7 @@ struct Write {
     renewed: Vec<Result<i64, Error>>,
     /// The state before the write, if a step reads an explicit revision.
     past: Option<Arc<Source>>,
+    purge: Option<Box<Purging>>,
 }
 
 impl Store {
@@ -86,7 +89,7 @@ impl Store {
             && let Operation::V3(call) = &command.operation
         {
             let needs_history = call.request.oldest_read(0).is_some()
-                || matches!(call.request, Request::Import { .. });
+                || matches!(call.request, Request::Import { .. } | Request::Purge(_));
             let awaits_history = needs_history && !self.is_mid_entry() && self.has_backlog();
             !awaits_history && self.step(entry, |store| store.run_command(command, call, budget))
         } else {
@@ -257,6 +260,12 @@ impl Store {
                 ensure(revision > self.v3_compacted(), Error::Compacted)?;
                 ensure(revision <= self.v3.revision, Error::FutureRevision)?;
                 self.v3.compacted = Some(revision);
+                Reply::Done
+            }
+            Request::Purge(revision) => {
+                if !self.run_purge(&mut write.purge, revision, budget)? {
+                    return Ok(None);
+                }
                 Reply::Done
             }
             Request::Grant { id, ttl } => self.grant_lease(id, ttl)?,

@@ -41,10 +41,16 @@ pub(crate) struct ViewCache {
     views: VecDeque<(Instant, View)>,
     /// The limit holds until the store has displaced this many bytes.
     valid_until: u64,
+    /// No view is older than this revision, through which history was purged.
+    purged: V3Revision,
 }
 
 impl ViewCache {
     pub(crate) fn insert(&mut self, now: Instant, view: View, store: &Store) {
+        // The read may have begun before a purge.
+        if view.revision < store.purged_revision() {
+            return;
+        }
         self.views
             .retain(|(_, old)| old.revision != view.revision || !view.range.covers(&old.range));
         self.views.push_back((now, view));
@@ -54,6 +60,12 @@ impl ViewCache {
 
     /// Enforces the limits. Costs O(1) if they hold.
     pub(crate) fn trim(&mut self, now: Instant, store: &Store) {
+        let purged = store.purged_revision();
+        if self.purged != purged {
+            self.purged = purged;
+            self.views.retain(|(_, view)| view.revision >= purged);
+            self.measure(store);
+        }
         while let Some((used, _)) = self.views.front()
             && (self.views.len() > store.thresholds.views_max
                 || now.since(*used) > store.thresholds.view_idle_max

@@ -50,7 +50,8 @@ impl Store {
             {
                 // The floor is the same on all members only when history is complete.
                 self.finish_backlog();
-                check_revision(range.revision, self.replicated_floor(), self.v3.revision)?;
+                let floor = self.floor_for_reads(self.replicated_floor());
+                check_revision(range.revision, floor, self.v3.revision)?;
             }
         }
         Ok(())

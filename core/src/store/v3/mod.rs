@@ -8,6 +8,7 @@
 //! | `mutate` | Change one key, and keep v2's view of it consistent |
 //! | `history_view` | List changes in pages, regardless of compaction |
 //! | `lease` | Leases and their keys |
+//! | `purge` | Remove history, and the other copies of old values |
 //! | `read`, `source`, `outcome`, `cache` | Capture what a read needs, and evaluate it later |
 //!
 //! The v3 revision is a second counter beside the v2 index. It is 0 until cluster format 3.
@@ -22,6 +23,7 @@ mod lease;
 mod mutate;
 mod outcome;
 mod plan;
+mod purge;
 mod read;
 mod source;
 
@@ -35,6 +37,7 @@ pub use history_view::{
 };
 pub(super) use lease::{SharedLease, SharedLeases};
 pub use outcome::Outcome;
+pub use purge::Purge;
 
 pub use crate::protocol::v3::{
     Call, Compare, DEPTH_MAX, Delete, Error, KEY_BYTES_MAX, KeyRange, KeyValue, Op, OpResult, Put,
@@ -56,6 +59,7 @@ pub(super) struct State {
     pub(super) before: V3Revision,
     compacted: Option<V3Revision>,
     progress: apply::Progress,
+    pub(super) purge: Option<Purge>,
     pub(super) outcome: Option<Outcome>,
 }
 

@@ -27,6 +27,10 @@ pub(super) struct KeyIndex {
 }
 
 impl KeyIndexes {
+    pub(super) fn forget_before(&mut self, first: SliceId) {
+        self.0.retain(|index| index.slice >= first);
+    }
+
     pub(super) fn of(&mut self, slice: SliceId) -> &mut KeyIndex {
         let found = self.0.iter().rposition(|it| it.slice == slice);
         let index = found.and_then(|at| self.0.remove(at));

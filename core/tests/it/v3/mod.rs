@@ -5,6 +5,7 @@ mod cluster;
 mod history;
 mod kv;
 mod mixed;
+mod purge;
 
 use std::collections::BTreeMap;
 use std::iter::from_fn;

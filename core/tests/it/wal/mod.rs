@@ -2,6 +2,7 @@
 
 mod corruption;
 mod crashes;
+mod purge;
 
 use std::fmt::Write as _;
 use std::ops::Range;

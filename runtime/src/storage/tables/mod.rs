@@ -168,11 +168,19 @@ impl Tables {
     /// Starts to rewrite all tables on another thread, while ingestion continues. The old files
     /// keep their space until the store is reopened or merged again.
     pub(crate) fn start_merge(&mut self) -> Result<(), TablesError> {
-        let (state, tracker) = (
-            self.state.clone(),
-            &self.database.supervisor.snapshot_tracker,
-        );
-        let unseen_below = tracker.get_seqno_safe_to_gc();
+        let tracker = &self.database.supervisor.snapshot_tracker;
+        self.merge_below(tracker.get_seqno_safe_to_gc())
+    }
+
+    /// Starts a merge that keeps no overwritten or deleted row at all. No view may be open until it
+    /// has ended.
+    pub(crate) fn start_purge(&mut self) -> Result<(), TablesError> {
+        assert!(!self.has_views(), "a view needs the old rows");
+        self.merge_below(u64::MAX)
+    }
+
+    fn merge_below(&mut self, unseen_below: u64) -> Result<(), TablesError> {
+        let state = self.state.clone();
         // `Keyspace::major_compact` writes tables of 64 MB, whose syncs would hold up the WAL.
         let merge = Merge::start(move || {
             let merged = state.tree.major_compact(TABLE_BYTES, unseen_below);
@@ -212,6 +220,11 @@ impl Tables {
     /// Whether any view is open, which prevents reopening the store.
     pub(crate) fn has_views(&self) -> bool {
         Arc::strong_count(&self.closing) > 1
+    }
+
+    /// Asks the holders of views to drop them. New views fail too, until the store is reopened.
+    pub(crate) fn close_views(&self) {
+        self.closing.store(true, Ordering::Relaxed);
     }
 
     /// Whether level 0 has grown so large that compaction must have stopped.

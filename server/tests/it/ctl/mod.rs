@@ -7,6 +7,7 @@ mod failover;
 mod history;
 mod locks;
 mod members;
+mod purge;
 mod selection;
 mod undo;
 mod v3_outages;

@@ -1,0 +1,179 @@
+//! Erases this member's remaining copies of old values, once it has applied a purge.
+//!
+//! The log holds every value that was written, and the tables keep overwritten rows until they are
+//! merged. Each member removes both by itself, in the order of [`PurgeStage`]. The work follows
+//! from the replicated record of the purge, so it also starts after a restart or a snapshot, and
+//! every stage can be repeated.
+
+use super::{Output, Replica};
+use crate::ids::Index;
+use crate::time::Instant;
+use crate::wal::LogPurge;
+
+/// For this many election timeouts, peers can still fetch the purged entries from memory. After
+/// that they need a snapshot.
+const GRACE_TIMEOUTS: u32 = 2;
+
+/// What a member has yet to do for the latest purge that it has applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PurgeStage {
+    /// It writes a checkpoint, and deletes the older WAL segments.
+    Log,
+    /// The same, but the disk has no space for a new segment.
+    DiskFull,
+    /// It drops the purged entries from the log in memory.
+    Memory,
+    /// It rewrites its tables, and deletes leftover files.
+    Tables,
+    /// Nothing remains.
+    Done,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Purger {
+    /// The entry of the last purge that this member has finished.
+    finished: Index,
+    /// The entry of the purge in progress.
+    task: Option<(Index, Step)>,
+    is_disk_full: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// Asks the WAL when a checkpoint covers `awaits`. It also asks at `retry_at`, because that
+    /// entry can be overwritten.
+    Log {
+        awaits: Option<Index>,
+        retry_at: Instant,
+    },
+    LogRequested,
+    /// `grace` ends when the entries are dropped even if peers need them.
+    Memory {
+        grace: Option<Instant>,
+    },
+    TablesRequested,
+}
+
+impl Replica {
+    /// How far this member is with the [latest purge](crate::store::Store::last_purge).
+    #[must_use]
+    pub fn purge_stage(&self) -> PurgeStage {
+        let Some(index) = self.unfinished_purge() else {
+            return PurgeStage::Done;
+        };
+        match self.purger.task.filter(|&(begun, _)| begun == index) {
+            Some((_, Step::Memory { .. })) => PurgeStage::Memory,
+            Some((_, Step::TablesRequested)) => PurgeStage::Tables,
+            Some(_) if self.purger.is_disk_full => PurgeStage::DiskFull,
+            Some(_) | None => PurgeStage::Log,
+        }
+    }
+
+    fn unfinished_purge(&self) -> Option<Index> {
+        let index = self.store.last_purge()?.index;
+        (index != self.purger.finished).then_some(index)
+    }
+
+    pub(super) fn advance_purge(&mut self, now: Instant) {
+        let Some(index) = self.unfinished_purge().filter(|_| self.may_purge()) else {
+            return;
+        };
+        let step = match self.purger.task {
+            Some((begun, step)) if begun == index => step,
+            Some(_) | None => Step::Log {
+                awaits: None,
+                retry_at: now,
+            },
+        };
+        let step = match step {
+            Step::Log { awaits, retry_at } => {
+                self.expedite_checkpoint(awaits.unwrap_or(index));
+                let saved = self.checkpointed.index.min(self.raft.persisted_index());
+                let is_due = retry_at <= now || awaits.is_some_and(|last| last <= saved);
+                if is_due && self.is_logged(index) {
+                    let below = saved.next();
+                    self.outbox.push_back(Output::PurgeLog { index, below });
+                    Step::LogRequested
+                } else {
+                    step
+                }
+            }
+            Step::Memory { grace } => self.purge_memory(now, index, grace),
+            Step::LogRequested | Step::TablesRequested => step,
+        };
+        self.purger.task = Some((index, step));
+    }
+
+    fn purge_memory(&mut self, now: Instant, index: Index, grace: Option<Instant>) -> Step {
+        let grace = grace.filter(|&end| now < end);
+        if !self.raft.is_trimming() {
+            match grace {
+                Some(_) => self.raft.trim(self.checkpointed.index.next()),
+                None => self.raft.discard_through(index),
+            }
+        }
+        if self.raft.log_start().index < index {
+            return Step::Memory { grace };
+        }
+        self.outbox.push_back(Output::PurgeTables { index });
+        Step::TablesRequested
+    }
+
+    fn expedite_checkpoint(&mut self, through: Index) {
+        let is_useful = self.checkpointed.index < through && through <= self.store.applied().index;
+        if is_useful && !self.schedule.in_flight() {
+            self.schedule.expedite();
+        }
+    }
+
+    pub(super) fn on_log_purged(&mut self, now: Instant, index: Index, result: LogPurge) {
+        let Some((begun, step @ Step::LogRequested)) = &mut self.purger.task else {
+            return;
+        };
+        if *begun != index {
+            return;
+        }
+        let timeout = self.config.election_timeout;
+        let again = |awaits| Step::Log {
+            awaits,
+            retry_at: now + timeout,
+        };
+        self.purger.is_disk_full = result == LogPurge::Full;
+        *step = match result {
+            LogPurge::Awaits(last) => again(Some(last)),
+            LogPurge::Full => again(None),
+            LogPurge::Done => {
+                // After a restart, Raft does not know yet what the checkpoint covers.
+                self.raft.trim(self.checkpointed.index.next());
+                Step::Memory {
+                    grace: Some(now + timeout * GRACE_TIMEOUTS),
+                }
+            }
+        };
+    }
+
+    pub(super) fn on_purged(&mut self, index: Index) {
+        self.purger.finished = index;
+        self.purger.task.take_if(|(begun, _)| *begun == index);
+    }
+
+    pub(super) fn purge_deadline(&self) -> Option<Instant> {
+        let (index, step) = self.purger.task.filter(|_| self.may_purge())?;
+        match step {
+            Step::Log { retry_at, .. } => self.is_logged(index).then_some(retry_at),
+            Step::Memory { .. } if self.raft.log_start().index >= index => Some(Instant::default()),
+            Step::Memory { grace } => grace,
+            Step::LogRequested | Step::TablesRequested => None,
+        }
+    }
+
+    const fn may_purge(&self) -> bool {
+        !self.stopping && !self.is_removed()
+    }
+
+    /// Whether the WAL will receive no further entries through `index`.
+    fn is_logged(&self, index: Index) -> bool {
+        self.raft.persisted_index() >= index && !self.raft.is_installing()
+    }
+}

@@ -1,0 +1,111 @@
+//! Removes the beginning of history for a purge.
+//!
+//! A closed slice goes as a whole, because its events may be only on disk, where applying an entry
+//! cannot read them. The open slice is in memory, and is cut exactly.
+
+use super::History;
+use crate::ids::{V2Index, V3Revision};
+use crate::store::backlog::BYTES_PER_UNIT;
+use crate::store::row::{Row, RowKey};
+use crate::store::tracker::ChangeTracker;
+
+/// What a purge removes from history.
+#[derive(Clone, Debug, Default)]
+pub(in crate::store) struct Cut {
+    /// The last revision that is removed.
+    pub(in crate::store) through: V3Revision,
+    slices: usize,
+    /// Leading rows of the open slice.
+    rows: usize,
+    /// How many of those rows `hash` and `bytes` cover.
+    measured: usize,
+    hash: u128,
+    bytes: u64,
+}
+
+impl Cut {
+    pub(in crate::store) fn nothing(through: V3Revision) -> Self {
+        Self {
+            through,
+            ..Self::default()
+        }
+    }
+}
+
+impl History {
+    /// The smallest cut that removes all events through `revision`.
+    pub(in crate::store) fn plan_cut(&self, revision: V3Revision) -> Cut {
+        let older = self.closed.partition_point(|it| it.revision < revision);
+        if let Some(slice) = self.closed.get(older) {
+            return Cut {
+                slices: older + 1,
+                ..Cut::nothing(slice.revision)
+            };
+        }
+        let events = &self.open.events;
+        let mut rows = events.partition_point(|row| row.v3_revision() <= revision);
+        let mut through = revision;
+        if let Some(last) = events[..rows].last() {
+            // A slice must begin with the first row of a command.
+            rows = events.partition_point(|row| row.id.revision <= last.id.revision);
+            through = through.max(events[rows - 1].v3_revision());
+        }
+        Cut {
+            slices: older,
+            rows,
+            ..Cut::nothing(through)
+        }
+    }
+
+    /// Adds up the rows that `cut` takes from the open slice, and queues their deletion from the
+    /// tables. Returns whether the budget sufficed.
+    pub(in crate::store) fn measure_cut(
+        &self,
+        tracker: &mut ChangeTracker,
+        cut: &mut Cut,
+        budget: &mut usize,
+    ) -> bool {
+        for event in &self.open.events[cut.measured..cut.rows] {
+            if *budget == 0 {
+                return false;
+            }
+            let key = RowKey::Event(event.id);
+            let (hash, bytes) = tracker.hash_and_size(&key, &Row::Event(event.clone()));
+            if cut.measured < self.open.stored {
+                tracker.erase(key);
+            }
+            cut.measured += 1;
+            cut.hash = cut.hash.wrapping_add(hash);
+            cut.bytes += bytes;
+            *budget = budget.saturating_sub(1 + event.payload_bytes() / BYTES_PER_UNIT);
+        }
+        true
+    }
+
+    /// Carries out a measured cut. `index` is the store's v2 index.
+    pub(in crate::store) fn cut(&mut self, tracker: &mut ChangeTracker, cut: &Cut, index: V2Index) {
+        assert_eq!(cut.measured, cut.rows, "the cut is not measured");
+        for _ in 0..cut.slices {
+            self.drop_first(tracker);
+        }
+        if cut.rows > 0 {
+            let open = &mut self.open;
+            let removed = open.events.drain(..cut.rows).collect();
+            open.key_hashes.drain(..cut.rows);
+            open.parts.clear();
+            open.rows_in_parts = 0;
+            open.fresh = open.fresh.saturating_sub(cut.rows);
+            open.stored = open.stored.saturating_sub(cut.rows);
+            open.hash = open.hash.wrapping_sub(cut.hash);
+            open.bytes -= cut.bytes;
+            tracker.subtract(cut.hash);
+            if let Some(garbage) = &mut self.garbage {
+                garbage.push(removed);
+            }
+            self.end_part(0);
+        }
+        let first = self.first_row().map_or(index.next(), |id| id.revision);
+        self.oldest = self.oldest.max(first);
+        self.v3_floor = self.v3_floor.max(cut.through + 1);
+    }
+}

@@ -1,0 +1,87 @@
+//! A purge deletes every file that holds an old entry, including recycled ones.
+
+use quorate_core::wal::LogPurge;
+
+use super::*;
+
+fn append(wal: &mut Wal<MemoryFiles>, term: u64, index: u64, value: &str) {
+    let operation = Operation::Put(Put {
+        path: Path::root().child(b"key"),
+        content: Content::Value(value.repeat(20).as_str().into()),
+        when: When::Always,
+        ttl: None,
+    });
+    let (term, index) = (Term(term), Index(index));
+    let entry = Entry {
+        id: LogId { term, index },
+        stamp: ClusterTime::ZERO,
+        payload: Payload::Command(Arc::new(Command {
+            client: None,
+            admitted: None,
+            operation,
+        })),
+    };
+    let write = Write {
+        seq: wal.persisted().next(),
+        hard_state: HardState { term, vote: None },
+        entries: [entry].into(),
+        install: None,
+    };
+    wal.append(&write).unwrap();
+    wal.prepare().unwrap();
+}
+
+fn has_secret(files: &MemoryFiles) -> bool {
+    files.list().unwrap().iter().any(|name| {
+        let mut bytes = vec![0; files.len(name).unwrap().try_into().unwrap()];
+        files.read_at(name, 0, &mut bytes).unwrap();
+        bytes.windows(6).any(|it| it == b"secret")
+    })
+}
+
+/// A log whose live, ready and spare segments all hold the secret.
+fn used_log() -> Wal<MemoryFiles> {
+    let mut wal = Wal::create(MemoryFiles::default(), TINY, 0).unwrap();
+    for index in 1..=40 {
+        append(&mut wal, 1, index, "secret");
+        wal.trim(Index(index.saturating_sub(8))).unwrap();
+    }
+    wal
+}
+
+#[test]
+fn a_purge_waits_for_a_checkpoint_and_recycles_no_old_file() {
+    let mut wal = used_log();
+    append(&mut wal, 1, 41, "later");
+    assert_eq!(
+        wal.purge(Index(40), Index(41)),
+        Ok(LogPurge::Awaits(Index(41)))
+    );
+    for index in 42..60 {
+        append(&mut wal, 1, index, "later");
+        wal.trim(Index(38)).unwrap();
+    }
+    assert!(has_secret(wal.files()));
+    assert_eq!(wal.purge(Index(40), Index(42)), Ok(LogPurge::Done));
+    assert!(!has_secret(wal.files()));
+    let (_, recovered) = Wal::recover(wal.into_files(), TINY).unwrap();
+    assert_eq!(
+        (recovered.start.index, recovered.entries.len()),
+        (Index(41), 18)
+    );
+}
+
+#[test]
+fn a_purge_does_not_wait_for_an_entry_that_was_overwritten() {
+    let mut wal = used_log();
+    (41..=43).for_each(|index| append(&mut wal, 1, index, "uncommitted"));
+    assert_eq!(
+        wal.purge(Index(40), Index(41)),
+        Ok(LogPurge::Awaits(Index(43)))
+    );
+    append(&mut wal, 2, 41, "later");
+    assert_eq!(wal.purge(Index(40), Index(42)), Ok(LogPurge::Done));
+    assert!(!has_secret(wal.files()));
+    let (wal, _) = Wal::recover(wal.into_files(), TINY).unwrap();
+    assert_eq!((wal.last().term, wal.last().index), (Term(2), Index(41)));
+}

@@ -1,0 +1,148 @@
+//! The last stage of a purge: rewrites the tables, and deletes the files that nothing lists.
+//!
+//! The merge runs on its own thread, so checkpoints continue. Snapshots for other members wait,
+//! because their views would keep the old rows.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use quorate_core::Index;
+use quorate_core::replica::Input;
+use tracing::{info, warn};
+
+use super::Checkpointer;
+use crate::mailbox::Mail;
+use crate::storage::history;
+use crate::workers::reclaim::CHECK_INTERVAL;
+
+/// How often the progress of a purge is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A purge in progress.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Purge {
+    index: Index,
+    step: Step,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// Waits for outgoing snapshots to abort, and for an earlier merge to end.
+    Draining,
+    Merging,
+    /// Waits for an incoming snapshot, whose files must not be deleted.
+    Cleaning,
+    /// The next attempt also waits for outgoing snapshots, or a lasting failure would abort all.
+    Failed {
+        retry_at: Instant,
+    },
+}
+
+impl Checkpointer {
+    pub(super) fn begin_purge(&mut self, index: Index) {
+        info!(%index, "rewriting the tables for a purge");
+        let step = Step::Draining;
+        self.purge = Some(Purge { index, step });
+    }
+
+    pub(super) fn check_interval(&self) -> Duration {
+        self.purge.map_or(CHECK_INTERVAL, |_| POLL_INTERVAL)
+    }
+
+    /// Whether no view and no other merge may start.
+    pub(super) fn purge_needs_tables(&self) -> bool {
+        self.purge
+            .is_some_and(|it| matches!(it.step, Step::Draining | Step::Merging))
+    }
+
+    pub(super) fn advance_purge(&mut self) {
+        let Some(Purge { index, step }) = self.purge else {
+            return;
+        };
+        let next = self.run_step(index, step).unwrap_or_else(|what| {
+            warn!(%index, what, "cannot finish the purge; will retry");
+            self.driver.purge_error.store(Some(Arc::new(what)));
+            if step == Step::Draining || step == Step::Merging {
+                // This allows views again, and removes the output of a failed merge.
+                self.reopen_quietly();
+            }
+            let retry_at = Instant::now() + RETRY_INTERVAL;
+            Some(Step::Failed { retry_at })
+        });
+        self.purge = next.map(|step| Purge { index, step });
+        if next.is_none() {
+            info!(%index, "finished the purge");
+            self.driver.purge_error.store(None);
+            let _ = self.driver.inbox.send(Mail::Input(Input::Purged { index }));
+        }
+    }
+
+    /// Returns the next step, or `None` at the end.
+    fn run_step(&mut self, index: Index, step: Step) -> Result<Option<Step>, String> {
+        if matches!(step, Step::Failed { retry_at } if Instant::now() < retry_at) {
+            return Ok(Some(step));
+        }
+        if step == Step::Draining {
+            self.end_merge();
+        }
+        let tables = self.tables().map_err(|error| error.what)?;
+        let next = match step {
+            Step::Draining | Step::Failed { .. } if tables.has_views() || tables.is_merging() => {
+                if step == Step::Draining {
+                    tables.close_views();
+                }
+                step
+            }
+            Step::Draining | Step::Failed { .. } => {
+                self.check_space_for_merge()?;
+                let started = self.tables().and_then(|tables| tables.start_purge());
+                started.map_err(|error| error.what)?;
+                Step::Merging
+            }
+            // The tables were reopened or replaced meanwhile.
+            Step::Merging if !tables.is_merging() => Step::Draining,
+            Step::Merging => match tables.take_merged() {
+                None => step,
+                Some(merged) => {
+                    merged.map_err(|error| format!("cannot rewrite the tables: {}", error.what))?;
+                    self.merges += 1;
+                    // This deletes the files that the merge has replaced.
+                    self.reopen_quietly();
+                    self.show();
+                    Step::Cleaning
+                }
+            },
+            Step::Cleaning => return Ok((!self.clean(index)?).then_some(step)),
+        };
+        Ok(Some(next))
+    }
+
+    /// A merge that fills the disk would also stop the WAL.
+    fn check_space_for_merge(&self) -> Result<(), String> {
+        let needed = self.driver.space.row_bytes.load(Ordering::Relaxed);
+        match self.space.volume(&self.directory) {
+            Some(volume) if volume.available < needed => Err(format!(
+                "rewriting the tables needs {needed} bytes of disk space, but {} are free",
+                volume.available
+            )),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Deletes the remaining files and records the purge. Returns whether that was possible yet.
+    fn clean(&mut self, index: Index) -> Result<bool, String> {
+        let cleaned = self.incoming.purge(index, &self.directory, |layout| {
+            history::try_remove_others(&mut self.history, self.summary.slices())
+                .map_err(|error| error.to_string())?;
+            self.driver.v3.slices.clear();
+            let removed = layout.remove_leftovers(&self.directory);
+            removed
+                .and_then(|()| layout.set_purged(index))
+                .map_err(|error| error.to_string())
+        });
+        Ok(cleaned.transpose()?.is_some())
+    }
+}

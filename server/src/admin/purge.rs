@@ -1,0 +1,177 @@
+//! `/admin/purge`: removes history, and every other copy of old values, from all members.
+//!
+//! `GET` previews a purge and `POST` commits it. Each member then works by itself, and reports its
+//! progress in `/admin/status`.
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Method, StatusCode, header};
+use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError};
+use quorate_core::replica::PurgeStage;
+use quorate_core::store::Refusal;
+use quorate_core::store::v3::{Error, Request};
+use quorate_core::{NodeId, RequestError};
+use quorate_runtime::{Node, PurgeStatus, V3Error};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tracing::info;
+
+use crate::backup::json::whole_number;
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
+
+/// A purge, and one member's progress with it.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct PurgeProgress {
+    /// The revision through which history was removed, in decimal.
+    pub revision: String,
+    /// The log index of the purge.
+    pub index: u64,
+    /// `log`, `memory`, `tables` or `done`.
+    pub stage: String,
+    /// What keeps the member from finishing. It retries by itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl PurgeProgress {
+    pub(crate) fn of(status: &PurgeStatus) -> Self {
+        let (stage, error) = match status.stage {
+            PurgeStage::Log => ("log", None),
+            PurgeStage::DiskFull => ("log", Some("the disk is full".to_owned())),
+            PurgeStage::Memory => ("memory", None),
+            PurgeStage::Tables => ("tables", status.error.clone()),
+            PurgeStage::Done => ("done", None),
+            _ => ("unknown", None),
+        };
+        Self {
+            revision: status.purge.revision.to_string(),
+            index: status.purge.index.0,
+            stage: stage.to_owned(),
+            error,
+        }
+    }
+}
+
+pub(crate) async fn serve<B>(app: &App, head: &Parts, body: B) -> Result<Reply, Failure>
+where
+    B: http_body::Body<Data = Bytes> + Unpin,
+{
+    if head.method != Method::GET && head.method != Method::POST {
+        return Ok(reply::not_allowed("GET,POST"));
+    }
+    app.admit_root(head).await?;
+    let wanted = if head.method == Method::GET {
+        let mut parameters = head.uri.query().unwrap_or_default().split('&');
+        parameters.find_map(|it| it.strip_prefix("revision=").map(Value::from))
+    } else {
+        let expects = head.headers.contains_key(header::EXPECT);
+        let body = app.intake.read(body, expects).await;
+        let body = body.map_err(|error| Failure::bad(error.to_string()))?;
+        let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+        document.get("revision").cloned()
+    };
+    let node = &app.node;
+    node.catch_up().await.map_err(|error| unavailable(&error))?;
+    // Catching up may have enabled authentication or revoked the role.
+    let permit = app.admit_root(head).await?;
+    node.v3_ready().await.map_err(rejected)?;
+    let current = node.v3_header().revision;
+    // This comes before the format is raised, which cannot be undone.
+    let revision = check_revision(wanted.as_ref(), current)?;
+    let is_first = node.membership().format() < ClusterFormat::V4;
+    let document = if head.method == Method::GET {
+        let extent = node.purge_extent(revision).await;
+        json!({
+            "revision": revision.to_string(),
+            "through": extent.map_err(|error| unavailable(&error))?.to_string(),
+            "current": current.to_string(),
+            "raisesFormat": is_first,
+        })
+    } else {
+        if is_first {
+            raise_format(node).await?;
+        }
+        let purged = node.v3(Request::Purge(revision).into(), Some(permit.at()));
+        purged.await.map_err(rejected)?;
+        let diagnostics = node.diagnostics().await;
+        let status = diagnostics.map_err(|error| unavailable(&error))?.purge;
+        let purge = status.ok_or_else(|| Failure::busy(UNKNOWN_OUTCOME))?.purge;
+        info!(revision, through = purge.revision, "purged history");
+        json!({
+            "revision": revision.to_string(),
+            "through": purge.revision.to_string(),
+            "index": purge.index.0,
+        })
+    };
+    Ok(reply::json(StatusCode::OK, format!("{document}\n")))
+}
+
+const UNKNOWN_OUTCOME: &str = "the purge may or may not have been committed; repeat it";
+
+fn check_revision(wanted: Option<&Value>, current: i64) -> Result<i64, Failure> {
+    let Some(wanted) = wanted else {
+        return Err(Failure::bad(
+            "the revision is missing; use ?revision=N with GET, or {\"revision\": N} with POST",
+        ));
+    };
+    match whole_number(wanted) {
+        _ if wanted == "now" => Ok(current),
+        Some(revision) if (1..=current).contains(&revision) => Ok(revision),
+        Some(revision) => Err(Failure::bad(format!(
+            "revision {revision} does not exist; the current revision is {current}"
+        ))),
+        None => Err(Failure::bad(
+            "the revision must be a whole number or \"now\"",
+        )),
+    }
+}
+
+async fn raise_format(node: &Node) -> Result<(), Failure> {
+    let format = ClusterFormat::V4;
+    let change = MembershipChange::RaiseFormat { format };
+    let Err(error) = node.change_membership(change).await else {
+        return Ok(());
+    };
+    if let RequestError::Store { error, .. } = &error
+        && let Refusal::Membership(MembershipError::FormatUnsupported { members }) = &error.reason
+    {
+        let membership = node.membership();
+        let name = |&id: &NodeId| {
+            let member = membership.members().get(&id);
+            let identity = member.and_then(|it| it.identity.as_ref());
+            identity.map_or_else(|| id.to_string(), |it| it.name.clone())
+        };
+        let names: Vec<_> = members.iter().map(name).collect();
+        return Err(conflict(&format!(
+            "it is not offered by {}. Upgrade, start or remove each such member, and run it \
+             without --cluster-format",
+            names.join(", ")
+        )));
+    }
+    Err(unavailable(&error))
+}
+
+fn conflict(advice: &str) -> Failure {
+    let message = format!("nothing was purged: a purge needs cluster format 4, but {advice}");
+    Failure::new(StatusCode::CONFLICT, message)
+}
+
+fn rejected(error: V3Error) -> Failure {
+    match error {
+        V3Error::Rejected(Error::NotCapable) => {
+            conflict("an older one is active. Upgrade all members, and unset --cluster-format")
+        }
+        V3Error::Rejected(Error::ResultLost) | V3Error::Request(RequestError::Dropped) => {
+            Failure::busy(UNKNOWN_OUTCOME)
+        }
+        V3Error::Rejected(error) => Failure::bad(error.to_string()),
+        V3Error::Request(error) => unavailable(&error),
+    }
+}
+
+fn unavailable(error: &RequestError) -> Failure {
+    Failure::busy(error.to_string())
+}

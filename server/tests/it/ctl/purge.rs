@@ -1,0 +1,303 @@
+//! After `purge`, an old value is in no member's files, and no API returns it.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+
+use serde_json::Value;
+use tokio::io::AsyncWriteExt as _;
+
+use super::Ctl;
+use crate::support::client::Client;
+use crate::support::cluster::Cluster;
+
+const SECRET: &str = "hunter2-correct-horse";
+/// History slices of 128 KiB, and frequent checkpoints.
+const SMALL: &[&str] = &["--history-bytes=1MiB", "--checkpoint-bytes=64KiB"];
+
+fn contains_secret(path: &Path) -> bool {
+    if path.is_dir() {
+        let entries = fs::read_dir(path).into_iter().flatten().flatten();
+        return entries.into_iter().any(|it| contains_secret(&it.path()));
+    }
+    // A file may be deleted meanwhile. The reserve and the WAL are large, and mostly zeros.
+    let bytes = fs::read(path).unwrap_or_default();
+    let zeros = [0; 4096];
+    let used = bytes.chunks(zeros.len()).filter(|it| **it != zeros);
+    String::from_utf8_lossy(&used.collect::<Vec<_>>().concat()).contains(SECRET)
+}
+
+/// The parts of a member's data directory that contain the secret, without their generations.
+fn places(cluster: &Cluster, member: usize) -> BTreeSet<String> {
+    let entries = fs::read_dir(cluster.data_dir(member)).unwrap().flatten();
+    let found = entries.filter(|it| contains_secret(&it.path()));
+    let stem = |path: &Path| path.file_stem().unwrap().to_string_lossy().into_owned();
+    found.map(|it| stem(&it.path())).collect()
+}
+
+fn assert_erased(cluster: &Cluster, members: impl IntoIterator<Item = usize>) {
+    for member in members {
+        assert_eq!(places(cluster, member), BTreeSet::new(), "m{member}");
+    }
+}
+
+async fn set(cluster: &Cluster, member: usize, key: &str, value: &str) -> u64 {
+    let (target, form) = (format!("/v2/keys/{key}"), format!("value={value}"));
+    let write = || async {
+        let response = cluster.ask(member, "PUT", &target, &form).await;
+        matches!(response.status, 200 | 201).then(|| response.index())
+    };
+    cluster.until("a write succeeds", write).await
+}
+
+async fn fill(cluster: &Cluster, member: usize, kibibytes: usize) {
+    for number in 0..kibibytes / 16 {
+        set(
+            cluster,
+            member,
+            &format!("filler/{number}"),
+            &"x".repeat(16 << 10),
+        )
+        .await;
+    }
+}
+
+async fn revision(ctl: &Ctl) -> i64 {
+    let output = ctl.ok("--api v3 get /any --write-out=json").await;
+    let response: Value = serde_json::from_str(&output).unwrap();
+    response["header"]["revision"].as_i64().unwrap()
+}
+
+#[tokio::test]
+async fn a_purge_erases_a_secret_from_every_file_and_api() {
+    let mut cluster = Cluster::start(3, SMALL).await;
+    let (ctl, leader) = (Ctl::new(&cluster.addresses()), cluster.leader().await);
+    let follower = (leader + 1) % 3;
+
+    // The secret is a v2 value, a v3 value, a key, and part of stored responses and refusals.
+    let first = set(&cluster, follower, "password", SECRET).await;
+    ctl.ok(&format!("--api v3 put token {SECRET}")).await;
+    let live_at = revision(&ctl).await;
+    set(&cluster, follower, &format!("directory/{SECRET}"), SECRET).await;
+    fill(&cluster, leader, 256).await;
+    let mut client = cluster.client(follower).await;
+    let (path, id) = ("/v2/keys/password", [("Idempotency-Key", "rotate")]);
+    let rotated = client.ask_with("PUT", path, &id, "value=new").await;
+    assert!(rotated.body.contains(SECRET));
+    ctl.ok("--api v3 del token").await;
+    ctl.ok("rm --recursive /directory").await;
+    let overwritten_at = revision(&ctl).await;
+    let stale = format!("value=v&prevValue={SECRET}");
+    let refused = client
+        .ask_with("PUT", path, &[("Idempotency-Key", "stale")], &stale)
+        .await;
+    assert_eq!(refused.status, 412);
+    let kept = set(&cluster, leader, "kept", "1").await;
+
+    let expected = BTreeSet::from(["history", "tables", "wal"].map(String::from));
+    for member in 0..3 {
+        let is_everywhere = || async { (places(&cluster, member) == expected).then_some(()) };
+        cluster
+            .until("the search finds the secret", is_everywhere)
+            .await;
+    }
+    let old_read = format!("--api v3 get token --rev={live_at}");
+    let old_watch = format!("{path}?wait=true&waitIndex={first}");
+    assert!(ctl.ok(&old_read).await.contains(SECRET));
+    assert!(
+        client
+            .ask("GET", &old_watch, "")
+            .await
+            .body
+            .contains(SECRET)
+    );
+    let mut v2_watch = cluster.client(follower).await;
+    v2_watch.open("/v2/keys/after?wait=true").await;
+    let mut v3_watch = ctl.spawn(&format!(
+        "--api v3 watch / --prefix --rev={}",
+        overwritten_at + 1
+    ));
+    for expected in ["PUT", "/kept", "1"] {
+        assert_eq!(v3_watch.line().await, expected);
+    }
+
+    let output = ctl.ok(&format!("purge --yes {overwritten_at}")).await;
+    assert_eq!(output.matches("finished").count(), 3, "{output}");
+    assert!(output.contains(&format!("through revision {overwritten_at}.")));
+    assert_erased(&cluster, 0..3);
+
+    set(&cluster, leader, "after", "2").await;
+    assert!(v2_watch.piece().await.unwrap().contains("/after"));
+    for expected in ["PUT", "/after", "2"] {
+        assert_eq!(v3_watch.line().await, expected);
+    }
+    let retried = client.ask_with("PUT", path, &id, "value=new").await;
+    assert!(
+        retried.status >= 400 && !retried.body.contains(SECRET),
+        "{retried:?}"
+    );
+    for (member, address) in cluster.addresses().into_iter().enumerate() {
+        let ctl = Ctl::new(&[address]);
+        ctl.fails(&old_read, 1, "compacted").await;
+        let watch = format!("--api v3 watch token --prev-kv --rev={overwritten_at}");
+        let ended = ctl.spawn(&watch).finish().await;
+        assert!(ended.stderr.contains("compacted") && !ended.stdout.contains(SECRET));
+        let cleared = cluster.ask(member, "GET", &old_watch, "").await;
+        assert!(cleared.body.contains(r#""errorCode":401"#), "{cleared:?}");
+        let later = format!("/v2/keys/kept?wait=true&waitIndex={kept}");
+        assert_eq!(cluster.ask(member, "GET", &later, "").await.status, 200);
+    }
+    let backup = cluster.path("backup");
+    ctl.ok(&format!("snapshot save {}", backup.display())).await;
+    assert!(!contains_secret(&backup));
+    cluster.agreement().await;
+
+    // A restart neither repeats the purge nor brings anything back.
+    cluster.kill(follower);
+    cluster.run(follower);
+    cluster.agreement().await;
+    ctl.ok("purge --status").await;
+    assert_eq!(
+        cluster.log(follower).matches("finished the purge").count(),
+        1
+    );
+    assert_eq!(ctl.ok("get /password").await, "new\n");
+    assert_erased(&cluster, 0..3);
+}
+
+#[tokio::test]
+async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
+    let mut cluster = Cluster::start(3, SMALL).await;
+    let (ctl, leader) = (Ctl::new(&cluster.addresses()), cluster.leader().await);
+    let (down, crashing) = ((leader + 1) % 3, (leader + 2) % 3);
+    set(&cluster, leader, "password", SECRET).await;
+    fill(&cluster, leader, 256).await;
+    cluster.agreement().await;
+    cluster.kill(down);
+    set(&cluster, leader, "password", "new").await;
+    // Tables that an earlier start has set aside as corrupt.
+    let damaged = cluster.data_dir(down).join("tables.9.damaged");
+    fs::create_dir(&damaged).unwrap();
+    fs::write(damaged.join("table"), SECRET).unwrap();
+
+    let body = r#"{"revision": "now"}"#;
+    let response = cluster.ask(crashing, "POST", "/admin/purge", body).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    cluster.kill(crashing);
+    cluster.run(crashing);
+    let is_done = || async {
+        let status = ctl.json("purge --status").await;
+        let members = status["members"].as_array()?.iter();
+        (members.filter(|it| it["finished"] == true).count() == 2).then_some(())
+    };
+    cluster.logs(leader, 0, "finished the purge").await;
+    cluster.until("two members finish", is_done).await;
+    assert_erased(&cluster, [leader, crashing]);
+    assert!(!places(&cluster, down).is_empty());
+    let named = format!("not finished on m{down}.");
+    ctl.fails("purge --status", 5, &named).await;
+    let running = Ctl::new(&[cluster.addresses()[leader]]);
+    let finished = running.spawn("purge now --yes --wait=1s").exits(5).await;
+    assert!(
+        finished.stdout.contains("unreachable") && finished.stderr.contains(&format!("m{down}"))
+    );
+
+    cluster.run(down);
+    let is_done = || async { (ctl.json("purge --status").await["finished"] == true).then_some(()) };
+    cluster.until("all members finish", is_done).await;
+    assert_erased(&cluster, 0..3);
+    cluster.agreement().await;
+}
+
+#[tokio::test]
+async fn a_purge_needs_a_quorum_and_format_4_on_all_members() {
+    let mut cluster = Cluster::new(3, &[]);
+    cluster.set_flags(2, vec!["--cluster-format=3".to_owned()]);
+    (0..3).for_each(|member| cluster.run(member));
+    set(&cluster, 0, "password", SECRET).await;
+    let ctl = Ctl::new(&cluster.addresses()[..1]);
+    ctl.fails("purge now --yes", 4, "not offered by m2.").await;
+    assert_eq!(
+        ctl.json("status").await["members"][0]["status"]["format"],
+        3
+    );
+
+    cluster.kill(1);
+    cluster.kill(2);
+    let response = cluster
+        .ask(0, "POST", "/admin/purge", r#"{"revision":1}"#)
+        .await;
+    assert_eq!(response.status, 503, "{response:?}");
+}
+
+#[tokio::test]
+async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
+    let cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    set(&cluster, 0, "password", SECRET).await;
+    set(&cluster, 0, "password", "new").await;
+    ctl.fails("purge --status", 1, "no reachable member knows")
+        .await;
+    ctl.fails("purge 0", 1, "a positive revision").await;
+    ctl.fails("purge 99 --yes", 4, "the current revision is 3")
+        .await;
+    ctl.fails("purge now", 1, "--yes skips the question").await;
+    for body in ["", "[]", r#"{"revision":-1}"#, r#"{"revision":"soon"}"#] {
+        assert_eq!(
+            cluster.ask(0, "POST", "/admin/purge", body).await.status,
+            400,
+            "{body}"
+        );
+    }
+    ctl.ok("user add root:secret").await;
+    ctl.ok("user add app:secret").await;
+    ctl.ok("auth enable").await;
+    ctl.fails("--username app:secret purge now --yes", 4, "")
+        .await;
+    let anonymous = cluster
+        .ask(0, "POST", "/admin/purge", r#"{"revision":3}"#)
+        .await;
+    assert_eq!(anonymous.status, 401);
+
+    for (response, code, format) in [("n", 1, 3), ("y", 0, 4)] {
+        assert!(!places(&cluster, 0).is_empty());
+        let mut command = ctl.command("--username root:secret purge 3");
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
+        let mut child = command.kill_on_drop(true).spawn().unwrap();
+        let mut stdin = child.stdin.take().unwrap();
+        stdin.write_all(response.as_bytes()).await.unwrap();
+        drop(stdin);
+        let output = child.wait_with_output().await.unwrap();
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("activates cluster format 4"));
+        let status = ctl.json("--username root:secret status").await;
+        assert_eq!(status["members"][0]["status"]["format"], format);
+    }
+    assert_erased(&cluster, [0]);
+}
+
+#[tokio::test]
+async fn a_stalled_watcher_neither_delays_a_large_purge_nor_gets_the_secret() {
+    let cluster = Cluster::start(1, &["--checkpoint-bytes=4MiB"]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let mut stalled = Client::connect_narrow(cluster.addresses()[0]).await;
+    stalled
+        .open("/v2/keys/?wait=true&recursive=true&stream=true")
+        .await;
+    // Far more than the watch's credit and the socket buffers.
+    let large = "x".repeat(512 << 10);
+    for number in 0..48 {
+        set(&cluster, 0, &format!("filler/{number}"), &large).await;
+    }
+    set(&cluster, 0, "password", SECRET).await;
+    set(&cluster, 0, "password", "new").await;
+    ctl.ok("purge now --yes").await;
+    assert_erased(&cluster, [0]);
+    while let Some(piece) = stalled.piece().await {
+        assert!(!piece.contains(SECRET));
+    }
+}
