@@ -21,6 +21,15 @@ gate_console() {
     QUORATE_BINARY=${quorate:?} timeout 600 npm test --silent
 }
 
+# Not a default gate.
+gate_console_large() {
+    need chromium chromium
+    need python3 python3
+    need_node_modules
+    QUORATE_BINARY=${quorate:?} timeout 900 node --test --test-reporter=spec \
+        server/tests/console/large/large.test.mjs
+}
+
 gate_cross_site() {
     need chromium chromium
     need certutil libnss3-tools

@@ -1,30 +1,9 @@
 // Signing in, restricted users and token expiry.
 
 import assert from 'node:assert/strict';
-import { base64, eventually } from './cluster.mjs';
+import { enableAuth, password, signIn } from './accounts.mjs';
+import { eventually } from './cluster.mjs';
 import { assertValue, scenario } from './fixture.mjs';
-
-const password = 'pä:ss';
-
-async function enableAuth(db, grants) {
-  for (const name of ['root', 'alice']) {
-    await db.v3('auth/user/add', { name, password });
-    await db.v3('auth/role/add', { name });
-    await db.v3('auth/user/grant', { user: name, role: name });
-  }
-  for (const [permType, key, end] of grants) {
-    const perm = { permType, key: base64(key), range_end: base64(end) };
-    await db.v3('auth/role/grant', { name: 'alice', perm });
-  }
-  await db.v3('auth/enable');
-  db.token = (await db.v3('auth/authenticate', { name: 'root', password })).token;
-}
-
-async function signIn(ui, name, secret = password) {
-  await ui.field('User name').fill(name);
-  await ui.field('Password').fill(secret);
-  await ui.choose('Sign in');
-}
 
 scenario('a restricted user has exactly the granted access', async ({ page, db, ui }) => {
   for (const key of ['/app/own', 'a', 'b', 'c', 'd', 'one', 'one2']) await db.put(key, 'old');

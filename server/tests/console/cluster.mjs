@@ -83,14 +83,26 @@ class Member {
     while (puts.length) await this.v3('kv/txn', { success: puts.splice(0, 128) });
   }
 
+  /** Returns the ID. @param {number | string} ID */
+  async grant(ID, TTL = 7000) {
+    return (await this.v3('lease/grant', { ID, TTL })).ID;
+  }
+
+  /** Makes many calls, some at a time. @param {string} path @param {object[]} requests */
+  async many(path, requests) {
+    for (let at = 0; at < requests.length; at += 50) {
+      await Promise.all(requests.slice(at, at + 50).map(request => this.v3(path, request)));
+    }
+  }
+
   /** @param {string | Buffer} key */
   async get(key) {
     return (await this.v3('kv/range', { key: base64(key) })).kvs?.[0];
   }
 
   /** @param {string} key */
-  delete(key) {
-    return this.v3('kv/deleterange', { key: base64(key) });
+  delete(key, end = '') {
+    return this.v3('kv/deleterange', { key: base64(key), range_end: base64(end) });
   }
 }
 

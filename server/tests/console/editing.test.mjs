@@ -1,6 +1,7 @@
 // Creating, editing and deleting keys, alone and against concurrent writers.
 
 import assert from 'node:assert/strict';
+import { eventually } from './cluster.mjs';
 import { assertValue, scenario } from './fixture.mjs';
 
 scenario('an edit conflict keeps both values', async ({ page, db, ui }) => {
@@ -14,9 +15,11 @@ scenario('an edit conflict keeps both values', async ({ page, db, ui }) => {
   await ui.button('Save').dblclick({ delay: 100 });
   await ui.sees('Another client changed this key');
   assert.equal(await page.textContent('del'), 'theirs');
-  const [added, footer] =
-    await Promise.all(['ins', 'footer'].map(it => ui.dialog.locator(it).boundingBox()));
-  assert.ok(added.y + added.height <= footer.y, 'the buttons cover the differences');
+  await eventually(async () => {
+    const [added, footer] =
+      await Promise.all(['ins', 'footer'].map(it => ui.dialog.locator(it).boundingBox()));
+    assert.ok(added.y + added.height <= footer.y, 'the buttons cover the differences');
+  });
   await assertValue(db, '/key', 'theirs');
 
   await page.keyboard.press('Escape');
@@ -31,10 +34,12 @@ scenario('an edit conflict keeps both values', async ({ page, db, ui }) => {
 });
 
 scenario('an edit keeps the other bytes, the lease and the v2 TTL', async ({ page, db, ui }) => {
-  async function append(key, text) {
+  async function append(key, text, isBinary = false) {
     await ui.open(`keys?key=${key}`);
     await ui.sees(key, ui.region('Details'));
     await ui.button('Edit').click();
+    if (isBinary) await ui.choose('Edit anyway');
+    await ui.field('Value').waitFor();
     await page.keyboard.press('Control+End');
     await page.keyboard.insertText(text);
     await ui.submit('Save');
@@ -49,9 +54,10 @@ scenario('an edit keeps the other bytes, the lease and the v2 TTL', async ({ pag
 
   const bytes = [...Array(256).keys()];
   await db.put('/binary', Buffer.from(bytes));
-  await append('/binary', '\\x00');
+  await append('/binary', '\\x00', true);
   await assertValue(db, '/binary', Buffer.from([...bytes, 0]));
   await ui.button('Edit').click();
+  await ui.choose('Edit anyway');
   await ui.field('Format').selectOption('Text');
   await ui.sees('would change the value');
   await ui.submit('Cancel');

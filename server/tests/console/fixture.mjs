@@ -4,7 +4,7 @@
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 import { launchBrowser } from './browser.mjs';
-import { base64, startCluster } from './cluster.mjs';
+import { base64, eventually, startCluster } from './cluster.mjs';
 
 const browser = await launchBrowser();
 after(() => browser.close());
@@ -44,6 +44,19 @@ function controls(page, first) {
     open: (fragment, member = first) => page.goto(`${member.url}/ui/#${fragment}`),
     row: name => role('treeitem', name),
     rows: () => page.locator('[role=treeitem] .name').allTextContents(),
+    /** The names in the list of Leases, Locks, Users or Roles. */
+    items: () => page.locator('.items a > :first-child').allTextContents(),
+    item: name => page.locator('.items a').filter({ has: page.getByText(name, { exact: true }) }),
+    /** The text of each cell in the tables of the details panel. */
+    cells: () => role('region', 'Details').locator('tbody tr')
+      .evaluateAll(rows => rows.map(row => [...row.cells].map(cell => cell.textContent))),
+    /** Fails if stored text became an element, or made the page wider than the window. */
+    async assertContained() {
+      assert.equal(await page.locator(':is(main, dialog) :is(img, script, b)').count(), 0);
+      const overflowing = await page.locator('html, main, .scroll, dialog').evaluateAll(all =>
+        all.filter(it => it.scrollWidth > it.clientWidth).map(it => it.className || it.tagName));
+      assert.deepEqual(overflowing, []);
+    },
     region: name => role('region', name),
     button: name => role('button', name),
     field: name => dialog.getByLabel(name, { exact: true }),
@@ -60,6 +73,13 @@ function controls(page, first) {
     },
   };
 }
+
+/** Text that must stay text, and that is special in URLs. */
+export const MARKUP = '<img src=x onerror=alert(1)><b>"\'&amp;#?%41';
+
+/** Waits until `read` returns `expected`. */
+export const becomes = (read, expected) =>
+  eventually(async () => assert.deepEqual(await read(), expected));
 
 export async function assertValue(db, key, expected) {
   assert.equal((await db.get(key))?.value, base64(expected));

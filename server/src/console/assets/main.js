@@ -13,8 +13,17 @@ import { openDialog } from './views/dialog.js';
 import { pageHeader } from './views/header.js';
 import { historyView } from './views/history.js';
 import { keysView } from './views/keys.js';
+import { leasesView } from './views/leases.js';
+import { locksView } from './views/locks.js';
+import { rolesView, usersView } from './views/users.js';
 
 /** @import { View } from './lib/route.js' */
+
+/** The views that need the v3 API. @type {Record<string, (signal: AbortSignal) => View>} */
+const DATA_VIEWS = {
+  keys: keysView, history: historyView, leases: leasesView, locks: locksView,
+  users: usersView, roles: rolesView,
+};
 
 const monitor = new Monitor();
 const header = pageHeader(monitor, signIn);
@@ -22,7 +31,7 @@ const main = h('main');
 const viewSignal = latestOnly();
 /** @type {{view: View, inputs: string} | undefined} */
 let mounted;
-/** Why keys cannot be shown yet. @type {[title: string, text: string] | undefined} */
+/** Why only Cluster can be shown. @type {[title: string, text: string] | undefined} */
 let unavailable = ['Connecting…', 'Waiting for the member.'];
 
 /** @param {string} name @param {AbortSignal} signal @returns {View} */
@@ -30,11 +39,11 @@ function createView(name, signal) {
   if (name === 'cluster') return clusterView(monitor, signal);
   if (unavailable) return { element: h('div', 'card', emptyState(...unavailable)) };
   if (access.state === 'signed-out') {
-    const prompt = emptyState('Authentication is on', 'Sign in to see your keys.',
+    const prompt = emptyState('Authentication is on', `Sign in to see ${name}.`,
       button('Sign in', signIn, 'primary'));
     return { element: h('div', 'card', prompt) };
   }
-  return name === 'keys' ? keysView(signal) : historyView(signal);
+  return DATA_VIEWS[name](signal);
 }
 
 /** Rebuilds the view if its name or the user's permissions changed. */
@@ -76,7 +85,7 @@ async function checkAccess() {
     unavailable = undefined;
   } catch (error) {
     // During an outage, an open view keeps its content and the last known permissions.
-    if (unavailable) unavailable = ['Keys are not available', message(error)];
+    if (unavailable) unavailable = ['Data is not available', message(error)];
     if (hasReason(error, /user name is empty/)) checkAccessSoon();
   }
   render();

@@ -49,7 +49,8 @@ async function anonymousAccess() {
 
 /** @param {string} user @returns {Promise<Access>} */
 async function userAccess(user) {
-  const options = { needsLeader: true };
+  // Without a leader each call takes a second, so known permissions are not refreshed then.
+  const options = { needsLeader: access.user === user };
   const { roles = [] } = await call('auth/user/get', { name: user }, options);
   if (roles.includes('root')) return { state: 'signed-in', user, isRoot: true, ...EVERYTHING };
   const grants = await Promise.all(roles.map(async role => {

@@ -52,7 +52,7 @@ export const userName = () => credentials?.name;
 
 /** @param {string} name @param {string} password */
 export async function authenticate(name, password) {
-  const response = await post('auth/authenticate', [{ name, password }], { needsLeader: true });
+  const response = await post('auth/authenticate', [{ name, password }], {});
   credentials = { name, password, token: (await response.json()).token };
 }
 
@@ -85,6 +85,16 @@ async function send(path, init) {
 export function plainRequest(path, init = {}) {
   const basic = credentials && btoa(fromText(`${credentials.name}:${credentials.password}`));
   return send(path, { ...init, headers: basic ? { Authorization: `Basic ${basic}` } : {} });
+}
+
+/** Reads an `/admin` route with the v3 token. @param {string} path */
+export async function adminRequest(path) {
+  const attempt = () =>
+    send(`admin/${path}`, { headers: credentials ? { Authorization: credentials.token } : {} });
+  const response = await attempt();
+  if (response.status !== 401) return response;
+  await renewToken(new ApiError(UNKNOWN, 'invalid auth token'));
+  return attempt();
 }
 
 /**

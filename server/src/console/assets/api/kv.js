@@ -33,7 +33,8 @@ export function decodeKv(kv) {
 
 /**
  * @param {KeyRange} range
- * @param {{limit?: number, revision?: bigint, keys_only?: boolean, count_only?: boolean}} options
+ * @param {{limit?: number, revision?: bigint, keys_only?: boolean, count_only?: boolean,
+ *   sort_target?: 'CREATE', sort_order?: 'ASCEND'}} options
  */
 export async function read(range, options = {}) {
   const reply = await call('kv/range', { ...encodeRange(range), ...options, serializable: true });
@@ -68,7 +69,7 @@ async function transact(request) {
 }
 
 /** @param {Bytes} key @param {Kv | undefined} expected @param {object} operation */
-async function compareAndSwap(key, expected, operation) {
+export async function compareAndSwap(key, expected, operation) {
   const mod_revision = expected?.revision ?? 0n;
   const { succeeded, responses } = await transact({
     compare: [{ key: btoa(key), target: 'MOD', result: 'EQUAL', mod_revision }],

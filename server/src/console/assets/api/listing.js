@@ -27,7 +27,7 @@ const SEARCH_KEYS_MAX = 200_000;
  * The first readable range in `prefix` from `start` on.
  * @param {Bytes} prefix @param {Bytes} start
  */
-const nextRange = (prefix, start) =>
+export const nextRange = (prefix, start) =>
   intersect(readableParts(prefixRange(prefix)), { start, end: UNBOUNDED }).at(0);
 
 /**

@@ -35,12 +35,31 @@ export interface Member {
 
 export interface Responses {
   'auth/role/get': { perm?: { permType?: string; key?: string; range_end?: string }[] };
+  'auth/role/list': { roles?: string[] };
+  'auth/status': { enabled?: boolean; authRevision: string };
   'auth/user/get': { roles?: string[] };
+  'auth/user/list': { users?: string[] };
   'kv/range': RangeResponse;
   'kv/txn': { succeeded?: boolean; responses?: { response_range?: RangeResponse }[] };
   'lease/grant': { ID: string };
+  'lease/leases': { leases?: { ID: string }[] };
   'lease/revoke': object;
-  'lease/timetolive': { TTL?: string };
+  'lease/timetolive': { TTL?: string; grantedTTL?: string; keys?: string[] };
+}
+
+export interface HistoryResponse {
+  revision: string;
+  oldest: string;
+  next: string | null;
+  events: {
+    type: 'PUT' | 'DELETE';
+    revision: string;
+    timeMs: number | null;
+    kv: KeyValue;
+    prev_kv?: KeyValue;
+    ttl?: number;
+    prevTtl?: number;
+  }[];
 }
 
 export interface V2Node {

@@ -1,7 +1,7 @@
-// What only the v2 API shows: v2 TTLs and empty directories. Reads return nothing if v2 is
-// disabled, the key is not a v2 path, or the user lacks permission.
+// What only the v2 API shows: v2 TTLs, empty directories and role patterns. Reads return nothing if
+// v2 is disabled, the key is not a v2 path, or the user lacks permission.
 
-import { percentEncode } from '../lib/bytes.js';
+import { fromText, percentEncode } from '../lib/bytes.js';
 import { plainRequest, textChunks } from './gateway.js';
 import { countKeys } from './kv.js';
 
@@ -43,6 +43,14 @@ export const children = async prefix => (await lookUp(prefix, true)).node?.nodes
 /** @param {Bytes} key */
 export const keyTtl = async key =>
   (key.endsWith('/') ? undefined : (await lookUp(key, false)).node?.ttl);
+
+/** @param {string} role @returns {Promise<{read?: string[], write?: string[]} | undefined>} */
+export async function rolePatterns(role) {
+  // v2 cannot name such a role.
+  if (role.includes('/') || !isClean(`/${role}`)) return {};
+  const response = await plainRequest(`v2/auth/roles/${percentEncode(fromText(role))}`);
+  return response.ok ? (await response.json()).permissions.kv : undefined;
+}
 
 /** Returns the v2 key that creating `key` would turn into a directory. @param {Bytes} key */
 export async function shadowedBy(key) {

@@ -127,3 +127,7 @@ export function detectFormat(bytes) {
   if (isLossless(bytes, 'text')) return 'text';
   return isLossless(bytes, 'crlf') ? 'crlf' : 'escaped';
 }
+
+/** Whether the bytes have invalid UTF-8 or unusual control characters. @param {Bytes} bytes */
+export const isBinary = bytes =>
+  /[^\t\n\r -~]/.test(bytes) && !isLossless(bytes.replaceAll('\r', '\n'), 'text');

@@ -1,4 +1,4 @@
-// Formats numbers, sizes, durations and errors for display.
+// Formats numbers, sizes, times and errors for display.
 
 /** @param {number} value */
 export const number = value => value.toLocaleString('en-US', {
@@ -22,6 +22,12 @@ export function duration(seconds) {
   if (hours) return `${hours}h ${minutes % 60}m`;
   return minutes ? `${minutes}m ${total % 60}s` : `${total}s`;
 }
+
+/** Local time, as `2026-01-31 14:05:09`. @param {number} milliseconds Since the Unix epoch. */
+export const dateTime = milliseconds => new Date(milliseconds).toLocaleString('sv-SE');
+
+/** @param {string} text */
+export const capitalize = text => text.charAt(0).toUpperCase() + text.slice(1);
 
 /** @param {unknown} error */
 export const message = error => (error instanceof Error ? error.message : String(error));

@@ -1,4 +1,4 @@
-// The URL fragment names the view and the selected key or directory.
+// The URL fragment names the view and what is selected in it.
 
 import { percentDecode, percentEncode } from './bytes.js';
 
@@ -6,12 +6,14 @@ import { percentDecode, percentEncode } from './bytes.js';
 /** @typedef {{key: Bytes, isDirectory: boolean}} Target */
 /** @typedef {{element: HTMLElement, select?: (target: Target) => void}} View */
 
-/** @param {'keys' | 'history'} view @param {Bytes} key */
+export const VIEWS = ['cluster', 'keys', 'history', 'leases', 'locks', 'users', 'roles'];
+
+/** @param {string} view @param {Bytes} key Also a lease ID, or the name of a user or role. */
 export const link = (view, key, isDirectory = false) =>
   `#${view}?${isDirectory ? 'dir' : 'key'}=${percentEncode(key)}`;
 
 export function currentRoute() {
-  const [, view = 'cluster', kind, key = ''] =
-    /^#(keys|history)(?:\?(key|dir)=(.*))?$/.exec(location.hash) ?? [];
+  const [, name, kind, key = ''] = /^#(\w+)(?:\?(key|dir)=(.*))?$/.exec(location.hash) ?? [];
+  const view = VIEWS.includes(name) ? name : 'cluster';
   return { view, target: { key: percentDecode(key), isDirectory: kind === 'dir' } };
 }

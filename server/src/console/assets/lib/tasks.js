@@ -42,3 +42,24 @@ export function latestOnly(...parents) {
     return AbortSignal.any([controller.signal, ...parents]);
   };
 }
+
+/** Leaves some of the browser's six connections to the rest of the page. */
+const PARALLEL_MAX = 4;
+
+/**
+ * Runs a task for each item, a few at a time. After a failure or an abort it starts no more, and
+ * waits for those that are running.
+ * @template T @param {T[]} items @param {(item: T) => Promise<unknown>} task
+ * @param {AbortSignal} signal
+ */
+export async function inParallel(items, task, signal) {
+  /** @type {unknown[]} */
+  const errors = [];
+  let next = 0;
+  await Promise.all(Array.from({ length: PARALLEL_MAX }, async () => {
+    while (next < items.length && !errors.length && !signal.aborted) {
+      await task(items[next++]).catch(error => errors.push(error));
+    }
+  }));
+  if (errors.length) throw errors[0];
+}

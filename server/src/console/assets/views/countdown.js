@@ -2,11 +2,12 @@
 
 import { call } from '../api/gateway.js';
 import { keyTtl } from '../api/v2.js';
+import { h } from '../lib/dom.js';
 import { duration } from '../lib/format.js';
 import { repeat } from '../lib/tasks.js';
 
-/** @import { Entry } from '../api/listing.js' */
-/** @typedef {Entry & {checkAt: number, fallback: string}} State */
+/** @typedef {Pick<import('../api/kv.js').Kv, 'key' | 'lease' | 'revision'>} Expiring */
+/** @typedef {{kv?: Expiring, deadline?: number, checkAt: number, fallback: string}} State */
 
 const RECHECK_MS = 5000;
 const RECHECK_WITHOUT_TTL_MS = 30_000;
@@ -24,13 +25,21 @@ export class Countdowns {
 
   /**
    * Keeps an element's text current until it leaves the page.
-   * @param {HTMLElement} element @param {Entry} entry @param {string} fallback Shown without a TTL.
+   * @param {HTMLElement} element @param {{kv?: Expiring, deadline?: number}} entry
+   * @param {string} fallback Shown without a TTL.
    */
   attach(element, entry, fallback = '') {
     if (entry.kv && this.#states.get(element)?.kv?.revision === entry.kv.revision) return;
     const deadline = entry.kv ? undefined : entry.deadline ?? Infinity;
     this.#states.set(element, { ...entry, deadline, fallback, checkAt: 0 });
     this.#wake();
+  }
+
+  /** Returns a countdown, which the caller must add to the page at once. @param {Expiring} kv */
+  timer(kv) {
+    const element = h('span', { role: 'timer', className: 'muted' }, '–');
+    this.attach(element, { kv }, '–');
+    return element;
   }
 
   async #poll() {
@@ -55,7 +64,7 @@ export class Countdowns {
   }
 }
 
-/** @param {import('../api/kv.js').Kv} kv */
+/** @param {Expiring} kv */
 async function fetchDeadline({ key, lease }) {
   const seconds = lease
     ? Number((await call('lease/timetolive', { ID: lease }, { needsLeader: true })).TTL ?? 0)

@@ -2,28 +2,14 @@
 
 import { canRead, canWrite } from '../api/access.js';
 import { countKeys, get } from '../api/kv.js';
-import { keyLabel } from '../lib/bytes.js';
-import { badge, button, emptyState, fact, fill, h, notice, patch } from '../lib/dom.js';
-import { message, plural } from '../lib/format.js';
+import { badge, button, emptyState, fact, fill, h, patch } from '../lib/dom.js';
+import { plural } from '../lib/format.js';
 import { keyRange, prefixRange } from '../lib/ranges.js';
 import { link } from '../lib/route.js';
-import { repeat } from '../lib/tasks.js';
 import { confirmDelete, confirmDeleteDirectory } from './confirm.js';
 import { openEditor } from './editor.js';
+import { leaseLink, panel } from './panel.js';
 import { valueBlock } from './value.js';
-
-/**
- * @param {string} key @param {import('../lib/dom.js').Child[]} actions
- * @param {(body: HTMLElement) => Promise<void>} load @param {AbortSignal} signal
- */
-function panel(key, actions, load, signal) {
-  const [errors, body] = [h('div'), h('div', 'stack')];
-  /** @param {unknown} error */
-  const report = error => patch(errors, notice('warn', message(error)));
-  const refresh = repeat(() => load(body).then(() => patch(errors), report), 5000, signal);
-  const header = h('header', {}, h('h2', 'mono', keyLabel(key)), ...actions);
-  return { children: [header, h('div', 'scroll padded stack', errors, body)], refresh, report };
-}
 
 /**
  * @param {string} key @param {import('./countdown.js').Countdowns} countdowns
@@ -54,9 +40,9 @@ export function keyDetails(key, countdowns, onDeleted, signal) {
         fact('Modified at revision', `${kv.revision}`),
         fact('Created at revision', `${kv.created}`),
         fact('TTL', ttl),
-        kv.lease !== 0n && fact('Lease', kv.lease.toString(16))),
+        kv.lease !== 0n && fact('Lease', leaseLink(kv.lease))),
       valueBlock(kv.value));
-    countdowns.attach(ttl, { key, kv }, 'None');
+    countdowns.attach(ttl, { kv }, 'None');
   }, signal);
 }
 
@@ -66,7 +52,11 @@ export function directoryDetails(prefix, onDeleted, signal) {
     confirmDeleteDirectory(prefix).then(isDeleted => isDeleted && onDeleted(), details.report);
   };
   const mayDelete = prefix !== '/' && prefix.endsWith('/') && canWrite(prefixRange(prefix));
-  const actions = [mayDelete && button('Delete directory', remove, 'danger')];
+  const actions = [
+    canRead(prefixRange(prefix))
+      && h('a', { className: 'button', href: link('history', prefix, true) }, 'History and undo'),
+    mayDelete && button('Delete directory', remove, 'danger'),
+  ];
   const details = panel(prefix, actions, async body => {
     const count = plural(await countKeys(prefix), 'key');
     patch(body, emptyState(count, 'In this directory and its subdirectories.'));

@@ -13,17 +13,19 @@ import { message } from '../lib/format.js';
  * @property {() => boolean} [isDirty] Whether closing would lose input.
  * @property {boolean} [isDangerous]
  * @property {boolean} [isWide]
+ * @property {boolean} [isReport] Omits the Cancel button.
  */
 
 /** Resolves to whether the form was submitted. @param {DialogOptions} options */
-export async function openDialog({ title, body, action, onSubmit, isDirty, isDangerous, isWide }) {
+export async function openDialog(options) {
+  const { title, body, action, onSubmit, isDirty, isDangerous, isWide, isReport } = options;
   const errors = h('div');
   const submit = h('button', isDangerous ? 'primary danger' : 'primary', action);
   const cancel = button('Cancel', dismiss);
   cancel.autofocus = isDangerous ?? false;
   // A double click or a held key must not also confirm the conflict that the first attempt found.
   submit.onclick = event => event.detail < 2;
-  const footer = h('footer', 'stack', errors, h('div', 'actions', cancel, submit));
+  const footer = h('footer', 'stack', errors, h('div', 'actions', !isReport && cancel, submit));
   const form = h('form', 'stack', h('h2', {}, title), ...body, footer);
   const dialog = h('dialog', { className: isWide ? 'wide' : '', ariaLabel: title }, form);
 

@@ -3,9 +3,12 @@
 
 import { Conflict, put } from '../api/kv.js';
 import { shadowedBy } from '../api/v2.js';
-import { FORMATS, detectFormat, escapeBytes, isLossless, unescapeBytes } from '../lib/bytes.js';
+import {
+  FORMATS, detectFormat, escapeBytes, isBinary, isLossless, unescapeBytes,
+} from '../lib/bytes.js';
 import { field, fill, h, notice } from '../lib/dom.js';
 import { message } from '../lib/format.js';
+import { encryption, protobufObject } from '../lib/kubernetes.js';
 import { link } from '../lib/route.js';
 import { openDialog } from './dialog.js';
 import { diffBlock } from './value.js';
@@ -13,7 +16,8 @@ import { diffBlock } from './value.js';
 /** @import { Bytes, Format } from '../lib/bytes.js' */
 
 /** @param {Bytes} initialKey @param {import('../api/kv.js').Kv} [original] Absent for a new key. */
-export function openEditor(initialKey, original) {
+export async function openEditor(initialKey, original) {
+  if (original && isBinary(original.value) && !await confirmBinary(original.value)) return false;
   const name = h('input', {
     className: 'mono', value: escapeBytes(initialKey), required: true, spellcheck: false,
     readOnly: original !== undefined,
@@ -53,7 +57,8 @@ export function openEditor(initialKey, original) {
       const alert = notice('bad', h('strong', {}, error.message), ` ${advice}`);
       fill(conflict, alert, preview);
       renderPreview();
-      conflict.scrollIntoView({ block: 'nearest' });
+      // The differences of structured values are rendered asynchronously.
+      requestAnimationFrame(() => conflict.scrollIntoView({ block: 'nearest' }));
       return false;
     }
   }
@@ -66,6 +71,23 @@ export function openEditor(initialKey, original) {
     ],
     action: original ? 'Save' : 'Create',
     onSubmit, isDirty: value.isDirty, isWide: true,
+  });
+}
+
+/** @param {Bytes} value */
+function confirmBinary(value) {
+  let risk = 'This value is not text. The editor shows its bytes with escapes, and any change may '
+    + 'make it unreadable for the program that wrote it.';
+  if (encryption(value)) {
+    risk = 'Kubernetes encrypted this value. After any change, the API server cannot decrypt it, '
+      + 'and listing its resource fails. Use kubectl edit instead.';
+  } else if (protobufObject(value)) {
+    risk = 'This is a Kubernetes object in protobuf. A change can leave the API server unable to '
+      + 'decode it, or to list its resource. Use kubectl edit instead.';
+  }
+  return openDialog({
+    title: 'Edit a binary value?', body: [h('p', {}, risk)],
+    action: 'Edit anyway', isDangerous: true,
   });
 }
 

@@ -1,11 +1,14 @@
-// The live event feed. It keeps only the newest events, and only the start of each value.
+// The live event feed. It keeps only the newest events, and only a summary of each value.
 
 import { follow } from '../api/watch.js';
 import { escapeBytes, keyLabel, unescapeBytes } from '../lib/bytes.js';
 import { arrange, badge, button, emptyState, h, notice, patch } from '../lib/dom.js';
 import { message } from '../lib/format.js';
+import { arrowNavigation } from '../lib/keyboard.js';
+import { encryption, protobufObject } from '../lib/kubernetes.js';
 import { link } from '../lib/route.js';
 import { latestOnly, repeat } from '../lib/tasks.js';
+import { timeLookup } from './time.js';
 
 /** @import { Change } from '../api/watch.js' */
 
@@ -17,13 +20,15 @@ export function eventFeed(signal) {
   /** Newest first. @type {(Change & {row?: HTMLElement})[]} */
   let events = [];
   let isPaused = false;
+  const timeOf = timeLookup(signal);
   const list = h('ol', 'feed');
   const updateTabStop = arrowNavigation(list);
   const [errors, gap, placeholder] = [h('div'), h('div'), h('div')];
   const state = h('span', { role: 'status' });
   const render = repeat(() => {
     if (isPaused) return;
-    arrange(list, events.map(event => (event.row ??= eventRow(event))));
+    arrange(list, events.map(event =>
+      (event.row ??= eventRow(event, timeOf(event.key, event.revision)))));
     updateTabStop();
     patch(placeholder, !events.length && emptyState('No events', 'Changes will appear here.'));
   }, 1000, signal);
@@ -45,7 +50,7 @@ export function eventFeed(signal) {
     const added = changes.slice(-EVENTS_MAX)
       .filter(({ key, revision }) => !events.some(it => it.revision === revision && it.key === key))
       // A slice alone would keep the whole value in memory.
-      .map(change => ({ ...change, value: structuredClone(change.value.slice(0, PREVIEW_BYTES)) }));
+      .map(change => ({ ...change, value: structuredClone(summarize(change.value)) }));
     events = [...added.reverse(), ...events]
       .sort((a, b) => Number(b.revision - a.revision))
       .slice(0, EVENTS_MAX);
@@ -80,44 +85,23 @@ export function eventFeed(signal) {
     h('div', 'scroll', errors, gap, placeholder, list));
 }
 
-/**
- * Makes a list of links one tab stop, in which the arrow keys move. Call the result after the
- * list has changed.
- * @param {HTMLElement} list
- */
-function arrowNavigation(list) {
-  /** @type {EventTarget | null} */
-  let lastFocused = null;
-  const links = () => [...list.querySelectorAll('a')];
-  function updateTabStop() {
-    const all = links();
-    const stop = all.find(it => it === lastFocused) ?? all[0];
-    for (const it of all) it.tabIndex = it === stop ? 0 : -1;
-  }
-  list.addEventListener('focusin', event => {
-    lastFocused = event.target;
-    updateTabStop();
-  });
-  list.onkeydown = event => {
-    const all = links();
-    const at = all.findIndex(it => it === event.target);
-    const to = { ArrowUp: at - 1, ArrowDown: at + 1, Home: 0, End: all.length - 1 }[event.key];
-    if (to === undefined || event.altKey || event.ctrlKey || event.metaKey) return;
-    event.preventDefault();
-    all[to]?.focus();
-  };
-  return updateTabStop;
-}
-
 /** @param {bigint} version A key's version after the change; 0 for a deletion. */
 export function changeBadge(version) {
   if (version === 0n) return badge('Deleted', 'bad');
   return version === 1n ? badge('Created', 'good') : badge('Updated', 'info');
 }
 
-/** @param {Change} change */
-function eventRow({ key, value, version, revision }) {
+/** @param {import('../lib/bytes.js').Bytes} value */
+function summarize(value) {
+  if (encryption(value)) return 'Encrypted at rest';
+  const object = protobufObject(value);
+  if (object) return `${object.kind} ${object.name}`;
+  return escapeBytes(value.slice(0, PREVIEW_BYTES), '\n\t\\');
+}
+
+/** @param {Change} change Its value is a summary. @param {HTMLElement} time */
+function eventRow({ key, value, version, revision }, time) {
   return h('li', {}, h('a', { href: link('history', key), title: keyLabel(key) },
     changeBadge(version), h('span', 'name', keyLabel(key)), h('span', 'muted', `${revision}`),
-    value && h('span', 'name preview muted', escapeBytes(value, '\n\t\\'))));
+    value && h('span', 'name preview muted', value), time));
 }

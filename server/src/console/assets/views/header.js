@@ -2,8 +2,8 @@
 
 import { access } from '../api/access.js';
 import { badge, button, h, notice, patch } from '../lib/dom.js';
-import { plural } from '../lib/format.js';
-import { currentRoute } from '../lib/route.js';
+import { capitalize, plural } from '../lib/format.js';
+import { VIEWS, currentRoute } from '../lib/route.js';
 import { warnings } from './warnings.js';
 
 /** @import { Monitor } from '../api/cluster.js' */
@@ -12,8 +12,7 @@ const THEME_KEY = 'quorate-theme';
 
 /** @param {Monitor} monitor @param {() => void} signIn */
 export function pageHeader(monitor, signIn) {
-  const links = ['Cluster', 'Keys', 'History']
-    .map(name => h('a', { href: `#${name.toLowerCase()}` }, name));
+  const links = VIEWS.map(name => h('a', { href: `#${name}` }, capitalize(name)));
   const [state, account, banner] = [h('div', 'actions'), h('div', 'actions'), h('div', 'banner')];
   const bar = h('header', 'top',
     h('h1', {}, h('img', { src: 'icon.svg', alt: '', width: 24, height: 24 }), 'quorate'),

@@ -1,4 +1,4 @@
-// The History view: the event feed, and one key's versions with their differences.
+// The History view: the event feed, beside one key's versions or a directory's changes.
 
 import { canWrite } from '../api/access.js';
 import { versionAt } from '../api/history.js';
@@ -7,10 +7,12 @@ import { escapeBytes, unescapeBytes } from '../lib/bytes.js';
 import { button, emptyState, fill, h, notice, patch } from '../lib/dom.js';
 import { message } from '../lib/format.js';
 import { keyRange } from '../lib/ranges.js';
-import { link } from '../lib/route.js';
+import { currentRoute, link } from '../lib/route.js';
 import { latestOnly, repeat } from '../lib/tasks.js';
+import { directoryHistory } from './changes.js';
 import { confirmRestore } from './confirm.js';
 import { changeBadge, eventFeed } from './feed.js';
+import { timeLookup } from './time.js';
 import { diffBlock, valueBlock } from './value.js';
 
 /** @import { Version } from '../api/history.js' */
@@ -20,7 +22,8 @@ const PAGE_VERSIONS = 10;
 /** @param {AbortSignal} signal @returns {import('../lib/route.js').View} */
 export function historyView(signal) {
   const input = h('input', {
-    className: 'mono', placeholder: 'Key', ariaLabel: 'Key', required: true, spellcheck: false,
+    className: 'mono', placeholder: 'Key, or a directory ending in /', ariaLabel: 'Key',
+    required: true, spellcheck: false,
   });
   const open = h('a', 'button', 'Open key');
   const form = h('form', 'toolbar', input, h('button', {}, 'Show history'), open);
@@ -29,8 +32,9 @@ export function historyView(signal) {
   form.onsubmit = event => {
     event.preventDefault();
     const key = unescapeBytes(input.value);
-    if (location.hash === link('history', key)) show(key, 0n);
-    else location.hash = link('history', key);
+    const { target } = currentRoute();
+    if (key === target.key) select(target);
+    else location.hash = link('history', key, key.endsWith('/'));
   };
 
   /** @param {string} key @param {bigint} from */
@@ -41,15 +45,20 @@ export function historyView(signal) {
     else fill(body, emptyState('No key selected', 'Select an event, or enter a key above.'));
   }
 
+  /** @param {import('../lib/route.js').Target} target */
+  function select({ key, isDirectory }) {
+    input.value = escapeBytes(key);
+    open.href = link('keys', key, isDirectory);
+    open.textContent = isDirectory ? 'Open directory' : 'Open key';
+    open.hidden = !key;
+    if (key && isDirectory) fill(body, ...directoryHistory(key, pageSignal()));
+    else show(key, 0n);
+  }
+
   return {
     element: h('div', 'split',
       eventFeed(signal), h('section', { className: 'card', ariaLabel: 'Versions' }, form, body)),
-    select({ key }) {
-      input.value = escapeBytes(key);
-      open.href = link('keys', key);
-      open.hidden = !key;
-      show(key, 0n);
-    },
+    select,
   };
 }
 
@@ -61,6 +70,7 @@ function versionPage(key, from, goTo, signal) {
   const latest = () => button('Show latest', () => goTo(0n), 'quiet');
   const top = h('div', {}, from > 0n && latest());
   const list = h('div', 'stack');
+  const timeOf = timeLookup(signal);
   const end = h('div', 'muted', 'Loading…');
   /** @param {unknown} error */
   const failure = error =>
@@ -77,7 +87,7 @@ function versionPage(key, from, goTo, signal) {
     return h('article', { ariaLabel: `Revision ${revision}` },
       h('header', {},
         h('h3', {}, `Revision ${revision} `, changeBadge(kv?.version ?? 0n)),
-        kv && h('span', 'muted', `Version ${kv.version}`),
+        kv && h('span', 'muted', `Version ${kv.version}`), timeOf(key, revision),
         kv && !isNewest && canWrite(keyRange(key)) && button('Restore', restore)),
       kv && previous && diffBlock(previous.value, kv.value),
       kv && (previous

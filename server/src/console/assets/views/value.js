@@ -1,9 +1,11 @@
 // Renders values and their differences, within size limits that keep the page responsive.
 
+import { readableForm } from '../api/readable.js';
 import { FORMATS, boundary, detectFormat, label, toArray } from '../lib/bytes.js';
 import { commonEnds, diff } from '../lib/diff.js';
-import { button, h } from '../lib/dom.js';
-import { plural, size } from '../lib/format.js';
+import { badge, button, fill, h, notice } from '../lib/dom.js';
+import { message, plural, size } from '../lib/format.js';
+import { encryption } from '../lib/kubernetes.js';
 
 /** @import { Bytes } from '../lib/bytes.js' */
 
@@ -12,15 +14,46 @@ const DIFF_ROWS_MAX = 400;
 const SPAN_LENGTH_MAX = 400;
 const CONTEXT_LINES = 2;
 
-/** @param {Bytes} value */
+/** Shows the readable form if there is one, with a switch to the bytes. @param {Bytes} value */
 export function valueBlock(value) {
-  const format = FORMATS[detectFormat(value)];
-  const cut = value.length > PREVIEW_BYTES ? ` · showing the first ${size(PREVIEW_BYTES)}` : '';
+  const readable = readableForm(value);
+  const [caption, text, warning] = [h('span', 'muted'), h('pre', { tabIndex: 0 }), h('div')];
+  let isRaw = !readable;
+  const toggle = button('', () => {
+    isRaw = !isRaw;
+    render();
+  }, 'quiet');
+
+  /** @param {Bytes} bytes @param {string} [name] */
+  function show(bytes, name) {
+    const format = FORMATS[detectFormat(bytes)];
+    const cut = bytes.length > PREVIEW_BYTES ? ` · showing the first ${size(PREVIEW_BYTES)}` : '';
+    fill(caption, `${name ?? format.name} · ${size(value.length)}${cut}`);
+    fill(text, format.show(bytes.slice(0, boundary(bytes, PREVIEW_BYTES, -1))));
+  }
+
+  function render() {
+    toggle.textContent = isRaw ? 'Formatted' : 'Raw';
+    fill(warning);
+    if (isRaw || !readable) return show(value);
+    fill(text, 'Loading…');
+    readable.text().then(bytes => isRaw || show(bytes, readable.format), error => {
+      isRaw = true;
+      render();
+      fill(warning, notice('warn', message(error)));
+    });
+  }
+
+  render();
+  const [object, cipher] = [readable?.object, encryption(value)];
   return h('div', 'value',
     h('header', {},
-      h('span', 'muted', `${format.name} · ${size(value.length)}${cut}`),
-      button('Download', () => download(value), 'quiet')),
-    h('pre', { tabIndex: 0 }, format.show(value.slice(0, boundary(value, PREVIEW_BYTES, -1)))));
+      caption, readable && toggle, button('Download', () => download(value), 'quiet')),
+    object && h('p', 'object', badge(object.kind, 'info'), ' ', h('strong', 'mono', object.name)),
+    cipher && notice('info', h('strong', {}, 'Encrypted at rest.'),
+      ` Kubernetes used the provider ${cipher.provider} and the key ${cipher.key}. `,
+      'Read the object with kubectl.'),
+    warning, text);
 }
 
 /** @param {Bytes} value */
@@ -31,11 +64,26 @@ function download(value) {
   setTimeout(() => URL.revokeObjectURL(href), 10_000);
 }
 
-/** @param {Bytes} before @param {Bytes} after */
-export function diffBlock(before, after) {
+/** Compares the readable forms if they differ, or else the bytes. @param {Bytes[]} values */
+export function diffBlock(...values) {
+  const [before, after] = values;
   if (before === after) return h('p', 'muted', 'The values are identical.');
-  const [a, b] = [before, after].map(value => (value ? value.split('\n') : []));
   const block = h('div', { className: 'diff', tabIndex: 0 });
+  const forms = values.map(readableForm);
+  if (values.every((value, at) => !value || forms[at])) {
+    Promise.all(forms.map(form => form?.text() ?? '')).catch(() => values)
+      .then(([a, b]) => (a === b ? fillDiff(block, before, after) : fillDiff(block, a, b)));
+  } else if (values.every(value => !value || encryption(value))) {
+    block.append(h('div', 'muted', 'Encrypted at rest, so the differences cannot be shown.'));
+  } else {
+    fillDiff(block, before, after);
+  }
+  return block;
+}
+
+/** @param {HTMLElement} block @param {Bytes} before @param {Bytes} after */
+function fillDiff(block, before, after) {
+  const [a, b] = [before, after].map(value => (value ? value.split('\n') : []));
   let count = 0;
   for (const row of diffRows(a, b)) {
     if (++count > DIFF_ROWS_MAX) {
@@ -44,7 +92,6 @@ export function diffBlock(before, after) {
     }
     block.append(row);
   }
-  return block;
 }
 
 /** @param {Bytes[]} before @param {Bytes[]} after */

@@ -1,0 +1,37 @@
+// The panel that describes the selected item, and the links and tables in it.
+
+import { keyLabel } from '../lib/bytes.js';
+import { h, notice, patch } from '../lib/dom.js';
+import { message } from '../lib/format.js';
+import { link } from '../lib/route.js';
+import { repeat } from '../lib/tasks.js';
+
+/** @import { Child } from '../lib/dom.js' */
+
+/**
+ * Loads the body now and periodically. After an error, it keeps the last content.
+ * @param {string} key @param {Child[]} actions
+ * @param {(body: HTMLElement) => Promise<void>} load @param {AbortSignal} signal
+ */
+export function panel(key, actions, load, signal) {
+  const [errors, body] = [h('div'), h('div', 'stack')];
+  /** @param {unknown} error */
+  const report = error => patch(errors, notice('warn', message(error)));
+  const refresh = repeat(() => load(body).then(() => patch(errors), report), 5000, signal);
+  const header = h('header', {}, h('h2', 'mono', keyLabel(key)), ...actions);
+  return { children: [header, h('div', 'scroll padded stack', errors, body)], refresh, report };
+}
+
+/** @param {string} view @param {import('../lib/bytes.js').Bytes} name */
+export const nameLink = (view, name) =>
+  h('a', { className: 'mono', href: link(view, name) }, keyLabel(name));
+
+/** @param {bigint} id */
+export const leaseLink = id => nameLink('leases', id.toString(16));
+
+/** @param {Child[]} cells */
+export const row = (...cells) => h('tr', {}, ...cells.map(cell => h('td', {}, cell)));
+
+/** @param {string[]} columns @param {HTMLElement} body */
+export const table = (columns, body) => h('table', 'boxed',
+  h('thead', {}, h('tr', {}, ...columns.map(name => h('th', { scope: 'col' }, name)))), body);
