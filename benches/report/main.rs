@@ -4,6 +4,7 @@
 //! its part of the page unchanged, and the others still run.
 #![allow(clippy::print_stdout, reason = "benchmarks print their results")]
 
+mod backup;
 mod chart;
 mod contender;
 mod events;
@@ -80,6 +81,7 @@ fn update(section: Section, name: &str, settings: &Settings) -> io::Result<()> {
         Section::Watchers => scaling::watchers,
         Section::Memory => v2::memory,
         Section::Keys => scaling::keys,
+        Section::Backup => backup::run,
     };
     page::update(settings, name, || measure(settings))
 }

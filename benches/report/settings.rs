@@ -32,6 +32,8 @@ pub(crate) enum Section {
     Memory,
     /// Cost by number of keys, and restart time
     Keys,
+    /// Lag and cost of a continuous backup at 2,000 writes a second
+    Backup,
 }
 
 /// Measures quorate beside etcd, and regenerates the tables and charts of the manual

@@ -308,15 +308,7 @@ pub fn quorate_binary() -> io::Result<PathBuf> {
     }
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let built = Command::new(cargo)
-        .args([
-            "build",
-            "--release",
-            "--quiet",
-            "-p",
-            "quorate",
-            "--bin",
-            "quorate",
-        ])
+        .args(["build", "--release", "--quiet", "-p", "quorate", "--bins"])
         .status()?;
     if !built.success() {
         return Err(io::Error::other("the server does not build"));

@@ -115,4 +115,7 @@ pub struct ExtendedOptions {
     /// On a current-thread runtime, requests and peer messages then cross no thread boundary. That
     /// runtime must keep running until the member has stopped, and its tasks must not block.
     pub drive_on_runtime: bool,
+    /// The most disk space for the log that is retained while a continuous backup runs, by default
+    /// 1 GiB.
+    pub backup_log_bytes: Option<u64>,
 }

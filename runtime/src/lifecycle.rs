@@ -29,6 +29,7 @@ use crate::mailbox::{Mail, Shared};
 use crate::metrics::Metrics;
 use crate::node::Node;
 use crate::snapshot::{Incoming, Snapshots};
+use crate::storage::backup_log::BackupLog;
 use crate::storage::directory::DataDir;
 use crate::storage::files::DiskSpace;
 use crate::storage::format_gate::FormatGate;
@@ -191,6 +192,13 @@ fn live(
     };
     let (changes, member_changes) = watch::channel(());
     let recovered_auth = RecoveredAuth::new(&start.opening.store, &start.opening.entries);
+    let backup_log = BackupLog::open(
+        data_dir.backup_log(),
+        start.opening.birth.cluster_id(),
+        extended.backup_log_bytes,
+        data_dir.space(),
+    );
+    metrics.register(|registry| backup_log.register_metrics(registry));
     let shared = Arc::new(Shared {
         inbox: Arc::clone(inbox),
         id: start.opening.node,
@@ -214,6 +222,7 @@ fn live(
         transfer_timeout: 2 * options.core.election_timeout,
         format_gate: FormatGate::new((*data_dir).clone()),
         purge_error: ArcSwapOption::empty(),
+        backup_log,
         data_dir: options.data_dir.clone(),
         last_write_before_start,
     });

@@ -15,8 +15,8 @@
 //! | `backup_stream` | Sends a backup for either front end |
 //! | `peer_probe` | Finds out which peers are down while there is no leader |
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
+//! | `backup` | Backup files, continuous backups, JSON exports and etcd's data directory |
 //! | [`http`], [`tls`] | Listeners, bodies, the HTTP client; certificates |
-//! | `backup` | Backup files, JSON exports and etcd's data directory |
 //! | `proto` | Generated protobuf messages |
 //! | [`telemetry`], [`config`], [`net`] | Logs and metrics; flags; sockets and DNS |
 //!

@@ -590,6 +590,7 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.auto_compaction = options.extended().v3.auto_compaction;
     extended.reserve_first_indexes = true;
     extended.steps_aside = true;
+    extended.backup_log_bytes = Some(options.extended().backup_log_bytes);
     extended.drive_on_runtime = options.worker_threads == 1
         && Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
     extended

@@ -149,6 +149,10 @@ impl Membership {
         self.secret
     }
 
+    pub(crate) const fn forget_secret(&mut self) {
+        self.secret = None;
+    }
+
     /// Voters and learners. A member that has not started is a learner.
     #[must_use]
     pub const fn configuration(&self) -> &Configuration {

@@ -4,6 +4,7 @@
 //! watch history and the results kept for retried requests.
 
 mod export;
+mod image;
 mod recovery;
 
 use alloc::collections::BTreeMap;

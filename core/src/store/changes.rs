@@ -184,7 +184,7 @@ impl Store {
     }
 
     /// All rows except the events of closed slices.
-    fn rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
+    pub(super) fn rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
         let once = [
             (RowKey::Head, Row::Head(Arc::new(self.head(hash)))),
             (RowKey::Settings, Row::Settings(self.settings.clone())),

@@ -110,7 +110,7 @@ impl Store {
             .change(RowKey::Configuration, Some(old), Some(new));
     }
 
-    fn replace_cluster(&mut self, new: ClusterRow) {
+    pub(super) fn replace_cluster(&mut self, new: ClusterRow) {
         if new != self.cluster {
             self.tracker
                 .change(ClusterRow::key(), self.cluster.row(), new.row());

@@ -1,5 +1,6 @@
 //! The event loop that owns the replica: feeds it the inbox and dispatches its outputs.
 
+mod backup_log;
 mod diagnostics;
 mod event_loop;
 mod fitness;
@@ -76,6 +77,7 @@ pub(crate) struct Driver {
     recent_hashes: VecDeque<(Index, u128)>,
     hashes: hash_check::HashCheckState,
     times: times::TimesState,
+    backup_cursor: backup_log::Cursor,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
     /// The known leader, and when it last changed.
@@ -105,6 +107,7 @@ impl Driver {
             fitness: fitness::Logged::default(),
             recent_hashes: VecDeque::new(),
             hashes: hash_check::HashCheckState::new(shared.id),
+            backup_cursor: backup_log::Cursor::new(&replica),
             fault_log: LogThrottle::new(1, FAULT_PAUSE),
             quota_log: LogThrottle::new(1, store::QUOTA_WARNING_INTERVAL),
             leader: (None, clock.now()),
@@ -144,6 +147,7 @@ impl Driver {
         self.check_membership();
         self.record_hash();
         self.record_times(now);
+        self.retain_applied(now);
         self.step_hash_check(now);
         self.watch_leader(now);
         self.report_rollback();
@@ -407,6 +411,7 @@ impl Driver {
                 assert!(self.checkpoint.is_none(), "two checkpoints in flight");
                 self.checkpoint = Some((now, now + self.checkpoint_patience));
                 self.report_row_bytes();
+                self.retain_applied(now);
                 self.workers.checkpoint(changes);
             }
             Output::PurgeLog { index, below } => {

@@ -26,6 +26,7 @@ use crate::error::Fatal;
 use crate::metrics::Metrics;
 use crate::status::diagnostics::Diagnostics;
 use crate::status::view::View;
+use crate::storage::backup_log::BackupLog;
 use crate::storage::format_gate::FormatGate;
 use crate::storage::snapshot_source::SnapshotSource;
 use crate::transport::Arrival;
@@ -63,6 +64,7 @@ pub(crate) struct Shared {
     pub(crate) format_gate: FormatGate,
     /// Why the checkpoint thread's last attempt at a purge failed, until one succeeds.
     pub(crate) purge_error: ArcSwapOption<String>,
+    pub(crate) backup_log: BackupLog,
     pub(crate) data_dir: PathBuf,
     /// When the previous run last wrote the WAL.
     pub(crate) last_write_before_start: std::time::SystemTime,

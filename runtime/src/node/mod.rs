@@ -1,6 +1,7 @@
 //! The public handle for sending requests to a member.
 
 mod auth_turn;
+pub(crate) mod backup_log;
 mod cluster;
 mod hash_check;
 pub(crate) mod history;

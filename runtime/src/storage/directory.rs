@@ -68,6 +68,7 @@ const TABLES: &str = "tables.";
 const RESERVE: &str = "reserve";
 const INCOMING: &str = "incoming";
 const FIXTURES: &str = "fixtures";
+const BACKUP_LOG: &str = "backup-log";
 
 /// Created by the file system at the root of a volume, and left alone.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -107,6 +108,11 @@ impl Layout {
     /// The directory for the history slices of an incoming snapshot.
     pub(crate) fn incoming(&self) -> PathBuf {
         self.path.join(INCOMING)
+    }
+
+    /// The directory of the log that is retained for a continuous backup.
+    pub(crate) fn backup_log(&self) -> PathBuf {
+        self.path.join(BACKUP_LOG)
     }
 
     /// The file that reserves disk space.
@@ -489,7 +495,7 @@ fn is_empty_directory(path: &Path) -> bool {
 fn is_ours(name: &str) -> bool {
     let known = [
         LOCK, VERSION, FORMATTING, IDENTITY, BOOTSTRAP, TICKET, FORCE_NEW, FORCED, CURRENT, WAL,
-        HISTORY, RESERVE, INCOMING, FIXTURES, RESTORED, TIMES, PURGED,
+        HISTORY, RESERVE, INCOMING, FIXTURES, RESTORED, TIMES, PURGED, BACKUP_LOG,
     ];
     let name = name.strip_suffix(".new").unwrap_or(name);
     let generation = name.trim_end_matches(".damaged").strip_prefix(TABLES);

@@ -1,5 +1,6 @@
 //! The data directory and the files in it. Everything here blocks on disk I/O.
 
+pub(crate) mod backup_log;
 pub(crate) mod directory;
 pub(crate) mod enrollment;
 pub(crate) mod files;
@@ -7,6 +8,7 @@ pub(crate) mod force_new;
 pub(crate) mod format_gate;
 pub(crate) mod history;
 pub(crate) mod local_state;
+pub(crate) mod log_batch;
 mod prefill;
 pub(crate) mod recovery;
 pub(crate) mod reserve;

@@ -6,6 +6,7 @@ use std::fs;
 use std::mem;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use quorate_core::replica::Input;
@@ -135,6 +136,7 @@ impl Checkpointer {
                     CheckpointMail::Free(garbage) => drop(garbage),
                 }
             }
+            self.flush_backup_log(false);
             self.advance_purge();
             self.serve_holds();
             self.reclaim();
@@ -149,6 +151,12 @@ impl Checkpointer {
                 let _ = self.driver.inbox.send(Mail::Held { to, source });
             }
         }
+    }
+
+    fn flush_backup_log(&self, syncs: bool) {
+        let is_full = self.driver.space.is_full.load(Ordering::Relaxed);
+        let is_short = is_full || self.reclaimer.policy.is_under_pressure();
+        self.driver.backup_log.flush(is_short, syncs);
     }
 
     /// Frees disk space if it is low: first history, then the dead rows in the tables.
@@ -222,6 +230,8 @@ impl Checkpointer {
     }
 
     fn checkpoint(&mut self, changes: Changes) {
+        // After the checkpoint, a restart would not apply its entries again.
+        self.flush_backup_log(true);
         let input = match self.write(&changes) {
             Ok(()) => {
                 self.summary = Summary::from(&changes);

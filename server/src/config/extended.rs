@@ -40,6 +40,7 @@ pub struct Extended {
     pub http3: bool,
     /// The file that records every write, if any.
     pub audit_log_file: Option<PathBuf>,
+    pub(crate) backup_log_bytes: u64,
     pub(crate) logs: LogOptions,
     pub(crate) hash_check: HashCheckOptions,
     pub(crate) http2: Http2Options,
@@ -71,6 +72,7 @@ impl Extended {
             enable_ui: flags.is_on("enable-ui"),
             http3: flags.is_on("http3"),
             audit_log_file: flags.path("audit-log-file"),
+            backup_log_bytes: flags.read("backup-log-bytes", values::bytes)?,
             logs: LogOptions::check(flags, warnings)?,
             hash_check: HashCheckOptions::check(flags, warnings)?,
             http2: Http2Options::check(flags)?,

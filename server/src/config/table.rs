@@ -296,6 +296,8 @@ const STORAGE: &[Flag] = &[
     flag(Own, "log-retention-bytes", "BYTES", "128MiB",
         "Checkpointed log kept in memory for lagging followers; a follower further behind \
          receives a snapshot."),
+    flag(Own, "backup-log-bytes", "BYTES", "1GiB",
+        "Log kept on disk while a continuous backup runs, so that it can resume without a gap."),
     flag(Own, "wal-segment-bytes", "BYTES", "16MiB",
         "Size of each preallocated write-ahead log segment."),
     flag(Own, "disk-reserve-bytes", "BYTES", "64MiB",

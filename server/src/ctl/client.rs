@@ -157,7 +157,7 @@ impl Client {
     }
 
     /// Whether `url` is unencrypted although the user gave only https endpoints.
-    fn is_downgrade(&self, url: &str) -> bool {
+    pub(crate) fn is_downgrade(&self, url: &str) -> bool {
         !url.starts_with("https:") && self.seeds.iter().all(|seed| seed.starts_with("https:"))
     }
 
@@ -264,6 +264,23 @@ impl Client {
 
     /// Sends a request to one endpoint, once.
     pub(crate) async fn send_to(&self, url: &str, request: Request) -> Result<Response> {
+        self.read(self.begin_at(url, request).await?).await
+    }
+
+    /// Like [`Client::open`], for one endpoint and one attempt.
+    pub(crate) async fn open_at(
+        &self,
+        url: &str,
+        request: Request,
+    ) -> Result<http::Response<ResponseBody>> {
+        let response = self.begin_at(url, request).await?;
+        if !response.status().is_success() {
+            return Err(self.read(response).await?.error());
+        }
+        Ok(response)
+    }
+
+    async fn begin_at(&self, url: &str, request: Request) -> Result<http::Response<ResponseBody>> {
         if self.options.debug {
             errln!("cURL Command: {}", request.curl(url));
         }
@@ -275,7 +292,7 @@ impl Client {
         };
         let outgoing = request.into_outgoing(headers)?.with_timeout(limit);
         let response = self.failover.send_to(&url.into(), &outgoing).await;
-        self.read(response.map_err(Error::unavailable)?).await
+        response.map_err(Error::unavailable)
     }
 
     /// Starts a streaming watch, unless the servers are etcd, which has only long polls.

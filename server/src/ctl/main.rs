@@ -6,6 +6,7 @@
 
 mod atomic_file;
 mod auth;
+mod backup;
 mod bench;
 mod client;
 mod dev;
@@ -109,6 +110,8 @@ enum Command {
     Snapshot(snapshot::Command),
     /// Erase overwritten and deleted values from every member's memory and disk
     Purge(purge::Purge),
+    /// Run, list and verify a continuous backup
+    Backup(Box<backup::Backup>),
     /// Write a subtree as JSON
     Export(export::Export),
     /// Import keys from a JSON file, a running etcd or etcd's data directory
@@ -119,11 +122,6 @@ enum Command {
     Dev(dev::Dev),
     /// Print a shell completion script
     Completion { shell: clap_complete::Shell },
-    #[command(hide = true)]
-    Backup {
-        #[arg(allow_hyphen_values = true)]
-        _arguments: Vec<String>,
-    },
 }
 
 impl Command {
@@ -186,9 +184,7 @@ impl Command {
                 outln!("{}", String::from_utf8_lossy(&script).trim_end());
                 Ok(())
             }
-            Self::Backup { .. } => Err(Error::new(
-                "backups are taken from a running cluster: use `quoratectl snapshot save FILE`",
-            )),
+            Self::Backup(command) => command.run(options).await,
         }
     }
 }

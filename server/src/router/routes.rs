@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Request, StatusCode, Version, header};
 
-use crate::admin::{backup, debug, health, history, metrics, purge, status};
+use crate::admin::{backup, backup_log, debug, health, history, metrics, purge, status};
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
@@ -136,6 +136,12 @@ impl App {
                 .await
                 .unwrap_or_else(|it| it.reply()),
             b"/admin/revision" => Box::pin(history::revision(self, head))
+                .await
+                .unwrap_or_else(|it| it.reply()),
+            b"/admin/backup/image" => Box::pin(backup_log::image(self, head))
+                .await
+                .unwrap_or_else(|it| it.reply()),
+            b"/admin/log" => Box::pin(backup_log::log(self, head))
                 .await
                 .unwrap_or_else(|it| it.reply()),
             b"/admin/index" => backup::advance_index(self, head, body)

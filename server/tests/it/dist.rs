@@ -7,6 +7,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::support::authority::Authority;
+use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
 use crate::v3::post;
@@ -122,6 +123,8 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
                 .await,
         );
     }
+
+    members.push(Runner::start(&cluster, "--to archive").scrape());
 
     let dashboard: Value = serde_json::from_str(&read("dashboard.json")).expect("JSON");
     let rules: Value = serde_norway::from_str(&read("alerts.yaml")).expect("YAML");

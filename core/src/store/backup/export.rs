@@ -10,7 +10,7 @@ use crate::store::v3::{KeyRange, KeyValue};
 use crate::store::{Auth, Path, Role, Row, RowKey, Snapshot, User, Value};
 
 /// Omitted, so that a backup file cannot be used to forge tokens.
-const TOKEN_SECRET: &[u8] = b"/token-secret";
+pub(super) const TOKEN_SECRET: &[u8] = b"/token-secret";
 
 impl Snapshot {
     /// The records of a backup of this state, in order.

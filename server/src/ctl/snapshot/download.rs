@@ -43,9 +43,7 @@ async fn open(client: &Client, request: Request) -> Result<Download> {
             age: (response.headers().get(AGE_MS))
                 .and_then(|age| age.to_str().ok()?.parse().ok())
                 .map(Duration::from_millis),
-            body: response.into_body(),
-            unread: Bytes::new(),
-            copy: None,
+            ..Download::new(response.into_body())
         }),
         Err(error) if error.is_transient() => Err(error),
         Err(error) => Err(Error::new(format!(
@@ -56,6 +54,15 @@ async fn open(client: &Client, request: Request) -> Result<Download> {
 }
 
 impl Download {
+    pub(crate) const fn new(body: ResponseBody) -> Self {
+        Self {
+            age: None,
+            body,
+            unread: Bytes::new(),
+            copy: None,
+        }
+    }
+
     /// Also writes everything that is read to `file`.
     pub(super) fn copy_to(self, file: File) -> Self {
         Self {

@@ -27,7 +27,7 @@ pub(crate) enum Command {
         write_out: Option<String>,
     },
     /// Create the data directory of one member of a new cluster from a backup or an etcd snapshot
-    Restore(restore::Restore),
+    Restore(Box<restore::Restore>),
     /// Convert a backup to an etcd snapshot, or the reverse
     Convert(convert::Convert),
 }
@@ -41,7 +41,7 @@ impl Command {
                 Summary::of_input(&input)?.print(json);
                 Ok(())
             }
-            Self::Restore(restore) => restore.run(options),
+            Self::Restore(restore) => restore.run(options).await,
             Self::Convert(convert) => convert.run(options),
         }
     }

@@ -1,27 +1,43 @@
 //! `snapshot restore`: creates one member's data directory from a backup.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, value_parser};
+use quorate::backup::archive::Point;
 use quorate::backup::format::Contents;
 use quorate::config::{self, Invocation};
 use quorate_core::store::backup::safe_index;
 use quorate_runtime::RestoreOptions;
 use serde_json::json;
 
-use super::input::{Input, InputFile};
+use super::input::Input;
 use super::stdin;
 use super::summary::Summary;
+use crate::backup::location::ReadOptions;
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::{self, errln, outln};
 
 #[derive(Args)]
 pub(crate) struct Restore {
+    /// A quorate backup or an etcd snapshot
+    #[arg(value_name = "FILE", required_unless_present = "from")]
+    #[arg(conflicts_with_all = ["from", "at", "identity", "timeline"])]
+    file: Option<PathBuf>,
+    /// Accept a copy of etcd's member/snap/db, which has no checksum. One that is present is
+    /// always verified
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// Restore from this continuous backup instead: s3://BUCKET/PREFIX or a directory
+    #[arg(long, value_name = "URL", requires = "at")]
+    from: Option<String>,
+    /// A revision, a time such as 2026-03-01T14:30:00Z, index:N for a v2 index, or latest
+    #[arg(long, value_name = "POINT", requires = "from")]
+    at: Option<Point>,
     #[command(flatten)]
-    input: InputFile,
+    read: ReadOptions,
     /// The directory to create; it must be empty or missing [default: NAME.quorate]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -51,7 +67,7 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    pub(crate) fn run(mut self, options: &Options) -> Result<()> {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
         let mut restore = RestoreOptions::default();
         restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
         restore.token = self.initial_cluster_token.clone();
@@ -63,12 +79,18 @@ impl Restore {
             .clone()
             .unwrap_or_else(|| format!("{}.quorate", self.name).into());
 
-        let is_stdin = self.input.file.as_os_str() == "-";
-        let spooled = is_stdin.then(|| stdin::spool(&data_dir)).transpose()?;
-        if let Some(file) = &spooled {
-            self.input.file = file.path().to_owned();
-        }
-        let (contents, checksum) = self.read()?;
+        let source = self.file.clone().or(self.from.clone().map(PathBuf::from));
+        let source = source.unwrap_or_default();
+        let spooled = match self.from.as_ref().zip(self.at) {
+            Some((url, point)) => {
+                let file = stdin::temporary_file(&data_dir)?;
+                self.read.extract(url, point, file.reopen()?).await?;
+                Some(file)
+            }
+            None if source.as_os_str() == "-" => Some(stdin::spool(&data_dir)?),
+            None => None,
+        };
+        let (contents, checksum) = self.read(spooled.as_ref().map_or(&source, |it| it.path()))?;
         let header = contents.header;
         let index = match self.bump_revision {
             Some(bump) => header.index.saturating_add(bump),
@@ -85,12 +107,8 @@ impl Restore {
         restore.checksum = checksum;
         let records =
             output::count_progress("Restoring", Some(header.keys)).wrap_iter(contents.records);
-        quorate_runtime::restore(&data_dir, restore, records).map_err(|error| {
-            Error::new(format!(
-                "cannot restore {}: {error}",
-                self.input.file.display()
-            ))
-        })?;
+        quorate_runtime::restore(&data_dir, restore, records)
+            .map_err(|error| Error::new(format!("cannot restore {}: {error}", source.display())))?;
 
         let (keys, data_dir) = (header.keys, data_dir.to_string_lossy());
         if options.is_json() {
@@ -102,15 +120,14 @@ impl Restore {
     }
 
     /// Verifies the file, and returns its contents and its checksum.
-    fn read(&self) -> Result<(Contents, String)> {
-        let path = &self.input.file;
+    fn read(&self, path: &Path) -> Result<(Contents, String)> {
         if path.exists() && !path.is_file() {
             return Err(Error::new(format!(
                 "{} is not a regular file; a restore reads the backup twice",
                 path.display()
             )));
         }
-        let mut reader = match self.input.open()? {
+        let mut reader = match Input::open(path, !self.skip_hash_check)? {
             Input::Etcd(snapshot) => return Ok((snapshot.contents, snapshot.checksum)),
             Input::Backup(reader) => reader,
         };

@@ -1,4 +1,4 @@
-//! Stores a backup from standard input in a temporary file, because a restore reads it twice.
+//! Temporary files for backups that are not regular files, because a restore reads its input twice.
 
 use std::io;
 use std::path::{self, Path};
@@ -6,15 +6,22 @@ use std::time::UNIX_EPOCH;
 
 use tempfile::{Builder, NamedTempFile};
 
+use crate::atomic_file::in_file;
 use crate::error::{Error, Result};
 
 /// Puts the file next to `data_dir`: in a container, that may be the only writable volume.
-pub(super) fn spool(data_dir: &Path) -> Result<NamedTempFile> {
+pub(super) fn temporary_file(data_dir: &Path) -> Result<NamedTempFile> {
     let data_dir = path::absolute(data_dir)?;
     let parent = data_dir.ancestors().skip(1).find(|it| it.is_dir());
     let parent = parent.unwrap_or(&data_dir);
+    let file = Builder::new().prefix("restore-").tempfile_in(parent);
+    file.map_err(in_file(parent))
+}
+
+pub(super) fn spool(data_dir: &Path) -> Result<NamedTempFile> {
+    let mut file = temporary_file(data_dir)?;
+    let path = file.path().to_owned();
     let copy = || {
-        let mut file = Builder::new().prefix("stdin-").tempfile_in(parent)?;
         io::copy(&mut io::stdin().lock(), file.as_file_mut())?;
         // An etcd snapshot's age is that of its file. Assuming the worst keeps the new index above
         // all writes since then.
@@ -24,7 +31,7 @@ pub(super) fn spool(data_dir: &Path) -> Result<NamedTempFile> {
     copy().map_err(|error: io::Error| {
         Error::new(format!(
             "cannot store standard input in {}: {error}",
-            parent.display()
+            path.display()
         ))
     })
 }

@@ -30,7 +30,7 @@ pub(super) enum Command {
     /// Verify a snapshot, and show its hash, revision, number of keys and size
     Status(InputFile),
     /// Create the data directory of one member of a new quorate cluster
-    Restore(Restore),
+    Restore(Box<Restore>),
 }
 
 impl Command {
@@ -50,7 +50,7 @@ impl Command {
                 context.printer.require(&[Format::Fields, Format::Table])?;
                 print(context.printer, &Summary::of_input(&input)?);
             }
-            Self::Restore(restore) => restore.run(&context.options)?,
+            Self::Restore(restore) => restore.run(&context.options).await?,
         }
         Ok(())
     }

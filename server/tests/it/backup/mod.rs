@@ -1,6 +1,7 @@
 //! Backup, restore, import and export, through `quoratectl` and server processes.
 
 mod access;
+mod continuous;
 mod etcd;
 mod etcd_v3;
 mod follow;

@@ -386,7 +386,7 @@ impl Drop for Cluster {
 }
 
 /// A port on 127.0.0.1 that is free for TCP and UDP, and that no other test has received.
-fn free_port() -> SocketAddr {
+pub(crate) fn free_port() -> SocketAddr {
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     loop {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");

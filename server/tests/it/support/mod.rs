@@ -1,6 +1,7 @@
 //! Servers, clusters and clients that the tests share.
 
 pub(crate) mod authority;
+pub(crate) mod backup;
 pub(crate) mod blocking;
 pub(crate) mod caller;
 pub(crate) mod client;

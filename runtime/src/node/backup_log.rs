@@ -1,0 +1,114 @@
+//! What a continuous backup reads from a member: a copy of the store, and the entries after it.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quorate_core::raft::Entry;
+use quorate_core::store::Store;
+use quorate_core::{Duration, Index, Instant, Replica, RequestError};
+use tokio::task::spawn_blocking;
+
+use super::Node;
+use crate::storage::log_batch::{LogBatch, LogPosition};
+
+/// The most entries, and the most bytes, that one request takes from the Raft log in memory.
+const RECENT_ENTRIES_MAX: u64 = 32_768;
+const RECENT_BYTES_MAX: usize = 32 << 20;
+
+/// The result of [`Node::backup_log`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct LogPage {
+    /// Encoded [`LogBatch`]es, of which the first may begin with earlier entries. `None` if this
+    /// member no longer has the next entry.
+    pub frames: Option<Vec<u8>>,
+    /// The last entry that this member had applied.
+    pub applied: LogPosition,
+}
+
+impl Node {
+    /// Makes this member retain the entries that it applies during the next 24 hours, within
+    /// [`backup_log_bytes`](crate::ExtendedOptions::backup_log_bytes).
+    ///
+    /// # Errors
+    /// The request cannot be stored.
+    pub async fn retain_backup_log(&self) -> io::Result<()> {
+        let shared = Arc::clone(&self.shared);
+        spawn_blocking(move || shared.backup_log.request()).await?
+    }
+
+    /// How much longer this member retains the entries that it applies.
+    pub async fn backup_log_remaining(&self) -> Duration {
+        let shared = Arc::clone(&self.shared);
+        let remaining = spawn_blocking(move || shared.backup_log.remaining());
+        remaining.await.unwrap_or_default()
+    }
+
+    /// A few MiB of the committed entries that follow `after`.
+    ///
+    /// # Errors
+    /// The member is overloaded or stopping.
+    pub async fn backup_log(&self, after: LogPosition) -> Result<LogPage, RequestError> {
+        let slot = Arc::clone(&self.shared.v3.disk_scans).acquire_owned().await;
+        // The driver has queued all entries through this one before it runs the closure.
+        let applied = self.inspect(|replica, _| LogPosition::applied(replica.store()));
+        let applied = applied.await?;
+        if after.index >= applied.index {
+            let frames = Some(Vec::new());
+            return Ok(LogPage { frames, applied });
+        }
+        let shared = Arc::clone(&self.shared);
+        let read = spawn_blocking(move || {
+            let is_full = shared.space.is_full.load(Ordering::Relaxed);
+            (shared.backup_log.read(after.index, is_full), slot)
+        });
+        let (mut frames, _slot) = read.await.map_err(|_| RequestError::Stopping)?;
+        if frames.is_none()
+            && let Some(batch) = self.inspect(move |it, now| recent(it, now, after)).await?
+        {
+            let encode = spawn_blocking(move || {
+                let mut frame = Vec::new();
+                batch.encode(&mut frame);
+                frame
+            });
+            frames = Some(encode.await.map_err(|_| RequestError::Stopping)?);
+        }
+        Ok(LogPage { frames, applied })
+    }
+
+    /// A copy of the applied state, for [`Store::encode_redacted`]. It shares the keys and values.
+    ///
+    /// # Errors
+    /// The member is overloaded or stopping.
+    pub async fn copy_store(&self) -> Result<Store, RequestError> {
+        let copy = self.inspect(|replica, _| {
+            let store = replica.store();
+            let partial = replica.raft().entry(store.applied().index.next());
+            let partial: Option<Entry> = partial.filter(|_| store.is_mid_entry()).cloned();
+            (store.clone(), partial)
+        });
+        let (mut store, partial) = copy.await?;
+        let finish = spawn_blocking(move || {
+            store.replay_log(&partial);
+            store
+        });
+        finish.await.map_err(|_| RequestError::Stopping)
+    }
+}
+
+/// The entries after `after` from the Raft log, for a member that retains none on its disk.
+fn recent(replica: &Replica, now: Instant, after: LogPosition) -> Option<LogBatch> {
+    let (store, raft) = (replica.store(), replica.raft());
+    if store.applied().index.0.saturating_sub(after.index) > RECENT_ENTRIES_MAX {
+        return None;
+    }
+    let after = match raft.entry(Index(after.index)) {
+        Some(entry) => LogPosition::of(entry),
+        None => LogPosition::new(after.index, raft.log_start().term.0, after.stamp),
+    };
+    let mut batch = LogBatch::applied(replica, now, after)?;
+    batch.hash = (!store.has_backlog()).then(|| store.redacted_hash());
+    let bytes: usize = batch.entries.iter().map(|(_, entry)| entry.weight()).sum();
+    (bytes <= RECENT_BYTES_MAX).then_some(batch)
+}

@@ -1,0 +1,426 @@
+//! Retains the latest applied entries on disk while a continuous backup runs, so that it can
+//! resume after an outage.
+//!
+//! The driver queues batches. The checkpoint thread writes them, and syncs them before each
+//! checkpoint. An entry is therefore durable here before the WAL can drop it, and a restart, which
+//! applies the WAL again, leaves no gap.
+//!
+//! The files hold one contiguous run of entries. After an error or a skipped entry they are
+//! deleted, which never affects the member: the backup uses another one, or takes a full backup.
+
+use std::collections::VecDeque;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::mem;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tracing::{info, warn};
+
+use super::files::{DiskSpace, OWNER_ONLY, make_directory, sync_directory};
+use super::log_batch::{Frame, LogBatch, LogPosition};
+use crate::metrics::gauge;
+use crate::util::log_throttle::LogThrottle;
+
+/// How long one request keeps the retention on, and the greatest age of a segment.
+const RETENTION: Duration = Duration::from_secs(24 * 3600);
+
+const BYTES_DEFAULT: u64 = 1 << 30;
+const SEGMENT_BYTES_MAX: u64 = 4 << 20;
+
+/// A read ends with the first batch beyond this size.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// The log takes at most one part in this many of the space that would be free without it.
+const FREE_SPACE_DIVISOR: u64 = 4;
+
+/// The file whose modification time is that of the last request.
+const REQUESTED: &str = "requested";
+
+#[derive(Debug)]
+pub(crate) struct BackupLog {
+    is_active: AtomicBool,
+    /// Core bounds this, because it limits the log that waits for a checkpoint.
+    queue: Mutex<Vec<LogBatch>>,
+    /// Held during I/O, so the driver never takes it.
+    files: Mutex<Segments>,
+    bytes_max: u64,
+    space: DiskSpace,
+    disk_bytes: Gauge,
+    warnings: LogThrottle,
+}
+
+#[derive(Debug)]
+struct Segments {
+    directory: PathBuf,
+    /// Names the format and the cluster, since `--force-new-cluster` keeps the directory.
+    prefix: String,
+    requested_at: Option<SystemTime>,
+    list: VecDeque<Segment>,
+    /// The last segment, if this process has created it.
+    open: Option<File>,
+    /// The last entry in the segments.
+    end: Option<LogPosition>,
+}
+
+#[derive(Debug)]
+struct Segment {
+    /// The index of the entry before its first.
+    after: u64,
+    bytes: u64,
+    written_at: SystemTime,
+}
+
+impl BackupLog {
+    pub(crate) fn open(
+        directory: PathBuf,
+        cluster_id: u64,
+        bytes_max: Option<u64>,
+        space: DiskSpace,
+    ) -> Self {
+        let requested = fs::metadata(directory.join(REQUESTED));
+        let mut files = Segments {
+            directory,
+            prefix: format!("v1.{cluster_id:016x}."),
+            requested_at: requested.and_then(|it| it.modified()).ok(),
+            list: VecDeque::new(),
+            open: None,
+            end: None,
+        };
+        if files.requested_at.is_none() || files.load().is_err() {
+            files.clear();
+        }
+        Self {
+            is_active: files.requested_at.is_some().into(),
+            queue: Mutex::default(),
+            files: Mutex::new(files),
+            bytes_max: bytes_max.unwrap_or(BYTES_DEFAULT),
+            space,
+            disk_bytes: Gauge::default(),
+            warnings: LogThrottle::new(1, Duration::from_secs(60)),
+        }
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        registry.register(
+            "quorate_backup_log_bytes",
+            "Size of the log that is retained for a continuous backup",
+            self.disk_bytes.clone(),
+        );
+    }
+
+    /// Whether the driver is to queue the entries that it applies.
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn push(&self, batch: LogBatch) {
+        lock(&self.queue).push(batch);
+    }
+
+    /// Turns the retention on, or extends it.
+    pub(crate) fn request(&self) -> io::Result<()> {
+        let (mut files, now) = (lock(&self.files), SystemTime::now());
+        make_directory(&files.directory)?;
+        let file = files.create(REQUESTED)?;
+        file.set_modified(now)?;
+        file.sync_all()?;
+        sync_directory(&files.directory)?;
+        sync_directory(&files.directory.join(".."))?;
+        if files.requested_at.replace(now).is_none() {
+            let bytes_max = self.bytes_max;
+            info!(bytes_max, "retaining the log for a continuous backup");
+        }
+        self.is_active.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// How much longer the retention stays on.
+    pub(crate) fn remaining(&self) -> Duration {
+        let requested_at = lock(&self.files).requested_at;
+        requested_at.map_or(Duration::ZERO, |at| RETENTION.saturating_sub(age(at)))
+    }
+
+    /// Writes the queue, and enforces the limits. If disk space `is_short`, nothing is kept.
+    pub(crate) fn flush(&self, is_short: bool, syncs: bool) {
+        let mut files = lock(&self.files);
+        if files.requested_at.is_some_and(|at| age(at) >= RETENTION) {
+            info!("no continuous backup has run for a day; deleting the log retained for it");
+            self.is_active.store(false, Ordering::Relaxed);
+            files.requested_at = None;
+            files.clear();
+            let _ = fs::remove_dir_all(&files.directory);
+        }
+        self.write(&mut files, is_short, syncs);
+    }
+
+    /// Frames from the one that holds the entry after `index`; `None` if it is not retained.
+    pub(crate) fn read(&self, index: u64, is_short: bool) -> Option<Vec<u8>> {
+        let mut files = lock(&self.files);
+        self.write(&mut files, is_short, false);
+        let first = files.list.partition_point(|it| it.after <= index);
+        let (mut page, mut last) = (Vec::new(), index);
+        for segment in files.list.range(first.checked_sub(1)?..) {
+            let is_next = segment.after <= last && page.len() < PAGE_BYTES;
+            let Some(Ok(bytes)) = is_next.then(|| fs::read(files.path(segment.after))) else {
+                break;
+            };
+            let unread = Frame::all(&bytes).skip_while(|frame| frame.last <= index);
+            for frame in unread.take_while(Frame::is_intact) {
+                page.extend_from_slice(frame.bytes);
+                last = frame.last;
+                if page.len() >= PAGE_BYTES {
+                    break;
+                }
+            }
+        }
+        (last > index).then_some(page)
+    }
+
+    fn write(&self, files: &mut Segments, is_short: bool, syncs: bool) {
+        let batches = mem::take(&mut *lock(&self.queue));
+        if files.requested_at.is_some() {
+            let volume = self.space.volume(&files.directory);
+            let free = volume.map_or(u64::MAX, |it| it.available.saturating_add(files.bytes()));
+            let limit = match is_short {
+                true => 0,
+                false => self.bytes_max.min(free / FREE_SPACE_DIVISOR),
+            };
+            if let Err(error) = files.append(batches, limit, syncs) {
+                files.clear();
+                if self.warnings.admit(Instant::now()).is_some() {
+                    let path = files.directory.display();
+                    warn!(%path, %error, "cannot retain the log for the continuous backup");
+                }
+            }
+        }
+        self.disk_bytes.set(gauge(files.bytes()));
+    }
+}
+
+impl Segments {
+    fn path(&self, after: u64) -> PathBuf {
+        self.directory.join(format!("{}{after:020}", self.prefix))
+    }
+
+    fn bytes(&self) -> u64 {
+        self.list.iter().map(|segment| segment.bytes).sum()
+    }
+
+    fn create(&self, name: impl AsRef<std::path::Path>) -> io::Result<File> {
+        let mut options = File::options();
+        options.write(true).create(true).truncate(true);
+        options.mode(OWNER_ONLY).open(self.directory.join(name))
+    }
+
+    /// Lists the segments, and finds the last intact batch.
+    fn load(&mut self) -> io::Result<()> {
+        for entry in fs::read_dir(&self.directory)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let after = name.to_str().and_then(|it| it.strip_prefix(&self.prefix));
+            if let Some(Ok(after)) = after.map(str::parse) {
+                let metadata = entry.metadata()?;
+                self.list.push_back(Segment {
+                    after,
+                    bytes: metadata.len(),
+                    written_at: metadata.modified()?,
+                });
+            } else if name != REQUESTED {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        self.list.make_contiguous().sort_by_key(|it| it.after);
+        while let Some(path) = self.list.back().map(|it| self.path(it.after)) {
+            let bytes = fs::read(&path)?;
+            if let Some(mut frame) = Frame::all(&bytes).take_while(Frame::is_intact).last() {
+                self.end = LogBatch::read(&mut frame.bytes)?.map(|batch| batch.last());
+                // The previous process may not have synced it, and it is not written again.
+                return File::open(path)?.sync_all();
+            }
+            fs::remove_file(path)?;
+            self.list.pop_back();
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, batches: Vec<LogBatch>, limit: u64, syncs: bool) -> io::Result<()> {
+        let segment_bytes = SEGMENT_BYTES_MAX.min(limit / 8);
+        let mut buffer = Vec::new();
+        for mut batch in batches.into_iter().filter(|_| limit > 0) {
+            if let Some(end) = self.end {
+                // After a restart, the member applies entries that are here already.
+                if batch.last().index < end.index {
+                    continue;
+                }
+                if !batch.skip_to(end) {
+                    buffer.clear();
+                    self.clear();
+                }
+            }
+            if batch.entries.is_empty() {
+                continue;
+            }
+            let written = self.list.back().map_or(0, |it| it.bytes);
+            if self.open.is_none() || written + buffer.len() as u64 >= segment_bytes {
+                self.write(&mut buffer, true)?;
+                self.trim(limit)?;
+                self.start(batch.after.index)?;
+            }
+            batch.encode(&mut buffer);
+            self.end = Some(batch.last());
+        }
+        self.write(&mut buffer, syncs)?;
+        self.trim(limit)
+    }
+
+    fn start(&mut self, after: u64) -> io::Result<()> {
+        self.open = Some(self.create(format!("{}{after:020}", self.prefix))?);
+        self.list.push_back(Segment {
+            after,
+            bytes: 0,
+            written_at: SystemTime::now(),
+        });
+        sync_directory(&self.directory)
+    }
+
+    fn write(&mut self, buffer: &mut Vec<u8>, syncs: bool) -> io::Result<()> {
+        let Some((file, segment)) = self.open.as_mut().zip(self.list.back_mut()) else {
+            return Ok(());
+        };
+        file.write_all(buffer)?;
+        segment.bytes += buffer.len() as u64;
+        buffer.clear();
+        if syncs { file.sync_data() } else { Ok(()) }
+    }
+
+    fn trim(&mut self, limit: u64) -> io::Result<()> {
+        let mut bytes = self.bytes();
+        while let Some(first) = self.list.front() {
+            // A segment's last entry is no newer than the next segment.
+            let is_old = |next: &Segment| age(next.written_at) >= RETENTION;
+            if bytes <= limit && !self.list.get(1).is_some_and(is_old) {
+                return Ok(());
+            }
+            fs::remove_file(self.path(first.after))?;
+            bytes -= first.bytes;
+            self.list.pop_front();
+        }
+        (self.open, self.end) = (None, None);
+        Ok(())
+    }
+
+    /// Deletes all segments, including any that are not listed.
+    fn clear(&mut self) {
+        self.list.clear();
+        (self.open, self.end) = (None, None);
+        let entries = fs::read_dir(&self.directory).into_iter().flatten();
+        for entry in entries.flatten().filter(|it| it.file_name() != REQUESTED) {
+            if let Err(error) = fs::remove_file(entry.path()) {
+                warn!(path = %entry.path().display(), %error, "cannot delete a retained log file");
+            }
+        }
+        let _ = sync_directory(&self.directory);
+    }
+}
+
+fn age(time: SystemTime) -> Duration {
+    time.elapsed().unwrap_or_default()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+    use std::path::Path;
+
+    use quorate_core::raft::{Entry, Payload};
+    use quorate_core::{ClusterTime, Index, LogId, Term};
+
+    use super::*;
+    use crate::storage::files::disk_usage;
+
+    fn open(directory: &Path, cluster_id: u64, bytes_max: u64) -> BackupLog {
+        let directory = directory.join("log");
+        BackupLog::open(directory, cluster_id, Some(bytes_max), DiskSpace::default())
+    }
+
+    fn batch(indexes: RangeInclusive<u64>) -> LogBatch {
+        let entry = |index| Entry {
+            id: LogId {
+                term: Term(1),
+                index: Index(index),
+            },
+            stamp: ClusterTime(index),
+            payload: Payload::Empty,
+        };
+        LogBatch {
+            after: LogPosition::of(&entry(indexes.start() - 1)),
+            entries: indexes.map(|index| (index, entry(index))).collect(),
+            ..LogBatch::default()
+        }
+    }
+
+    fn indexes(log: &BackupLog, after: u64) -> Vec<u64> {
+        let page = log.read(after, false).unwrap_or_default();
+        let mut page = &page[..];
+        let batches = std::iter::from_fn(|| LogBatch::read(&mut page).unwrap());
+        let entries = batches.flat_map(|batch| batch.entries);
+        entries.map(|(_, entry)| entry.id.index.0).collect()
+    }
+
+    #[test]
+    fn a_restart_after_a_torn_write_leaves_each_entry_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = open(directory.path(), 7, 1 << 20);
+        log.flush(false, true);
+        assert!(!log.is_active() && !directory.path().join("log").exists());
+        log.request().unwrap();
+        log.push(batch(2..=4));
+        log.push(batch(5..=6));
+        log.flush(false, false);
+        let path = lock(&log.files).path(1);
+        let bytes = fs::read(&path).unwrap();
+        fs::write(&path, &bytes[..bytes.len() - 1]).unwrap();
+
+        let log = open(directory.path(), 7, 1 << 20);
+        assert!(log.is_active());
+        log.push(batch(2..=2));
+        log.push(batch(3..=8));
+        assert_eq!(indexes(&log, 1), [2, 3, 4, 5, 6, 7, 8]);
+        assert_eq!(indexes(&log, 4), [5, 6, 7, 8]);
+        assert!(log.read(0, false).is_none());
+        assert!(open(directory.path(), 8, 1 << 20).read(1, false).is_none());
+    }
+
+    #[test]
+    fn it_yields_to_its_limit_to_a_short_disk_to_a_gap_and_to_time() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = open(directory.path(), 7, 4096);
+        log.request().unwrap();
+        (2..500).for_each(|index| log.push(batch(index..=index)));
+        assert!(log.read(1, false).is_none());
+        assert_eq!(indexes(&log, 497), [498, 499]);
+        assert!((1..=4096).contains(&log.disk_bytes.get()));
+
+        log.push(batch(600..=601));
+        assert!(log.read(497, false).is_none());
+        assert_eq!(indexes(&log, 599), [600, 601]);
+
+        log.flush(true, false);
+        assert_eq!(disk_usage(&directory.path().join("log")), 0);
+
+        log.push(batch(602..=603));
+        lock(&log.files).requested_at = Some(SystemTime::now() - RETENTION);
+        log.flush(false, false);
+        assert!(!log.is_active() && !directory.path().join("log").exists());
+    }
+}

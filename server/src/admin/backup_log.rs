@@ -1,0 +1,147 @@
+//! The routes that a continuous backup reads: `/admin/backup/image` and `/admin/log`.
+
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::thread;
+
+use bytes::Bytes;
+use http::header::{self, HeaderValue};
+use http::request::Parts;
+use http::{Method, StatusCode};
+use quorate_core::RequestError;
+use quorate_runtime::Node;
+use tokio::sync::Semaphore;
+use tracing::info;
+
+use crate::backup::archive::protocol::{self, APPLIED, CLUSTER_ID, CURRENT_AT, MARK};
+use crate::backup::archive::{Mark, image, now_ms};
+use crate::backup_stream::reaches_quorum;
+use crate::http::reply::{self, Failure, Reply};
+use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
+use crate::state::App;
+
+const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
+
+/// Each image in progress holds a thread and a copy of the store's indexes.
+static IMAGES: Semaphore = Semaphore::const_new(4);
+
+/// `GET /admin/backup/image`: an exact copy of the store, on which log entries can be replayed.
+pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
+    if head.method != Method::GET {
+        return Ok(reply::not_allowed("GET"));
+    }
+    app.admit_root(head).await?;
+    let busy = || Failure::busy("too many backups in progress");
+    let permit = IMAGES.try_acquire().map_err(|_| busy())?;
+    app.node.catch_up().await.map_err(unavailable)?;
+    let displaced_at_start = app.node.displaced_bytes();
+    let mut store = app.node.copy_store().await.map_err(unavailable)?;
+    let mark = Mark::of(&store, now_ms());
+    // Catching up may have enabled authentication or revoked the role.
+    app.admit_root(head).await?;
+
+    let (sender, chunks) = sync_channel(1);
+    let source = Source {
+        chunks,
+        unsent: Bytes::new(),
+        node: app.node.clone(),
+        snapshot_bytes: store.live_bytes(),
+        displaced_at_start,
+    };
+    // The rows borrow the store, so a thread owns both. It ends when the response is dropped.
+    let encode = move || {
+        let _permit = permit;
+        let _ = image::encode(&mut store).try_for_each(|chunk| sender.send(chunk));
+    };
+    let spawned = thread::Builder::new().name("quorate-image".into());
+    spawned.spawn(encode).map_err(|_| busy())?;
+    let mut reply = app.intake.streamer.respond(source).await.ok_or_else(busy)?;
+    info!(revision = mark.revision, "sending a full backup");
+    reply.headers_mut().insert(header::CONTENT_TYPE, BINARY);
+    Ok(with_headers(app, reply, [(MARK, mark.to_string())]))
+}
+
+/// `/admin/log`. `PUT` turns the retention on, and `GET` reports how long it stays on.
+/// `GET` with `after=POSITION` returns the entries that follow.
+pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
+    if !matches!(head.method, Method::GET | Method::PUT) {
+        return Ok(reply::not_allowed("GET, PUT"));
+    }
+    app.admit_root(head).await?;
+    let mut query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+    if head.method == Method::PUT {
+        let retained = app.node.retain_backup_log().await;
+        retained.map_err(|error| Failure::busy(format!("cannot retain the log: {error}")))?;
+    } else if let Some((_, after)) = query.find(|(name, _)| name == "after") {
+        return entries(app, head, &after).await;
+    }
+    let seconds = app.node.backup_log_remaining().await.as_secs();
+    let document = format!("{{\"remainingSeconds\":{seconds}}}\n");
+    Ok(reply::json(StatusCode::OK, document))
+}
+
+/// Applied entries are committed, so a member without a quorum serves them too. It only cannot
+/// tell that no later ones exist.
+async fn entries(app: &App, head: &Parts, after: &str) -> Result<Reply, Failure> {
+    let after = protocol::parse_position(after)
+        .ok_or_else(|| Failure::bad(format!("after={after:?} is not INDEX-TERM-STAMP")))?;
+    let started = now_ms();
+    let is_current = reaches_quorum(&app.node).await;
+    let page = app.node.backup_log(after).await.map_err(unavailable)?;
+    app.admit_root(head).await?;
+    let reply = match page.frames {
+        Some(frames) => reply::full(StatusCode::OK, BINARY, frames),
+        None => Failure::new(StatusCode::GONE, "these log entries are not retained").reply(),
+    };
+    let applied = (APPLIED, protocol::position_text(page.applied));
+    let current_at = is_current.then(|| (CURRENT_AT, started.to_string()));
+    let headers = current_at.into_iter().chain([applied]);
+    Ok(with_headers(app, reply, headers))
+}
+
+fn with_headers(
+    app: &App,
+    mut reply: Reply,
+    values: impl IntoIterator<Item = (&'static str, String)>,
+) -> Reply {
+    let headers = reply.headers_mut();
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(CLUSTER_ID, app.cluster_id.clone());
+    for (name, value) in values {
+        headers.insert(name, value.try_into().expect("digits and dashes"));
+    }
+    reply
+}
+
+fn unavailable(error: RequestError) -> Failure {
+    Failure::busy(error.to_string())
+}
+
+struct Source {
+    chunks: Receiver<Vec<u8>>,
+    /// The rest of a chunk that a large value made too long.
+    unsent: Bytes,
+    node: Node,
+    snapshot_bytes: u64,
+    displaced_at_start: u64,
+}
+
+impl ChunkSource for Source {
+    fn length(&self) -> Option<u64> {
+        None
+    }
+
+    fn next_chunk(&mut self) -> Option<Bytes> {
+        if self.unsent.is_empty() {
+            self.unsent = self.chunks.recv().ok()?.into();
+        }
+        Some(self.unsent.split_to(self.unsent.len().min(CHUNK_BYTES)))
+    }
+
+    fn snapshot_bytes(&self) -> u64 {
+        self.snapshot_bytes
+    }
+
+    fn stale_bytes(&self) -> u64 {
+        self.node.displaced_bytes() - self.displaced_at_start
+    }
+}

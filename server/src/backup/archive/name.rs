@@ -1,0 +1,182 @@
+//! The names of objects, which say what each one holds.
+
+use std::fmt;
+
+use quorate_core::store::Store;
+use quorate_runtime::LogPosition;
+
+use super::point::time_text;
+use super::protocol::{numbers, position_text};
+
+/// One history of one cluster, and the directory that holds it. A restore creates a new cluster.
+/// The number grows if a cluster's log goes back, because its disks were replaced by older copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Timeline {
+    /// The cluster's ID.
+    pub cluster_id: u64,
+    /// Counts from 1.
+    pub number: u32,
+}
+
+impl Timeline {
+    /// Creates a timeline.
+    #[must_use]
+    pub const fn new(cluster_id: u64, number: u32) -> Self {
+        Self { cluster_id, number }
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (cluster_id, number) = text.split_once('-')?;
+        let cluster_id = u64::from_str_radix(cluster_id, 16).ok()?;
+        Some(Self::new(cluster_id, number.parse().ok()?)).filter(|it| it.to_string() == text)
+    }
+}
+
+impl fmt::Display for Timeline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}-{}", self.cluster_id, self.number)
+    }
+}
+
+/// A state of the cluster, in each of the ways that it can be named.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Mark {
+    /// The last log entry.
+    pub position: LogPosition,
+    /// The v2 index.
+    pub v2_index: u64,
+    /// The v3 revision, or 0 before cluster format 3.
+    pub revision: i64,
+    /// A Unix time in milliseconds at which this was the current state.
+    pub time_ms: u64,
+}
+
+impl Mark {
+    /// The state of `store`.
+    #[must_use]
+    pub const fn of(store: &Store, time_ms: u64) -> Self {
+        Self {
+            position: LogPosition::applied(store),
+            v2_index: store.revision().0,
+            revision: store.v3_revision(),
+            time_ms,
+        }
+    }
+
+    /// The reverse of `to_string`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let [index, term, stamp, v2_index, revision, time_ms] = numbers(text)?;
+        Some(Self {
+            position: LogPosition::new(index, term, stamp),
+            v2_index,
+            revision: revision.try_into().ok()?,
+            time_ms,
+        })
+    }
+
+    /// The text for an operator.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let (revision, index, time) = (self.revision, self.v2_index, time_text(self.time_ms));
+        format!("revision {revision} (v2 index {index}, {time})")
+    }
+}
+
+impl fmt::Display for Mark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (position, time) = (position_text(self.position), self.time_ms);
+        write!(f, "{position}-{}-{}-{time}", self.v2_index, self.revision)
+    }
+}
+
+/// A full backup or a log object. It is displayed as its path below the archive's URL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Object {
+    /// Its timeline.
+    pub timeline: Timeline,
+    /// The index of the entry before its first; `None` for a full backup.
+    pub after: Option<u64>,
+    /// The state at its end.
+    pub mark: Mark,
+    /// Whether it is encrypted.
+    pub is_encrypted: bool,
+    /// Its stored size.
+    pub bytes: u64,
+}
+
+impl Object {
+    /// Whether this is a full backup.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        self.after.is_none()
+    }
+
+    /// The index of its last entry.
+    #[must_use]
+    pub const fn index(&self) -> u64 {
+        self.mark.position.index
+    }
+
+    /// Whether it leaves no entry out after the one at `index`. A full backup of that very state
+    /// does so too: it shows that nothing changed until its time.
+    pub(super) fn continues(&self, index: u64) -> bool {
+        (self.after.unwrap_or(self.index())..=self.index()).contains(&index)
+    }
+
+    /// `None` for a file that is not part of the archive.
+    pub(super) fn parse(path: &str, bytes: u64) -> Option<Self> {
+        let (timeline, rest) = path.split_once('/')?;
+        let (stem, extension) = rest.split_once('.')?;
+        let (mark, after) = match stem.strip_prefix("full/") {
+            Some(mark) => (mark, None),
+            None => {
+                let (mark, after) = stem.strip_prefix("log/")?.rsplit_once('-')?;
+                (mark, Some(after.parse().ok()?))
+            }
+        };
+        let object = Self {
+            timeline: Timeline::parse(timeline)?,
+            after,
+            mark: Mark::parse(mark)?,
+            is_encrypted: extension.starts_with("age"),
+            bytes,
+        };
+        (object.to_string() == path).then_some(object)
+    }
+}
+
+impl fmt::Display for Object {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (timeline, mark) = (self.timeline, self.mark);
+        let extension = if self.is_encrypted { "age.qb" } else { "qb" };
+        match self.after {
+            None => write!(f, "{timeline}/full/{mark}.{extension}"),
+            Some(after) => write!(f, "{timeline}/log/{mark}-{after}.{extension}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_canonical_names_are_objects() {
+        let log = "3fa-1/log/00000000000000000009-2-77-6-5-1000-4.age.qb";
+        let object = Object::parse(log, 1).unwrap();
+        assert_eq!((object.after, object.index()), (Some(4), 9));
+        assert!(object.is_encrypted && object.continues(4) && !object.continues(3));
+        for (old, new) in [
+            ("3fa", "03fa"),
+            ("log", "full"),
+            (".qb", ".qb#1"),
+            ("-5-", "-+5-"),
+        ] {
+            assert_eq!(Object::parse(&log.replace(old, new), 1), None, "{new}");
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! Writes and reads one object: compression, encryption and the checksum.
+
+use std::collections::VecDeque;
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::{fmt, iter, mem};
+
+use bytes::{Buf as _, Bytes};
+use object_store::path::Path;
+use object_store::{MultipartUpload, ObjectStoreExt as _};
+use quorate_core::store::Store;
+use quorate_runtime::LogBatch;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+
+use super::{Archive, Error, Mark, Object, Timeline, image, other};
+
+const MAGIC: &[u8; 16] = b"quorate archive\0";
+const VERSION: u32 = 1;
+
+/// The size of the parts in which a large object is written and read.
+const PART_BYTES: usize = 8 << 20;
+
+/// How many log objects are requested ahead of the one being read.
+const READ_AHEAD: usize = 16;
+
+/// Far above what one response of a member holds. Bounds the memory for a log object.
+const LOG_BYTES_MAX: u64 = 2 << 30;
+
+const BUFFER_BYTES: usize = 128 << 10;
+
+impl Archive {
+    /// Stores the image that a member sends for the state `mark`.
+    ///
+    /// # Errors
+    /// The image is incomplete, or the store fails. No object appears then.
+    pub fn write_full(
+        &self,
+        timeline: Timeline,
+        mark: Mark,
+        input: impl Read,
+    ) -> Result<Object, Error> {
+        let input = BufReader::with_capacity(BUFFER_BYTES, input);
+        self.write(timeline, None, mark, |output| image::copy(input, output))
+    }
+
+    /// Stores the encoded batches that lead from the entry at `after` to the state `mark`.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub fn write_log(
+        &self,
+        timeline: Timeline,
+        after: u64,
+        mark: Mark,
+        frames: &[u8],
+    ) -> Result<Object, Error> {
+        self.write(timeline, Some(after), mark, |it| it.write_all(frames))
+    }
+
+    fn write(
+        &self,
+        timeline: Timeline,
+        after: Option<u64>,
+        mark: Mark,
+        fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<Object, Error> {
+        let mut object = Object {
+            timeline,
+            after,
+            mark,
+            is_encrypted: !self.recipients.is_empty(),
+            bytes: 0,
+        };
+        let mut upload = Upload {
+            archive: self,
+            path: path(&object),
+            digest: digest(&object),
+            bytes: 0,
+            buffer: Vec::new(),
+            parts: None,
+        };
+        upload.write_all(MAGIC)?;
+        upload.write_all(&VERSION.to_le_bytes())?;
+        let compress = |output: &mut dyn Write| {
+            let encoder = zstd::Encoder::new(output, zstd::DEFAULT_COMPRESSION_LEVEL)?;
+            let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, encoder);
+            fill(&mut buffered)?;
+            buffered
+                .into_inner()
+                .map_err(|it| it.into_error())?
+                .finish()
+                .map(drop)
+        };
+        if object.is_encrypted {
+            let recipients = self
+                .recipients
+                .iter()
+                .map(|it| &**it as &dyn age::Recipient);
+            let encryptor = age::Encryptor::with_recipients(recipients).map_err(other)?;
+            let mut encrypted = encryptor.wrap_output(&mut upload)?;
+            compress(&mut encrypted)?;
+            encrypted.finish()?;
+        } else {
+            compress(&mut upload)?;
+        }
+        object.bytes = upload.finish()?;
+        Ok(object)
+    }
+
+    /// Whether the keys for reading `object` may be present.
+    #[must_use]
+    pub fn can_read(&self, object: &Object) -> bool {
+        !object.is_encrypted || !self.identities.is_empty()
+    }
+
+    /// Verifies the checksum, which needs no key.
+    pub(super) fn check(&self, object: &Object, start: Bytes) -> Result<(), Error> {
+        self.download(object, start, |_| Ok(()))
+    }
+
+    pub(super) fn read_full(&self, object: &Object) -> Result<Store, Error> {
+        let store = self.read(object, Bytes::new(), |input| image::load(input))?;
+        match Mark::of(&store, object.mark.time_ms) == object.mark {
+            true => Ok(store),
+            false => Err(damaged(object, "it holds another state than its name says")),
+        }
+    }
+
+    pub(super) fn read_log(&self, object: &Object, start: Bytes) -> Result<Vec<LogBatch>, Error> {
+        self.read(object, start, |input| {
+            let mut input = input.take(LOG_BYTES_MAX);
+            iter::from_fn(|| LogBatch::read(&mut input).transpose()).collect()
+        })
+    }
+
+    /// Pairs each object with its first bytes. For log objects, they are requested in advance.
+    /// They are empty if that fails, and the reader then repeats the request and reports the error.
+    pub(super) fn read_ahead<'a>(
+        &self,
+        objects: &'a [Object],
+    ) -> impl Iterator<Item = (&'a Object, Bytes)> {
+        let mut requests = objects.iter().map(|object| {
+            let (store, path) = (self.store.clone(), path(object));
+            let range = 0..object.bytes.min(PART_BYTES as u64);
+            let get = async move { store.get_range(&path, range).await };
+            (object, (!object.is_full()).then(|| self.runtime.spawn(get)))
+        });
+        let mut pending = VecDeque::new();
+        iter::from_fn(move || {
+            let missing = READ_AHEAD - pending.len();
+            pending.extend(requests.by_ref().take(missing));
+            let (object, request) = pending.pop_front()?;
+            let start = request.and_then(|it| self.runtime.block_on(it).ok()?.ok());
+            Some((object, start.unwrap_or_default()))
+        })
+    }
+
+    /// Passes the decrypted and decompressed contents to `decode`.
+    fn read<T>(
+        &self,
+        object: &Object,
+        start: Bytes,
+        decode: impl FnOnce(&mut dyn Read) -> io::Result<T>,
+    ) -> Result<T, Error> {
+        if !self.can_read(object) {
+            return Err(other(format!(
+                "the object {object} is encrypted; pass the private key with --identity FILE"
+            )));
+        }
+        self.download(object, start, |input| {
+            let mut header = [0; MAGIC.len() + 4];
+            let read = input.read_exact(&mut header);
+            if read.is_err() || header[..] != [&MAGIC[..], &VERSION.to_le_bytes()].concat() {
+                return Err(other(format!(
+                    "the object {object} has an unknown format; use a newer quoratectl"
+                )));
+            }
+            let input: Box<dyn Read> = if object.is_encrypted {
+                let identities = self.identities.iter().map(|it| &**it as &dyn age::Identity);
+                let opened = age::Decryptor::new(input).and_then(|it| it.decrypt(identities));
+                Box::new(opened.map_err(|error| {
+                    other(format!(
+                        "cannot decrypt {object}: {error}; check --identity"
+                    ))
+                })?)
+            } else {
+                Box::new(input)
+            };
+            let mut input = BufReader::with_capacity(BUFFER_BYTES, zstd::Decoder::new(input)?);
+            decode(&mut input).map_err(|error| damaged(object, error))
+        })
+    }
+
+    /// Passes the stored bytes to `consume`. Its result counts only if the checksum matches.
+    fn download<T>(
+        &self,
+        object: &Object,
+        start: Bytes,
+        consume: impl FnOnce(&mut dyn Read) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut download = Download {
+            archive: self,
+            object,
+            offset: start.len() as u64,
+            unread: start,
+            digest: digest(object),
+            failure: None,
+        };
+        let length = object.bytes.saturating_sub(SHA256_OUTPUT_LEN as u64);
+        let mut contents = (&mut download).take(length);
+        let result = consume(&mut contents);
+        let rest = io::copy(&mut contents, &mut io::sink());
+        let (expected, mut stored) = (download.digest.clone().finish(), [0; SHA256_OUTPUT_LEN]);
+        let is_complete = rest.and_then(|_| download.read_exact(&mut stored)).is_ok();
+        match download.failure {
+            Some(object_store::Error::NotFound { .. }) => Err(damaged(object, "it has vanished")),
+            Some(error) => Err(error.into()),
+            None if is_complete && stored == expected.as_ref() => result,
+            None => Err(damaged(
+                object,
+                "its checksum does not match, so it was truncated, altered or renamed",
+            )),
+        }
+    }
+}
+
+pub(super) fn path(object: &Object) -> Path {
+    object.to_string().into()
+}
+
+pub(super) fn damaged(object: &Object, reason: impl fmt::Display) -> Error {
+    Error::Damaged {
+        name: object.to_string(),
+        reason: reason.to_string(),
+    }
+}
+
+fn digest(object: &Object) -> Context {
+    let mut digest = Context::new(&SHA256);
+    digest.update(object.to_string().as_bytes());
+    digest
+}
+
+/// An object that appears only when it is finished.
+struct Upload<'a> {
+    archive: &'a Archive,
+    path: Path,
+    digest: Context,
+    bytes: u64,
+    buffer: Vec<u8>,
+    /// Set once the object has outgrown one part.
+    parts: Option<Box<dyn MultipartUpload>>,
+}
+
+impl Upload<'_> {
+    /// Sends the buffer as one part.
+    fn send_part(&mut self) -> Result<(), Error> {
+        let (archive, part) = (self.archive, mem::take(&mut self.buffer));
+        Ok(archive.runtime.block_on(async {
+            let parts = match self.parts.take() {
+                Some(parts) => parts,
+                None => archive.store.put_multipart(&self.path).await?,
+            };
+            self.parts.insert(parts).put_part(part.into()).await
+        })?)
+    }
+
+    /// Appends the checksum, and returns the size once the object is durable.
+    fn finish(mut self) -> Result<u64, Error> {
+        self.write_all(self.digest.clone().finish().as_ref())?;
+        let (archive, rest) = (self.archive, mem::take(&mut self.buffer));
+        archive.runtime.block_on(async {
+            let Some(parts) = &mut self.parts else {
+                return archive.store.put(&self.path, rest.into()).await;
+            };
+            parts.put_part(rest.into()).await?;
+            parts.complete().await
+        })?;
+        self.parts = None;
+        Ok(self.bytes)
+    }
+}
+
+impl Write for Upload<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // Some stores need parts of equal size, and a last one that is no larger.
+        if self.buffer.len() >= PART_BYTES {
+            self.send_part().map_err(io::Error::other)?;
+        }
+        let bytes = &bytes[..bytes.len().min(PART_BYTES - self.buffer.len())];
+        self.buffer.extend_from_slice(bytes);
+        self.digest.update(bytes);
+        self.bytes += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for Upload<'_> {
+    fn drop(&mut self) {
+        if let Some(parts) = &mut self.parts {
+            let _ = self.archive.runtime.block_on(parts.abort());
+        }
+    }
+}
+
+/// Reads an object in parts, and hashes what it returns.
+struct Download<'a> {
+    archive: &'a Archive,
+    object: &'a Object,
+    offset: u64,
+    unread: Bytes,
+    digest: Context,
+    /// Kept here, because the decoders would report it as corruption.
+    failure: Option<object_store::Error>,
+}
+
+impl Read for Download<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.unread.is_empty() && self.offset < self.object.bytes && self.failure.is_none() {
+            let range = self.offset..self.object.bytes.min(self.offset + PART_BYTES as u64);
+            let (archive, path) = (self.archive, path(self.object));
+            match archive
+                .runtime
+                .block_on(archive.store.get_range(&path, range))
+            {
+                Ok(part) => self.unread = part,
+                Err(error) => self.failure = Some(error),
+            }
+            self.offset += self.unread.len() as u64;
+        }
+        let count = (&mut self.unread).reader().read(buffer)?;
+        self.digest.update(&buffer[..count]);
+        Ok(count)
+    }
+}

@@ -1,0 +1,90 @@
+//! The point that a restore is to reach.
+
+use std::cmp::Ordering;
+use std::fmt;
+use std::str::FromStr;
+
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::name::Mark;
+
+/// The value of `--at`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Point {
+    /// The end of the archive.
+    Latest,
+    /// Just after the write that created this v3 revision.
+    Revision(i64),
+    /// Just after the write that got this v2 index.
+    Index(u64),
+    /// The state at this Unix time, in milliseconds.
+    Time(u64),
+}
+
+impl Point {
+    /// Whether `mark` is before, at or after this point.
+    pub(super) fn locate(self, mark: &Mark) -> Ordering {
+        match self {
+            Self::Latest => Ordering::Less,
+            Self::Revision(revision) => mark.revision.cmp(&revision),
+            Self::Index(index) => mark.v2_index.cmp(&index),
+            Self::Time(time_ms) => mark.time_ms.cmp(&time_ms),
+        }
+    }
+}
+
+impl FromStr for Point {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let revision = || text.parse().ok().filter(|&it| it > 0).map(Self::Revision);
+        let index = || text.strip_prefix("index:")?.parse().ok().map(Self::Index);
+        let time = || {
+            let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+            let time_ms = u64::try_from(time.unix_timestamp_nanos() / 1_000_000);
+            time_ms.ok().map(Self::Time)
+        };
+        let latest = (text == "latest").then_some(Self::Latest);
+        let point = latest.or_else(revision).or_else(index).or_else(time);
+        point.ok_or_else(|| {
+            "expected a revision, a time such as 2026-03-01T14:30:00Z, index:N or latest".into()
+        })
+    }
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Latest => f.write_str("the latest state"),
+            Self::Revision(revision) => write!(f, "revision {revision}"),
+            Self::Index(index) => write!(f, "v2 index {index}"),
+            Self::Time(time_ms) => f.write_str(&time_text(*time_ms)),
+        }
+    }
+}
+
+/// Formats a Unix time in milliseconds as RFC 3339.
+#[must_use]
+pub fn time_text(time_ms: u64) -> String {
+    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(time_ms) * 1_000_000);
+    let text = time.ok().and_then(|time| time.format(&Rfc3339).ok());
+    text.unwrap_or_else(|| format!("{time_ms} ms after 1970"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_point_is_a_revision_an_index_or_a_time_with_a_zone() {
+        assert_eq!("7".parse(), Ok(Point::Revision(7)));
+        assert_eq!("index:7".parse(), Ok(Point::Index(7)));
+        assert_eq!("1970-01-01T01:00:01.5+01:00".parse(), Ok(Point::Time(1500)));
+        assert_eq!(time_text(1500), "1970-01-01T00:00:01.5Z");
+        for wrong in ["", "0", "-1", "10m", "2026-03-01T14:30:00", "index:"] {
+            assert!(wrong.parse::<Point>().is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! The headers and parameters of `/admin/backup/image` and `/admin/log`.
+
+use quorate_runtime::LogPosition;
+
+/// The cluster's ID in hexadecimal.
+pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
+
+/// The [`Mark`](super::Mark) of an image.
+pub const MARK: &str = "x-quorate-mark";
+
+/// The position of the last entry that the member has applied.
+pub const APPLIED: &str = "x-quorate-applied";
+
+/// Present if a quorum has confirmed that [`APPLIED`] covers every write that was acknowledged
+/// before this Unix time, in milliseconds.
+pub const CURRENT_AT: &str = "x-quorate-current-at-ms";
+
+/// Formats a position as `INDEX-TERM-STAMP`. The texts sort by index.
+#[must_use]
+pub fn position_text(position: LogPosition) -> String {
+    let (index, term, stamp) = (position.index, position.term, position.stamp);
+    format!("{index:020}-{term}-{stamp}")
+}
+
+/// The reverse of [`position_text`].
+#[must_use]
+pub fn parse_position(text: &str) -> Option<LogPosition> {
+    let [index, term, stamp] = numbers(text)?;
+    Some(LogPosition::new(index, term, stamp))
+}
+
+/// Parses exactly `N` numbers that are separated by dashes.
+pub(super) fn numbers<const N: usize>(text: &str) -> Option<[u64; N]> {
+    let numbers = text.splitn(N, '-').map(|number| number.parse().ok());
+    numbers.collect::<Option<Vec<u64>>>()?.try_into().ok()
+}

@@ -1,0 +1,133 @@
+//! `backup run`, `list`, `verify` and `extract`, and `snapshot restore --from`.
+
+mod damage;
+mod faults;
+mod operation;
+mod stores;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::BufReader;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Command, Output};
+use std::time::{Duration, Instant};
+
+use quorate::backup::format::Reader;
+use quorate_core::store::backup::Record;
+use serde_json::{Value as Json, json};
+
+use crate::support::backup::CREDENTIALS;
+use crate::support::blocking::{self, Response};
+use crate::support::cluster::{Cluster, TIMEOUT};
+use crate::v3::b64;
+
+/// Makes members forget their Raft log soon, so that only the retained log can bridge an outage.
+const SHORT_LOG: &[&str] = &["--checkpoint-bytes=8KiB", "--log-retention-bytes=8KiB"];
+
+/// Runs quoratectl in the cluster's scratch directory.
+fn ctl(cluster: &Cluster, line: &str) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_quoratectl"))
+        .env_clear()
+        .envs(CREDENTIALS)
+        .current_dir(cluster.path(""))
+        .arg(format!("--endpoints={}", cluster.addresses()[0]))
+        .arg("--total-timeout=60s")
+        .args(line.split(' '))
+        .output()
+        .expect("quoratectl runs")
+}
+
+fn text(output: &Output) -> String {
+    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
+}
+
+/// Returns standard output and standard error.
+#[track_caller]
+fn succeeds(cluster: &Cluster, line: &str) -> String {
+    let output = ctl(cluster, line);
+    assert!(output.status.success(), "{line}: {}", text(&output));
+    text(&output)
+}
+
+#[track_caller]
+fn fails(cluster: &Cluster, line: &str, reasons: &[&str]) {
+    let output = ctl(cluster, line);
+    let text = text(&output);
+    assert_eq!(output.status.code(), Some(1), "{line}: {text}");
+    for reason in reasons {
+        assert!(text.contains(reason), "{line}: no {reason:?} in {text}");
+    }
+}
+
+/// The timelines that `backup COMMAND` reports.
+#[track_caller]
+fn timelines(cluster: &Cluster, command: &str) -> Vec<Json> {
+    let report = succeeds(cluster, &format!("--json backup {command}"));
+    let report: Json = serde_json::from_str(&report).expect("JSON");
+    report["timelines"].as_array().expect("a list").clone()
+}
+
+/// The keys and values that `backup extract` finds with `flags`.
+#[track_caller]
+fn extract(cluster: &Cluster, flags: &str) -> BTreeMap<String, String> {
+    succeeds(cluster, &format!("backup extract extracted {flags}"));
+    let file = File::open(cluster.path("extracted")).expect("a file");
+    let records = Reader::new(BufReader::new(file)).expect("a backup");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let pairs = records.filter_map(|record| {
+        let Record::Kv { kv, .. } = record.expect("a record") else {
+            return None;
+        };
+        Some((text(&kv.key), text(&kv.value)))
+    });
+    pairs.collect()
+}
+
+/// The files of one kind in the only timeline of the directory `archive`, oldest first.
+fn objects(cluster: &Cluster, kind: &str) -> Vec<PathBuf> {
+    let list = |path: PathBuf| {
+        let entries = fs::read_dir(path).into_iter().flatten();
+        entries.map(|entry| entry.expect("an entry").path())
+    };
+    let files = list(cluster.path("archive")).flat_map(|timeline| list(timeline.join(kind)));
+    let is_finished = |path: &PathBuf| path.extension().is_some_and(|it| it == "qb");
+    let mut files: Vec<_> = files.filter(is_finished).collect();
+    files.sort();
+    files
+}
+
+/// Repeats a request on all members until one accepts or refuses it.
+#[track_caller]
+fn send(members: &[SocketAddr], method: &str, target: &str, body: &str) -> Response {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        for &member in members {
+            match blocking::ask(member, method, target, body) {
+                Ok(response) if response.status < 500 => return response,
+                other => assert!(Instant::now() < deadline, "{target}: {other:?}"),
+            }
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[track_caller]
+fn call(members: &[SocketAddr], path: &str, request: Json) -> Json {
+    send(
+        members,
+        "POST",
+        &format!("/v3/{path}"),
+        &request.to_string(),
+    )
+    .document()
+}
+
+/// Returns the revision.
+#[track_caller]
+fn put(members: &[SocketAddr], key: &str, value: &str) -> i64 {
+    let request = json!({"key": b64(key), "value": b64(value)});
+    let response = call(members, "kv/put", request);
+    let revision = response["header"]["revision"].as_str();
+    revision.expect("a revision").parse().expect("a number")
+}

@@ -1,0 +1,126 @@
+//! Destinations that a test can take away and bring back.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use crate::support::backup::CREDENTIALS;
+use crate::support::blocking;
+use crate::support::cluster::free_port;
+
+pub(super) trait Store {
+    /// The URL, followed by any flags that it needs.
+    fn url(&self) -> String;
+    fn kill(&mut self);
+    fn restart(&mut self);
+}
+
+pub(super) struct Directory(pub(super) PathBuf);
+
+impl Store for Directory {
+    fn url(&self) -> String {
+        format!("file://{}", self.0.join("archive").display())
+    }
+
+    /// Replaces a link, which is atomic, so that the backup cannot recreate the directory.
+    fn kill(&mut self) {
+        self.link_to("unavailable");
+    }
+
+    fn restart(&mut self) {
+        self.link_to("objects");
+    }
+}
+
+impl Directory {
+    pub(super) fn new(path: PathBuf) -> Self {
+        fs::create_dir_all(path.join("objects")).expect("a directory");
+        fs::write(path.join("unavailable"), "").expect("a file");
+        let directory = Self(path);
+        directory.link_to("objects");
+        directory
+    }
+
+    fn link_to(&self, name: &str) {
+        std::os::unix::fs::symlink(name, self.0.join("next")).expect("a link");
+        fs::rename(self.0.join("next"), self.0.join("archive")).expect("renamed");
+    }
+}
+
+/// The S3 server of the `weed` program on `PATH`, on loopback.
+pub(super) struct Seaweed {
+    directory: PathBuf,
+    /// For the master, the volume server, the filer and S3, each with HTTP and gRPC.
+    ports: [[SocketAddr; 2]; 4],
+    process: Option<Child>,
+}
+
+impl Seaweed {
+    pub(super) fn start(directory: PathBuf) -> Self {
+        fs::create_dir_all(&directory).expect("a directory");
+        let keys = json!({"accessKey": CREDENTIALS[0].1, "secretKey": CREDENTIALS[1].1});
+        let actions = ["Admin", "Read", "Write", "List"];
+        let user = json!({"name": "test", "credentials": [keys], "actions": actions});
+        let config = json!({ "identities": [user] }).to_string();
+        fs::write(directory.join("s3.json"), config).expect("written");
+        let mut store = Self {
+            directory,
+            ports: [(); 4].map(|()| [free_port(), free_port()]),
+            process: None,
+        };
+        store.restart();
+        // A bucket is a directory of the filer.
+        let deadline = Instant::now() + Duration::from_secs(120);
+        let create = || blocking::ask(store.ports[2][0], "PUT", "/buckets/backups/created", "");
+        while !create().is_ok_and(|response| response.is_done()) {
+            let log = fs::read_to_string(store.directory.join("log"));
+            assert!(Instant::now() < deadline, "{}", log.expect("a log"));
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        store
+    }
+}
+
+impl Store for Seaweed {
+    fn url(&self) -> String {
+        let address = self.ports[3][0];
+        format!("s3://backups/some/prefix --s3-endpoint=http://{address}")
+    }
+
+    fn kill(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+
+    fn restart(&mut self) {
+        let mut command = Command::new("weed");
+        let flags = "-logtostderr server -s3 -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 \
+            -master.telemetry=false -master.peers=none -master.volumeSizeLimitMB=64 \
+            -volume.max=100 -volume.minFreeSpace=0 -s3.config=s3.json -s3.port.iceberg=0 \
+            -filer.localSocket=filer.sock -s3.localSocket=s3.sock";
+        command.args(flags.split(' '));
+        for (name, [http, grpc]) in ["master", "volume", "filer", "s3"].iter().zip(self.ports) {
+            command.arg(format!("-{name}.port={}", http.port()));
+            command.arg(format!("-{name}.port.grpc={}", grpc.port()));
+        }
+        let log = File::create(self.directory.join("log")).expect("a log");
+        command
+            .env_clear()
+            .envs(std::env::var("PATH").map(|path| ("PATH", path)));
+        command.current_dir(&self.directory);
+        command.stdout(log.try_clone().expect("a log")).stderr(log);
+        self.process = Some(command.spawn().expect("weed is on PATH"));
+    }
+}
+
+impl Drop for Seaweed {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
