@@ -139,6 +139,14 @@ gate_kubernetes_migration() {
     timeout 600 "$v3_tests/kubernetes_migration.py" "$quorate" --short
 }
 
+gate_continuous_backup() {
+    cached seaweedfs-4.18 from_conda seaweedfs=4.18
+    PATH=$tools/seaweedfs-4.18/bin:$PATH cargo test --locked --test it -- --ignored \
+        --exact backup::continuous::faults::restores_from_s3_equal_the_recorded_state |
+        tee "$scratch/s3"
+    grep -q ' 1 passed' "$scratch/s3" || fail "the S3 test did not run"
+}
+
 gate_monitoring() {
     local PATH=$PATH
     need_etcd_3_5

@@ -6,7 +6,7 @@ groups:
       # its earlier metrics. The first also fires for an hour after all targets have disappeared.
       - alert: QuorateAllMembersDown
         expr: >-
-          (group by (job, namespace) (up{job=~".*quorate.*"} == 0)
+          (group by (job, namespace) (up{job=~".*quorate.*", job!~".*backup"} == 0)
           or group by (job, namespace)
           (up and on (job, instance) last_over_time(quorate_build_info[7d]))
           or group by (job, namespace) (last_over_time(quorate_build_info[1h])))
@@ -22,7 +22,7 @@ groups:
 
       - alert: QuorateMemberDown
         expr: >-
-          up{job=~".*quorate.*"} == 0
+          up{job=~".*quorate.*", job!~".*backup"} == 0
           or up == 0 and on (job, instance) last_over_time(quorate_build_info[7d])
         for: 3m
         labels:
@@ -272,3 +272,50 @@ groups:
           summary: "{{ $labels.instance }} is running out of file descriptors"
           description: >-
             Each client connection uses one. Raise LimitNOFILE or lower --max-connections.
+
+      # The remaining rules read the metrics of `quoratectl backup run`.
+      - alert: QuorateBackupDown
+        expr: >-
+          group by (job, namespace) (last_over_time(quorate_backup_lag_seconds[7d]))
+          unless on (job, namespace) quorate_backup_lag_seconds
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The continuous backup {{ $labels.job }} does not respond"
+          description: >-
+            Start it before the members drop the changes that it has missed. After it was removed
+            on purpose, this alert ends in seven days.
+
+      - alert: QuorateBackupLags
+        expr: quorate_backup_lag_seconds > 60
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The continuous backup {{ $labels.instance }} is not storing changes"
+          description: >-
+            It cannot reach the destination or a quorum, or lacks the root role. Its log has the
+            cause.
+
+      - alert: QuorateBackupGap
+        expr: >-
+          quorate_backup_last_gap_timestamp_seconds > time() - 3600
+          and quorate_backup_last_gap_timestamp_seconds > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The continuous backup {{ $labels.instance }} has a gap"
+          description: >-
+            An outage outlasted the log that the members retain. `quoratectl backup list` shows
+            what can be restored. Consider raising --backup-log-bytes.
+
+      - alert: QuorateFullBackupsFail
+        expr: increase(quorate_backup_full_failures_total[10m]) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot take a full backup or delete old objects"
+          description: >-
+            Restores get slower and the destination grows. The backup's log has the cause.

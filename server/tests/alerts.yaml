@@ -422,3 +422,41 @@ tests:
         exp_samples:
           - labels: '{alertname="QuorateFilesRunOut", instance="bad"}'
             value: 1
+
+  - name: a backup process goes down, which is not a member's failure
+    input_series:
+      - series: 'up{job="quorate-backup", instance="bad"}'
+        values: 1 1 0x30
+      - series: 'quorate_backup_lag_seconds{job="quorate-backup", instance="bad"}'
+        values: 1 1 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuorateBackupDown"}'
+            value: 1
+
+  - name: a backup lags, has a gap and takes no full backups
+    input_series:
+      - series: 'quorate_backup_lag_seconds{instance="bad"}'
+        values: 0+60x50
+      - series: 'quorate_backup_lag_seconds{instance="good"}'
+        values: 2x50
+      - series: 'quorate_backup_last_gap_timestamp_seconds{instance="bad"}'
+        values: 60x50
+      - series: 'quorate_backup_last_gap_timestamp_seconds{instance="good"}'
+        values: 0x50
+      - series: 'quorate_backup_full_failures_total{instance="bad"}'
+        values: 0+1x50
+      - series: 'quorate_backup_full_failures_total{instance="good"}'
+        values: 0 1x50
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 45m
+        exp_samples:
+          - labels: '{alertname="QuorateBackupLags", instance="bad"}'
+            value: 1
+          - labels: '{alertname="QuorateBackupGap", instance="bad"}'
+            value: 1
+          - labels: '{alertname="QuorateFullBackupsFail", instance="bad"}'
+            value: 1

@@ -48,6 +48,24 @@ persistence:
 # The pod that keeps its data and starts a new cluster, after a majority of the volumes is lost.
 forceNewClusterOn: ""
 
+# A pod that runs `quoratectl backup run`; see docs/continuous-backup.md.
+backup:
+  enabled: false
+  # s3://BUCKET/PREFIX, or a directory below /data/.
+  to: ""
+  # An existing volume claim, mounted at /data.
+  claimName: ""
+  # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secretName: ""
+  # An existing service account, for a cloud role.
+  serviceAccountName: ""
+  # Further flags, without their dashes. For example, {retention: 72h}.
+  flags: {}
+  resources:
+    requests:
+      cpu: 50m
+      memory: 128Mi
+
 service:
   type: ClusterIP
   annotations: {}

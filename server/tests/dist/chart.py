@@ -15,7 +15,7 @@ import time
 
 from sandbox import DIST, Image, artifact  # isort: skip
 
-from cluster import b64, equal, eventually, new_directory, run_cases
+from cluster import b64, equal, eventually, new_directory, run, run_cases
 from kubelet import CORE, NAMESPACE, Kubernetes
 
 SET = f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/quorate"
@@ -205,6 +205,23 @@ def roll_out_an_upgrade(release):
     equal(release.settle(3), before)
 
 
+def back_up_continuously(release):
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"metadata": {"name": "backups"}, "spec": spec}
+    release.api.call("POST", f"{CORE}/persistentvolumeclaims", claim)
+    values = "backup.to=/data/a,backup.claimName=backups,backup.flags.interval=200ms"
+    release.helm("backup.enabled=true", values)
+    pod = release.wait("the backup pod", lambda: release.pod("backup-0"))
+    release.wait("a full backup", lambda: "storing changes" in pod.output())
+    release.call(release.pod(0), "kv/put", key=b64("backed-up"), value=b64("yes"))
+    release.helm("backup.enabled=false")
+    release.wait("the backup pod's end", lambda: pod.is_gone)
+    ctl = release.kubernetes.image.rootfs / "usr/local/bin/quoratectl"
+    file = new_directory() / "file"
+    run(ctl, "backup", "extract", file, "--from", pod.data / "a", "--at", "latest")
+    assert b"backed-up" in file.read_bytes()
+
+
 def optional_resources_are_accepted(release):
     """The custom resources have no schema here, so only their metadata is validated."""
     for group, kind in [
@@ -231,6 +248,7 @@ def optional_resources_are_accepted(release):
         "tls.client.source=existing,tls.client.secretName=a,"
         "tls.peer.source=cert-manager,tls.peer.issuerRef.name=a,"
         "monitoring.podMonitor=true,monitoring.prometheusRule=true,monitoring.dashboard=true,"
+        "backup.enabled=true,backup.to=s3://a,backup.secretName=a,backup.serviceAccountName=a,"
         "monitoring.labels.release=a,nodeSelector.a=b,podLabels.a=b,image.pullSecrets[0]=a"
     )
     helm = release.kubernetes.helm
@@ -248,6 +266,7 @@ def bad_values_are_refused(release):
     for value, error in [
         ("tls.peer.source=none", "peer URLs cannot change"),
         ("tls.client.source=existing", "needs a secretName"),
+        ("backup.enabled=true,backup.to=/tmp", "backup.to must be"),
         ("replica=5", "'replica' not allowed"),
     ]:
         refused = release.helm(value, succeeds=False)
@@ -395,6 +414,7 @@ SHORT = [
     scale_to_five_and_back,
     wipe_the_first_volume,
     restart_two_pods_at_once,
+    back_up_continuously,
     optional_resources_are_accepted,
     bad_values_are_refused,
 ]

@@ -153,7 +153,8 @@ class Pod:
         self.container = Container(
             self.host, image.rootfs, image.environment | environment, mounts, user
         )
-        arguments = [*image.entrypoint, *map(expand, self.definition["args"])]
+        command = self.definition.get("command", image.entrypoint)
+        arguments = [*command, *map(expand, self.definition["args"])]
         self.process = Process(*self.container.command(*arguments))
         self.publish()
 

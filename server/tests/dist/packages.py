@@ -114,6 +114,18 @@ class System:
         eventually("the service", lambda: is_healthy("127.0.0.1"))
         return service
 
+    def start_backup(self):
+        unit = "/lib/systemd/system/quorate-backup.service"
+        self.run("systemd-analyze", "--man=no", "verify", unit)
+        settings = dict(re.findall(r"(?m)^(\w+)=(.*)", self.run("cat", unit)))
+        defaults = self.run("cat", settings["EnvironmentFile"])
+        variables = re.findall(r"(?m)^#(QUORATECTL_BACKUP_TO=/.*)", defaults)
+        variables.append("QUORATECTL_ENDPOINTS=http://127.0.0.1:2379")
+        command = settings["ExecStart"].split()
+        backup = Process("chroot", self.root, "env", "-i", *variables, *command)
+        eventually("the backup", lambda: "storing changes" in backup.output())
+        return backup
+
     def client(self, *arguments):
         endpoint = "--endpoints=http://127.0.0.1:2379"
         return self.run("/usr/bin/quoratectl", endpoint, "--total-timeout=60s", *arguments)
@@ -144,8 +156,9 @@ def debian_package_keeps_data(artifacts):
     for path in "usr/bin/quorate", "etc/default/quorate", "lib/systemd/system/quorate.service":
         assert not (system.root / path).exists(), path
     system.dpkg("--install", "/run/new.deb")
-    with system.start_service():
+    with system.start_service(), system.start_backup():
         equal(system.client("get", "/key"), "value\n")
+        system.client("backup", "verify", "--from=/var/lib/quorate-backup")
 
 
 def main():

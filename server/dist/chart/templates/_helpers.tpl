@@ -9,6 +9,11 @@ app.kubernetes.io/name: quorate
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
+{{- define "quorate.backupSelector" -}}
+app.kubernetes.io/name: quorate-backup
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
 {{- define "quorate.labels" -}}
 {{ include "quorate.selector" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}

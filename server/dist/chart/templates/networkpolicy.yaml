@@ -18,7 +18,8 @@ spec:
         - {port: 2379, protocol: UDP}
         {{- end }}
       {{- with .Values.networkPolicy.clientsFrom }}
-      from: {{ append . $members | toJson }}
+      {{- $backup := dict "podSelector" (dict "matchLabels" (include "quorate.backupSelector" $ | fromYaml)) }}
+      from: {{ concat . (list $members) (ternary (list $backup) list $.Values.backup.enabled) | toJson }}
       {{- end }}
     - ports:
         - {port: 2381, protocol: TCP}

@@ -35,7 +35,7 @@ pub(super) struct Metrics {
     pub(super) written_bytes: Counter,
     pub(super) failures: Counter,
     pub(super) full_failures: Counter,
-    pub(super) gaps: Counter,
+    last_gap: Seconds,
 }
 
 impl Metrics {
@@ -72,10 +72,10 @@ impl Metrics {
                 "full_failures",
                 "Failed periodic full backups and deletions",
             ),
-            gaps: add(
+            last_gap: add(
                 it,
-                "gaps",
-                "Times that no member had the next changes any more",
+                "last_gap_timestamp_seconds",
+                "When this process last left a gap",
             ),
             registry,
         }
@@ -89,6 +89,10 @@ impl Metrics {
 
     pub(super) fn set_last_full(&self, mark: &Mark) {
         self.last_full.set(seconds(mark.time_ms));
+    }
+
+    pub(super) fn record_gap(&self) {
+        self.last_gap.set(seconds(now_ms()));
     }
 
     fn respond(&self, path: &str) -> Response<Full<Bytes>> {

@@ -240,7 +240,7 @@ impl Backup {
             None => self.take_full(timeline).await?,
         };
         if later.is_none() || ends.iter().any(|it| it.index() == stored.position.index) {
-            self.metrics.gaps.inc();
+            self.metrics.record_gap();
             warn!(
                 after = stored.describe(),
                 "gap in the backup: no member has the next changes any more, so it continues from \

@@ -103,7 +103,7 @@ async fn an_outage_beyond_the_retained_log_leaves_a_named_gap() {
     runner.catch_up();
     let after = put(&members, "key", "after");
     runner.catch_up();
-    assert!(runner.metric("gaps_total") == 1.0, "{}", runner.log());
+    assert!(runner.metric("last_gap_timestamp_seconds") > 0.0);
 
     let latest = format!("the latest point before it is revision {before} ");
     let line = format!("backup extract file --from archive --at {lost}");

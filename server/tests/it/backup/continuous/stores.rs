@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::json;
 
 use crate::support::backup::CREDENTIALS;
@@ -19,35 +20,29 @@ pub(super) trait Store {
     fn restart(&mut self);
 }
 
-pub(super) struct Directory(pub(super) PathBuf);
+pub(super) struct Directory(PathBuf);
 
 impl Store for Directory {
     fn url(&self) -> String {
         format!("file://{}", self.0.join("archive").display())
     }
 
-    /// Replaces a link, which is atomic, so that the backup cannot recreate the directory.
+    /// Swaps the directory with a file in one step, so that the backup cannot create a new one.
     fn kill(&mut self) {
-        self.link_to("unavailable");
+        let (archive, other) = (self.0.join("archive"), self.0.join("other"));
+        renameat_with(CWD, archive, CWD, other, RenameFlags::EXCHANGE).expect("swapped");
     }
 
     fn restart(&mut self) {
-        self.link_to("objects");
+        self.kill();
     }
 }
 
 impl Directory {
     pub(super) fn new(path: PathBuf) -> Self {
-        fs::create_dir_all(path.join("objects")).expect("a directory");
-        fs::write(path.join("unavailable"), "").expect("a file");
-        let directory = Self(path);
-        directory.link_to("objects");
-        directory
-    }
-
-    fn link_to(&self, name: &str) {
-        std::os::unix::fs::symlink(name, self.0.join("next")).expect("a link");
-        fs::rename(self.0.join("next"), self.0.join("archive")).expect("renamed");
+        fs::create_dir_all(path.join("archive")).expect("a directory");
+        fs::write(path.join("other"), "").expect("a file");
+        Self(path)
     }
 }
 
