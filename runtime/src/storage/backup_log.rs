@@ -39,6 +39,9 @@ const PAGE_BYTES: usize = 4 << 20;
 /// The log takes at most one part in this many of the space that would be free without it.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
+/// How long a purge lets the backup fetch the entries that it is about to delete.
+const PURGE_GRACE: Duration = Duration::from_secs(5);
+
 /// The file whose modification time is that of the last request.
 const REQUESTED: &str = "requested";
 
@@ -66,6 +69,8 @@ struct Segments {
     open: Option<File>,
     /// The last entry in the segments.
     end: Option<LogPosition>,
+    /// The entry of the latest purge, and when its grace period began.
+    purge: Option<(u64, Instant)>,
 }
 
 #[derive(Debug)]
@@ -91,6 +96,7 @@ impl BackupLog {
             list: VecDeque::new(),
             open: None,
             end: None,
+            purge: None,
         };
         if files.requested_at.is_none() || files.load().is_err() {
             files.clear();
@@ -157,6 +163,21 @@ impl BackupLog {
             let _ = fs::remove_dir_all(&files.directory);
         }
         self.write(&mut files, is_short, syncs);
+    }
+
+    /// Deletes the entries through `index`, and returns whether that is done yet.
+    pub(crate) fn purge(&self, index: u64) -> io::Result<bool> {
+        let mut files = lock(&self.files);
+        self.write(&mut files, false, false);
+        if files.list.front().is_none_or(|first| first.after >= index) {
+            return Ok(true);
+        }
+        files.purge.take_if(|(earlier, _)| *earlier != index);
+        let (_, began) = *files.purge.get_or_insert((index, Instant::now()));
+        if began.elapsed() < PURGE_GRACE {
+            return Ok(false);
+        }
+        files.delete_through(index).map(|()| true)
     }
 
     /// Frames from the one that holds the entry after `index`; `None` if it is not retained.
@@ -313,6 +334,44 @@ impl Segments {
         }
         (self.open, self.end) = (None, None);
         Ok(())
+    }
+
+    /// Keeps the later entries, so that a backup which is up to date gets no gap.
+    fn delete_through(&mut self, index: u64) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        while let Some(first) = self.list.front().filter(|it| it.after < index) {
+            let path = self.path(first.after);
+            if self.list.get(1).is_none_or(|next| next.after > index) {
+                bytes = fs::read(&path).unwrap_or_default();
+            }
+            fs::remove_file(path)?;
+            self.list.pop_front();
+        }
+        if self.list.is_empty() {
+            (self.open, self.end) = (None, None);
+        }
+        let (mut unread, mut kept, mut last) = (&bytes[..], Vec::new(), None);
+        while let Ok(Some(mut batch)) = LogBatch::read(&mut unread) {
+            let purge = batch.entries.iter().find(|(_, it)| it.id.index.0 == index);
+            let start = purge.map_or(batch.after, |(_, entry)| LogPosition::of(entry));
+            if start.index >= index && batch.skip_to(start) && !batch.entries.is_empty() {
+                batch.encode(&mut kept);
+                last = Some(batch.last());
+            }
+        }
+        if last.is_some() {
+            // It is listed first, so that it is deleted in time even if writing it fails.
+            let mut file = self.create(format!("{}{index:020}", self.prefix))?;
+            self.list.push_front(Segment {
+                after: index,
+                bytes: kept.len() as u64,
+                written_at: SystemTime::now(),
+            });
+            self.end = self.end.or(last);
+            file.write_all(&kept)?;
+            file.sync_data()?;
+        }
+        sync_directory(&self.directory)
     }
 
     /// Deletes all segments, including any that are not listed.

@@ -134,6 +134,10 @@ impl Checkpointer {
 
     /// Deletes the remaining files and records the purge. Returns whether that was possible yet.
     fn clean(&mut self, index: Index) -> Result<bool, String> {
+        let retained = self.driver.backup_log.purge(index.0);
+        if !retained.map_err(|error| format!("cannot delete the backup log: {error}"))? {
+            return Ok(false);
+        }
         let cleaned = self.incoming.purge(index, &self.directory, |layout| {
             history::try_remove_others(&mut self.history, self.summary.slices())
                 .map_err(|error| error.to_string())?;

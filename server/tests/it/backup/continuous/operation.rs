@@ -271,3 +271,35 @@ async fn clients_that_stop_reading_hold_little_and_delay_nothing() {
     Runner::start(&cluster, "--to archive").catch_up();
     assert_eq!(extract(&cluster, "--from archive --at latest").len(), 11);
 }
+
+#[tokio::test]
+async fn a_purge_erases_the_retained_log_without_leaving_a_gap() {
+    let cluster = Cluster::start(1, &[]).await;
+    let members = cluster.addresses();
+    let runner = Runner::start(&cluster, "--to archive");
+    runner.catch_up();
+    let leaked = put(&members, "key", "classified");
+    put(&members, "key", "public");
+    runner.catch_up();
+    let is_retained = || {
+        let retained = files(&cluster.data_dir(0).join("backup-log"));
+        retained.values().any(|it| contains(it, b"classified"))
+    };
+    assert!(is_retained());
+
+    // The backup stops after it has the purge, and the member writes on before it erases its log.
+    std::thread::scope(|scope| {
+        scope.spawn(|| succeeds(&cluster, "purge now --yes"));
+        let has_begun = || cluster.log(0).contains("for a purge").then_some(());
+        runner.until("the purge", has_begun);
+        runner.catch_up();
+        drop(runner);
+        put(&members, "key", "later");
+    });
+    assert!(!is_retained());
+    Runner::start(&cluster, "--to archive").catch_up();
+    succeeds(&cluster, "backup verify --from archive");
+    let at = |point: &str| extract(&cluster, &format!("--from archive --at {point}"));
+    assert_eq!(at("latest")["key"], "later");
+    assert_eq!(at(&leaked.to_string())["key"], "classified");
+}
