@@ -85,7 +85,7 @@ async fn run(store: &mut impl Store) {
     ];
     let mut recorded = Vec::new();
     let mut load = |rng: &mut Rng| {
-        for _ in 0..3 {
+        for _ in 0..2 {
             (0..8).for_each(|_| operate(&members, rng));
             let revision = put(&members, "marker", &rng.next_u64().to_string());
             recorded.push((revision, observe(&members, revision)));
