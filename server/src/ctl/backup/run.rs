@@ -156,6 +156,8 @@ impl Backup {
                 }
                 Err(error) => {
                     self.metrics.failures.inc();
+                    // The cluster may return with another history.
+                    self.timeline.send_replace(None);
                     if let Some(suppressed) = warnings.admit(started.into_std()) {
                         warn!(%error, suppressed, "cannot store changes; will retry");
                     }
@@ -222,7 +224,8 @@ impl Backup {
 
     async fn continue_timeline(&self, timeline: Timeline) -> Result<Cursor> {
         let ends = self.archive.run(move |it| it.ends(timeline)).await?;
-        let mark = match ends.first() {
+        // A full backup after a hole in the log is the last resort: members may still fill it.
+        let mark = match ends.iter().rfind(|it| !it.is_full()).or(ends.first()) {
             Some(end) => end.mark,
             None => self.take_full(timeline).await?,
         };
