@@ -215,7 +215,8 @@ def back_up_continuously(release):
     release.wait("a full backup", lambda: "storing changes" in pod.output())
     release.call(release.pod(0), "kv/put", key=b64("backed-up"), value=b64("yes"))
     release.helm("backup.enabled=false")
-    release.wait("the backup pod's end", lambda: pod.is_gone)
+    # No garbage collector runs here.
+    release.delete_pods("backup-0")
     ctl = release.kubernetes.image.rootfs / "usr/local/bin/quoratectl"
     file = new_directory() / "file"
     run(ctl, "backup", "extract", file, "--from", pod.data / "a", "--at", "latest")

@@ -69,7 +69,10 @@ fn bytes(catalog: &Catalog) -> u64 {
 }
 
 fn to_json(report: &Report) -> Value {
-    let mark = |mark: Mark| json!({"revision": mark.revision, "index": mark.v2_index, "time": time_text(mark.time_ms)});
+    let mark = |mark: Mark| {
+        let time = time_text(mark.time_ms);
+        json!({"revision": mark.revision, "index": mark.v2_index, "time": time})
+    };
     let catalog = &report.catalog;
     let spans = catalog.spans().into_iter();
     let spans = spans.map(|it| json!({"from": mark(it.first.mark), "to": mark(it.last.mark)}));
