@@ -97,7 +97,10 @@ impl Driver {
             Some(own) => {
                 let length = store.settings().history_age / SPANS_PER_HISTORY;
                 let is_old = store.clock().since(own.start) > length.max(SPAN_LENGTH_MIN);
-                if !is_old && own.origin_ms.abs_diff(origin_ms) <= DRIFT_MAX_MS {
+                // A purge removes the change that would date the state after it.
+                let is_purged = (store.last_purge())
+                    .is_some_and(|it| own.revision < it.revision && it.revision <= state.revision);
+                if !is_old && !is_purged && own.origin_ms.abs_diff(origin_ms) <= DRIFT_MAX_MS {
                     return None;
                 }
                 state.clock.max(own.start) + Duration::from_nanos(1)

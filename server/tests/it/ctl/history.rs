@@ -214,6 +214,23 @@ async fn the_state_of_a_long_idle_period_keeps_its_time() {
     assert_eq!(admin(server.address, &format!("{ALL}&from=2")).await.0, 410);
 }
 
+#[tokio::test]
+async fn history_and_its_times_begin_at_a_purge() {
+    let server = TestServer::start(&[]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    put(&client, "/a", "secret").await;
+    put(&client, "/a", "rotated").await;
+    ctl.ok("purge --yes now").await;
+    sleep(Duration::from_millis(2 * TOLERANCE_MS.unsigned_abs())).await;
+    let at = format!("revision?at={}", now_ms() - TOLERANCE_MS);
+    put(&client, "/a", "mistake").await;
+    let found = admin(server.address, &at).await;
+    assert_eq!(found, (200, json!({ "revision": "3" })));
+    let listed = ctl.json("history / --limit 1").await;
+    assert_eq!(listed["prevValue"], "rotated");
+    ctl.fails("undo / --to 2", 4, "no longer in").await;
+}
+
 /// Writes a key, and returns the times between which that happened.
 async fn timed_write(cluster: &Cluster, key: &str) -> (i64, i64) {
     let start = now_ms();
