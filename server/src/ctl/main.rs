@@ -80,7 +80,7 @@ enum Command {
     /// List the changes to the keys with a prefix, with their times
     History(history::History),
     /// Restore the keys with a prefix to an earlier revision or time, or from a backup
-    Undo(undo::Undo),
+    Undo(Box<undo::Undo>),
     /// Run a command while holding a distributed lock
     Lock(lock::Lock),
     /// Take part in a leader election, or observe one

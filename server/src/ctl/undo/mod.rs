@@ -8,12 +8,14 @@ mod report;
 mod sources;
 mod write;
 
-use std::io::{self, Write as _};
+use std::io::{self, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
+use quorate::backup::archive;
 
 use crate::atomic_file::in_file;
+use crate::backup::location::ReadOptions;
 use crate::client::Client;
 use crate::error::{Error, Result, exit};
 use crate::history::filter::KeyFilter;
@@ -43,9 +45,12 @@ pub(crate) struct Undo {
     /// Undo only the changes up to this point, and leave keys that changed later as they are
     #[arg(long, value_name = "POINT", value_parser = Point::parse, conflicts_with = "from")]
     until: Option<Point>,
-    /// Take the state from a backup file or an etcd snapshot instead of the cluster's history
-    #[arg(long, value_name = "FILE")]
+    /// Take the state from a backup file, an etcd snapshot, or a continuous backup
+    /// (s3://BUCKET/PREFIX or a directory) instead of the cluster's history
+    #[arg(long, value_name = "FILE|URL")]
     from: Option<PathBuf>,
+    #[command(flatten)]
+    archive: ReadOptions,
     /// What to do with a key whose lease or v2 TTL has ended since
     #[arg(long, value_name = "POLICY", default_value = "skip")]
     expired: Expired,
@@ -89,7 +94,7 @@ impl Undo {
         let mut result = Ok(());
         if !self.dry_run && !writes.is_empty() {
             self.confirm()?;
-            result = apply(&client, &writes, &mut report).await;
+            result = apply(&client, &writes, &self.advice(&report), &mut report).await;
         }
         if report.is_json {
             output::json(&report);
@@ -153,16 +158,48 @@ impl Undo {
         from: &Path,
         report: &mut Report,
     ) -> Result<(Differences, String)> {
-        if self.to.is_some() {
-            return Err(Error::new("a backup file holds one state; leave out --to"));
-        }
-        let contents = Input::open(from, true)?.into_contents();
+        let contents = self.open_backup(from).await?.into_contents();
         let time = format_time(contents.header.taken_at.saturating_mul(1000));
         let mut differences = sources::read_backup(contents, &self.keys).map_err(in_file(from))?;
         report.until = sources::compare_with_cluster(client, &self.keys, &mut differences).await?;
         report.revision = report.until;
         let time = time.as_deref().unwrap_or("an unknown time");
         Ok((differences, format!("the backup of {time}")))
+    }
+
+    async fn open_backup(&self, from: &Path) -> Result<Input> {
+        let url = from.to_string_lossy();
+        let is_archive = url.contains("://") || from.is_dir();
+        let point = match (self.to, is_archive) {
+            (None, false) => return Input::open(from, true),
+            (Some(Point::Revision(revision)), true) => archive::Point::Revision(revision),
+            (Some(Point::Time(time)), true) => archive::Point::Time(time.unsigned_abs()),
+            (None, true) => {
+                return Err(Error::new(
+                    "a continuous backup needs --to; `quoratectl backup list` shows its points",
+                ));
+            }
+            (Some(_), false) => {
+                from.metadata().map_err(in_file(from))?;
+                return Err(Error::new("a backup file holds one state; leave out --to"));
+            }
+        };
+        // The file has no name, so decrypted data cannot outlive the process.
+        let mut file = tempfile::tempfile().map_err(in_file(&std::env::temp_dir()))?;
+        self.archive.extract(&url, point, file.try_clone()?).await?;
+        file.rewind()?;
+        Input::from_file(file, from, true)
+    }
+
+    /// How to finish an interrupted undo. A duration would mean another point by then.
+    fn advice(&self, report: &Report) -> String {
+        let flags = match (report.to, self.to) {
+            (Some(to), _) => Some(format!("{to} --until {}", report.until)),
+            (None, Some(Point::Time(time))) => format_time(time),
+            (None, Some(Point::Revision(_)) | None) => None,
+        };
+        let flags = flags.map(|flags| format!(" with --to {flags}"));
+        format!("repeat the command{}", flags.unwrap_or_default())
     }
 
     fn confirm(&self) -> Result<()> {
@@ -181,12 +218,12 @@ impl Undo {
     }
 }
 
-async fn apply(client: &v3_client::Client, writes: &[&Step], report: &mut Report) -> Result<()> {
-    // A duration would mean another revision next time.
-    let advice = match report.to {
-        Some(to) => format!("repeat the command with --to {to} --until {}", report.until),
-        None => "repeat the command".to_owned(),
-    };
+async fn apply(
+    client: &v3_client::Client,
+    writes: &[&Step],
+    advice: &str,
+    report: &mut Report,
+) -> Result<()> {
     errln!("Writing. After an interruption, {advice}.");
     let progress = output::count_progress("Writing", Some(writes.len() as u64));
     let written = write::apply(client, writes, |step, outcome| {

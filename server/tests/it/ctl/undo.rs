@@ -5,12 +5,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate::backup::archive::{now_ms, time_text};
 use quorate::client::GrpcClient;
 use quorate::proto as pb;
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::time::sleep;
 
 use super::{Ctl, Finished, Running};
+use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::harness::{Scratch, TestServer};
 use crate::v3::{connect, get, put, put_op, range_request, txn_request};
@@ -251,6 +253,31 @@ async fn a_backup_or_an_etcd_snapshot_stands_in_for_lost_history() {
         ctl.fails(&undo, 1, &file).await;
         assert_eq!(value(&client, "/app/a").await, Some("2".into()));
     }
+}
+
+#[tokio::test]
+async fn a_continuous_backup_restores_a_revision_or_a_time() {
+    let cluster = Cluster::start(1, &["--history-events=1"]).await;
+    let address = cluster.addresses()[0];
+    let (ctl, client) = (Ctl::new(&[address]), connect(address));
+    let runner = Runner::start(&cluster, "--to archive");
+    runner.catch_up();
+    let first = put(&client, "/app/a", "1").await;
+    put(&client, "/app/a", "2").await;
+    runner.catch_up();
+    let time = time_text(now_ms());
+    sleep(Duration::from_millis(300)).await;
+    ctl.ok("del /app/a").await;
+    put(&client, "/other", "kept").await;
+    runner.catch_up();
+
+    let undo = format!("undo /app/ -y --from {}", cluster.path("archive").display());
+    ctl.fails(&undo, 1, "needs --to").await;
+    for (point, expected) in [(first.to_string(), "1"), (time, "2")] {
+        ctl.ok(&format!("{undo} --to {point}")).await;
+        assert_eq!(value(&client, "/app/a").await, Some(expected.into()));
+    }
+    assert_eq!(value(&client, "/other").await, Some("kept".into()));
 }
 
 #[tokio::test]
