@@ -228,6 +228,7 @@ impl crate::world::node::Process {
         if self.disk_full {
             state.on_no_space();
         }
-        Ok(self.begin_log_job(&mut state, disk, number)?.is_some())
+        let job = self.begin_log_job(&mut state, &mut Default::default(), disk, number)?;
+        Ok(job.is_some())
     }
 }

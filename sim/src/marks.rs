@@ -75,6 +75,8 @@ marks! {
     KeepalivesBatched "v3-keepalives-batched" "one entry carries several keepalives",
     WriteOnFullDisk "v3-write-on-full-disk" "a member with a full disk completes a write",
     PartlyApplied "v3-partly-applied" "a member pauses in the middle of an entry",
+    Purged "purged" "a member finishes a purge",
+    PurgeResumed "purge-resumed" "a member starts with an unfinished purge in its tables",
 }
 
 /// The marks that one run has reached.

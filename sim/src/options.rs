@@ -364,6 +364,12 @@ impl Options {
         self.run.has_v3() && self.settings.history_bytes == Settings::default().history_bytes
     }
 
+    /// Whether this mixed run activates cluster format 4, and its v3 clients purge.
+    pub(crate) fn purges(&self) -> bool {
+        let mut draw = Seed::new(self.run.number()).draw(Purpose::Options, u64::MAX, 1);
+        self.run.has_v3() && !self.keeps_history() && draw.one_in(3)
+    }
+
     /// The longest election timeout, E.
     #[must_use]
     pub fn unit(&self) -> Duration {

@@ -123,10 +123,12 @@ impl ClientHistory {
         command.client.is_some()
     }
 
-    /// Records an entry that committed after its request ID expired, if a member forwarded it.
+    /// Records an entry that committed after its request ID expired, if a member forwarded it or a
+    /// purge has erased the response to its opaque ID.
     pub fn expires(&mut self, payload: &Payload) {
+        let is_opaque = |it: &Command| matches!(it.client, Some(ClientRequest::Opaque(_)));
         if let Payload::Command(command) = payload
-            && as_asked(command) != **command
+            && (as_asked(command) != **command || is_opaque(command))
         {
             let counts = self.counts.entry(encoded(&as_asked(command)));
             counts.or_default().expired += 1;
@@ -165,7 +167,8 @@ impl ClientHistory {
     /// - L1 or L2 for a wrong result about a key or a directory.
     /// - L3 if the response contradicts the ledger or real-time order.
     /// - L4 if a retry gets a different response than the first attempt.
-    /// - L5 if a request without a sequence number is rejected as expired.
+    /// - L5 if a request without a sequence number is rejected as expired, unless a purge has
+    ///   erased its response.
     /// - L6 if a local read does not match the ledger.
     /// - L7 for a wrong error.
     /// - R17 if a linearizable read is stale.
@@ -306,7 +309,8 @@ impl ClientHistory {
         let index = header.index();
         let is_expired = matches!(outcome, Err(error) if error.reason == Refusal::Expired);
         let has_number = matches!(command.client, Some(ClientRequest::Numbered { .. }));
-        ensure(has_number || !is_expired, "L5", &[node_index], || {
+        let may_expire = has_number || model.v3.purge(index).0 > Index::ZERO;
+        ensure(may_expire || !is_expired, "L5", &[node_index], || {
             format!("{command:?} has no sequence number but was rejected as expired")
         })?;
         let own = ledger.get(index).is_some_and(|entry| match &entry.payload {

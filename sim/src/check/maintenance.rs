@@ -118,6 +118,16 @@ impl Maintenance {
         )
     }
 
+    /// Allows the next checkpoint to be early.
+    pub(super) const fn expects_checkpoint(&mut self) {
+        self.early_checkpoints = 0;
+    }
+
+    /// Whether the last checkpoint has failed.
+    pub(super) const fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
     /// Records that the checkpoint is durable.
     pub const fn saved(&mut self) {
         self.failures = 0;

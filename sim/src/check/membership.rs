@@ -189,6 +189,7 @@ pub(crate) fn acknowledged(
         }
         MembershipChange::Promote { id } => (id, committed.configuration().is_voter(*id)),
         MembershipChange::Remove { id } => (id, false),
+        MembershipChange::RaiseFormat { format } => (&NodeId::ZERO, committed.format() >= *format),
         _ => unreachable!("the simulator never requests {change:?}"),
     };
     ensure(

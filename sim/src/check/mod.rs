@@ -39,6 +39,7 @@ pub(crate) mod membership;
 mod message_hooks;
 pub mod model;
 mod observe;
+mod purge;
 pub mod queues;
 pub(crate) mod quota;
 pub mod read_rounds;

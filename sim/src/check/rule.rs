@@ -42,7 +42,7 @@ macro_rules! enforce {
     ($checks:expr, $moment:ident, $seen:expr) => {
         enforce!($checks, $moment, $seen;
             durability election log membership events ttl watch queues state v3 space traffic
-            linearizability liveness read_rounds forwarding maintenance decisions quota)
+            linearizability liveness read_rounds forwarding maintenance decisions quota purge)
     };
     ($checks:expr, $moment:ident, $seen:expr; $($family:ident)*) => {{
         let seen = $seen;

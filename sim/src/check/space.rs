@@ -120,6 +120,12 @@ impl Written {
         self.longest = self.longest.max(bytes);
     }
 
+    /// Records that a purge has left a segment of `bytes`, after the entry `last`.
+    pub(super) fn rotates(&mut self, last: Index, bytes: u64) {
+        self.writes.push_back((last, bytes));
+        self.bytes += bytes;
+    }
+
     /// Records a trim below `below`, which a `full` disk delays.
     pub fn trims(&mut self, below: Index, full: bool) {
         self.is_behind = full;
@@ -230,7 +236,10 @@ fn needed_log_stays(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     };
     let peers = raft.matched().into_iter();
     let heard = peers.filter_map(|(peer, matched)| has_contact(&peer).then_some(matched));
-    let Some(lowest) = heard.min().filter(|lowest| *lowest < start) else {
+    // Purged entries are not retained for anyone.
+    let (purged, _) = checks.model.v3.purge(step.replica.store().applied().index);
+    let lowest = heard.min().map(|lowest| lowest.max(purged));
+    let Some(lowest) = lowest.filter(|lowest| *lowest < start) else {
         return Ok(());
     };
     let gone = (lowest.max(state.start).0 + 1..=start.0).map(Index);

@@ -444,8 +444,8 @@ fn history_keeps_its_limits(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
         && let Some(by_count) = model.counted(apply.index)
         && let Some(seen) = model.revision_at(Index(apply.index.0.saturating_sub(1)))
     {
-        if apply.since < model.configured() {
-            // History evicted under other limits says nothing about the current ones.
+        if apply.since < model.configured().max(model.v3.purge(apply.index).0) {
+            // History that was purged, or evicted under other limits, says nothing about these.
             state.kept = Kept::default();
         }
         let kept = Kept::of(apply.replica.store());

@@ -183,6 +183,7 @@ impl Client {
                 tag,
                 padding: padding.unwrap_or(0),
                 keeps_history: options.keeps_history(),
+                purges: options.purges(),
                 draw: &mut draw,
             };
             generator.wish(

@@ -88,6 +88,7 @@ pub(super) struct Generator<'a> {
     pub padding: usize,
     /// Whether no history limit is reached in this run.
     pub keeps_history: bool,
+    pub purges: bool,
     pub draw: &'a mut Draw,
 }
 
@@ -146,6 +147,7 @@ impl Generator<'_> {
         let request = loop {
             let request = match self.memory.next_page.take_if(|_| self.draw.percent(40)) {
                 Some(page) => Request::Kv(Op::Range(page)),
+                None if self.purges && self.draw.one_in(25) => Request::Purge(self.revision()),
                 None if self.draw.percent(keepalives) => Request::KeepAlive(self.lease()),
                 None => KINDS[self.draw.weighted(&weights)].1(self),
             };
@@ -155,9 +157,10 @@ impl Generator<'_> {
         };
         let is_grant = matches!(request, Request::Grant { .. });
         let is_write = Access::of_v3(&request) == Access::Write;
-        // The store ignores the user of these two. It identifies them in the log, where grants are
-        // rewritten and compactions may be automatic.
-        let user = (is_grant || matches!(request, Request::Compact(_))).then(|| self.tag.clone());
+        // The store ignores the user of these. It identifies them in the log, where grants are
+        // rewritten, compactions may be automatic, and purges may repeat.
+        let has_user = is_grant || matches!(request, Request::Compact(_) | Request::Purge(_));
+        let user = has_user.then(|| self.tag.clone());
         PlannedRequest::Write(Arc::new(Command {
             client: id.filter(|_| is_write && !is_grant),
             admitted: (is_write && self.draw.one_in(4)).then_some(authorized),

@@ -109,7 +109,7 @@ impl World {
         if link.is_none_or(|(admitted, _)| admitted != incarnation) && !self.admit(from, to)? {
             return Ok(false);
         }
-        let (peer, format_max) = (self.nodes[from].id, self.versions[from].running);
+        let (peer, format_max) = (self.nodes[from].id, self.versions[from].offered());
         let local = self.nodes[to].clock.read(self.now);
         let known = self.nodes[to].process().map(|it| &it.replica);
         if !is_new && known.and_then(|replica| replica.peer_format(peer)) == Some(format_max) {

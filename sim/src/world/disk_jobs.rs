@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_core::replica::Input;
 use quorate_core::store::{HistoryLost, SliceId};
-use quorate_core::wal::Files;
+use quorate_core::wal::{Files, LogPurge};
 
 use super::World;
 use crate::check::{Verdict, Violation, durability, ensure, reclaim};
@@ -33,11 +33,9 @@ impl World {
         self.arm_sync_error(node_index, job, 100);
         let disk = self.nodes[node_index].disk.clone();
         let process = self.nodes[node_index].process_mut().expect("checked above");
-        let space = &mut self.hosts[node_index]
-            .as_mut()
-            .expect("the process runs")
-            .space;
-        let started = process.begin_log_job(&mut space.full_disk, &disk, job);
+        let host = self.hosts[node_index].as_mut().expect("the process runs");
+        let (space, purge) = (&mut host.space, &mut host.log_purge);
+        let started = process.begin_log_job(&mut space.full_disk, purge, &disk, job);
         if let Ok(Some(mut facts)) = started {
             facts.is_waiting |= space.is_checkpoint_waiting;
             reclaim::full_disk(node_index, facts)?;
@@ -164,6 +162,12 @@ impl World {
         self.checks.durable(node_index, &writing.writes);
         let (trims, has_space) = writing.trims;
         self.checks.trimmed(node_index, trims, !has_space);
+        let host = self.hosts[node_index].as_mut().expect("the process runs");
+        let purged = host.log_purge.result.take();
+        if let Some((_, LogPurge::Awaits(last))) = purged {
+            self.checks
+                .log_rotated(node_index, last, self.limits.segment_bytes);
+        }
         if !writing.full {
             let (bytes, segment) = (process.wal.disk_bytes(), self.limits.segment_bytes);
             self.checks.log_holds(node_index, bytes, segment)?;
@@ -181,6 +185,12 @@ impl World {
         if writing.full {
             self.fates.count(Fault::D12);
             self.schedule_disk_space_check(node_index);
+        }
+        if let Some((index, result)) = purged {
+            self.input(node_index, Input::LogPurged { index, result })?;
+            if !self.is(node_index, incarnation) {
+                return Ok(());
+            }
         }
         if let Some(last) = writing.writes.last() {
             let through = last.seq;
@@ -232,6 +242,9 @@ impl World {
         node_index: usize,
         changes: quorate_core::store::Changes,
     ) -> Verdict {
+        if let Some(process) = self.nodes[node_index].process() {
+            self.checks.before_checkpoint(node_index, &process.replica);
+        }
         self.checks.saves(self.now, node_index, &changes)?;
         self.reclaim_space(node_index, Some(&changes))?;
         let jobs = self.nodes[node_index].jobs;

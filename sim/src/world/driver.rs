@@ -431,6 +431,8 @@ impl World {
                 Ok(())
             }
             Output::Free(_) => Ok(()),
+            Output::PurgeLog { index, below } => self.purge_log(node_index, index, below),
+            Output::PurgeTables { index } => self.purge_tables(node_index, index),
             unknown => unreachable!("the simulator does not carry out {unknown:?}"),
         }
     }

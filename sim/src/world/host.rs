@@ -7,6 +7,7 @@ use quorate_core::store::SliceInfo;
 
 use super::World;
 use super::connections::Connections;
+use super::purge::LogPurging;
 use super::space::{Space, slices_of};
 use crate::check::Verdict;
 use crate::check::transfer::CheckedReceiver;
@@ -23,6 +24,7 @@ pub(super) struct Host {
     /// The header and the slices of the last verified snapshot.
     pub(super) verified: Option<(SnapshotHeader, Vec<Arc<SliceInfo>>)>,
     pub(super) space: Space,
+    pub(super) log_purge: LogPurging,
 }
 
 impl World {
@@ -34,6 +36,7 @@ impl World {
             stored_header: None,
             verified: None,
             space: self.new_space(node_index),
+            log_purge: LogPurging::default(),
         });
         let process = self.nodes[node_index]
             .process()

@@ -140,6 +140,7 @@ impl World {
         let mut replica =
             Replica::with_cluster(self.options.config.clone(), *opening, options, local);
         replica.handle_input(local, Input::SetPolicy(self.policy(node_index)));
+        self.restore_purge_marker(node_index, &mut replica, local);
         self.marking.started(node_index, &replica);
         self.nodes[node_index].life = ProcessState::Up(Box::new(Process::new(replica, *wal)));
         self.roster.machines[node_index].has_led = false;

@@ -21,6 +21,7 @@ pub mod node;
 mod operator;
 mod policy;
 mod power_cuts;
+mod purge;
 pub mod queue;
 mod requests;
 mod roster;
@@ -114,6 +115,8 @@ pub struct World {
     hosts: Vec<Option<Host>>,
     /// By node index: the slices that are durably marked as evicted.
     evicted: Vec<BTreeSet<SliceId>>,
+    /// By node index: the last purge that is durably marked as finished.
+    purged: Vec<Option<quorate_core::Index>>,
     /// The hash of each checkpoint that was sent as a snapshot.
     state_hashes: BTreeMap<LogId, u128>,
     roster: Roster,
@@ -229,6 +232,7 @@ impl World {
             nodes,
             hosts: (0..node_count).map(|_| None).collect(),
             evicted: vec![BTreeSet::new(); node_count],
+            purged: vec![None; node_count],
             state_hashes: BTreeMap::new(),
             roster: Roster::new(&bootstrap, node_count),
             operator: Operator::default(),
@@ -561,6 +565,7 @@ impl World {
                 if self.options.has_churn() && self.heal.is_none() {
                     self.operate()?;
                 }
+                self.request_purge_format()?;
                 for node_index in 0..self.nodes.len() {
                     self.expire_snapshot(node_index)?;
                 }

@@ -27,6 +27,7 @@ use crate::options::Options;
 use crate::rng::Draw;
 use crate::workload::client::Attempt;
 use crate::world::event::Event;
+use crate::world::purge::LogPurging;
 
 /// A member of the cluster.
 #[derive(Debug)]
@@ -415,10 +416,11 @@ impl Process {
     pub(crate) fn begin_log_job(
         &mut self,
         state: &mut FullDisk,
+        purge: &mut LogPurging,
         disk: &RefCell<Disk>,
         number: u64,
     ) -> Result<Option<LogJob>, WalError> {
-        if self.backlog.is_empty() && self.retry != Retry::Now {
+        if self.backlog.is_empty() && self.retry != Retry::Now && purge.request.is_none() {
             return Ok(None);
         }
         if self.retry == Retry::Now {
@@ -454,6 +456,9 @@ impl Process {
         let replaces = self.replaces(&writes);
         if !or_full(self.wal.append_all(&writes))? && on_no_space() {
             or_full(self.wal.append_all(&writes))?;
+        }
+        if let Some((index, below)) = purge.request.take() {
+            purge.result = Some((index, self.wal.purge(index, below)?));
         }
         let done = self.wal.persisted();
         let left = writes.split_off(writes.partition_point(|write| write.seq <= done));

@@ -42,6 +42,14 @@ impl Version {
         }
     }
 
+    /// The format in its hello. The current version also offers those that need a request.
+    pub(super) fn offered(self) -> ClusterFormat {
+        match self.running {
+            ClusterFormat::LATEST => ClusterFormat::MAX,
+            old => old,
+        }
+    }
+
     /// Whether it predates membership changes, policies and message lanes.
     pub(super) fn is_old(self) -> bool {
         self.running == ClusterFormat::V1
@@ -89,7 +97,7 @@ impl World {
             .iter()
             .map(|&node_index| self.versions[node_index].running)
             .min();
-        let active = self.roster.committed.format();
+        let active = self.roster.committed.format().min(ClusterFormat::LATEST);
         ensure(Some(active) == supported, "P9", &voters, || {
             format!("the cluster uses format {active}, but its members support {supported:?}")
         })
@@ -100,10 +108,12 @@ impl World {
         let stored = Membership::recovered(&opening.birth, &opening.store, &opening.entries);
         let version = &mut self.versions[node_index];
         // The old version cannot open a directory in the new format.
-        version.running = version.installed.max(stored.format());
+        version.running = version
+            .installed
+            .max(stored.format().min(ClusterFormat::LATEST));
         version.highest = version.highest.max(version.running);
         let mut options = ClusterOptions::new(ClusterSecret([opening.seed.to_le_bytes()[0]; 32]));
-        options.format_max = version.running;
+        options.format_max = version.offered();
         options.ticket = self.roster.machines[node_index].ticket.clone();
         options
     }
@@ -118,7 +128,7 @@ impl World {
         if !self.handshake(from, to, false)? {
             return Ok(false);
         }
-        let needed = format_of(body);
+        let needed = format_of(body).min(ClusterFormat::LATEST);
         if self.versions[to].running < needed {
             // A rollback can race with activation. That member must then be upgraded again.
             let was_upgraded = self.versions[to].highest >= needed;

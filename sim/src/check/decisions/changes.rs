@@ -109,7 +109,11 @@ impl Checks {
         let mut activated = old.clone();
         activated.format = new.format;
         if new.format > old.format && activated == *new {
-            return self.check_activation(step, new.format);
+            self.check_activation(step, new.format)?;
+            // A higher format also needs a request.
+            if new.format <= ClusterFormat::LATEST {
+                return Ok(());
+            }
         }
         let changes = &self.records[node_index].decisions.changes;
         let requested = changes
@@ -192,7 +196,8 @@ impl Checks {
         })
     }
 
-    /// G4: every started member has announced the format, and is up, so it was not rolled back.
+    /// G4: every started member has announced the format. Unless an operator has requested it, each
+    /// is also up, so it was not rolled back.
     fn check_activation(&self, step: &Step<'_>, format: ClusterFormat) -> Verdict {
         let (node_index, member, raft) = (
             step.node_index,
@@ -214,7 +219,7 @@ impl Checks {
                 && member.peers.silence(member.changes.clock, id)
                     < 2 * self.config.election_timeout;
             ensure(
-                announced >= Some(format) && (is_up || is_new),
+                announced >= Some(format) && (is_up || is_new || format > ClusterFormat::LATEST),
                 "G4",
                 &[node_index, other],
                 || {
@@ -285,6 +290,10 @@ impl Checks {
                     .and_then(|id| replica.peer_format(id));
                 known.format().min(leader.unwrap_or_default()) < ClusterFormat::V2
             }
+            // A later hello may already have replaced the one that caused the refusal.
+            (Some(MembershipError::FormatUnsupported { members }), _) => {
+                matches!(change, MembershipChange::RaiseFormat { .. }) && !members.is_empty()
+            }
             (Some(error), _) => {
                 return self.check_refusal(node_index, change, since, error, replica);
             }
@@ -322,6 +331,9 @@ impl Checks {
                     && !peer.is_full
                     && !peer.is_repairing;
                 *change == MembershipChange::Promote { id } && !is_ready
+            }
+            (MembershipError::FormatUnsupported { members }, Ok(next)) => {
+                next.format > old.format && !members.is_empty()
             }
             (_, Ok(_)) => false,
             (_, Err(errors)) => {

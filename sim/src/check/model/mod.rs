@@ -7,6 +7,7 @@ mod mirror;
 mod mvcc;
 mod node;
 mod permissions;
+mod purge;
 mod requests;
 mod tally;
 mod v3;
@@ -89,6 +90,8 @@ pub struct Model {
     /// The directories that v3 created and v2 has not written to or into.
     transient: BTreeSet<Path>,
     format: ClusterFormat,
+    /// The entry that activated cluster format 4.
+    purges_from: Option<Index>,
     /// The v2 indexes to which entries have skipped.
     cleared: mvcc::Timeline<Index, u64>,
     pub(crate) marks: Reached,
@@ -142,6 +145,7 @@ impl Model {
             shadowed: BTreeMap::new(),
             transient: BTreeSet::new(),
             format: ClusterFormat::V1,
+            purges_from: None,
             cleared: mvcc::Timeline::default(),
             marks: Reached::default(),
         }
@@ -157,6 +161,9 @@ impl Model {
         self.v3.begin();
         if let Payload::Membership(membership) = payload {
             self.format = membership.format();
+            if self.format >= ClusterFormat::V4 {
+                self.purges_from = self.purges_from.or(Some(self.here()));
+            }
         }
         let answer = match payload {
             Payload::Membership(membership)

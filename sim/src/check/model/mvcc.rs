@@ -54,6 +54,8 @@ pub(crate) struct Mvcc {
     pub(super) by_v2_index: Timeline<u64, i64>,
     pub(super) leases: BTreeMap<i64, Timeline<Index, Lease>>,
     pub(super) compactions: Timeline<Index, i64>,
+    /// The entry of the latest purge, and the highest revision that any has named.
+    pub(super) purges: Timeline<Index, (Index, i64)>,
     /// The revisions at which activation and imports started a new history.
     starts: Timeline<Index, i64>,
 }
@@ -146,6 +148,12 @@ impl Mvcc {
     pub(crate) fn floor(&self, at: Index) -> i64 {
         self.compacted(at)
             .max(self.starts.get(at).copied().unwrap_or(0))
+            .max(self.purge(at).1)
+    }
+
+    /// The entry of the latest purge and the revision through which history is gone, or zeros.
+    pub(crate) fn purge(&self, at: Index) -> (Index, i64) {
+        self.purges.get(at).copied().unwrap_or_default()
     }
 
     pub(crate) fn lease(&self, at: Index, id: i64) -> Option<Lease> {

@@ -69,6 +69,7 @@ impl Model {
                 self.v3.compactions.set(at.next(), Some(revision));
                 Ok(Reply::Done)
             }
+            Request::Purge(revision) => self.purge(revision),
             Request::Grant { id, .. } if self.v3.lease(at, id).is_some() => Err(Error::LeaseExists),
             Request::Grant { id, ttl } => {
                 self.start_lease(id, Duration::from_secs(ttl.cast_unsigned()), self.here());

@@ -107,9 +107,11 @@ fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let is_newest_last = last_change
         .is_some_and(|it| model.v3.revision_at(Index(it.by.0 - 1)) < store.v3_revision());
     // In the simulator, only members with a policy evict history.
-    if is_newest_last && apply.replica.policy().removal_step.is_none() {
+    let (_, purged) = model.v3.purge(apply.index);
+    if is_newest_last && apply.replica.policy().removal_step.is_none() && purged == 0 {
         highest = highest.min(store.v3_revision());
     }
+    highest = highest.max(purged + 1);
     let floor = store.v3_floor().max(1);
     ensure(
         (lowest..=highest).contains(&floor),

@@ -31,6 +31,9 @@ impl Checks {
         }
         let is_write = revision > 0 && !Access::of_v3(request).is_read();
         let expected = match is_write {
+            true if matches!(request, Request::Purge(_)) && !self.model.can_purge(at) => {
+                Some((revision, Err(Error::NotCapable)))
+            }
             true => self.expected_write(at, request),
             false if self.model.forbids_read(at, call) => {
                 Some((revision, Err(Error::PermissionDenied)))

@@ -344,6 +344,7 @@ impl World {
         self.check_cluster_time(heal)?;
         self.stay_apart(heal)?;
         self.was_quiet(heal)?;
+        self.check_purges_finished(&heal.core)?;
         if heal.core.len() == self.voters().len() {
             return if self.parts(heal) {
                 Ok(())

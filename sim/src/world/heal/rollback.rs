@@ -146,6 +146,7 @@ impl World {
         self.crash(node_index, RESTART);
         let node = &mut self.nodes[node_index];
         (*node.disk.borrow_mut(), node.tables) = *copy;
+        self.purged[node_index] = None;
         self.fates.count(Fault::P8);
         self.checks.rolls_back(node_index);
         // Messages arrive in order, as on a QUIC stream.

@@ -1,0 +1,147 @@
+//! A8: a purge leaves no old value on a member that reports it as finished, and members finish.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Included, Unbounded};
+
+use quorate_core::raft::Payload;
+use quorate_core::replica::PurgeStage;
+use quorate_core::store::{Refusal, Row, RowKey};
+use quorate_core::{Index, Replica};
+
+use super::rule::{Apply, Rules};
+use super::{Checks, Verdict, ensure};
+use crate::env::tables::Tables;
+use crate::marks::CoverageMark;
+
+pub(super) const RULES: Rules = Rules {
+    apply: &[purged_revisions_are_gone],
+    ..Rules::NONE
+};
+
+/// The length of the prefix by which encoded entries are looked up.
+const PREFIX_BYTES: usize = 8;
+
+fn purged_revisions_are_gone(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let (node_index, store) = (apply.node_index, apply.replica.store());
+    let (index, revision) = checks.model.v3.purge(apply.index);
+    let holds = match store.last_purge() {
+        Some(it) => it.index == index && it.revision >= revision && store.v3_floor() > it.revision,
+        None => revision == 0,
+    };
+    ensure(holds, "A8", &[node_index], || {
+        let (purge, floor) = (store.last_purge(), store.v3_floor());
+        format!("n{node_index} has {purge:?} and the floor {floor}; {index} purged {revision}")
+    })
+}
+
+/// The first of the encoded `entries` that occurs in `bytes`.
+fn find_entry(entries: &BTreeMap<Vec<u8>, Index>, bytes: &[u8]) -> Option<Index> {
+    // An entry begins with its term, which is not zero.
+    let starts = (0..bytes.len()).filter(|&at| bytes[at] != 0);
+    starts.map(|at| &bytes[at..]).find_map(|rest| {
+        let prefix = rest.get(..PREFIX_BYTES)?;
+        let mut candidates = entries.range::<[u8], _>((Included(prefix), Unbounded));
+        let (entry, &index) = candidates.next()?;
+        rest.starts_with(entry).then_some(index)
+    })
+}
+
+impl Checks {
+    /// Records that the WAL of `node_index` has begun a new segment for a purge.
+    pub(crate) fn log_rotated(&mut self, node_index: usize, last: Index, segment: u64) {
+        self.machines[node_index].written.rotates(last, segment);
+    }
+
+    /// Records that `node_index` starts a checkpoint, which a purge may have requested early.
+    pub(crate) fn before_checkpoint(&mut self, node_index: usize, replica: &Replica) {
+        if matches!(
+            replica.purge_stage(),
+            PurgeStage::Log | PurgeStage::DiskFull
+        ) {
+            self.records[node_index].upkeep.expects_checkpoint();
+        }
+    }
+
+    /// Checks a member that needs only a merge of its `tables` to finish the purge at `index`.
+    /// `segments` are its WAL files, with their contents.
+    pub(crate) fn check_purged(
+        &mut self,
+        node_index: usize,
+        index: Index,
+        replica: &Replica,
+        tables: &Tables,
+        segments: &[(String, Vec<u8>)],
+    ) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        self.model.marks.add(CoverageMark::Purged);
+        let require = |holds: bool, place: String| {
+            ensure(holds, "A8", &[node_index], || {
+                format!("n{node_index} finishes the purge at {index}, but keeps {place}")
+            })
+        };
+        let start = replica.raft().log_start().index;
+        require(start >= index, format!("the log after {start} in memory"))?;
+        let saved = tables.applied.index;
+        require(saved >= index, format!("the checkpoint at {saved}"))?;
+        let old = tables.rows.iter().find_map(|(key, row)| {
+            let row = Row::decode(&RowKey::decode(key)?, row)?;
+            self.is_purged(index, &row).then_some(row)
+        });
+        require(old.is_none(), format!("{old:?}"))?;
+        let commands = self.ledger.iter().filter(|it| it.id.index <= index);
+        let commands = commands.filter(|it| matches!(it.payload, Payload::Command(_)));
+        let encode = |entry| postcard::to_allocvec(&entry).expect("an entry encodes");
+        let entries = commands
+            .map(|it| (encode(it.entry()), it.id.index))
+            .collect();
+        segments.iter().try_for_each(|(name, bytes)| {
+            let found = find_entry(&entries, bytes);
+            require(found.is_none(), format!("the entry {found:?} in {name}"))
+        })
+    }
+
+    /// Whether the purge at `index` must have removed `row`.
+    fn is_purged(&self, index: Index, row: &Row) -> bool {
+        let cleared = self.model.cleared_through(index);
+        if let Row::Answer(answer) = row {
+            let last = self.model.revision_at(index).unwrap_or(0);
+            return match &answer.outcome {
+                Ok(Some(event)) => !event.path.is_root() && event.id.revision.0 <= last,
+                Ok(None) => false,
+                Err(error) => answer.at <= index && error.reason != Refusal::Expired,
+            };
+        }
+        matches!(row, Row::Event(event) if event.id.revision.0 <= cleared)
+            || matches!(row, Row::Slice(info) if info.id.revision.0 <= cleared)
+            || matches!(row, Row::Tombstone(_))
+    }
+
+    /// Checks a member that has long been healthy, unless it waits to retry a checkpoint.
+    pub(crate) fn check_purge_finished(&self, node_index: usize, replica: &Replica) -> Verdict {
+        let stage = replica.purge_stage();
+        let is_excused = !self.on || self.records[node_index].upkeep.is_failing();
+        ensure(
+            stage == PurgeStage::Done || is_excused,
+            "A8",
+            &[node_index],
+            || format!("n{node_index} does not finish its purge; it is at the stage {stage:?}"),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a8_an_entry_is_found_at_any_offset_but_not_in_part() {
+        let entries = BTreeMap::from([(b"the first entry".to_vec(), Index(1))]);
+        assert_eq!(
+            find_entry(&entries, b"\0xthe first entry\0"),
+            Some(Index(1))
+        );
+        assert_eq!(find_entry(&entries, b"\0xthe first entr\0y"), None);
+    }
+}

@@ -1,0 +1,101 @@
+//! Activates cluster format 4, and carries out the outputs of a purge.
+//!
+//! The simulated tables keep no overwritten rows, so they need no merge.
+
+use quorate_core::membership::{ClusterFormat, MembershipChange};
+use quorate_core::replica::{Input, PurgeStage};
+use quorate_core::wal::{Files, LogPurge};
+use quorate_core::{Index, Instant, Replica};
+
+use super::World;
+use crate::check::Verdict;
+use crate::env::disk::{SimFiles, is_segment};
+use crate::marks::CoverageMark;
+
+/// The topic of the operator's draws.
+const TOPIC: u64 = 0x70;
+
+/// The WAL thread's part in a purge.
+#[derive(Debug, Default)]
+pub(crate) struct LogPurging {
+    /// The arguments for its next job.
+    pub(super) request: Option<(Index, Index)>,
+    /// What it reports at the end of its current job.
+    pub(super) result: Option<(Index, LogPurge)>,
+}
+
+impl World {
+    pub(super) fn request_purge_format(&mut self) -> Verdict {
+        let is_next = self.roster.committed.format() == ClusterFormat::V3;
+        if !(is_next && self.chaos_ended.is_none() && self.options.purges()) {
+            return Ok(());
+        }
+        let format = ClusterFormat::V4;
+        let mut draw = self.operator_draw(TOPIC);
+        self.submit(MembershipChange::RaiseFormat { format }, &mut draw)
+    }
+
+    pub(super) fn purge_log(&mut self, node_index: usize, index: Index, below: Index) -> Verdict {
+        self.host_mut(node_index).log_purge.request = Some((index, below));
+        self.kick_log(node_index)
+    }
+
+    pub(super) fn purge_tables(&mut self, node_index: usize, index: Index) -> Verdict {
+        let node = &self.nodes[node_index];
+        let process = node.process().expect("the node just emitted an output");
+        if self.checks.are_on() {
+            // Reading a copy has no effect on the run.
+            let disk = std::cell::RefCell::new(node.disk.borrow().clone());
+            let segments = read_segments(&SimFiles::new(disk.into()));
+            (self.checks).check_purged(
+                node_index,
+                index,
+                &process.replica,
+                &node.tables,
+                &segments,
+            )?;
+        }
+        self.purged[node_index] = Some(index);
+        self.absorb(node_index, Input::Purged { index });
+        Ok(())
+    }
+
+    /// Tells a starting replica which purge it has finished.
+    pub(super) fn restore_purge_marker(
+        &mut self,
+        node_index: usize,
+        replica: &mut Replica,
+        now: Instant,
+    ) {
+        if let Some(index) = self.purged[node_index] {
+            replica.handle_input(now, Input::Purged { index });
+        }
+        let is_unfinished = replica.purge_stage() != PurgeStage::Done;
+        let marks = &mut self.checks.model.marks;
+        marks.add_if(is_unfinished, CoverageMark::PurgeResumed);
+    }
+
+    pub(super) fn check_purges_finished(&self, node_indexes: &[usize]) -> Verdict {
+        for &node_index in node_indexes {
+            if let Some(process) = self.nodes[node_index].process() {
+                self.checks
+                    .check_purge_finished(node_index, &process.replica)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// All WAL segments, listed or not. An unreadable one counts as empty.
+fn read_segments(files: &SimFiles) -> Vec<(String, Vec<u8>)> {
+    let names = files.list().unwrap_or_default().into_iter();
+    let read = |name: String| {
+        let mut bytes = vec![0; usize::try_from(files.len(&name).ok()?).ok()?];
+        files.read_at(&name, 0, &mut bytes).ok()?;
+        Some((name, bytes))
+    };
+    names
+        .filter(|name| is_segment(name))
+        .filter_map(read)
+        .collect()
+}
