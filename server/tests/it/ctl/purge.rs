@@ -30,10 +30,10 @@ fn contains_secret(path: &Path) -> bool {
 
 /// The parts of a member's data directory that contain the secret, without their generations.
 fn places(cluster: &Cluster, member: usize) -> BTreeSet<String> {
-    let entries = fs::read_dir(cluster.data_dir(member)).unwrap().flatten();
-    let found = entries.filter(|it| contains_secret(&it.path()));
-    let stem = |path: &Path| path.file_stem().unwrap().to_string_lossy().into_owned();
-    found.map(|it| stem(&it.path())).collect()
+    let entries = fs::read_dir(cluster.data_dir(member)).expect("a data directory");
+    let found = entries.flatten().filter(|it| contains_secret(&it.path()));
+    let stem = |path: &Path| Some(path.file_stem()?.to_string_lossy().into_owned());
+    found.filter_map(|it| stem(&it.path())).collect()
 }
 
 fn assert_erased(cluster: &Cluster, members: impl IntoIterator<Item = usize>) {
@@ -65,8 +65,8 @@ async fn fill(cluster: &Cluster, member: usize, kibibytes: usize) {
 
 async fn revision(ctl: &Ctl) -> i64 {
     let output = ctl.ok("--api v3 get /any --write-out=json").await;
-    let response: Value = serde_json::from_str(&output).unwrap();
-    response["header"]["revision"].as_i64().unwrap()
+    let response: Value = serde_json::from_str(&output).expect("JSON");
+    response["header"]["revision"].as_i64().expect("a revision")
 }
 
 #[tokio::test]
@@ -105,6 +105,7 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
     let old_read = format!("--api v3 get token --rev={live_at}");
     let old_watch = format!("{path}?wait=true&waitIndex={first}");
     assert!(ctl.ok(&old_read).await.contains(SECRET));
+    assert!(ctl.ok("history /directory").await.contains(SECRET));
     assert!(
         client
             .ask("GET", &old_watch, "")
@@ -140,6 +141,9 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
     for (member, address) in cluster.addresses().into_iter().enumerate() {
         let ctl = Ctl::new(&[address]);
         ctl.fails(&old_read, 1, "compacted").await;
+        assert!(!ctl.ok("history /").await.contains(SECRET));
+        let listing = "/admin/history?key=AA%3D%3D&range_end=AA%3D%3D&from=2";
+        assert_eq!(cluster.ask(member, "GET", listing, "").await.status, 410);
         let watch = format!("--api v3 watch token --prev-kv --rev={overwritten_at}");
         let ended = ctl.spawn(&watch).finish().await;
         assert!(ended.stderr.contains("compacted") && !ended.stdout.contains(SECRET));

@@ -130,6 +130,31 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
 
 #[tokio::test]
 #[ignore = "needs QUORATE_OLD_BINARY"]
+async fn a_purge_is_refused_until_all_members_are_upgraded() {
+    let (mut cluster, load) = old_cluster_under_load().await;
+    let body = r#"{"revision": "now"}"#;
+    for member in 0..2 {
+        restart(&mut cluster, &load, member, Version::New).await;
+        let response = cluster.ask(member, "POST", "/admin/purge", body).await;
+        assert_eq!(response.status, 409, "{response:?}");
+    }
+    restart(&mut cluster, &load, 2, Version::New).await;
+    load.verify(&cluster, &[0, 1, 2]).await;
+    let purge = || async {
+        let response = cluster.ask(0, "POST", "/admin/purge", body).await;
+        (response.status == 200).then_some(())
+    };
+    cluster.until("the purge is accepted", purge).await;
+    cluster.says(1, "finished the purge").await;
+
+    cluster.kill(1);
+    start(&mut cluster, 1, Version::Old);
+    assert_eq!(cluster.ended(1).await, Some(1));
+    assert!(cluster.log(1).lines().last().unwrap().contains("format"));
+}
+
+#[tokio::test]
+#[ignore = "needs QUORATE_OLD_BINARY"]
 async fn rolls_back_before_activation() {
     let (mut cluster, load) = old_cluster_under_load().await;
     // One pinned member is enough to postpone activation.
