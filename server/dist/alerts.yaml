@@ -307,8 +307,9 @@ groups:
         annotations:
           summary: "The continuous backup {{ $labels.instance }} has a gap"
           description: >-
-            An outage outlasted the log that the members retain. `quoratectl backup list` shows
-            what can be restored. Consider raising --backup-log-bytes.
+            An outage outlasted the log that the members retain, or a purge removed it.
+            `quoratectl backup list` shows what can be restored. After an outage, consider raising
+            --backup-log-bytes.
 
       - alert: QuorateFullBackupsFail
         expr: increase(quorate_backup_full_failures_total[10m]) > 0

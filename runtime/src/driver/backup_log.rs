@@ -46,6 +46,7 @@ impl Driver {
                 *time = unix_millis(self.shared.last_write_before_start).min(*time);
             }
         }
+        batch.adopt_times(&self.shared.times.lock());
         if now >= cursor.next_hash && !store.has_backlog() {
             cursor.next_hash = now + HASH_INTERVAL;
             batch.hash = Some(store.redacted_hash());

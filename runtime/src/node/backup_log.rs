@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 use quorate_core::raft::Entry;
 use quorate_core::store::Store;
 use quorate_core::{Duration, Index, Instant, Replica, RequestError};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
 
 use super::Node;
 use crate::storage::log_batch::{LogBatch, LogPosition};
@@ -50,6 +51,18 @@ impl Node {
     /// # Errors
     /// The member is overloaded or stopping.
     pub async fn backup_log(&self, after: LogPosition) -> Result<LogPage, RequestError> {
+        let place = self.shared.v3.queued_scans.try_acquire();
+        let _place = place.or(Err(RequestError::Busy))?;
+        // In a task, so that a caller that is no longer polled cannot keep a slot.
+        let (node, mut task) = (self.clone(), JoinSet::new());
+        task.spawn(async move { node.read_backup_log(after).await });
+        match timeout(self.shared.request_timeout, task.join_next()).await {
+            Ok(Some(Ok(page))) => page,
+            Ok(_) | Err(_) => Err(RequestError::Dropped),
+        }
+    }
+
+    async fn read_backup_log(&self, after: LogPosition) -> Result<LogPage, RequestError> {
         let slot = Arc::clone(&self.shared.v3.disk_scans).acquire_owned().await;
         // The driver has queued all entries through this one before it runs the closure.
         let applied = self.inspect(|replica, _| LogPosition::applied(replica.store()));
@@ -65,8 +78,9 @@ impl Node {
         });
         let (mut frames, _slot) = read.await.map_err(|_| RequestError::Stopping)?;
         if frames.is_none()
-            && let Some(batch) = self.inspect(move |it, now| recent(it, now, after)).await?
+            && let Some(mut batch) = self.inspect(move |it, now| recent(it, now, after)).await?
         {
+            batch.adopt_times(&self.shared.times.lock());
             let encode = spawn_blocking(move || {
                 let mut frame = Vec::new();
                 batch.encode(&mut frame);

@@ -9,6 +9,8 @@ use quorate_core::{Index, Instant, Replica};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::util::timeline::Timeline;
+
 /// The body length, the last log index and the checksum.
 const HEADER_BYTES: usize = 20;
 
@@ -83,6 +85,14 @@ impl LogBatch {
             revision: store.v3_revision(),
             hash: None,
         })
+    }
+
+    /// Replaces this member's times with the leader's, which history shows, where they are known.
+    pub(crate) fn adopt_times(&mut self, timeline: &Timeline) {
+        for (time, entry) in &mut self.entries {
+            let known = timeline.time_of(entry.id.term.0, entry.stamp);
+            *time = known.and_then(|it| it.try_into().ok()).unwrap_or(*time);
+        }
     }
 
     /// The position of the last entry.

@@ -102,6 +102,13 @@ impl Timeline {
         }
     }
 
+    /// The Unix time in milliseconds of a committed entry, if its term has a span.
+    pub(crate) fn time_of(&self, term: u64, stamp: ClusterTime) -> Option<i64> {
+        let earlier = self.0.partition_point(|span| span.key() <= (term, stamp));
+        let span = self.0[..earlier].last().filter(|it| it.term == term)?;
+        Some(span.time_of(stamp))
+    }
+
     /// The spans that cover entries, oldest first and without overlaps.
     pub(crate) fn dates(&self) -> Dates {
         let mut spans: Vec<(Span, ClusterTime)> = Vec::new();

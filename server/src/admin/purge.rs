@@ -63,6 +63,7 @@ where
         return Ok(reply::not_allowed("GET,POST"));
     }
     app.admit_root(head).await?;
+    let mut confirmed = None;
     let wanted = if head.method == Method::GET {
         let mut parameters = head.uri.query().unwrap_or_default().split('&');
         parameters.find_map(|it| it.strip_prefix("revision=").map(Value::from))
@@ -71,6 +72,10 @@ where
         let body = app.intake.read(body, expects).await;
         let body = body.map_err(|error| Failure::bad(error.to_string()))?;
         let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+        if let Some(through) = document.get("through") {
+            let invalid = || Failure::bad("`through` must be a whole number");
+            confirmed = Some(whole_number(through).ok_or_else(invalid)?);
+        }
         document.get("revision").cloned()
     };
     let node = &app.node;
@@ -91,6 +96,9 @@ where
             "raisesFormat": is_first,
         })
     } else {
+        if let Some(confirmed) = confirmed {
+            check_extent(node, revision, confirmed).await?;
+        }
         if is_first {
             raise_format(node).await?;
         }
@@ -127,6 +135,20 @@ fn check_revision(wanted: Option<&Value>, current: i64) -> Result<i64, Failure> 
             "the revision must be a whole number or \"now\"",
         )),
     }
+}
+
+/// A slice of history may have closed since the preview, and would then be removed as a whole.
+async fn check_extent(node: &Node, revision: i64, confirmed: i64) -> Result<(), Failure> {
+    let extent = node.purge_extent(revision).await;
+    let extent = extent.map_err(|error| unavailable(&error))?;
+    if extent <= confirmed {
+        return Ok(());
+    }
+    let message = format!(
+        "nothing was purged: the purge would now reach revision {extent} instead of {confirmed}; \
+         run it again"
+    );
+    Err(Failure::new(StatusCode::CONFLICT, message))
 }
 
 async fn raise_format(node: &Node) -> Result<(), Failure> {

@@ -66,10 +66,11 @@ impl Purge {
             return report_last(options, &Survey::take(&client, members).await?);
         };
         let preview = preview(&client, revision).await?;
+        let mut body = json!({ "revision": preview.revision });
         if !self.yes {
             confirm(&preview)?;
+            body["through"] = json!(preview.through);
         }
-        let body = json!({ "revision": preview.revision });
         let request = Request::new(Method::POST, PATH).json(&body);
         let purge: Committed = client.send(request).await?.success()?.json()?;
         errln!(

@@ -92,7 +92,7 @@ scenario('continues an undo whose response was lost', async ({ page, db, ui }) =
   await ui.choose('Undo');
   await ui.sees('The undo stopped');
   await ui.choose('Continue');
-  await ui.sees(`Restored 31 keys. To reverse this, undo to revision ${revision}.`);
+  await ui.sees(`Restored 31 keys. Revision ${revision} has the state before this undo.`);
   await ui.submit('Close');
   const range = { key: base64('/app/'), range_end: base64('/app0'), keys_only: true };
   const { kvs } = await db.v3('kv/range', range);

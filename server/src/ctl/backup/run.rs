@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::location::S3Options;
-use super::members::{Members, Next, Page};
+use super::members::{Image, Members, Next, Page};
 use super::metrics::Metrics;
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -132,6 +132,15 @@ struct Cursor {
     missing_since: Option<Instant>,
 }
 
+/// Whether `later` is further in its log, but cannot have followed from `stored`.
+const fn contradicts(later: &Mark, stored: &Mark) -> bool {
+    later.position.index > stored.position.index
+        && (later.position.term < stored.position.term
+            || later.position.stamp < stored.position.stamp
+            || later.revision < stored.revision
+            || later.v2_index < stored.v2_index)
+}
+
 impl Backup {
     async fn follow_members(&self) -> Infallible {
         loop {
@@ -191,14 +200,7 @@ impl Backup {
                 )));
             }
             Next::Missing(_) => *cursor = self.skip_gap(timeline, stored).await?,
-            Next::Diverged => {
-                self.timeline.send_replace(None);
-                let last = stored.describe();
-                warn!(%timeline, last, "the cluster's log went back; starting a new timeline");
-                // Another process may have started it.
-                let next = Timeline::new(timeline.cluster_id, timeline.number.saturating_add(1));
-                *cursor = self.continue_timeline(next).await?;
-            }
+            Next::Diverged => *cursor = self.next_timeline(timeline, stored).await?,
             Next::OtherCluster => {
                 self.timeline.send_replace(None);
                 warn!(%timeline, "the endpoints now belong to another cluster");
@@ -233,6 +235,15 @@ impl Backup {
         Ok(self.cursor(timeline, mark))
     }
 
+    async fn next_timeline(&self, timeline: Timeline, stored: Mark) -> Result<Cursor> {
+        self.timeline.send_replace(None);
+        let last = stored.describe();
+        warn!(%timeline, last, "the cluster's log went back; starting a new timeline");
+        // Another process may have started it.
+        let next = Timeline::new(timeline.cluster_id, timeline.number.saturating_add(1));
+        self.continue_timeline(next).await
+    }
+
     /// Continues from a later state, since no member has the entries after `stored`.
     async fn skip_gap(&self, timeline: Timeline, stored: Mark) -> Result<Cursor> {
         // Another process or a periodic full backup may have got further.
@@ -240,14 +251,22 @@ impl Backup {
         let later = ends.iter().find(|it| it.index() > stored.position.index);
         let mark = match later {
             Some(end) => end.mark,
-            None => self.take_full(timeline).await?,
+            None => {
+                let image = self.image(timeline).await?;
+                if contradicts(&image.mark, &stored) {
+                    drop(image);
+                    return self.next_timeline(timeline, stored).await;
+                }
+                self.store_full(timeline, image).await?
+            }
         };
         if later.is_none() || ends.iter().any(|it| it.index() == stored.position.index) {
             self.metrics.record_gap();
             warn!(
                 after = stored.describe(),
                 "gap in the backup: no member has the next changes any more, so it continues from \
-                 a full backup; raise --backup-log-bytes on the members to bridge longer outages"
+                 a full backup; unless a purge removed them, raise --backup-log-bytes on the \
+                 members to bridge longer outages"
             );
         }
         Ok(self.cursor(timeline, mark))
@@ -280,12 +299,20 @@ impl Backup {
     }
 
     async fn take_full(&self, timeline: Timeline) -> Result<Mark> {
+        self.store_full(timeline, self.image(timeline).await?).await
+    }
+
+    async fn image(&self, timeline: Timeline) -> Result<Image> {
         // The members must retain the entries that follow the image.
         self.members.refresh().await;
         let image = self.members.image().await?;
         if image.cluster_id != timeline.cluster_id {
             return Err(Error::new("the endpoints belong to different clusters"));
         }
+        Ok(image)
+    }
+
+    async fn store_full(&self, timeline: Timeline, image: Image) -> Result<Mark> {
         let write = move |it: &Archive| it.write_full(timeline, image.mark, image.download);
         let object = self.archive.run(write).await?;
         self.metrics.written_bytes.inc_by(object.bytes);
@@ -322,13 +349,14 @@ impl Backup {
         };
         self.metrics.set_last_full(&newest);
         let retention = u64::try_from(self.settings.retention.as_millis()).unwrap_or(u64::MAX);
-        if retention > 0 && pruned.replace(newest) != Some(newest) {
+        if retention > 0 && *pruned != Some(newest) {
             // One wrong clock must not be enough to delete the backup.
             let limit = now_ms().min(newest.time_ms).saturating_sub(retention);
             let objects = self
                 .archive
                 .run(move |it| it.prune(timeline, limit))
                 .await?;
+            *pruned = Some(newest);
             if objects > 0 {
                 info!(objects, "deleted objects beyond the retention");
             }

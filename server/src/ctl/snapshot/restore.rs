@@ -91,6 +91,8 @@ impl Restore {
             None => None,
         };
         let (contents, checksum) = self.read(spooled.as_ref().map_or(&source, |it| it.path()))?;
+        // The reader keeps the file open. Without a name, it cannot outlive the process.
+        drop(spooled);
         let header = contents.header;
         let index = match self.bump_revision {
             Some(bump) => header.index.saturating_add(bump),

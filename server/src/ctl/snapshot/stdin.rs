@@ -9,10 +9,10 @@ use tempfile::{Builder, NamedTempFile};
 use crate::atomic_file::in_file;
 use crate::error::{Error, Result};
 
-/// Puts the file next to `data_dir`: in a container, that may be the only writable volume.
+/// Puts the file in `data_dir` or its nearest parent, which may be the only writable place.
 pub(super) fn temporary_file(data_dir: &Path) -> Result<NamedTempFile> {
     let data_dir = path::absolute(data_dir)?;
-    let parent = data_dir.ancestors().skip(1).find(|it| it.is_dir());
+    let parent = data_dir.ancestors().find(|it| it.is_dir());
     let parent = parent.unwrap_or(&data_dir);
     let file = Builder::new().prefix("restore-").tempfile_in(parent);
     file.map_err(in_file(parent))

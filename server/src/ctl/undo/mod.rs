@@ -245,7 +245,7 @@ async fn apply(
     }
     if !report.is_json {
         let before = report.revision;
-        outln!("Restored {restored}. To reverse this, undo to revision {before}.");
+        outln!("Restored {restored}. Revision {before} has the state before this undo.");
     }
     Ok(())
 }

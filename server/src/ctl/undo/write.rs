@@ -23,7 +23,7 @@ pub(super) enum Outcome {
     Restored,
     /// Another client has changed the key since it was read.
     Conflict,
-    /// Its lease has ended since it was checked.
+    /// Its lease or TTL has ended since it was checked.
     Expired,
     /// The server refuses this key, but may accept others.
     Refused(Status),
@@ -59,7 +59,7 @@ pub(super) async fn apply(
     let start = Instant::now();
     let seconds = |end: Instant| end.saturating_duration_since(start).as_secs() + 1;
     let ttls = targets().filter_map(|target| match target.expiry {
-        Expiry::Ttl(end) => Some(seconds(end)),
+        Expiry::Ttl(end) => (end > start).then(|| seconds(end)),
         Expiry::Never | Expiry::Lease(_) => None,
     });
     let grant = |seconds: u64| async move {
@@ -73,11 +73,17 @@ pub(super) async fn apply(
     let largest = targets().map(|it| it.value.len()).max().unwrap_or(0);
     let writes = stream::iter(steps).map(|&step| {
         let lease = match step.difference.target.as_ref().map(|it| it.expiry) {
-            Some(Expiry::Lease(id)) => id,
-            Some(Expiry::Ttl(end)) => leases[&seconds(end)],
-            Some(Expiry::Never) | None => 0,
+            Some(Expiry::Lease(id)) => Some(id),
+            // The TTL may have ended while the user was reading the plan.
+            Some(Expiry::Ttl(end)) => (end > Instant::now()).then(|| leases[&seconds(end)]),
+            Some(Expiry::Never) | None => Some(0),
         };
-        async move { (step, write(client, step, lease).await) }
+        async move {
+            match lease {
+                Some(lease) => (step, write(client, step, lease).await),
+                None => (step, Ok(Outcome::Expired)),
+            }
+        }
     });
     let mut writes = writes.buffered((BYTES_MAX / largest.max(1)).clamp(1, REQUESTS_MAX));
     while let Some((step, outcome)) = writes.next().await {

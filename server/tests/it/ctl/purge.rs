@@ -254,6 +254,9 @@ async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
             "{body}"
         );
     }
+    let beyond_the_preview = r#"{"revision":3,"through":2}"#;
+    let response = cluster.ask(0, "POST", "/admin/purge", beyond_the_preview);
+    assert_eq!(response.await.status, 409);
     ctl.ok("user add root:secret").await;
     ctl.ok("user add app:secret").await;
     ctl.ok("auth enable").await;

@@ -191,6 +191,20 @@ async fn leases_and_ttls_that_have_ended_are_not_made_permanent_unasked() {
 }
 
 #[tokio::test]
+async fn a_ttl_that_ends_during_the_question_does_not_replace_a_live_key() {
+    let server = TestServer::start(&[]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    ctl.ok("set /key old --ttl 2").await;
+    ctl.ok("set /key new").await;
+    ctl.ok("set /other new").await;
+    let mut undo = preview(&ctl, "undo / --to 2").await;
+    sleep(Duration::from_secs(3)).await;
+    respond(&mut undo, "y\n").await;
+    assert_shows(&undo.exits(0).await, "Restored 1 key.");
+    assert_eq!(value(&client, "/key").await, Some("new".into()));
+}
+
+#[tokio::test]
 async fn a_restricted_user_restores_what_it_may_write() {
     let server = TestServer::start(&[]).await;
     let ctl = Ctl::new(&[server.address]);

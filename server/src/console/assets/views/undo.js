@@ -156,9 +156,11 @@ function showReport(writes, outcomes, skipped, { to, revision }) {
     body: [
       h('p', {}, `Restored ${plural(restored, 'key')}.`,
         skipped.length > 0 && ` Skipped ${plural(skipped.length, 'key')} whose lease or TTL ended.`,
-        restored > 0 && ` To reverse this, undo to revision ${revision}.`),
+        restored > 0 && ` Revision ${revision} has the state before this undo.`),
       rest > 0 && notice('warn',
-        `It stopped with ${plural(rest, 'key')} left. To finish, undo to revision ${to} again.`),
+        `It stopped with ${plural(rest, 'key')} left. To finish, undo to revision ${to} again.`
+        + ' The new preview also lists what others have written since; to keep that, run'
+        + ` quoratectl undo with --to ${to} --until ${revision}.`),
       failed.length > 0 && h('strong', {}, `Could not restore ${plural(failed.length, 'key')}:`),
       list, pages.element,
     ],
