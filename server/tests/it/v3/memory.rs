@@ -223,7 +223,14 @@ async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
     let (client, value) = (connect(server.address), "x".repeat(1 << 20));
     let write_all = async || {
         for number in 0..24 {
-            put(&client, &format!("a{number}"), &value).await;
+            let request = pb::PutRequest {
+                key: format!("a{number}").into(),
+                value: value.clone().into(),
+                ..Default::default()
+            };
+            // The budget is exceeded from the overwrites until the reader is disconnected.
+            let write = async || client.put(request.clone()).await.is_ok();
+            eventually("the put is accepted", write).await;
         }
     };
     write_all().await;
