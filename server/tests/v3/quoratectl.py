@@ -38,7 +38,7 @@ MASKS = [
     (rb'(remaining\(|"ttl":|"TTL" : )(5\d\d|600)', rb"\1SECONDS"),
     (rb'("raft_term":|"RaftTerm" : )[1-9]\d*', rb"\1TERM"),
     # A lock's key ends with its lease ID.
-    (rb'"key":"bS8[^"]+"', b'"key":LOCK'),
+    (rb'"key":"bS[89][^"]+"', b'"key":LOCK'),
 ]
 
 # Debian builds some versions of etcdctl with a table library that draws other frames.
