@@ -103,10 +103,10 @@ class ControlPlane:
         with urllib.request.urlopen(request, timeout=TIMEOUT, context=self.tls) as response:
             return response.read().decode()
 
-    def mirror(self, node):
+    def mirror(self, node, name="etcd"):
         """kubeadm finds the members through the annotations of these pods."""
-        pod = node.manifest("etcd")
-        pod["metadata"]["name"] = f"etcd-{node.name}"
+        pod = node.manifest(name)
+        pod["metadata"]["name"] = f"{name}-{node.name}"
         pod["metadata"]["annotations"]["kubernetes.io/config.mirror"] = "mirror"
         pod["spec"]["nodeName"] = node.name
         eventually("the mirror pod", lambda: self.call("/api/v1/namespaces/kube-system/pods", pod))
@@ -184,7 +184,18 @@ def serve_without_the_first_node(plane):
 
 def reset(plane):
     last = plane.nodes[-1]
-    run(*last.kubeadm("reset phase remove-etcd-member", f"--kubeconfig={ADMIN}"))
+    # Without what a kubelet would have created, kubeadm skips the removal.
+    socket = last.registration["criSocket"]
+    annotations = {"kubeadm.alpha.kubernetes.io/cri-socket": socket}
+    plane.call("/api/v1/nodes", {"metadata": {"name": last.name, "annotations": annotations}})
+    plane.mirror(last, "kube-apiserver")
+    instance = last.root / "var/lib/kubelet/instance-config.yaml"
+    instance.parent.mkdir(parents=True, exist_ok=True)
+    header = {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration"}
+    instance.write_text(yaml.safe_dump(header | {"containerRuntimeEndpoint": socket}))
+    named = ["unshare", "--uts", "sh", "-ec", 'hostname "$0"; exec "$@"', last.name]
+    done = run(*named, *last.kubeadm("reset phase remove-etcd-member", f"--kubeconfig={ADMIN}"))
+    assert "No kubeadm config" not in done.stderr, done.stderr
     equal(last.etcd.child.wait(TIMEOUT), 0)
     equal(plane.voters(), [node.name for node in plane.nodes[:-1]])
 
