@@ -50,7 +50,7 @@ impl Store {
             {
                 // The floor is the same on all members only when history is complete.
                 self.finish_backlog();
-                let floor = self.floor_for_reads(self.replicated_floor());
+                let floor = self.replicated_floor();
                 check_revision(range.revision, floor, self.v3.revision)?;
             }
         }

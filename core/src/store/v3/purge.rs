@@ -53,22 +53,6 @@ impl Store {
         self.plan_cut(revision).through
     }
 
-    /// The oldest revision that this member can read. After a purge it is one below the oldest
-    /// that it can watch, because a read undoes only the events after its revision.
-    #[must_use]
-    pub fn v3_read_floor(&self) -> V3Revision {
-        self.floor_for_reads(self.v3_floor())
-    }
-
-    pub(super) fn floor_for_reads(&self, floor: V3Revision) -> V3Revision {
-        let purged = self.purged_revision();
-        let other_limits = self.v3_compacted().max(self.history.evicted_floor());
-        match purged > 0 && floor == purged + 1 && other_limits <= purged {
-            true => purged,
-            false => floor,
-        }
-    }
-
     /// The revision through which history was purged, or 0.
     pub(super) fn purged_revision(&self) -> V3Revision {
         self.v3.purge.map_or(0, |it| it.revision)

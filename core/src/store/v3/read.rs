@@ -96,7 +96,7 @@ impl Store {
 
     fn read_range(&self, range: &Range, cache: &mut ViewCache, now: Instant) -> Outcome {
         let (current, live) = (self.v3.revision, self.keyspace.all());
-        if let Err(error) = check_revision(range.revision, self.v3_read_floor(), current) {
+        if let Err(error) = check_revision(range.revision, self.v3_floor(), current) {
             return Outcome::ready(current, Err(error));
         }
         let is_past = (1..current).contains(&range.revision)
@@ -137,7 +137,7 @@ impl Store {
 
     /// A source for every available revision that `request` reads.
     pub(super) fn source_for(&self, request: &Request) -> Source {
-        let oldest = request.oldest_read(self.v3_read_floor());
+        let oldest = request.oldest_read(self.v3_floor());
         self.source(
             self.keyspace.all(),
             self.v3.revision,
@@ -149,7 +149,7 @@ impl Store {
         Source {
             keys: keys.clone(),
             revision,
-            floor: self.v3_read_floor(),
+            floor: self.v3_floor(),
             cheap_keys: self.thresholds.cheap_read_keys,
             history: self.history.segments(oldest, revision),
         }

@@ -98,8 +98,8 @@ fn the_open_slice_is_cut_exactly_and_current_watches_continue() {
     db.watches.credit(&db.store, WatchId(1), 1 << 20);
     assert_eq!(db.updates(), ["compacted 4"]);
     assert!(!db.saves("secret"));
-    assert_eq!(db.run(all_at(2)), Err(Error::Compacted));
-    assert_eq!(show_kvs(&db.kvs(3)), "a=new@2/3/2");
+    assert_eq!(db.run(all_at(3)), Err(Error::Compacted));
+    assert_eq!(show_kvs(&db.kvs(4)), "a=newer@2/4/3");
 }
 
 #[test]
@@ -122,8 +122,8 @@ fn a_closed_slice_goes_as_a_whole_but_only_once() {
         assert_eq!(db.store.slices().count(), slices - 1);
         assert_eq!(db.store.last_purge().unwrap().revision, through);
     }
-    assert_eq!(db.kvs(through)[0].mod_revision, through);
-    assert_eq!(db.run(all_at(through - 1)), Err(Error::Compacted));
+    assert_eq!(db.kvs(through + 1)[0].mod_revision, through + 1);
+    assert_eq!(db.run(all_at(through)), Err(Error::Compacted));
 }
 
 #[test]
