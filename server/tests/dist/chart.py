@@ -35,6 +35,8 @@ class Release:
     def helm(self, *values, **options):
         values = ["minReadySeconds=0", "flags.enable-v2=false", *values]
         command = ["upgrade", "--install", "--reuse-values", "quorate", self.chart]
+        # Some cases scale through the API, which then owns that field.
+        command.append("--force-conflicts")
         return self.kubernetes.helm(*command, *(f"--set={it}" for it in values), **options)
 
     def pod(self, ordinal):
