@@ -138,6 +138,8 @@ impl Kept {
         let last_dropped = before
             .slices
             .iter()
+            // A slice that was kept only for its v3 revision had already been evicted for v2.
+            .filter(|slice| slice.last_index >= before.oldest)
             .find(|slice| slice.last_index.next() == first.id.revision);
         match last_dropped {
             Some(slice)
