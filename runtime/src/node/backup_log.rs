@@ -1,4 +1,4 @@
-//! What a continuous backup reads from a member: a copy of the store, and the entries after it.
+//! The store copy and the log entries that a continuous backup reads from a member.
 
 use std::io;
 use std::sync::Arc;

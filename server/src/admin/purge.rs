@@ -31,7 +31,7 @@ pub struct PurgeProgress {
     pub index: u64,
     /// `log`, `memory`, `tables` or `done`.
     pub stage: String,
-    /// What keeps the member from finishing. It retries by itself.
+    /// The error that keeps the member from finishing. The member retries by itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
