@@ -79,9 +79,10 @@ impl<S: Source> Reloader<S> {
         let name = self.source.name();
         match made {
             Ok(made) => {
-                info!("the {name} have changed: new connections use them");
                 let made = Arc::new(made);
                 self.current.store(Arc::clone(&made));
+                // An operator may connect as soon as this is logged.
+                info!("the {name} have changed: new connections use them");
                 Some(made)
             }
             Err(description) => {
