@@ -201,11 +201,11 @@ async fn an_unread_stream_queues_little_and_then_gets_every_event() {
     for _ in 1..PUTS {
         put(&writer, "a", &value).await;
     }
-    // Their events have stayed in history.
-    assert_eq!(
-        metric(&server, "etcd_debugging_mvcc_slow_watcher_total").await,
-        WATCHES as u64
-    );
+    // The member counts its slow watches periodically.
+    eventually("the events stay in history", async || {
+        metric(&server, "etcd_debugging_mvcc_slow_watcher_total").await == WATCHES as u64
+    })
+    .await;
     let mut next = [first; WATCHES];
     while next != [first + PUTS as i64; WATCHES] {
         let response = watches.next().await.unwrap();
