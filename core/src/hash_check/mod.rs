@@ -59,7 +59,7 @@ struct Samples {
     is_reply: bool,
 }
 
-/// What the driver must do.
+/// An action for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Output {

@@ -268,7 +268,7 @@ impl Progress {
         (self.in_flight.len() < window.depth && bytes() < window.bytes).then_some(self.pace.next)
     }
 
-    /// What to send now, if anything. `has_slot` is whether the [`slot`](Self::slot) has come.
+    /// The append that is due, if any. `has_slot` is whether the [`slot`](Self::slot) has come.
     pub(super) fn due(&self, last: Index, round: u64, has_slot: bool) -> Option<Due> {
         let is_requested = self.ping || self.sent_round < round;
         match self.state {

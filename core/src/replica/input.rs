@@ -250,7 +250,7 @@ pub enum Input {
     LogPurged {
         /// The entry of the purge.
         index: Index,
-        /// What [`Wal::purge`](crate::wal::Wal::purge) returned.
+        /// The result of [`Wal::purge`](crate::wal::Wal::purge).
         result: LogPurge,
     },
     /// Completes [`Output::PurgeTables`](super::Output::PurgeTables). A driver that has recorded

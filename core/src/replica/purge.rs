@@ -14,7 +14,7 @@ use crate::wal::LogPurge;
 /// that they need a snapshot.
 const GRACE_TIMEOUTS: u32 = 2;
 
-/// What a member has yet to do for the latest purge that it has applied.
+/// A member's next stage of the latest purge that it has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PurgeStage {

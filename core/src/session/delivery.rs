@@ -101,7 +101,7 @@ pub struct Pacer<K> {
     backoff: u32,
 }
 
-/// What was queued since the last delivery.
+/// Statistics of the events queued since the last delivery.
 #[derive(Clone, Copy, Debug, Default)]
 struct Gathered {
     /// The number of different changes.

@@ -37,7 +37,7 @@ pub struct Diagnostics {
 pub struct PurgeStatus {
     /// The purge.
     pub purge: Purge,
-    /// What remains to be done.
+    /// The stage that the purge has reached.
     pub stage: PurgeStage,
     /// Why the last attempt to rewrite the tables failed. The member retries by itself.
     pub error: Option<String>,

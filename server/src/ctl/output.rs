@@ -18,7 +18,7 @@ macro_rules! errln {
 
 pub(crate) use {errln, outln};
 
-/// What a shell reports for a process that SIGPIPE ended.
+/// The exit status that a shell reports for a process that SIGPIPE ended.
 pub(crate) const BROKEN_PIPE: u8 = 141;
 
 pub(crate) fn stdout_line(line: fmt::Arguments<'_>) {

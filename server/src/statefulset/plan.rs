@@ -14,7 +14,7 @@ pub(super) type Members = BTreeMap<u32, Option<String>>;
 /// The states of the pods that responded, by ordinal.
 pub(super) type Pods = BTreeMap<u32, State>;
 
-/// What a pod's volume holds.
+/// The contents of a pod's volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum State {

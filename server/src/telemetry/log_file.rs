@@ -109,7 +109,7 @@ fn time_format() -> Vec<BorrowedFormatItem<'static>> {
     format_description::parse_borrowed::<1>(format).expect("a valid format")
 }
 
-/// What precedes and follows the time in the name of a rotated file.
+/// The text before and after the time in the name of a rotated file.
 fn affixes(path: &Path) -> (String, String) {
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
     let extension = path.extension().map(|it| format!(".{}", it.display()));

@@ -20,7 +20,7 @@ const TOPIC: u64 = 0x70;
 pub(crate) struct LogPurging {
     /// The arguments for its next job.
     pub(super) request: Option<(Index, Index)>,
-    /// What it reports at the end of its current job.
+    /// The result to report at the end of the current job.
     pub(super) result: Option<(Index, LogPurge)>,
 }
 

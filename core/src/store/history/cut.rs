@@ -9,7 +9,7 @@ use crate::store::backlog::BYTES_PER_UNIT;
 use crate::store::row::{Row, RowKey};
 use crate::store::tracker::ChangeTracker;
 
-/// What a purge removes from history.
+/// The part of history that a purge removes.
 #[derive(Clone, Debug, Default)]
 pub(in crate::store) struct Cut {
     /// The last revision that is removed.

@@ -74,7 +74,7 @@ pub enum Error {
     Damaged {
         /// Its path below the archive's URL.
         name: String,
-        /// What is wrong with it.
+        /// A description of the fault.
         reason: String,
     },
     /// The archive does not hold the requested point.

@@ -18,7 +18,7 @@ pub struct Restored {
     pub mark: Mark,
     /// The header of its backup file.
     pub header: Header,
-    /// What the operator should know, such as damage that did not prevent the restore.
+    /// Warnings for the operator, such as corruption that did not prevent the restore.
     pub warnings: Vec<String>,
 }
 

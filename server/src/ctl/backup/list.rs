@@ -8,7 +8,7 @@ use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, outln};
 
-/// What is known about one timeline.
+/// The findings about one timeline.
 struct Report {
     catalog: Catalog,
     problems: Vec<String>,

@@ -34,7 +34,7 @@ pub(super) struct Page {
     pub(super) current_at: Option<u64>,
 }
 
-/// What the members say about the entries after a state.
+/// The members' response to a request for the entries after a state.
 pub(super) enum Next {
     Page(Page),
     /// No member that responded has them any more. The error is that of another member.

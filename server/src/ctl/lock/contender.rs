@@ -1,4 +1,4 @@
-//! What both APIs report about a contender, and how both wait out an outage.
+//! A contender's status and its retries during an outage, for both APIs.
 
 use std::time::Duration;
 

@@ -115,7 +115,7 @@ impl Tree {
     }
 }
 
-/// What is drawn before a node, and before the lines below it.
+/// The prefixes of a node's line and of the lines below it.
 const fn branches(is_last: bool) -> (&'static str, &'static str) {
     match is_last {
         true => ("└── ", "    "),

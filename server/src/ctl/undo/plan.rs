@@ -35,7 +35,7 @@ pub(super) struct Difference {
 
 pub(super) type Differences = BTreeMap<Bytes, Difference>;
 
-/// What to do with a key whose lease or v2 TTL has ended since.
+/// The policy for a key whose lease or v2 TTL has ended since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Expired {
     /// Leave the key as it is now

@@ -91,7 +91,7 @@ pub(super) struct Globals {
     debug: bool,
 }
 
-/// What every v3 command needs.
+/// The settings that all v3 commands share.
 pub(super) struct Context {
     pub(super) options: Options,
     pub(super) printer: Printer,

@@ -25,7 +25,7 @@ pub(super) enum Format {
 }
 
 impl Format {
-    /// What most commands support.
+    /// The formats that most commands support.
     pub(super) const USUAL: &[Self] = &[Self::Fields, Self::Protobuf];
 
     const ALL: [Self; 5] = [
