@@ -611,7 +611,7 @@ impl Replica {
         for Proposal { request, command } in self.requests.superseded(entry.id) {
             self.propose_again(request, command, before.index);
         }
-        let live_bytes = self.store.live_bytes();
+        let (live_bytes, open_bytes) = (self.store.live_bytes(), self.store.open_slice_bytes());
         let result = match &entry.payload {
             Payload::Command(command) => {
                 let result = self.store.apply(entry.id, entry.stamp, command);
@@ -642,6 +642,9 @@ impl Replica {
         let weight = entry.weight();
         self.store.work.add(work::of_bytes(weight));
         self.schedule.applied(now, weight);
+        if self.store.open_slice_bytes() < open_bytes {
+            self.schedule.on_slice_closed();
+        }
         self.schedule
             .freed(live_bytes.saturating_sub(self.store.live_bytes()));
         self.watches.applied(&self.store);

@@ -25,7 +25,7 @@ pub(super) struct Schedule {
     /// Live bytes deleted since the last checkpoint began.
     freed: u64,
     is_under_pressure: bool,
-    /// Whether a purge waits for the next checkpoint.
+    /// Whether the next checkpoint is due regardless of bytes and age.
     is_expedited: bool,
 }
 
@@ -59,6 +59,12 @@ impl Schedule {
     /// Makes the next checkpoint due at once.
     pub(super) const fn expedite(&mut self) {
         self.is_expedited = true;
+    }
+
+    /// Brings a nearly due checkpoint forward. A checkpoint writes the open history slice into the
+    /// tables, and those rows are written again when it closes. Now there are none.
+    pub(super) const fn on_slice_closed(&mut self) {
+        self.is_expedited |= self.bytes >= self.bytes_max - self.bytes_max / 4;
     }
 
     /// Records that an entry shrank the live data by `bytes`.
@@ -184,6 +190,17 @@ mod tests {
         schedule.applied(seconds(2), 39);
         assert_eq!(schedule.deadline(), Some(seconds(301)));
         schedule.applied(seconds(3), 1);
+        assert_eq!(schedule.deadline(), Some(seconds(1)));
+    }
+
+    #[test]
+    fn the_end_of_a_slice_starts_a_checkpoint_that_is_nearly_due() {
+        let mut schedule = schedule();
+        schedule.applied(seconds(1), 74);
+        schedule.on_slice_closed();
+        schedule.applied(seconds(2), 1);
+        assert_eq!(schedule.deadline(), Some(seconds(301)));
+        schedule.on_slice_closed();
         assert_eq!(schedule.deadline(), Some(seconds(1)));
     }
 

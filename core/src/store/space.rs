@@ -39,6 +39,11 @@ impl Store {
         self.tracker.bytes() + self.history.open_bytes()
     }
 
+    /// The encoded size of the history slice that receives new events.
+    pub(crate) const fn open_slice_bytes(&self) -> u64 {
+        self.history.open_bytes()
+    }
+
     /// How much [`live_bytes`](Self::live_bytes) would grow if `command` were applied now. Zero for
     /// a retry that already has a stored response.
     ///
