@@ -114,6 +114,12 @@ impl Driver {
         let is_corrupt = alarm.corrupt.contains(&self.shared.id);
         self.replica.handle_input(now, Input::Corrupt(is_corrupt));
         self.has_outputs = true;
+        if is_corrupt {
+            // The initial check may admit clients before the next round publishes the impairment.
+            self.shared
+                .impairment
+                .send_replace(self.replica.impairment());
+        }
         self.shared.metrics.hashes.publish(&alarm, is_corrupt);
         self.shared.corruption.send_replace(alarm);
     }
