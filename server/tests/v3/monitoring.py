@@ -138,7 +138,8 @@ class Prometheus(Process):
             for job in jobs
         ]
         config = {
-            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+            # The interval also limits the scrape timeout, and one timeout marks a member as down.
+            "global": {"scrape_interval": "4s", "evaluation_interval": "1s"},
             "rule_files": [str(DIST / "alerts.yaml")],
             "scrape_configs": scrapes,
         }

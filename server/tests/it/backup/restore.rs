@@ -330,6 +330,9 @@ async fn a_member_that_joins_a_restored_cluster_gets_the_data() {
     ));
     cluster.run(1);
     cluster.leader().await;
-    assert_eq!(keys(addresses[1], "GET", "/c").field("value"), "text");
+    // The new member refuses reads while it lags behind the leader.
+    let read = || async { Some(keys(addresses[1], "GET", "/c")).filter(|it| it.status < 500) };
+    let response = cluster.until("the new member serves a read", read).await;
+    assert_eq!(response.field("value"), "text");
     cluster.agreement().await;
 }

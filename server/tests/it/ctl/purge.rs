@@ -186,7 +186,12 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
     fs::write(damaged.join("table"), SECRET).unwrap();
 
     let body = r#"{"revision": "now"}"#;
-    let response = cluster.ask(crashing, "POST", "/admin/purge", body).await;
+    // The leader refuses to raise the format if a follower responds late to its health check.
+    let purge = || async {
+        let response = cluster.ask(crashing, "POST", "/admin/purge", body).await;
+        (response.status != 503).then_some(response)
+    };
+    let response = cluster.until("the purge is decided", purge).await;
     assert_eq!(response.status, 200, "{response:?}");
     cluster.kill(crashing);
     cluster.run(crashing);

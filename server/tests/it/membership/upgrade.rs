@@ -135,7 +135,12 @@ async fn a_purge_is_refused_until_all_members_are_upgraded() {
     let body = r#"{"revision": "now"}"#;
     for member in 0..2 {
         restart(&mut cluster, &load, member, Version::New).await;
-        let response = cluster.ask(member, "POST", "/admin/purge", body).await;
+        // The leader refuses to raise the format if a follower responds late to its health check.
+        let purge = || async {
+            let response = cluster.ask(member, "POST", "/admin/purge", body).await;
+            (response.status != 503).then_some(response)
+        };
+        let response = cluster.until("the purge is decided", purge).await;
         assert_eq!(response.status, 409, "{response:?}");
     }
     restart(&mut cluster, &load, 2, Version::New).await;

@@ -6,7 +6,7 @@ use std::future::Future;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::client::{Client, Response};
@@ -262,12 +262,12 @@ impl Cluster {
                 let metrics = self.ask(position, "GET", "/metrics", "").await.body;
                 let number = |name: &str| {
                     let line = metrics.lines().find_map(|line| line.strip_prefix(name));
-                    let number = line.and_then(|rest| rest.trim().parse::<u64>().ok());
-                    number.expect("a gauge")
+                    line.and_then(|rest| rest.trim().parse::<u64>().ok())
                 };
+                // A member that is still starting does not export these metrics yet.
                 states.insert((
-                    number("etcd_server_proposals_applied_total "),
-                    number("quorate_state_hash "),
+                    number("etcd_server_proposals_applied_total ")?,
+                    number("quorate_state_hash ")?,
                 ));
             }
             states.first().copied().filter(|_| states.len() == 1)
@@ -385,15 +385,18 @@ impl Drop for Cluster {
     }
 }
 
-/// A port on 127.0.0.1 that is free for TCP and UDP, and that no other test has received.
+/// A port on 127.0.0.1 that is free for TCP and UDP. It is below the ephemeral range, so the kernel
+/// cannot assign it to another socket while its server is stopped.
 pub(crate) fn free_port() -> SocketAddr {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    const FIRST: u32 = 10_000;
+    const COUNT: u32 = 22_000;
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    // Test processes that run at the same time start at different ports.
+    let start = std::process::id().wrapping_mul(7919) % COUNT;
     loop {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("an address");
-        let is_free = UdpSocket::bind(address).is_ok();
-        let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
-        if is_free && given.insert(address.port()) {
+        let port = FIRST + (start + NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT;
+        let address = SocketAddr::from(([127, 0, 0, 1], u16::try_from(port).expect("a port")));
+        if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
             return address;
         }
     }

@@ -13,7 +13,7 @@ fn name(path: &Path) -> &str {
 }
 
 /// A field of an object's name.
-fn field(path: &Path, position: usize) -> &str {
+pub(super) fn field(path: &Path, position: usize) -> &str {
     name(path).split(['-', '.']).nth(position).expect("a field")
 }
 

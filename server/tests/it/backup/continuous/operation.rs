@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use quorate::backup::archive::{now_ms, time_text};
 use serde_json::json;
 
+use super::damage::field;
 use super::{SHORT_LOG, call, extract, fails, objects, put, send, succeeds, timelines};
 use crate::backup::files;
 use crate::support::backup::Runner;
@@ -175,7 +176,12 @@ async fn two_processes_share_a_destination_while_old_objects_are_deleted() {
     let runners = [(); 2].map(|()| Runner::start(&cluster, flags));
     runners.iter().for_each(Runner::catch_up);
     let (mut written, mut deletions) = (Vec::new(), 0);
-    while deletions < 3 {
+    // Both processes may log one deletion, and several full backups may precede the first write.
+    let has_first_revision = || {
+        let backups = objects(&cluster, "full");
+        backups.iter().any(|it| field(it, 4) == "1")
+    };
+    while deletions < 3 || has_first_revision() {
         let value = written.len().to_string();
         written.push((put(&cluster.addresses(), "key", &value), value));
         runners[written.len() % 2].catch_up();
