@@ -70,7 +70,9 @@ impl LeaseTable {
 
 type Due = (ClusterTime, ChangeId, Path, LeaseId);
 
-/// All leases.
+impl ByteSize for Due {}
+
+/// All leases. Cloning costs O(1), because a full backup clones the store in one step.
 ///
 /// Invariant: `due` holds the lease of each live node once, in expiry order: by deadline, creation
 /// of the node, and path. A lease below a removed directory is an orphan until the backlog reaches
@@ -79,7 +81,7 @@ type Due = (ClusterTime, ChangeId, Path, LeaseId);
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leases {
     rows: LeaseTable,
-    due: BTreeSet<Due>,
+    due: BTree<Due, ()>,
 }
 
 impl Leases {
@@ -122,7 +124,7 @@ impl Leases {
         let recent = self.rows.iter().filter(|(_, row)| is_recent(row));
         let recent = recent.filter(|(id, row)| keyspace.has_lease(&row.path, *id));
         let recent: BTreeSet<LeaseId> = recent.map(|&(id, _)| id).collect();
-        let due = self.due.iter().filter(|(.., id)| recent.contains(id));
+        let due = self.queue().filter(|(.., id)| recent.contains(id));
         let due: Vec<Due> = due.cloned().collect();
         for due in due {
             self.due.remove(&due);
@@ -131,7 +133,7 @@ impl Leases {
             let mut row = old.clone();
             row.deadline = now + row.granted;
             self.rows.insert(id, row.clone());
-            self.due.insert((row.deadline, created, path, id));
+            self.due.insert((row.deadline, created, path, id), ());
             let (old, new) = (Row::Lease(old), Row::Lease(row));
             tracker.change(RowKey::Lease(id), Some(old), Some(new));
         }
@@ -140,7 +142,7 @@ impl Leases {
     /// Restores a saved row. Returns `false` if it is a duplicate.
     pub(super) fn restore(&mut self, id: LeaseId, row: LeaseRow, created: ChangeId) -> bool {
         let due = (row.deadline, created, row.path.clone(), id);
-        let first = self.due.insert(due);
+        let first = self.due.insert(due, ()).is_none();
         self.rows.insert(id, row).is_none() && first
     }
 
@@ -159,7 +161,7 @@ impl Leases {
     ) -> usize {
         let mut expiring = BTreeSet::new();
         let mut orphans = Vec::new();
-        for due @ (deadline, _, path, id) in &self.due {
+        for due @ (deadline, _, path, id) in self.queue() {
             if *deadline > now || limit == 0 || orphans.len() == budget {
                 break;
             }
@@ -189,13 +191,14 @@ impl Leases {
         keyspace: &Keyspace,
         now: ClusterTime,
     ) -> Option<(Path, LeaseId)> {
-        while self.due.first()?.0 <= now {
-            let (_, _, path, id) = self.due.pop_first()?;
+        loop {
+            let (due, ()) = self.due.nth(0).filter(|(due, ())| due.0 <= now)?.clone();
+            self.due.remove(&due);
+            let (_, _, path, id) = due;
             if keyspace.has_lease(&path, id) {
                 return Some((path, id));
             }
         }
-        None
     }
 
     /// The deadlines from `since` on with their leases, in expiry order.
@@ -204,8 +207,12 @@ impl Leases {
         since: ClusterTime,
     ) -> impl Iterator<Item = (ClusterTime, LeaseId)> {
         let first = (since, ChangeId::default(), Path::root(), LeaseId(0));
-        let due = self.due.range(first..);
-        due.map(|&(deadline, _, _, id)| (deadline, id))
+        let due = self.due.iter_from(self.due.rank(&first));
+        due.map(|&((deadline, _, _, id), ())| (deadline, id))
+    }
+
+    fn queue(&self) -> impl Iterator<Item = &Due> {
+        self.due.iter().map(|(due, ())| due)
     }
 
     /// The TTL that a lease was granted; zero if there is no such lease.
