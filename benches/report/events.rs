@@ -10,7 +10,7 @@ use crate::page::table;
 use crate::sample::Metric::Rate;
 use crate::sample::{Sample, interleave};
 use crate::settings::Settings;
-use crate::tool;
+use crate::{keepalives, tool};
 
 const WATCH: &str = "watch --streams=20 --watch-per-stream=10 --put-total=1000 --put-rate=1000000";
 const WATCH_EVENTS: u64 = 20 * 10 * 1000;
@@ -49,6 +49,9 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
         })?;
         add("v3 `benchmark lease-keepalive`, 64 clients", &v3, &|it| {
             tool::run(settings, it, it.cluster.leader()?, &keepalive, total)
+        })?;
+        add("v3, keepalives of 10,000 leases on 4 streams", &v3, &|it| {
+            keepalives::run(it, settings.duration)
         })?;
     }
     let method = format!("Medians of {} rounds.", settings.rounds);

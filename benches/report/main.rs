@@ -8,6 +8,7 @@ mod backup;
 mod chart;
 mod contender;
 mod events;
+mod keepalives;
 mod kubernetes;
 #[cfg(target_os = "linux")]
 mod link;
