@@ -48,7 +48,8 @@ gate_rustdoc() {
 # Property X2: debug and optimized builds produce the same traces.
 gate_determinism() {
     cargo build --profile ci --locked -p quorate-sim
-    cargo test --locked --test seeds -- --ignored
+    # With `--test seeds` alone, cargo would rebuild the dependencies with other settings.
+    cargo test --locked --test seeds --test it -- --ignored --exact an_optimised_build_runs_alike
 }
 
 # The seeds change with core's committed source, so a local run predicts CI's. They do not change
