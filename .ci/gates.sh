@@ -49,7 +49,9 @@ gate_rustdoc() {
 gate_determinism() {
     cargo build --profile ci --locked -p quorate-sim
     # With `--test seeds` alone, cargo would rebuild the dependencies with other settings.
-    cargo test --locked --test seeds --test it -- --ignored --exact an_optimised_build_runs_alike
+    cargo test --locked --test seeds --test it -- --ignored --exact an_optimised_build_runs_alike |
+        tee "$scratch/determinism"
+    grep -q ' 1 passed;' "$scratch/determinism" || fail "the determinism test did not run"
 }
 
 # The seeds change with core's committed source, so a local run predicts CI's. They do not change
