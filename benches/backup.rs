@@ -2,7 +2,7 @@
 //! save, both idle and under writes.
 //!
 //! `cargo bench -p quorate-benches --bench backup [-- --keys N --bin DIRECTORY]`, after
-//! `cargo build --release`. Exits non-zero if a target is missed.
+//! `cargo build --release -p quorate`. Exits non-zero if a target is missed.
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
 use std::path::{Path, PathBuf};

@@ -2,7 +2,8 @@
 //! snapshot, and the swap in place.
 //!
 //! `cargo bench -p quorate-benches --bench migration [-- --mib N --value-bytes N]`, after
-//! `cargo build --release`. `BENCH_QUORATE` names another server, with `quoratectl` beside it, and
+//! `cargo build --release -p quorate`.
+//! `BENCH_QUORATE` names another server, with `quoratectl` beside it, and
 //! `BENCH_ETCD` another etcd than the one on `PATH`, with `etcdctl` beside it. Exits non-zero if a
 //! target is missed.
 #![allow(clippy::print_stdout, reason = "a bench prints")]

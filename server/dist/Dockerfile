@@ -3,7 +3,7 @@
 FROM rust:1-slim-bookworm AS build
 WORKDIR /quorate
 COPY . .
-RUN ["cargo", "build", "--release", "--locked", "--package", "quorate"]
+RUN ["cargo", "build", "--profile=release-lto", "--locked", "--package", "quorate"]
 # The final image has no tools, so create the data directory here.
 RUN ["install", "--directory", "--mode=0700", "/data"]
 
@@ -11,8 +11,8 @@ FROM busybox:1.37-musl AS tools
 
 # Provides libc and CA certificates, but no shell.
 FROM gcr.io/distroless/cc-debian12:nonroot
-COPY --from=build /quorate/target/release/quorate /usr/local/bin/quorate
-COPY --from=build /quorate/target/release/quoratectl /usr/local/bin/quoratectl
+COPY --from=build /quorate/target/release-lto/quorate /usr/local/bin/quorate
+COPY --from=build /quorate/target/release-lto/quoratectl /usr/local/bin/quoratectl
 COPY --from=build --chown=nonroot:nonroot /data /data
 COPY --from=tools /bin/wget /usr/local/bin/wget
 
