@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# One function per gate. Gates that start a server use the binary that `tests` builds.
+# One function per gate. Gates that start a server use the binary that `build` makes.
 
 conformance=server/tests/conformance
 
@@ -37,8 +37,24 @@ gate_lint() {
     cargo clippy --workspace --all-targets --locked -- -D warnings
 }
 
+# Builds everything that `cargo test` runs, and links the programs for `ignored_tests`.
+gate_build() {
+    need jq jq
+    local source program
+    cargo test --locked --no-run --message-format json-render-diagnostics >"$scratch/artifacts"
+    jq -r 'select(.target.kind == ["test"]) | "\(.target.src_path)\t\(.executable)"' \
+        "$scratch/artifacts" | while IFS=$'\t' read -r source program; do
+        case $source in
+        */server/tests/it/main.rs) ln -sf "$program" target/debug/test-server-it ;;
+        */sim/tests/seeds.rs) ln -sf "$program" target/debug/test-sim-seeds ;;
+        esac
+    done
+}
+
 gate_tests() {
-    cargo test --locked
+    cargo fetch --locked
+    isolate
+    cargo test --locked --no-fail-fast
 }
 
 gate_rustdoc() {
@@ -47,11 +63,9 @@ gate_rustdoc() {
 
 # Property X2: debug and optimized builds produce the same traces.
 gate_determinism() {
-    cargo build --profile ci --locked -p quorate-sim
-    # With `--test seeds` alone, cargo would rebuild the dependencies with other settings.
-    cargo test --locked --test seeds --test it -- --ignored --exact an_optimised_build_runs_alike |
-        tee "$scratch/determinism"
-    grep -q ' 1 passed;' "$scratch/determinism" || fail "the determinism test did not run"
+    cargo build --release --locked -p quorate-sim
+    QUORATE_OPTIMIZED_SIM=$PWD/target/release/quorate-sim \
+        ignored_tests sim seeds --exact an_optimised_build_runs_alike
 }
 
 # The seeds change with core's committed source, so a local run predicts CI's. They do not change
@@ -61,24 +75,8 @@ gate_sweep() {
     tree=$(git rev-parse HEAD:core/src | cksum)
     base=${QUORATE_SEED_BASE:-${tree%% *}}
     echo "$seeds seeds from $base"
-    cargo run --profile ci --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$base"
-}
-
-# The simulator needs only CPU time, while the gates that run servers mostly wait. It therefore runs
-# beside them, at the lowest priority, in a process group that `cleanup` can end.
-gate_start_simulation() {
-    set -m
-    nice -n 19 bash .ci/run determinism sweep >"$scratch/simulation" 2>&1 </dev/null &
-    simulation=$!
-    set +m
-}
-
-gate_await_simulation() {
-    local status=0
-    wait "$simulation" || status=$?
-    simulation=
-    cat "$scratch/simulation"
-    return "$status"
+    cargo run --release --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$base"
+    ignored_tests sim seeds --skip an_optimised_build_runs_alike
 }
 
 run_cases() {
@@ -87,6 +85,7 @@ run_cases() {
 
 gate_conformance() {
     need_python 'prometheus_client>=0.20,<1'
+    isolate
     local result
 
     start_cluster 1
@@ -111,9 +110,12 @@ gate_conformance() {
     stop_cluster
 }
 
+need_mkfs() {
+    PATH=$PATH:/usr/sbin need mkfs.ext4 e2fsprogs
+}
+
 # process_faults ARGUMENT...: runs as root, which power loss needs.
 process_faults() {
-    PATH=$PATH:/usr/sbin need mkfs.ext4 e2fsprogs
     as_root target/debug/examples/process-faults --server "$quorate" "$@"
 }
 
@@ -129,6 +131,8 @@ detects() {
 }
 
 gate_process_faults() {
+    need_mkfs
+    isolate
     process_faults --seconds 90
     detects stale-v2-read 'L1|L2'
     detects stale-v3-read L3
@@ -140,27 +144,31 @@ gate_networks() {
     need tc iproute2
     need nft nftables
     need curl curl
+    isolate
     server/tests/network/run "$quorate"
 }
 
 gate_small_disks() {
-    need ip iproute2
+    isolate
     timeout 600 server/tests/small_disk.py "$quorate" 64 1
     timeout 600 server/tests/small_disk.py "$quorate" 64 3
-    cargo test --locked --test it -- --ignored ctl::doctor
+    ignored_tests server it ctl::doctor
 }
 
 gate_etcdctl() {
     need etcd etcd-server
     need etcdctl etcd-client
+    isolate
     server/tests/etcdctl/run "$quorate"
 }
 
 gate_etcd_import() {
     need etcd etcd-server
+    isolate
     server/tests/import/compare.py "$(dirname "$quorate")" --seeds 1
 }
 
+# Not isolated, since the script downloads the clients. No other gate opens a port beside it.
 gate_published_clients() {
     need npm npm
     start_cluster 1
@@ -170,18 +178,21 @@ gate_published_clients() {
 
 gate_discovery() {
     need etcd etcd-server
+    isolate
     as_root timeout 600 server/tests/domains/run "$quorate"
 }
 
 gate_manual_examples() {
     need curl curl
     need openssl openssl
+    isolate
     server/tests/tour/run "$quorate" >"$scratch/tour" 2>&1 || fail "$(cat "$scratch/tour")"
     tail -n 1 "$scratch/tour"
 }
 
 gate_browser() {
     need chromium chromium
+    isolate
     timeout 600 server/tests/eventsource/run "$quorate"
 }
 

@@ -1,14 +1,14 @@
 # shellcheck shell=bash
 # Helpers for the gates: installing tools, and starting clusters on loopback.
 
-# The `tests` gate builds this binary, with assertions on.
+# The `build` gate builds this binary, with assertions on.
 quorate=${QUORATE_BINARY:-target/debug/quorate}
 scratch=$(mktemp -d)
 servers=()
-simulation=
+workers=()
 
 cleanup() {
-    [ -z "$simulation" ] || kill -- "-$simulation" 2>/dev/null || true
+    ((${#workers[@]} == 0)) || kill -- "${workers[@]/#/-}" 2>/dev/null || true
     if ((${#servers[@]})); then
         kill -KILL "${servers[@]}" 2>/dev/null || true
         tail -n 50 "$cluster"/log-*
@@ -26,22 +26,46 @@ as_root() {
     if ((EUID == 0)); then "$@"; else sudo "$@"; fi
 }
 
-# need PROGRAM PACKAGE: installs the Debian package if the program is missing.
-need() {
-    command -v "$1" >/dev/null && return
-    local apt=(as_root env DEBIAN_FRONTEND=noninteractive apt-get -qq)
-    "${apt[@]}" update
-    "${apt[@]}" install -y --no-install-recommends "$2" >/dev/null
-}
-
 # Downloads and builds are kept between runs. A tool's directory name includes its version.
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/quorate-ci
+mkdir -p "$tools"
+
+# need PROGRAM PACKAGE: installs the Debian package if the program is missing. The lock also keeps
+# a gate from using a program that another one is still installing.
+need() (
+    flock 9
+    command -v "$1" >/dev/null && exit
+    apt=(as_root env DEBIAN_FRONTEND=noninteractive apt-get -qq)
+    "${apt[@]}" update
+    "${apt[@]}" install -y --no-install-recommends "$2" >/dev/null
+) 9>"$tools/apt.lock"
+
+# Starts the current gate again in a network namespace that has only loopback, so that gates cannot
+# take each other's ports. A gate calls this once it has installed its tools.
+isolate() {
+    [ -z "${QUORATE_CI_ISOLATED:-}" ] || return 0
+    need ip iproute2
+    # shellcheck disable=SC2016 # The inner shell expands these.
+    local enter=(unshare --net sh -ec 'PATH=/usr/sbin:/sbin:$PATH ip link set lo up; exec "$@"' sh)
+    ((EUID == 0)) || enter=(sudo --preserve-env "${enter[@]}"
+        setpriv --reuid "$EUID" --regid "$(id -g)" --init-groups env "HOME=$HOME" "PATH=$PATH")
+    QUORATE_CI_ISOLATED=1 "${enter[@]}" bash .ci/run --gate "${gate:?}"
+    exit
+}
+
+# ignored_tests PACKAGE-DIRECTORY TEST ARGUMENT...: runs ignored tests of a test program that the
+# `build` gate has built. Cargo would first wait for the compilations of other gates.
+ignored_tests() {
+    local program=$PWD/target/debug/test-$1-$2
+    [ -e "$program" ] || fail "$program is missing; run the gate build first"
+    (cd "$1" && "$program" --ignored "${@:3}") | tee "$scratch/ignored"
+    grep -qE ' [1-9][0-9]* passed;' "$scratch/ignored" || fail "no test matches ${*:3}"
+}
 
 # cached NAME INSTALLER ARGUMENT...: runs `INSTALLER DIRECTORY ARGUMENT...` unless it has succeeded
 # before. The directory is $tools/NAME.
 cached() {
     local directory=$tools/$1
-    mkdir -p "$tools"
     (
         flock 9
         [ ! -e "$directory/.installed" ] || exit 0
@@ -56,14 +80,18 @@ need_venv() {
     python3 -c 'import ensurepip' 2>/dev/null || need ensurepip python3-venv
 }
 
-# need_python REQUIREMENT...: installs packages into a temporary environment on PATH.
+from_pypi() {
+    need_venv
+    python3 -m venv "$1"
+    "$1/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
+}
+
+# need_python REQUIREMENT...: puts a Python environment with these packages on PATH.
 need_python() {
-    if [ ! -d "$scratch/python" ]; then
-        need_venv
-        python3 -m venv "$scratch/python"
-        PATH=$scratch/python/bin:$PATH
-    fi
-    pip install --quiet --disable-pip-version-check "$@"
+    local name
+    name=python-$(cksum <<<"$*" | cut -d ' ' -f 1)
+    cached "$name" from_pypi "$@"
+    PATH=$tools/$name/bin:$PATH
 }
 
 # start_cluster SIZE: starts a new cluster and sets $url to a follower, or to the only member.

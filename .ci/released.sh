@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Gates that check compatibility with the last release.
 
-release=0c427947
+release=b0e18c17
 published=(quorate-core quorate-runtime quorate-sim quorate)
 # Hidden modules of the server that only quoratectl, the tests and the benchmarks use.
 internal=(backup client load proto v3)
@@ -88,14 +88,25 @@ build_released_server() {
 gate_upgrade() {
     local old=${QUORATE_OLD_BINARY:-$tools/quorate-$release/quorate}
     [ -n "${QUORATE_OLD_BINARY:-}" ] || cached "quorate-$release" build_released_server
-    QUORATE_OLD_BINARY=$old cargo test --locked --test it -- --ignored upgrade::
+    need_mkfs
+    isolate
+    QUORATE_OLD_BINARY=$old ignored_tests server it upgrade:: --skip a_purge_is_refused
     process_faults --seconds 45 --old-server "$old"
 }
 
-# Not run by default: the upgrade from the first release, which has no v3.
-gate_upgrade_from_db3e498() {
-    local release=db3e498
+# upgrade_from RELEASE: tests the upgrade from a release that has no purge.
+upgrade_from() {
+    local release=$1
     cached "quorate-$release" build_released_server
-    QUORATE_OLD_BINARY=$tools/quorate-$release/quorate \
-        cargo test --locked --test it -- --ignored upgrade::
+    isolate
+    QUORATE_OLD_BINARY=$tools/quorate-$release/quorate ignored_tests server it upgrade::
+}
+
+# Not run by default: the upgrades from the earlier releases.
+gate_upgrade_from_0c427947() {
+    upgrade_from 0c427947
+}
+
+gate_upgrade_from_db3e498() {
+    upgrade_from db3e498
 }

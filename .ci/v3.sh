@@ -1,17 +1,11 @@
 # shellcheck shell=bash
-# Gates that run real v3 clients against the binary that `tests` builds.
+# Gates that run real v3 clients against the binary that `build` makes.
 
 v3_tests=server/tests/v3
 
 from_conda() {
     command -v micromamba >/dev/null || fail "micromamba is needed to install ${*:2}"
     micromamba create --quiet --yes --override-channels -c conda-forge --no-deps --prefix "$@"
-}
-
-from_pypi() {
-    need_venv
-    python3 -m venv "$1"
-    "$1/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
 }
 
 from_npm() {
@@ -69,6 +63,7 @@ gate_lint_go() {
 gate_kubernetes() {
     local PATH=$PATH
     need_kube_apiserver
+    isolate
     timeout 600 "$v3_tests/kubernetes.py" "$quorate" --short
 }
 
@@ -77,6 +72,7 @@ gate_kubernetes_outages() {
     need ip iproute2
     need_etcd_3_5
     need_kube_apiserver
+    isolate
     timeout 600 "$v3_tests/kubernetes_outages.py" "$quorate"
 }
 
@@ -88,6 +84,7 @@ gate_v3_clients() {
     need npm npm
     cached patroni-4.1 from_pypi 'patroni[etcd3,psycopg3]==4.1.*'
     cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
+    isolate
     timeout 600 "$v3_tests/etcdctl.py" "$quorate" --short
     NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 600 "$v3_tests/libraries.py" "$quorate"
     # Patroni depends on dnspython, which the CoreDNS test uses too.
@@ -99,6 +96,7 @@ gate_v3_clients() {
 gate_etcdctl_v3() {
     local PATH=$PATH
     need_etcd_3_5
+    isolate
     timeout 600 "$v3_tests/quoratectl.py" "$quorate"
 }
 
@@ -106,6 +104,7 @@ gate_v3_differential() {
     local PATH=$PATH
     need_etcd_3_5
     need_clientv3
+    isolate
     timeout 600 "$v3_tests/differential.py" "$quorate" --requests 4000
 }
 
@@ -113,14 +112,18 @@ gate_v3_import() {
     local PATH=$PATH
     need_etcd_3_5
     need openssl openssl
+    isolate
     timeout 600 "$v3_tests/import_etcd.py" "$quorate" --short
+}
+
+need_etcd_to_migrate() {
+    cached etcd-3.4 from_debian bookworm etcd-server etcd-client
+    cached etcd-sid from_debian sid etcd-server etcd-client
 }
 
 # migrate ARGUMENT...: runs migration.py with etcd 3.4 and 3.5 at once, since it mostly waits.
 migrate() {
     local test=(timeout 1800 "$v3_tests/migration.py" "$quorate") older status=0
-    cached etcd-3.4 from_debian bookworm etcd-server etcd-client
-    cached etcd-sid from_debian sid etcd-server etcd-client
     "${test[@]}" "$tools/etcd-3.4/usr/bin/etcd" --seed 0 "$@" &
     older=$!
     "${test[@]}" "$tools/etcd-sid/usr/bin/etcd" --seed 101 "$@" || status=$?
@@ -129,6 +132,8 @@ migrate() {
 }
 
 gate_migration() {
+    need_etcd_to_migrate
+    isolate
     migrate
 }
 
@@ -136,15 +141,15 @@ gate_kubernetes_migration() {
     local PATH=$PATH
     need_etcd_3_5
     need_kube_apiserver
+    isolate
     timeout 600 "$v3_tests/kubernetes_migration.py" "$quorate" --short
 }
 
 gate_continuous_backup() {
     cached seaweedfs-4.18 from_conda seaweedfs=4.18
-    PATH=$tools/seaweedfs-4.18/bin:$PATH cargo test --locked --test it -- --ignored \
-        --exact backup::continuous::faults::restores_from_s3_equal_the_recorded_state |
-        tee "$scratch/s3"
-    grep -q ' 1 passed' "$scratch/s3" || fail "the S3 test did not run"
+    isolate
+    PATH=$tools/seaweedfs-4.18/bin:$PATH ignored_tests server it \
+        --exact backup::continuous::faults::restores_from_s3_equal_the_recorded_state
 }
 
 gate_monitoring() {
@@ -153,6 +158,7 @@ gate_monitoring() {
     need openssl openssl
     cached prometheus-2 from_debian trixie prometheus promtool
     PATH=$tools/prometheus-2/usr/bin:$PATH
+    isolate
     timeout 600 "$v3_tests/monitoring.py" "$quorate"
 }
 
@@ -162,6 +168,7 @@ gate_certificate_chains() {
     cached etcd-sid from_debian sid etcd-server etcd-client
     PATH=$tools/etcd-sid/usr/bin:$PATH
     cached aioquic-1 from_pypi 'aioquic>=1.2,<2'
+    isolate
     timeout 600 "$tools/aioquic-1/bin/python" server/tests/chains/compare.py "$quorate"
 }
 
@@ -171,6 +178,8 @@ gate_v3_full() {
     need_etcd_3_5
     need_clientv3
     need_kube_apiserver
+    need_etcd_to_migrate
+    isolate
     for test in kubernetes kubernetes_migration etcdctl import_etcd differential; do
         timeout 1800 "$v3_tests/$test.py" "$quorate"
     done

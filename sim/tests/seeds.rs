@@ -1,10 +1,11 @@
 //! Fixed seeds and saved plans pass, and runs are deterministic.
+//!
+//! The ignored tests take minutes. The `sweep` gate runs them.
 
-use std::fs;
 use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
+use std::{env, fs, thread};
 
 use quorate_sim::check::{determinism, ttl};
 use quorate_sim::faults::kind::Fault;
@@ -79,12 +80,21 @@ fn swarm(seeds: std::ops::Range<u64>) -> Vec<Run> {
     seeds.map(|seed| Run { profile, seed }).collect()
 }
 
+/// The default mix of profiles, with and without membership changes and v3 clients.
 #[test]
+fn three_dozen_seeds_pass_and_replay_from_their_plans() {
+    let runs: Vec<Run> = (1000..1036).map(default_run).collect();
+    each(&runs, |name| replayed(name).map(drop));
+}
+
+#[test]
+#[ignore = "slow; the sweep gate runs it"]
 fn three_hundred_seeds_of_the_swarm_hold_and_run_alike_twice() {
     each(&swarm(0..300), twice);
 }
 
 #[test]
+#[ignore = "slow; the sweep gate runs it"]
 fn every_profile_holds() {
     let directed = Profile::ALL
         .into_iter()
@@ -101,6 +111,7 @@ fn every_profile_holds() {
 
 /// With no intact copy left, members may refuse to start, but never return wrong data.
 #[test]
+#[ignore = "slow; the sweep gate runs it"]
 fn beyond_the_fault_model_a_cluster_stops_instead_of_returning_wrong_data() {
     let profile = Profile::Beyond;
     let runs: Vec<Run> = (1..=60).map(|seed| Run { profile, seed }).collect();
@@ -115,6 +126,7 @@ fn beyond_the_fault_model_a_cluster_stops_instead_of_returning_wrong_data() {
 }
 
 #[test]
+#[ignore = "slow; the sweep gate runs it"]
 fn churn_passes_and_replays_from_its_plan_with_checks_off() {
     let runs: Vec<Run> = (0..30).map(Run::churn).collect();
     assert_eq!(runs[7].to_string(), "churn:7");
@@ -123,6 +135,7 @@ fn churn_passes_and_replays_from_its_plan_with_checks_off() {
 }
 
 #[test]
+#[ignore = "slow; the sweep gate runs it"]
 fn mixed_v2_and_v3_runs_pass_and_reach_every_v3_mark() {
     let runs: Vec<Run> = (0..75).map(|seed| default_run(seed).with_v3()).collect();
     assert_eq!(runs[3].to_string(), "v3-churn:3");
@@ -182,16 +195,11 @@ fn alike(program: &mut Command, name: Run) -> Result<(), String> {
 
 /// X2.
 #[test]
-#[ignore = "builds the simulator once more, which takes minutes; .ci/run asks for it"]
+#[ignore = "needs QUORATE_OPTIMIZED_SIM; the sweep gate runs it"]
 fn an_optimised_build_runs_alike() {
-    let cargo = |verb| {
-        let mut cargo = Command::new(env!("CARGO"));
-        cargo.args([verb, "--locked", "--profile=ci", "--package=quorate-sim"]);
-        cargo
-    };
-    assert!(cargo("build").status().expect("cargo runs").success());
+    let program = env::var_os("QUORATE_OPTIMIZED_SIM").expect("QUORATE_OPTIMIZED_SIM is set");
     each(&Vec::from_iter((1..65).map(default_run)), |name| {
-        alike(cargo("run").arg("--"), name)
+        alike(&mut Command::new(&program), name)
     });
 }
 

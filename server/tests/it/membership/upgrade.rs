@@ -1,4 +1,4 @@
-//! Rolling upgrade from, and rollback to, a released binary: db3e498 or 0c427947.
+//! Rolling upgrade from, and rollback to, a released binary: db3e498, 0c427947 or b0e18c17.
 //!
 //! ```sh
 //! QUORATE_OLD_BINARY=/path/to/quorate cargo test -p quorate --test it -- --ignored upgrade::
@@ -129,7 +129,7 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
 }
 
 #[tokio::test]
-#[ignore = "needs QUORATE_OLD_BINARY"]
+#[ignore = "needs a QUORATE_OLD_BINARY from before b0e18c17"]
 async fn a_purge_is_refused_until_all_members_are_upgraded() {
     let (mut cluster, load) = old_cluster_under_load().await;
     let body = r#"{"revision": "now"}"#;
