@@ -86,3 +86,4 @@ pub use storage::log_batch::{LogBatch, LogPosition};
 pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
 pub use util::dns_cache::DnsCache;
 pub use util::log_throttle::LogThrottle;
+pub use util::time_map::{Located, TimeMap};

@@ -7,10 +7,15 @@ use quorate_core::store::Store;
 use quorate_core::{ClusterTime, Duration, Index, Instant, LogId, NodeId};
 
 use super::Driver;
+use crate::util::time_map::origin;
 use crate::util::timeline::{Span, Timeline};
 
 /// How far the offset between the clocks may move before the leader starts a new span.
 const DRIFT_MAX_MS: u64 = 100;
+
+/// A longer pause between reading the two clocks would look like a step, so they are read again.
+const READING_MAX: Duration = Duration::from_millis(5);
+const READINGS_MAX: usize = 3;
 
 /// A span lasts about this part of the history's age, so that one begins in every long idle period.
 const SPANS_PER_HISTORY: u32 = 16;
@@ -88,9 +93,7 @@ impl Driver {
         if !raft.is_leader() || own.is_some() && !has_applied {
             return None;
         }
-        let unix = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
-        let unix_ms = i64::try_from(unix.as_millis()).ok()?;
-        let origin_ms = Span::origin(raft.cluster_time(self.clock.now()), unix_ms);
+        let origin_ms = self.read_origin()?;
         let start = match own {
             // The leader's first entry, which this round has appended, has this stamp.
             None => raft.cluster_time(now),
@@ -113,6 +116,21 @@ impl Driver {
             origin_ms,
             revision: state.revision,
         })
+    }
+
+    /// The time of cluster time zero by this member's wall clock.
+    fn read_origin(&self) -> Option<i64> {
+        let mut origin_ms = None;
+        for _ in 0..READINGS_MAX {
+            let (start, wall_clock, end) = (self.clock.now(), SystemTime::now(), self.clock.now());
+            let unix = wall_clock.duration_since(UNIX_EPOCH).ok()?;
+            let unix_ms = i64::try_from(unix.as_millis()).ok()?;
+            origin_ms = Some(origin(self.replica.raft().cluster_time(end), unix_ms));
+            if end.since(start) <= READING_MAX {
+                break;
+            }
+        }
+        origin_ms
     }
 
     /// Sends the timeline to a connected peer if it is due.

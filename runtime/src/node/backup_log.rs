@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use super::Node;
 use crate::storage::log_batch::{LogBatch, LogPosition};
+use crate::util::timeline::Timeline;
 
 /// The most entries, and the most bytes, that one request takes from the Raft log in memory.
 const RECENT_ENTRIES_MAX: u64 = 32_768;
@@ -74,7 +75,9 @@ impl Node {
         let shared = Arc::clone(&self.shared);
         let read = spawn_blocking(move || {
             let is_full = shared.space.is_full.load(Ordering::Relaxed);
-            (shared.backup_log.read(after.index, is_full), slot)
+            let frames = shared.backup_log.read(after.index, is_full);
+            let timeline = shared.times.lock().clone();
+            (frames.map(|it| redate(it, &timeline)), slot)
         });
         let (mut frames, _slot) = read.await.map_err(|_| RequestError::Stopping)?;
         if frames.is_none()
@@ -108,6 +111,23 @@ impl Node {
             store
         });
         finish.await.map_err(|_| RequestError::Stopping)
+    }
+}
+
+/// Gives retained entries the times that history shows. A follower may have applied them before it
+/// learned of a new leader's clock, or of a step.
+fn redate(frames: Vec<u8>, timeline: &Timeline) -> Vec<u8> {
+    let (mut rest, mut redated) = (&frames[..], Vec::with_capacity(frames.len()));
+    loop {
+        match LogBatch::read(&mut rest) {
+            Ok(Some(mut batch)) => {
+                batch.adopt_times(timeline);
+                batch.encode(&mut redated);
+            }
+            Ok(None) => return redated,
+            // A newer version wrote it, and the backup may be able to read it.
+            Err(_) => return frames,
+        }
     }
 }
 

@@ -14,7 +14,8 @@ use super::Node;
 use super::v3::V3Error;
 use crate::mailbox::Shared;
 use crate::storage::history;
-use crate::util::timeline::{Dates, before};
+use crate::util::time_map::Located;
+use crate::util::timeline::Dates;
 
 /// The pause between checks whether a large removal has been recorded.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(10);
@@ -44,6 +45,13 @@ pub enum UnknownRevision {
     },
     /// A slice of history cannot be read.
     Gone(HistoryGone),
+    /// The leader's clock was set back, so the time may mean either of two revisions.
+    Ambiguous {
+        /// The earlier one, unless it precedes the history.
+        first: Option<i64>,
+        /// The later one.
+        second: i64,
+    },
 }
 
 impl Node {
@@ -80,19 +88,33 @@ impl Node {
         }
     }
 
+    /// The Unix time in milliseconds that a change would get now, if this member knows the
+    /// leader's clock. It is exact on the leader. On a follower it may be too early, by as much as
+    /// the last entry was delayed, but never too late.
+    pub async fn history_time_ms(&self) -> Option<i64> {
+        let shared = Arc::clone(&self.shared);
+        let time = self.inspect(move |replica, now| {
+            let (store, stamp) = (replica.store(), replica.raft().cluster_time(now));
+            let timeline = shared.times.lock();
+            timeline.time_of(store.applied().term.0, stamp.max(store.clock()))
+        });
+        time.await.ok()?
+    }
+
     async fn history_through(&self, revision: i64) -> Result<History, RequestError> {
         loop {
             let shared = Arc::clone(&self.shared);
             let capture = self.inspect(move |replica, now| {
                 let store = replica.store();
-                let mut timeline = shared.times.lock();
+                let now = replica.raft().cluster_time(now).max(store.clock());
+                let mut timeline = shared.times.lock().clone();
+                // Only in this copy, since the next entry may be of another term.
                 timeline.confirm(store.applied().term.0, store.clock());
-                let dates = timeline.dates();
-                drop(timeline);
+                timeline.confirm(store.applied().term.0, now);
                 History {
                     view: store.history_view(),
-                    dates,
-                    now: replica.raft().cluster_time(now).max(store.clock()),
+                    dates: timeline.dates(),
+                    now,
                     shared,
                 }
             });
@@ -123,7 +145,7 @@ impl History {
     /// The approximate Unix time of a change in milliseconds, if this member knows it.
     #[must_use]
     pub fn time_ms(&self, stamp: ClusterTime) -> Option<i64> {
-        self.dates.time_of(stamp)
+        self.dates.map.time_of(stamp)
     }
 
     /// The time that remains of a TTL.
@@ -137,28 +159,37 @@ impl History {
     /// # Errors
     /// See [`UnknownRevision`].
     pub fn revision_at(&self, unix_ms: i64) -> Result<i64, UnknownRevision> {
-        let load = &mut |slice| self.load(slice);
-        let Some(position) = self.dates.find(unix_ms) else {
-            return Err(self.too_old());
-        };
-        let (span, end) = self.dates.0[position];
-        let stamp = span.stamp_at(unix_ms);
-        let found = self.view.revision_at(stamp.min(end), load);
-        let found = found.map_err(UnknownRevision::Gone)?;
-        // A new cluster starts at revision 1 without a change.
-        let revision = found.unwrap_or(0).max(span.revision).max(1);
-        if revision < self.view.oldest - 1 {
-            return Err(self.too_old());
-        }
-        if stamp > end {
-            let next = self.dates.0.get(position + 1);
-            let gap_end = next.and_then(|(next, _)| before(next.start));
-            let last = self.view.revision_at(gap_end.unwrap_or(self.now), load);
-            if last.map_err(UnknownRevision::Gone)? > Some(revision) {
-                return Err(UnknownRevision::Undated { after: revision });
+        let located = self.dates.map.locate(unix_ms, |it| self.revision_after(it));
+        let is_retained = |revision: &i64| *revision >= self.view.oldest - 1;
+        let revision = match located.map_err(UnknownRevision::Gone)? {
+            Located::Before => return Err(self.too_old()),
+            Located::Ambiguous(_, second) if !is_retained(&second) => return Err(self.too_old()),
+            Located::Ambiguous(first, second) => {
+                let first = first.filter(is_retained);
+                return Err(UnknownRevision::Ambiguous { first, second });
             }
-        }
+            Located::At(revision, _) | Located::After(revision) | Located::Undated(revision)
+                if !is_retained(&revision) =>
+            {
+                return Err(self.too_old());
+            }
+            Located::At(revision, _) => revision,
+            Located::After(revision) if revision >= self.view.revision => revision,
+            Located::After(after) | Located::Undated(after) => {
+                return Err(UnknownRevision::Undated { after });
+            }
+        };
         Ok(revision.min(self.view.revision))
+    }
+
+    /// The revision after the entries that are stamped up to `stamp`. If that precedes the history,
+    /// the result may be lower.
+    fn revision_after(&self, stamp: ClusterTime) -> Result<i64, HistoryGone> {
+        let found = self.view.revision_at(stamp, &mut |it| self.load(it))?;
+        let spans = &self.dates.spans;
+        let span = spans[..spans.partition_point(|it| it.0.start <= stamp)].last();
+        // A new cluster starts at revision 1 without a change.
+        Ok(found.max(span.map(|it| it.0.revision)).unwrap_or(0).max(1))
     }
 
     fn too_old(&self) -> UnknownRevision {
@@ -166,7 +197,7 @@ impl History {
             Ok(first) => first,
             Err(gone) => return UnknownRevision::Gone(gone),
         };
-        let oldest_ms = self.dates.0.iter().find_map(|&(span, end)| {
+        let oldest_ms = self.dates.spans.iter().find_map(|&(span, end)| {
             if span.revision.max(1) >= self.view.oldest - 1 {
                 return Some(span.time_of(span.start));
             }

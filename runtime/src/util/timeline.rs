@@ -1,4 +1,4 @@
-//! Maps the cluster time in history to approximate wall-clock times.
+//! Records how cluster time relates to the leader's wall clock, for the [`TimeMap`].
 //!
 //! Cluster time runs at a known rate, but stops during outages. A *span* is a stretch of it with
 //! one offset to the wall clock. The leader starts a span when it is elected and when the offset
@@ -7,11 +7,10 @@
 //!
 //! Nothing here is replicated state, and no decision of the cluster depends on it.
 
-use std::time::Duration;
-
 use quorate_core::ClusterTime;
-use quorate_core::time::{certain, until_certain};
 use serde::{Deserialize, Serialize};
+
+use super::time_map::{Stretch, TimeMap, real_ms};
 
 /// Beyond this many spans, the oldest are dropped.
 const SPANS_MAX: usize = 1024;
@@ -34,29 +33,13 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    /// The origin with which `stamp` is `unix_ms`.
-    pub(crate) fn origin(stamp: ClusterTime, unix_ms: i64) -> i64 {
-        unix_ms.saturating_sub(real_ms(stamp))
-    }
-
     pub(crate) fn time_of(&self, stamp: ClusterTime) -> i64 {
         self.origin_ms.saturating_add(real_ms(stamp))
-    }
-
-    /// The last stamp whose time is at most `unix_ms`, if the span continued that long.
-    pub(crate) fn stamp_at(&self, unix_ms: i64) -> ClusterTime {
-        let elapsed = u64::try_from(unix_ms.saturating_sub(self.origin_ms)).unwrap_or(0);
-        ClusterTime::ZERO + certain(Duration::from_millis(elapsed) + Duration::new(0, 999_999))
     }
 
     const fn key(&self) -> (u64, ClusterTime) {
         (self.term, self.start)
     }
-}
-
-fn real_ms(stamp: ClusterTime) -> i64 {
-    let real = until_certain(stamp.since(ClusterTime::ZERO));
-    i64::try_from(real.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// The spans that a member knows, ordered by term and start.
@@ -122,35 +105,37 @@ impl Timeline {
             spans.extend(end.filter(|&end| end >= span.start).map(|end| (span, end)));
         }
         spans.reverse();
-        Dates(spans)
+        let stretches = spans.iter().map(|&(span, end)| Stretch {
+            term: span.term,
+            start: span.start,
+            end,
+            origin_ms: span.origin_ms,
+        });
+        let map = TimeMap::new(stretches.collect());
+        Dates { spans, map }
     }
 }
 
-pub(crate) fn before(stamp: ClusterTime) -> Option<ClusterTime> {
+fn before(stamp: ClusterTime) -> Option<ClusterTime> {
     stamp.0.checked_sub(1).map(ClusterTime)
 }
 
-/// A [`Timeline`] prepared for lookups: each span with its end.
+/// A [`Timeline`] prepared for lookups.
 #[derive(Clone, Debug)]
-pub(crate) struct Dates(pub(crate) Vec<(Span, ClusterTime)>);
-
-impl Dates {
-    /// The Unix time of an entry in milliseconds, if it is known.
-    pub(crate) fn time_of(&self, stamp: ClusterTime) -> Option<i64> {
-        let (span, _) = self.0.get(self.0.partition_point(|it| it.1 < stamp))?;
-        (span.start <= stamp).then(|| span.time_of(stamp))
-    }
-
-    /// The position of the span for a time. If the clock was set back, that is the later one.
-    pub(crate) fn find(&self, unix_ms: i64) -> Option<usize> {
-        let has_begun = |(span, _): &(Span, _)| span.time_of(span.start) <= unix_ms;
-        self.0.iter().rposition(has_begun)
-    }
+pub(crate) struct Dates {
+    /// Each span with its end.
+    pub(crate) spans: Vec<(Span, ClusterTime)>,
+    pub(crate) map: TimeMap,
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use quorate_core::time::certain;
+
     use super::*;
+    use crate::util::time_map::origin;
 
     fn stamp(seconds: u64) -> ClusterTime {
         ClusterTime::ZERO + certain(Duration::from_secs(seconds))
@@ -162,14 +147,14 @@ mod tests {
             term,
             start: stamp(start),
             end: None,
-            origin_ms: Span::origin(stamp(start), unix * 1000),
+            origin_ms: origin(stamp(start), unix * 1000),
             revision: 0,
         }
     }
 
     fn times<const N: usize>(timeline: &Timeline, seconds: [u64; N]) -> [Option<i64>; N] {
         let dates = timeline.dates();
-        seconds.map(|it| Some((dates.time_of(stamp(it))? + 500) / 1000))
+        seconds.map(|it| Some((dates.map.time_of(stamp(it))? + 500) / 1000))
     }
 
     #[test]
@@ -185,8 +170,6 @@ mod tests {
             times(&timeline, [9, 10, 259_210, 259_220, 259_221]),
             [None, Some(1000), Some(260_200), Some(500_009), None]
         );
-        let found = [999, 1000, 450_000, 500_000].map(|it| timeline.dates().find(it * 1000));
-        assert_eq!(found, [None, Some(0), Some(0), Some(1)]);
     }
 
     #[test]
@@ -201,27 +184,6 @@ mod tests {
             times(&timeline, [10, 20, 30]),
             [Some(1010), None, Some(2000)]
         );
-    }
-
-    #[test]
-    fn after_the_clock_is_set_back_a_time_means_its_later_occurrence() {
-        let mut timeline = Timeline::default();
-        timeline.insert(span(1, 0, 1000));
-        timeline.confirm(1, stamp(120));
-        timeline.insert(span(1, 100, 1050));
-        timeline.confirm(1, stamp(120));
-        assert_eq!(times(&timeline, [60, 110]), [Some(1060), Some(1060)]);
-        assert_eq!(timeline.dates().find(1_060_000), Some(1));
-    }
-
-    #[test]
-    fn the_time_of_a_stamp_leads_back_to_it() {
-        let span = span(1, 5, 1_800_000_000);
-        for nanos in (0..1000).map(|n| 5_000_000_000 + n * 987_654_321_987) {
-            let time = span.time_of(ClusterTime(nanos));
-            assert!(span.stamp_at(time - 1) < ClusterTime(nanos));
-            assert!(span.stamp_at(time) >= ClusterTime(nanos));
-        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use quorate_runtime::Node;
 use tokio::sync::Semaphore;
 use tracing::info;
 
-use crate::backup::archive::protocol::{self, APPLIED, CLUSTER_ID, CURRENT_AT, MARK};
+use crate::backup::archive::protocol::{self, APPLIED, CLUSTER_ID, CURRENT_AT, DATED_AT, MARK};
 use crate::backup::archive::{Mark, image, now_ms};
 use crate::backup_stream::reaches_quorum;
 use crate::http::reply::{self, Failure, Reply};
@@ -35,7 +35,9 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
     app.node.catch_up().await.map_err(unavailable)?;
     let displaced_at_start = app.node.displaced_bytes();
     let mut store = app.node.copy_store().await.map_err(unavailable)?;
-    let mark = Mark::of(&store, now_ms());
+    // A clock that is behind must not date the image before the changes that it holds.
+    let dated = app.node.history_time_ms().await.unwrap_or(0);
+    let mark = Mark::of(&store, now_ms().max(dated.try_into().unwrap_or(0)));
     // Catching up may have enabled authentication or revoked the role.
     app.admit_root(head).await?;
 
@@ -84,7 +86,7 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
 async fn entries(app: &App, head: &Parts, after: &str) -> Result<Reply, Failure> {
     let after = protocol::parse_position(after)
         .ok_or_else(|| Failure::bad(format!("after={after:?} is not INDEX-TERM-STAMP")))?;
-    let started = now_ms();
+    let (started, dated) = (now_ms(), app.node.history_time_ms().await);
     let is_current = reaches_quorum(&app.node).await;
     let page = app.node.backup_log(after).await.map_err(unavailable)?;
     app.admit_root(head).await?;
@@ -94,7 +96,9 @@ async fn entries(app: &App, head: &Parts, after: &str) -> Result<Reply, Failure>
     };
     let applied = (APPLIED, protocol::position_text(page.applied));
     let current_at = is_current.then(|| (CURRENT_AT, started.to_string()));
-    let headers = current_at.into_iter().chain([applied]);
+    let dated_at = dated.filter(|_| is_current);
+    let dated_at = dated_at.map(|time| (DATED_AT, time.to_string()));
+    let headers = current_at.into_iter().chain(dated_at).chain([applied]);
     Ok(with_headers(app, reply, headers))
 }
 

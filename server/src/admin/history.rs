@@ -28,6 +28,11 @@ const LIMIT_DEFAULT: usize = 1000;
 const PAGE_BYTES: usize = 3 << 20;
 const SCARCE_PAGE_BYTES: usize = 256 << 10;
 
+enum At {
+    Now,
+    Time(i64),
+}
+
 /// `GET /admin/history`.
 pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
     if head.method != Method::GET {
@@ -83,10 +88,26 @@ pub(crate) async fn revision(app: &App, head: &Parts) -> Result<Reply, Failure> 
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
     }
-    let at = parameter(head, "at", "a Unix time in milliseconds", number::<i64>)?;
+    let at = parameter(head, "at", "a Unix time in milliseconds, or now", |text| {
+        (text == "now")
+            .then_some(At::Now)
+            .or(number(text).map(At::Time))
+    })?;
     let at = at.ok_or_else(|| Failure::bad("missing at=, a Unix time in milliseconds"))?;
     let authorizer = app.authorizer(head);
     authorizer.admit_any(Need::User).await?;
+    let At::Time(at) = at else {
+        app.node
+            .catch_up()
+            .await
+            .map_err(|it| unavailable(it.into()))?;
+        // A follower's estimate may be far behind.
+        let is_leader = *app.node.leader_changes().borrow() == Some(app.node.id());
+        let time_ms = app.node.history_time_ms().await.filter(|_| is_leader);
+        let revision = app.node.v3_header().revision.to_string();
+        let document = json!({ "revision": revision, "timeMs": time_ms });
+        return Ok(uncached(reply::json(StatusCode::OK, document.to_string())));
+    };
     let read = app.node.read_history(move |it| it.revision_at(at));
     let found = read.await.map_err(unavailable)?;
     authorizer.admit_any(Need::User).await?;
@@ -106,6 +127,9 @@ pub(crate) async fn revision(app: &App, head: &Parts) -> Result<Reply, Failure> 
             format!("the changes after revision {after} have no recorded time"),
             None,
         ),
+        Err(UnknownRevision::Ambiguous { first, second }) => {
+            return Ok(ambiguous(at, first, second));
+        }
         Err(_) => ("the history of that time cannot be read".to_owned(), None),
     };
     let message = format!("the revision at {} is unknown: {reason}", date(at));
@@ -114,6 +138,19 @@ pub(crate) async fn revision(app: &App, head: &Parts) -> Result<Reply, Failure> 
         StatusCode::GONE,
         document.to_string(),
     )))
+}
+
+fn ambiguous(at: i64, first: Option<i64>, second: i64) -> Reply {
+    let earlier = first.map(|revision| format!("at revision {revision}"));
+    let message = format!(
+        "{} is ambiguous, because the leader's clock was set back: it occurred {} and at revision \
+         {second}; give a revision instead",
+        date(at),
+        earlier.as_deref().unwrap_or("before the history begins")
+    );
+    let revisions = first.into_iter().chain([second]).map(|it| it.to_string());
+    let document = json!({ "message": message, "revisions": revisions.collect::<Vec<_>>() });
+    uncached(reply::json(StatusCode::CONFLICT, document.to_string()))
 }
 
 fn parse_query(head: &Parts) -> Result<(HistoryQuery, Option<HistoryPosition>), Failure> {

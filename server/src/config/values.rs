@@ -15,13 +15,14 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Parses a Go duration such as `72h`, `1h30m`, `1.5s` or `100ms`. A bare integer is seconds.
+/// Parses a Go duration such as `72h`, `1h30m`, `1.5s` or `100ms`, which may also have days
+/// (`7d`) and weeks (`2w`). A bare integer is seconds.
 ///
 /// # Errors
 ///
 /// The text is not a valid duration.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || "expected a length of time like 72h, 90s or 100ms".to_owned();
+    let wrong = || "expected a length of time like 7d, 72h, 90s or 100ms".to_owned();
     if let Ok(seconds) = text.parse::<u64>() {
         return Ok(Duration::from_secs(seconds));
     }
@@ -33,6 +34,8 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         let unit = after.find(|c: char| c == '.' || c.is_ascii_digit());
         let (unit, after) = after.split_at(unit.unwrap_or(after.len()));
         let scale = match unit {
+            "w" => 604_800.0,
+            "d" => 86_400.0,
             "h" => 3600.0,
             "m" => 60.0,
             "s" => 1.0,
@@ -118,6 +121,7 @@ mod tests {
     fn durations_are_gos() {
         let good = [
             ("72h", 259_200_000),
+            ("1w1d12h", 734_400_000),
             ("1h30m", 5_400_000),
             ("1.5s", 1500),
             ("100ms", 100),

@@ -12,9 +12,11 @@
 //!
 //! The methods of [`Archive`] block, and must not be called on a worker thread of the runtime.
 
+mod by_time;
 mod catalog;
 pub mod image;
 mod name;
+mod neighbor;
 mod object;
 mod point;
 pub mod protocol;
@@ -34,6 +36,7 @@ use tokio::task::spawn_blocking;
 
 pub use catalog::{Catalog, Gap, Span};
 pub use name::{Mark, Object, Timeline};
+pub use neighbor::Neighbor;
 pub use point::{Point, time_text};
 pub use replay::Restored;
 

@@ -8,6 +8,9 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::name::Mark;
+use super::now_ms;
+use crate::calendar::parse_time;
+use crate::config::values;
 
 /// The value of `--at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +24,8 @@ pub enum Point {
     Index(u64),
     /// The state at this Unix time, in milliseconds.
     Time(u64),
+    /// Just after the log entry with this index.
+    Entry(u64),
 }
 
 impl Point {
@@ -30,6 +35,7 @@ impl Point {
             Self::Latest => Ordering::Less,
             Self::Revision(revision) => mark.revision.cmp(&revision),
             Self::Index(index) => mark.v2_index.cmp(&index),
+            Self::Entry(index) => mark.position.index.cmp(&index),
             Self::Time(time_ms) => mark.time_ms.cmp(&time_ms),
         }
     }
@@ -39,17 +45,25 @@ impl FromStr for Point {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let revision = || text.parse().ok().filter(|&it| it > 0).map(Self::Revision);
+        let text = text.trim();
         let index = || text.strip_prefix("index:")?.parse().ok().map(Self::Index);
-        let time = || {
-            let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
-            let time_ms = u64::try_from(time.unix_timestamp_nanos() / 1_000_000);
-            time_ms.ok().map(Self::Time)
+        let time = || parse_time(text)?.try_into().ok().map(Self::Time);
+        let ago = || {
+            let ago = u64::try_from(values::duration(text).ok()?.as_millis()).ok()?;
+            Some(Self::Time(now_ms().saturating_sub(ago)))
         };
-        let latest = (text == "latest").then_some(Self::Latest);
-        let point = latest.or_else(revision).or_else(index).or_else(time);
+        let point = match text.parse::<i128>() {
+            Ok(number) => i64::try_from(number)
+                .ok()
+                .filter(|&it| it > 0)
+                .map(Self::Revision),
+            Err(_) if text == "latest" => Some(Self::Latest),
+            Err(_) => index().or_else(time).or_else(ago),
+        };
         point.ok_or_else(|| {
-            "expected a revision, a time such as 2026-03-01T14:30:00Z, index:N or latest".into()
+            "expected a revision, a time with its zone such as 2026-03-01T14:30:00Z, a duration \
+             before now such as 10m, index:N or latest"
+                .into()
         })
     }
 }
@@ -60,6 +74,7 @@ impl fmt::Display for Point {
             Self::Latest => f.write_str("the latest state"),
             Self::Revision(revision) => write!(f, "revision {revision}"),
             Self::Index(index) => write!(f, "v2 index {index}"),
+            Self::Entry(index) => write!(f, "log entry {index}"),
             Self::Time(time_ms) => f.write_str(&time_text(*time_ms)),
         }
     }
@@ -78,12 +93,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_point_is_a_revision_an_index_or_a_time_with_a_zone() {
+    fn a_point_is_a_revision_an_index_an_age_or_a_time_with_a_zone() {
         assert_eq!("7".parse(), Ok(Point::Revision(7)));
         assert_eq!("index:7".parse(), Ok(Point::Index(7)));
         assert_eq!("1970-01-01T01:00:01.5+01:00".parse(), Ok(Point::Time(1500)));
         assert_eq!(time_text(1500), "1970-01-01T00:00:01.5Z");
-        for wrong in ["", "0", "-1", "10m", "2026-03-01T14:30:00", "index:"] {
+        let (earliest, ago) = (now_ms() - 600_000, "10m".parse());
+        assert!(matches!(ago, Ok(Point::Time(it)) if (earliest..now_ms()).contains(&it)));
+        for wrong in ["", "0", "-1", "-10m", "2026-03-01T14:30:00", "index:"] {
             assert!(wrong.parse::<Point>().is_err(), "{wrong}");
         }
     }

@@ -15,6 +15,10 @@ pub const APPLIED: &str = "x-quorate-applied";
 /// before this Unix time, in milliseconds.
 pub const CURRENT_AT: &str = "x-quorate-current-at-ms";
 
+/// The same moment as [`CURRENT_AT`] or an earlier one, by the leader's clock, which dates the
+/// entries. Absent if the member does not know that clock.
+pub const DATED_AT: &str = "x-quorate-dated-at-ms";
+
 /// Formats a position as `INDEX-TERM-STAMP`. The texts sort by index.
 #[must_use]
 pub fn position_text(position: LogPosition) -> String {

@@ -7,7 +7,7 @@ use quorate_core::store::{Snapshot, Store};
 use quorate_runtime::{LogBatch, LogPosition};
 
 use super::object::damaged;
-use super::{Archive, Catalog, Error, Gap, Mark, Object, Point};
+use super::{Archive, Catalog, Error, Gap, Mark, Neighbor, Object, Point};
 use crate::backup::format::Header;
 
 /// Describes a restored state.
@@ -20,6 +20,10 @@ pub struct Restored {
     pub header: Header,
     /// Warnings for the operator, such as corruption that did not prevent the restore.
     pub warnings: Vec<String>,
+    /// For a restore by time: the last change that the state holds, if the backup has its entry.
+    pub before: Option<Neighbor>,
+    /// For a restore by time: the first change that it lacks, if the backup has one.
+    pub after: Option<Neighbor>,
 }
 
 impl Archive {
@@ -29,7 +33,13 @@ impl Archive {
         point: Point,
     ) -> Result<(Restored, Snapshot), Error> {
         let mut warnings = Vec::new();
-        let replay = match self.replay_to(catalog, point, &mut warnings) {
+        let replayed = match point {
+            Point::Time(time_ms) => Ok(self.replay_to_time(catalog, time_ms, &mut warnings)?),
+            Point::Latest | Point::Revision(_) | Point::Index(_) | Point::Entry(_) => {
+                self.replay_to(catalog, point, i64::MAX, &mut warnings)
+            }
+        };
+        let mut replay = match replayed {
             // The write itself is not in the log, but a full backup may have its keys.
             Err(Error::Unreachable(reason)) => {
                 let mut equal = catalog.fulls().filter(|it| point.locate(&it.mark).is_eq());
@@ -58,24 +68,54 @@ impl Archive {
             taken_at: (mark.time_ms / 1000).cast_signed(),
             keys: snapshot.key_count() as u64,
         };
+        let (before, after) = match point {
+            Point::Time(_) => (replay.last_change(), replay.next_change(self, catalog)),
+            Point::Latest | Point::Revision(_) | Point::Index(_) | Point::Entry(_) => (None, None),
+        };
         let restored = Restored {
             mark,
             header,
             warnings,
+            before,
+            after,
         };
         Ok((restored, snapshot))
     }
 
-    /// Replays from the newest intact full backup before `point`.
+    fn replay_to_time(
+        &self,
+        catalog: &Catalog,
+        time_ms: u64,
+        warnings: &mut Vec<String>,
+    ) -> Result<Replay, Error> {
+        let target = self.entry_at(catalog, time_ms, warnings)?;
+        let point = Point::Entry(target.index);
+        // Only a replay from an earlier revision passes the last change, which is to be shown.
+        let replay = self.replay_to(catalog, point, target.revision, warnings);
+        match replay.or_else(|_| self.replay_to(catalog, point, i64::MAX, warnings)) {
+            Err(Error::Unreachable(reason)) => {
+                warnings.dedup();
+                warnings.push(reason);
+                let (time, reasons) = (Point::Time(time_ms), warnings.join("; "));
+                Err(Error::Unreachable(format!(
+                    "cannot reach {time}: {reasons}"
+                )))
+            }
+            result => result,
+        }
+    }
+
+    /// Replays from the newest intact full backup that is before `point` and below `revision`.
     fn replay_to(
         &self,
         catalog: &Catalog,
         point: Point,
+        revision: i64,
         warnings: &mut Vec<String>,
     ) -> Result<Replay, Error> {
         let is_base = |full: &&Object| match point {
-            Point::Time(_) => point.locate(&full.mark).is_le(),
-            Point::Latest | Point::Revision(_) | Point::Index(_) => {
+            Point::Entry(_) => point.locate(&full.mark).is_le() && full.mark.revision < revision,
+            Point::Latest | Point::Revision(_) | Point::Index(_) | Point::Time(_) => {
                 point.locate(&full.mark).is_lt()
             }
         };
@@ -120,6 +160,8 @@ impl Archive {
             reached: *base,
             split: None,
             was_expiry: false,
+            changed_ms: None,
+            described: None,
         })
     }
 
@@ -172,6 +214,9 @@ struct Replay {
     /// The index of an expiry entry that is to be applied one key at a time.
     split: Option<u64>,
     was_expiry: bool,
+    /// The time of the last change, until it is `described`.
+    changed_ms: Option<u64>,
+    described: Option<Neighbor>,
 }
 
 impl Replay {
@@ -179,10 +224,29 @@ impl Replay {
         Mark::of(&self.store, self.time_ms)
     }
 
-    /// How the state compares with a revision or an index. A time is compared with the next entry.
+    /// The last change that was replayed.
+    fn last_change(&mut self) -> Option<Neighbor> {
+        if let Some(time_ms) = self.changed_ms.take() {
+            self.described = Neighbor::of(&self.store, self.store.v3_revision(), time_ms);
+        }
+        self.described.clone()
+    }
+
+    /// Continues to the next change, if the backup has it.
+    fn next_change(&mut self, archive: &Archive, catalog: &Catalog) -> Option<Neighbor> {
+        let revision = self.store.v3_revision() + 1;
+        self.point = Point::Revision(revision);
+        let objects = catalog.since(self.store.applied().index.0);
+        self.run(archive, objects, &mut Vec::new()).ok()?;
+        Neighbor::of(&self.store, revision, self.time_ms)
+    }
+
+    /// How the state compares with the point.
     fn progress(&self) -> Ordering {
         match self.point {
-            Point::Revision(_) | Point::Index(_) => self.point.locate(&self.mark()),
+            Point::Revision(_) | Point::Index(_) | Point::Entry(_) => {
+                self.point.locate(&self.mark())
+            }
             Point::Latest | Point::Time(_) => Ordering::Less,
         }
     }
@@ -199,6 +263,9 @@ impl Replay {
         objects: &[Object],
         warnings: &mut Vec<String>,
     ) -> Result<(), Error> {
+        if self.progress().is_ge() {
+            return Ok(());
+        }
         let mut is_end_damaged = false;
         for (object, start) in archive.read_ahead(objects) {
             if !object.continues(self.reached.index()) {
@@ -248,11 +315,12 @@ impl Replay {
                 return Err("it belongs to another history of this cluster");
             }
             for (time_ms, entry) in &batch.entries {
-                if matches!(self.point, Point::Time(limit) if *time_ms > limit) {
-                    return Ok(true);
-                }
+                let revision = self.store.v3_revision();
                 self.time_ms = *time_ms;
                 self.apply(entry)?;
+                if matches!(self.point, Point::Entry(_)) && self.store.v3_revision() > revision {
+                    self.changed_ms = Some(*time_ms);
+                }
                 if self.progress().is_ge() {
                     return Ok(true);
                 }
@@ -269,10 +337,11 @@ impl Replay {
         if Mark::of(&self.store, object.mark.time_ms) != object.mark {
             return Err("it ends at another state than its name says");
         }
+        self.last_change();
         // Frees the history and the changed rows, which a member would write to its disk.
         drop(self.store.take_changes());
         self.store.checkpointed(self.store.applied(), 0);
-        Ok(matches!(self.point, Point::Time(limit) if object.mark.time_ms >= limit))
+        Ok(false)
     }
 
     fn apply(&mut self, entry: &Entry) -> Result<(), &'static str> {

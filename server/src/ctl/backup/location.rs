@@ -7,6 +7,7 @@ use clap::Args;
 use quorate::backup::archive::{self, Location, Point};
 
 use crate::error::{Error, Result};
+use crate::history::neighbors;
 use crate::output::{errln, printable};
 
 #[derive(Args)]
@@ -55,6 +56,9 @@ impl ReadOptions {
             errln!("Warning: {warning}");
         }
         errln!("Found {}", restored.mark.describe());
+        if let Point::Time(_) = point {
+            neighbors::print_restored(&restored);
+        }
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::{HeaderMap, Method, StatusCode};
 use quorate::backup::archive::Mark;
-use quorate::backup::archive::protocol::{self, APPLIED, CLUSTER_ID, CURRENT_AT, MARK};
+use quorate::backup::archive::protocol::{self, APPLIED, CLUSTER_ID, CURRENT_AT, DATED_AT, MARK};
 use quorate_runtime::{LogBatch, LogPosition};
 use serde_json::Value;
 use tracing::debug;
@@ -26,7 +26,7 @@ const IMAGE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Page {
     /// Encoded batches; empty if nothing has changed.
     pub(super) frames: Bytes,
-    /// The state after them, with the time of the last one.
+    /// The state after them, and until when it was current by the clock that dates the entries.
     pub(super) mark: Mark,
     /// Whether the member has further entries.
     pub(super) has_more: bool,
@@ -222,6 +222,12 @@ fn interpret(response: Response, stored: Mark) -> Result<Next> {
     }
     let has_more = mark.position.index < applied.index;
     let current_at = header(&response.headers, CURRENT_AT, |it| it.parse().ok());
+    // A follower's own clock may be ahead, and would then promise changes that are not stored.
+    let dated_at = header(&response.headers, DATED_AT, |it| it.parse().ok()).ok();
+    let dated_at = dated_at.or(current_at.as_ref().ok().copied());
+    mark.time_ms = mark
+        .time_ms
+        .max(dated_at.filter(|_| !has_more).unwrap_or(0));
     Ok(Next::Page(Page {
         frames: response.body,
         mark,

@@ -47,7 +47,8 @@ enum Command {
         file: PathBuf,
         #[command(flatten)]
         source: Source,
-        /// A revision, a time such as 2026-03-01T14:30:00Z, index:N for a v2 index, or latest
+        /// A revision, a time such as 2026-03-01T14:30:00Z, a duration before now such as 10m,
+        /// index:N for a v2 index, or latest
         #[arg(long, value_name = "POINT")]
         at: Point,
     },

@@ -282,8 +282,8 @@ impl Backup {
     }
 
     async fn store(&self, cursor: &mut Cursor, page: Page) -> Result<bool> {
-        let (timeline, stored, mut mark) = (cursor.timeline, cursor.mark, page.mark);
-        mark.time_ms = mark.time_ms.max(page.current_at.unwrap_or(0));
+        let (timeline, stored, mark) = (cursor.timeline, cursor.mark, page.mark);
+        let current_at = page.current_at.unwrap_or(mark.time_ms);
         let idle = Duration::from_millis(mark.time_ms.saturating_sub(stored.time_ms));
         if !page.frames.is_empty() || idle >= self.settings.interval * IDLE_INTERVALS {
             let after = stored.position.index;
@@ -292,7 +292,7 @@ impl Backup {
             self.metrics.written_bytes.inc_by(object.bytes);
             cursor.mark = mark;
         }
-        self.metrics.stored(&mark, mark.time_ms);
+        self.metrics.stored(&mark, current_at);
         let is_new = |it: &mut Option<Timeline>| it.replace(timeline) != Some(timeline);
         self.timeline.send_if_modified(is_new);
         Ok(page.has_more)

@@ -1,8 +1,10 @@
 //! `history`: lists the changes to a prefix with their times. `undo` shares its submodules.
 
 pub(crate) mod filter;
+pub(crate) mod neighbors;
 pub(crate) mod pages;
 pub(crate) mod point;
+pub(crate) mod resolve;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,8 +16,9 @@ use crate::error::Result;
 use crate::options::Options;
 use crate::output::{self, errln, outln, printable_bytes};
 use filter::KeyFilter;
-use pages::{Change, Kind, Next, Pages, resolve};
+use pages::{Change, Kind, Next, Pages};
 use point::{Point, format_time};
+use resolve::{Resolver, advice_for_revision};
 
 /// The most bytes of a value in a line of text.
 const EXCERPT_BYTES: usize = 60;
@@ -24,7 +27,7 @@ const EXCERPT_BYTES: usize = 60;
 pub(crate) struct History {
     #[command(flatten)]
     keys: KeyFilter,
-    /// Start at this revision, time (RFC 3339) or duration before now [default: the oldest]
+    /// Start at this revision, time or duration before now [default: the oldest]
     #[arg(long, value_name = "POINT", value_parser = Point::parse)]
     since: Option<Point>,
     /// End at this revision, time or duration before now [default: now]
@@ -42,13 +45,17 @@ impl History {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         self.keys.check()?;
         let client = Client::connect(options).await?;
+        let resolver = Resolver::new(&client, &self.keys, [self.since, self.until]).await?;
+        // Set only if the revision at `--since` is unknown.
+        let mut earliest_ms = None;
         let from = match self.since {
             None => None,
             Some(Point::Revision(revision)) => Some(revision),
-            Some(time) => match resolve(&client, time).await? {
-                Ok(revision) => Some(revision.saturating_add(1)),
+            Some(time) => match resolver.resolve("--since", time).await? {
+                Ok(found) => Some(found.revision.saturating_add(1)),
                 Err(unknown) => {
                     errln!("Warning: {unknown}; starting at the oldest change");
+                    earliest_ms = resolver.time(time);
                     None
                 }
             },
@@ -56,13 +63,17 @@ impl History {
         let mut pages = Pages::new(&client, self.keys.range(), from);
         pages.has_values = !self.keys_only;
         if let Some(until) = self.until {
-            pages.to = resolve(&client, until).await??;
+            pages.to = resolver.resolve("--until", until).await??.revision;
         }
+        let selects = |change: &&Change| {
+            let is_early = change.time_ms.is_some() && change.time_ms < earliest_ms;
+            !is_early && self.keys.contains(&change.kv.key)
+        };
         let mut remaining = self.limit.unwrap_or(usize::MAX);
         while remaining > 0 {
             match pages.next().await? {
                 Next::Changes(changes) => {
-                    let selected = changes.iter().filter(|it| self.selects(it));
+                    let selected = changes.iter().filter(selects);
                     for change in selected.take(remaining) {
                         self.print(options, change);
                         remaining -= 1;
@@ -72,25 +83,21 @@ impl History {
                 Next::End => break,
             }
         }
+        for (flag, point) in [("--since", self.since), ("--until", self.until)] {
+            if let (Some(Point::Revision(revision)), Some(current)) = (point, pages.current)
+                && revision > current
+            {
+                let advice = advice_for_revision(revision);
+                errln!(
+                    "Warning: {flag} {revision} is after the current revision {current}; {advice}"
+                );
+            }
+        }
         Ok(())
     }
 
-    fn selects(&self, change: &Change) -> bool {
-        // Matters only if the revision at `--since` was unknown.
-        let is_early = matches!(
-            (self.since, change.time_ms),
-            (Some(Point::Time(since)), Some(time)) if time < since
-        );
-        !is_early && self.keys.contains(&change.kv.key)
-    }
-
     fn print(&self, options: &Options, change: &Change) {
-        let kind = match (change.kind, &change.previous) {
-            (Kind::Put, None) => "create",
-            (Kind::Put, Some(_)) => "update",
-            (Kind::Delete, _) if change.expired => "expire",
-            (Kind::Delete, _) => "delete",
-        };
+        let kind = change.action();
         let (kv, time) = (&change.kv, change.time_ms.and_then(format_time));
         let value = (change.kind == Kind::Put && !self.keys_only).then_some(&kv.value);
         if !options.is_json() {

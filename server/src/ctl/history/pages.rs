@@ -1,4 +1,4 @@
-//! The client side of `/admin/history` and `/admin/revision`.
+//! The client side of `/admin/history`.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -10,7 +10,6 @@ use http::StatusCode;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
-use super::point::Point;
 use crate::client::{Client, Request, Response};
 use crate::error::{Error, Result, exit};
 use crate::request::decode;
@@ -35,6 +34,17 @@ pub(crate) struct Change {
     pub(crate) prev_ttl: Option<u64>,
     #[serde(default)]
     pub(crate) expired: bool,
+}
+
+impl Change {
+    pub(crate) const fn action(&self) -> &'static str {
+        match (self.kind, &self.previous) {
+            (Kind::Put, None) => "create",
+            (Kind::Put, Some(_)) => "update",
+            (Kind::Delete, _) if self.expired => "expire",
+            (Kind::Delete, _) => "delete",
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -77,6 +87,8 @@ pub(crate) struct Pages<'a> {
     /// The last revision to read. The first page lowers it to the current one.
     pub(crate) to: i64,
     pub(crate) has_values: bool,
+    /// The cluster's revision at the last page.
+    pub(crate) current: Option<i64>,
 }
 
 /// The result of one request.
@@ -96,6 +108,7 @@ impl<'a> Pages<'a> {
             is_finished: false,
             to: i64::MAX,
             has_values: true,
+            current: None,
         }
     }
 
@@ -121,27 +134,14 @@ impl<'a> Pages<'a> {
         }
         let page: Page = response.json()?;
         self.to = self.to.min(page.revision);
+        self.current = Some(page.revision);
         self.is_finished = page.next.is_none();
         self.from = page.next;
         Ok(Next::Changes(page.events))
     }
 }
 
-/// The revision of a point. The inner error says why the server does not know it.
-pub(crate) async fn resolve(client: &Client, point: Point) -> Result<Result<i64>> {
-    let unix_ms = match point {
-        Point::Revision(revision) => return Ok(Ok(revision)),
-        Point::Time(unix_ms) => unix_ms,
-    };
-    let request = Request::get("/admin/revision").query("at", unix_ms);
-    let response = send(client, request).await?;
-    if response.status == StatusCode::GONE {
-        return Ok(Err(response.error()));
-    }
-    Ok(Ok(response.json::<Page>()?.revision))
-}
-
-async fn send(client: &Client, request: Request) -> Result<Response> {
+pub(super) async fn send(client: &Client, request: Request) -> Result<Response> {
     let response = client.send(request).await?;
     let problem = match response.status {
         StatusCode::NOT_FOUND => {
@@ -156,7 +156,7 @@ async fn send(client: &Client, request: Request) -> Result<Response> {
     Err(Error::new(problem).with_exit(exit::REQUEST_FAILED))
 }
 
-fn number<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(
+pub(super) fn number<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(
     deserializer: D,
 ) -> std::result::Result<T, D::Error> {
     let text = String::deserialize(deserializer)?;

@@ -33,7 +33,8 @@ pub(crate) struct Restore {
     /// Restore from this continuous backup instead: s3://BUCKET/PREFIX or a directory
     #[arg(long, value_name = "URL", requires = "at")]
     from: Option<String>,
-    /// A revision, a time such as 2026-03-01T14:30:00Z, index:N for a v2 index, or latest
+    /// A revision, a time such as 2026-03-01T14:30:00Z, a duration before now such as 10m,
+    /// index:N for a v2 index, or latest
     #[arg(long, value_name = "POINT", requires = "from")]
     at: Option<Point>,
     #[command(flatten)]

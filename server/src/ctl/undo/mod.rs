@@ -19,8 +19,8 @@ use crate::backup::location::ReadOptions;
 use crate::client::Client;
 use crate::error::{Error, Result, exit};
 use crate::history::filter::KeyFilter;
-use crate::history::pages::resolve;
 use crate::history::point::{Point, format_time, now_ms};
+use crate::history::resolve::{Resolver, advice_for_revision};
 use crate::options::Options;
 use crate::output::{self, errln, outln};
 use crate::snapshot::input::Input;
@@ -31,15 +31,12 @@ use report::{Report, keys};
 /// The most keys of each kind that are listed before the question.
 const PREVIEW_LINES: usize = 100;
 
-/// How far a time may be ahead of this machine's clock, since the leader's clock dates changes.
-const CLOCK_SKEW_MS: i64 = 60_000;
-
 #[derive(Args)]
 #[command(group(ArgGroup::new("source").args(["to", "from"]).required(true).multiple(true)))]
 pub(crate) struct Undo {
     #[command(flatten)]
     keys: KeyFilter,
-    /// The state to restore: a revision, a time (RFC 3339), or a duration before now such as 10m
+    /// The state to restore: a revision, a time, or a duration before now such as 10m
     #[arg(long, value_name = "POINT", value_parser = Point::parse)]
     to: Option<Point>,
     /// Undo only the changes up to this point, and leave keys that changed later as they are
@@ -63,10 +60,10 @@ pub(crate) struct Undo {
 }
 
 impl Undo {
-    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+    pub(crate) async fn run(mut self, options: &Options) -> Result<()> {
         self.keys.check()?;
-        if matches!(self.to, Some(Point::Time(time)) if time > now_ms() + CLOCK_SKEW_MS) {
-            return Err(Error::new("--to is in the future; check its time zone"));
+        if let (Some(_), Some(time)) = (&self.from, self.to.and_then(|it| it.time(now_ms()))) {
+            self.to = Some(Point::Time(time));
         }
         let client = v3_client::Client::new(options).await?;
         let client = client.with_attempt_timeout(options.timeout);
@@ -120,13 +117,21 @@ impl Undo {
         report: &mut Report,
     ) -> Result<(Differences, String)> {
         let client = Client::connect(options).await?;
-        let revision_of = async |point| {
-            let revision = resolve(&client, point).await?;
-            revision.map_err(|reason| sources::out_of_reach(&reason))
+        let resolver = Resolver::new(&client, &self.keys, [Some(to), self.until]).await?;
+        let resolve = async |flag, point| {
+            let resolved = resolver.resolve(flag, point).await?;
+            resolved.map_err(|reason| sources::out_of_reach(&reason))
         };
-        let revision = revision_of(to).await?;
+        let to = resolve("--to", to).await?;
+        if to.is_future {
+            return Err(Error::new(
+                "--to is in the future by the leader's clock; check its time zone, or take a time \
+                 or a revision from `quoratectl history`",
+            ));
+        }
+        let revision = to.revision;
         let until = match self.until {
-            Some(until) => revision_of(until).await?,
+            Some(until) => resolve("--until", until).await?.revision,
             None => i64::MAX,
         };
         if until < revision {
@@ -138,16 +143,18 @@ impl Undo {
         let (differences, current) = read.await?;
         if revision > current {
             return Err(Error::new(format!(
-                "--to {revision} is after the current revision {current}; `quoratectl history` \
-                 lists revisions, which differ from v2 indexes"
+                "--to {revision} is after the current revision {current}; {}",
+                advice_for_revision(revision)
             )));
+        }
+        if self.until.is_some() && until > current {
+            let advice = advice_for_revision(until);
+            errln!("Warning: --until {until} is after the current revision {current}; {advice}");
         }
         (report.to, report.until) = (Some(revision), until.min(current));
         report.revision = current;
-        let time = match to {
-            Point::Time(time) => format_time(time).map(|time| format!(" ({time})")),
-            Point::Revision(_) => None,
-        };
+        let time = to.time_ms.and_then(format_time);
+        let time = time.map(|time| format!(" ({time})"));
         let source = format!("revision {revision}{}", time.unwrap_or_default());
         Ok((differences, source))
     }
@@ -174,7 +181,7 @@ impl Undo {
             (None, false) => return Input::open(from, true),
             (Some(Point::Revision(revision)), true) => archive::Point::Revision(revision),
             (Some(Point::Time(time)), true) => archive::Point::Time(time.unsigned_abs()),
-            (None, true) => {
+            (None | Some(Point::Ago(_)), true) => {
                 return Err(Error::new(
                     "a continuous backup needs --to; `quoratectl backup list` shows its points",
                 ));
@@ -196,7 +203,7 @@ impl Undo {
         let flags = match (report.to, self.to) {
             (Some(to), _) => Some(format!("{to} --until {}", report.until)),
             (None, Some(Point::Time(time))) => format_time(time),
-            (None, Some(Point::Revision(_)) | None) => None,
+            (None, Some(Point::Revision(_) | Point::Ago(_)) | None) => None,
         };
         let flags = flags.map(|flags| format!(" with --to {flags}"));
         format!("repeat the command{}", flags.unwrap_or_default())

@@ -1,6 +1,7 @@
 //! quoratectl against real clusters. `tests/etcdctl` has the cases that compare it with etcdctl.
 
 mod bench;
+mod clocks;
 mod commands;
 mod doctor;
 mod failover;

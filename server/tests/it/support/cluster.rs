@@ -37,6 +37,7 @@ struct Member {
     /// Flags in addition to the cluster's.
     flags: Vec<String>,
     program: Option<PathBuf>,
+    variables: Vec<(&'static str, PathBuf)>,
     process: Option<Child>,
 }
 
@@ -68,6 +69,7 @@ impl Cluster {
             log,
             flags: Vec::new(),
             program: None,
+            variables: Vec::new(),
             process: None,
             name,
         });
@@ -136,6 +138,11 @@ impl Cluster {
         cluster
     }
 
+    /// Sets an environment variable for a member's next start.
+    pub(crate) fn set_variable(&mut self, position: usize, name: &'static str, value: PathBuf) {
+        self.members[position].variables.push((name, value));
+    }
+
     /// Starts a stopped member, without waiting for it to serve.
     pub(crate) fn run(&mut self, position: usize) {
         let all = self.members.iter();
@@ -165,6 +172,7 @@ impl Cluster {
             .arg(way)
             .args(&self.flags)
             .args(&member.flags)
+            .envs(member.variables.iter().cloned())
             .stderr(Stdio::from(log.expect("a log")));
         member.process = Some(command.spawn().expect("the program runs"));
     }

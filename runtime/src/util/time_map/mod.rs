@@ -1,0 +1,262 @@
+//! The one mapping from a wall-clock time to a place in the log. It does no I/O.
+//!
+//! Every entry is dated by the clock of the leader that appended it. That clock may be wrong, may
+//! step, and differs between leaders, so the dates need not increase. A time means the state
+//! during which the leader's clock showed it:
+//!
+//! - If the clock showed it in two different states, it is ambiguous.
+//! - A step is only noticed at the next entry, so both the old and the new reading count for the
+//!   idle period before that entry. So does the time between two terms, which may be an outage.
+//! - If the clock never showed it, it means the state in which the clock stepped over it.
+//!
+//! A member builds the map from its timeline, and a restore from the dated entries of a backup.
+
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use quorate_core::ClusterTime;
+use quorate_core::time::{certain, until_certain};
+
+/// A smaller change of the offset between the clocks is drift, not a step.
+const STEP_MIN_MS: u64 = 250;
+
+/// Dates log entries, and finds the state at a time. Times are Unix times in milliseconds.
+#[derive(Clone, Debug, Default)]
+pub struct TimeMap(Vec<Stretch>);
+
+/// Consecutive entries of one term that share an offset to the wall clock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stretch {
+    pub(crate) term: u64,
+    pub(crate) start: ClusterTime,
+    pub(crate) end: ClusterTime,
+    /// The time that corresponds to cluster time zero.
+    pub(crate) origin_ms: i64,
+}
+
+/// What a time means. `S` identifies a state, such as its revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Located<S> {
+    /// This state, which follows the entries that are stamped up to this cluster time.
+    At(S, ClusterTime),
+    /// It precedes the map.
+    Before,
+    /// It follows the map, whose last state is this one.
+    After(S),
+    /// It falls among entries that the map does not date, which follow this state.
+    Undated(S),
+    /// It may mean either state. `None` is a state before the map.
+    Ambiguous(Option<S>, S),
+}
+
+impl TimeMap {
+    /// `stretches` must be in the order of the log, and must not overlap.
+    pub(crate) const fn new(stretches: Vec<Stretch>) -> Self {
+        Self(stretches)
+    }
+
+    /// Adds the entry that follows `previous`, each as its term and stamp. Entries may be missing
+    /// before `previous`. An entry whose date is within `slack_ms` of the expected one takes no
+    /// memory, and is dated as expected.
+    pub fn push(
+        &mut self,
+        previous: (u64, ClusterTime),
+        (term, stamp): (u64, ClusterTime),
+        time_ms: i64,
+        slack_ms: u64,
+    ) {
+        let origin_ms = origin(stamp, time_ms);
+        let mut start = if previous.0 == term {
+            previous.1.min(stamp)
+        } else {
+            stamp
+        };
+        if let Some(last) = self.0.last_mut() {
+            let continues = last.term == term && last.end == previous.1;
+            if stamp <= last.end || continues && last.origin_ms.abs_diff(origin_ms) <= slack_ms {
+                last.end = last.end.max(stamp);
+                return;
+            }
+            start = start.max(after(last.end));
+        }
+        self.0.push(Stretch {
+            term,
+            start,
+            end: stamp,
+            origin_ms,
+        });
+    }
+
+    /// Records that no entry followed the last one until `time_ms`. Call it after the last `push`.
+    pub fn idle_until(&mut self, time_ms: i64) {
+        if let Some(last) = self.0.last_mut().filter(|it| it.last_ms() < time_ms) {
+            last.end = last.stamp_at(time_ms);
+        }
+    }
+
+    /// The time of the entry with this stamp, if it is known.
+    #[must_use]
+    pub fn time_of(&self, stamp: ClusterTime) -> Option<i64> {
+        let stretch = self.0.get(self.0.partition_point(|it| it.end < stamp))?;
+        (stretch.start <= stamp).then(|| stretch.time_of(stamp))
+    }
+
+    /// Finds the state at `time_ms`. `state_at` identifies the state after the entries that are
+    /// stamped up to a cluster time. It is called a few times for each occurrence of the time.
+    ///
+    /// # Errors
+    /// Those of `state_at`.
+    pub fn locate<S: Copy + PartialEq, E>(
+        &self,
+        time_ms: i64,
+        mut state_at: impl FnMut(ClusterTime) -> Result<S, E>,
+    ) -> Result<Located<S>, E> {
+        let mut shown = None;
+        for position in 0..self.0.len() {
+            let Some(found) = self.shown(position, time_ms, &mut state_at)? else {
+                continue;
+            };
+            match *shown.insert(shown.map_or(found, |earlier| combine(earlier, found))) {
+                ambiguous @ Located::Ambiguous(..) => return Ok(ambiguous),
+                Located::At(..) | Located::Before | Located::After(_) | Located::Undated(_) => {}
+            }
+        }
+        match shown {
+            Some(found) => Ok(found),
+            None => self.skipped(time_ms, &mut state_at),
+        }
+    }
+
+    /// The state in which the clock may have shown the time, in a stretch or before the next one.
+    fn shown<S: Copy + PartialEq, E>(
+        &self,
+        position: usize,
+        time_ms: i64,
+        state_at: &mut impl FnMut(ClusterTime) -> Result<S, E>,
+    ) -> Result<Option<Located<S>>, E> {
+        let (this, next) = (self.0[position], self.0.get(position + 1));
+        let stamp = this.stamp_at(time_ms).max(this.start);
+        if this.contains(time_ms) {
+            // Drift makes neighbors overlap slightly. The one with the changes decides there.
+            let is_shared = |other: &&Stretch| !this.steps_to(other) && other.contains(time_ms);
+            if time_ms == this.last_ms() && next.filter(is_shared).is_some() {
+                return Ok(None);
+            }
+            let stamp = stamp.min(this.end);
+            let state = state_at(stamp)?;
+            if let Some(previous) = self.0[..position].last().filter(is_shared)
+                && time_ms < previous.last_ms()
+                && state_at(previous.end)? == state
+            {
+                return Ok(None);
+            }
+            return Ok(Some(Located::At(state, stamp)));
+        }
+        let Some(next) = next.filter(|_| time_ms > this.last_ms()) else {
+            return Ok(None);
+        };
+        let is_adjacent = next.term == this.term && next.start == after(this.end);
+        let is_between = time_ms < next.first_ms();
+        let is_step = this.steps_to(next);
+        if is_adjacent && is_step {
+            // The step came at some point before the next change.
+            if stamp > next.end {
+                return Ok(None);
+            }
+            let state = state_at(this.end)?;
+            return Ok((state_at(stamp)? == state).then_some(Located::At(state, this.end)));
+        }
+        if !(is_between || is_step && stamp < next.start) {
+            return Ok(None);
+        }
+        let state = state_at(this.end)?;
+        let last = ClusterTime(next.start.0.saturating_sub(1));
+        Ok(Some(if state_at(last)? == state {
+            Located::At(state, this.end)
+        } else {
+            Located::Undated(state)
+        }))
+    }
+
+    /// Places a time that the clock never showed.
+    fn skipped<S: Copy + PartialEq, E>(
+        &self,
+        time_ms: i64,
+        state_at: &mut impl FnMut(ClusterTime) -> Result<S, E>,
+    ) -> Result<Located<S>, E> {
+        let is_early = self.0.first().is_none_or(|it| time_ms < it.first_ms());
+        let mut result = is_early.then_some(Located::Before);
+        for (position, this) in self.0.iter().enumerate() {
+            let found = match self.0.get(position + 1) {
+                _ if time_ms <= this.last_ms() => continue,
+                Some(next) if time_ms >= next.first_ms() => continue,
+                Some(_) => Located::At(state_at(this.end)?, this.end),
+                None => Located::After(state_at(this.end)?),
+            };
+            result = Some(result.map_or(found, |earlier| combine(earlier, found)));
+            if matches!(result, Some(Located::Ambiguous(..))) {
+                break;
+            }
+        }
+        Ok(result.unwrap_or(Located::Before))
+    }
+}
+
+/// The meaning of a time that occurs twice.
+fn combine<S: Copy + PartialEq>(earlier: Located<S>, later: Located<S>) -> Located<S> {
+    let state = |located| match located {
+        Located::At(state, _) | Located::After(state) | Located::Undated(state) => Some(state),
+        Located::Before | Located::Ambiguous(..) => None,
+    };
+    match (state(earlier), state(later)) {
+        (first, Some(second)) if first != Some(second) => Located::Ambiguous(first, second),
+        _ if matches!(later, Located::Undated(_)) => later,
+        _ => earlier,
+    }
+}
+
+impl Stretch {
+    pub(crate) fn time_of(&self, stamp: ClusterTime) -> i64 {
+        self.origin_ms.saturating_add(real_ms(stamp))
+    }
+
+    /// The last stamp whose time is at most `time_ms`, if the stretch continued that long.
+    fn stamp_at(&self, time_ms: i64) -> ClusterTime {
+        let elapsed = u64::try_from(time_ms.saturating_sub(self.origin_ms)).unwrap_or(0);
+        ClusterTime::ZERO + certain(Duration::from_millis(elapsed) + Duration::new(0, 999_999))
+    }
+
+    fn first_ms(&self) -> i64 {
+        self.time_of(self.start)
+    }
+
+    fn last_ms(&self) -> i64 {
+        self.time_of(self.end)
+    }
+
+    fn contains(&self, time_ms: i64) -> bool {
+        (self.first_ms()..=self.last_ms()).contains(&time_ms)
+    }
+
+    const fn steps_to(&self, other: &Self) -> bool {
+        self.origin_ms.abs_diff(other.origin_ms) > STEP_MIN_MS
+    }
+}
+
+/// The time of cluster time zero, if `stamp` is `time_ms`.
+pub(crate) fn origin(stamp: ClusterTime, time_ms: i64) -> i64 {
+    time_ms.saturating_sub(real_ms(stamp))
+}
+
+/// Cluster time runs slow by a known rate, which this undoes.
+pub(crate) fn real_ms(stamp: ClusterTime) -> i64 {
+    let real = until_certain(stamp.since(ClusterTime::ZERO));
+    i64::try_from(real.as_millis()).unwrap_or(i64::MAX)
+}
+
+const fn after(stamp: ClusterTime) -> ClusterTime {
+    ClusterTime(stamp.0.saturating_add(1))
+}

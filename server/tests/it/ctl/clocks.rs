@@ -1,0 +1,198 @@
+//! Times mean the same revision in `history`, `undo` and a restore, whatever the members' clocks.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use quorate::backup::archive::{now_ms, time_text};
+use tokio::time::sleep;
+
+use super::{Ctl, Finished};
+use crate::support::backup::Runner;
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
+
+/// Starts members whose wall clocks are `seconds` ahead. Member 0 is a follower if there are
+/// several, and serves the backup.
+async fn start(size: usize, seconds: i64) -> Cluster {
+    let mut cluster = Cluster::new(size, &["--election-timeout=2000"]);
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/support/clock_shim.c");
+    let (library, mut cc) = (cluster.path("clock.so"), Command::new("cc"));
+    cc.args(["-shared", "-fPIC", source, "-o"]).arg(&library);
+    assert!(cc.status().expect("cc runs").success());
+    for member in 0..size {
+        let offset = cluster.path(&format!("offset{member}"));
+        cluster.set_variable(member, "LD_PRELOAD", library.clone());
+        cluster.set_variable(member, "CLOCK_OFFSET", offset);
+        set_clock(&cluster, member, seconds);
+        cluster.run(member);
+    }
+    while cluster.leader().await == 0 && size > 1 {
+        assert_eq!(cluster.stop(0).await, Some(0));
+        cluster.run(0);
+    }
+    cluster
+}
+
+fn set_clock(cluster: &Cluster, member: usize, seconds: i64) {
+    fs::write(cluster.path("offset"), seconds.to_string()).expect("written");
+    let path = cluster.path(&format!("offset{member}"));
+    fs::rename(cluster.path("offset"), path).expect("renamed");
+}
+
+/// Makes a change, and returns its revision and the time that `history` shows.
+async fn change(ctl: &Ctl, command: &str) -> (i64, String) {
+    sleep(Duration::from_millis(5)).await;
+    ctl.ok(command).await;
+    let last = ctl.json("history /").await;
+    let time = last["time"].as_str().expect("a time").to_owned();
+    (last["revision"].as_i64().expect("a revision"), time)
+}
+
+/// The backup's own measure of time is of no use here.
+fn stores(runner: &Runner, revision: i64) {
+    let is_stored = || (runner.metric("revision") >= revision as f64).then_some(());
+    runner.until("the revision is stored", is_stored);
+}
+
+async fn extract(cluster: &Cluster, time: &str) -> Finished {
+    let [file, archive] = ["file", "archive"].map(|it| cluster.path(it).display().to_string());
+    let line = format!("backup extract {file} --from {archive} --at {time}");
+    Ctl::new(&cluster.addresses()).spawn(&line).finish().await
+}
+
+/// Checks that every member and the backup choose `revision`, and show the same changes around it.
+async fn check_means(cluster: &Cluster, time: &str, revision: i64, around: [&str; 2]) {
+    let mut outputs = vec![extract(cluster, time).await];
+    let found = format!("Found revision {revision} ");
+    assert!(outputs[0].stderr.contains(&found), "{time}: {outputs:?}");
+    for address in cluster.addresses() {
+        let ctl = Ctl::new(&[address]);
+        let undo = format!("--no-sync undo / --dry-run --to {time}");
+        assert_eq!(ctl.json(&undo).await["to"], revision, "{time}");
+        let history = format!("--no-sync history / --until {time}");
+        assert_eq!(ctl.json(&history).await["revision"], revision, "{time}");
+        outputs.push(ctl.spawn(&undo).finish().await);
+    }
+    let neighbors = |output: &Finished| -> Vec<String> {
+        assert_eq!(output.code, Some(0), "{output:?}");
+        let lines = output.stderr.lines().filter(|it| it.contains(" change "));
+        lines.map(str::to_owned).collect()
+    };
+    let shown = neighbors(&outputs[0]);
+    let is_expected = shown.iter().zip(around).map(|(it, end)| it.ends_with(end));
+    assert!(is_expected.eq([true; 2]), "{outputs:?}");
+    assert!(
+        outputs.iter().all(|it| neighbors(it) == shown),
+        "{outputs:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_followers_clock_does_not_move_a_restore() {
+    for seconds in [30, -60] {
+        let cluster = start(3, 0).await;
+        set_clock(&cluster, 0, seconds);
+        let ctl = Ctl::new(&cluster.addresses());
+        let runner = Runner::start(&cluster, "--to archive --no-sync --full-interval=300ms");
+        runner.says("stored a full backup");
+        for key in 0..3 {
+            stores(&runner, change(&ctl, &format!("put /{key} v")).await.0);
+        }
+        let (revision, time) = change(&ctl, "put /last v").await;
+        stores(&runner, change(&ctl, "del --prefix /").await.0);
+        let count = || runner.log().matches("stored a full backup").count();
+        let before = count();
+        runner.until("a full backup", || (count() > before).then_some(()));
+        drop(runner);
+        let around = ["create  /last", "delete  /0 and 3 more"];
+        check_means(&cluster, &time, revision, around).await;
+
+        let (_, unsaved) = change(&ctl, "put /unsaved v").await;
+        let refused = extract(&cluster, &unsaved).await;
+        assert!(refused.stderr.contains("ends earlier"), "{refused:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_clock_that_is_wrong_for_one_write_leaves_other_times_alone() {
+    for seconds in [-3600, 3600] {
+        let cluster = start(1, 0).await;
+        let ctl = Ctl::new(&cluster.addresses());
+        let runner = Runner::start(&cluster, "--to archive");
+        runner.says("stored a full backup");
+        let (revision, time) = change(&ctl, "put /a good").await;
+        change(&ctl, "del /a").await;
+        set_clock(&cluster, 0, seconds);
+        let (wrong, wrong_time) = change(&ctl, "put /during v").await;
+        set_clock(&cluster, 0, 0);
+        let (later, later_time) = change(&ctl, "put /later v").await;
+        stores(&runner, change(&ctl, "put /last v").await.0);
+        check_means(&cluster, &time, revision, ["create  /a", "delete  /a"]).await;
+        check_means(&cluster, &wrong_time, wrong, ["/during", "/later"]).await;
+        check_means(&cluster, &later_time, later, ["/later", "/last"]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_time_that_occurred_twice_is_refused() {
+    let cluster = start(1, 0).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let runner = Runner::start(&cluster, "--to archive");
+    runner.says("stored a full backup");
+    let (_, time) = change(&ctl, "put /a good").await;
+    let (since, elapsed) = (now_ms(), quorate::calendar::parse_time(&time));
+    change(&ctl, "del /a").await;
+    // Back to just before the first write, and then past it again.
+    let step = (now_ms().cast_signed() - elapsed.expect("a time")) / 1000 + 1;
+    set_clock(&cluster, 0, -step);
+    change(&ctl, "put /b v").await;
+    let rest = (since + step.unsigned_abs() * 1000).saturating_sub(now_ms());
+    sleep(Duration::from_millis(rest + 300)).await;
+    stores(&runner, change(&ctl, "put /c v").await.0);
+    let refused = extract(&cluster, &time).await;
+    assert!(refused.stderr.contains("is ambiguous"), "{refused:?}");
+    assert_eq!(refused.code, Some(1));
+    for command in [
+        "undo / -y --to",
+        "undo / -y --to 1 --until",
+        "history / --since",
+    ] {
+        let refused = ctl.spawn(&format!("{command} {time}")).finish().await;
+        assert!(refused.stderr.contains("is ambiguous"), "{refused:?}");
+        assert_ne!(refused.code, Some(0));
+    }
+}
+
+#[tokio::test]
+async fn a_leader_whose_clock_is_behind_is_reported_and_durations_follow_it() {
+    let cluster = start(1, -7200).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    change(&ctl, "put /a good").await;
+    // This time passes for the cluster in one step.
+    set_clock(&cluster, 0, -3600);
+    let (revision, _) = change(&ctl, "del /a").await;
+    let undo = ctl.spawn("undo / --dry-run --to 10m").exits(0).await;
+    let chosen = format!("is revision {}", revision - 1);
+    assert!(undo.stderr.contains(&chosen), "{undo:?}");
+    assert!(undo.stderr.contains("s behind this machine's"), "{undo:?}");
+    let real = format!("undo / -y --to {}", time_text(now_ms() - 600_000));
+    ctl.fails(&real, 1, "in the future").await;
+}
+
+#[tokio::test]
+async fn a_unix_time_is_not_silently_a_revision() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    ctl.ok("put /a b").await;
+    let advice = "write 2027-01-15T08:00:00.000Z";
+    for flag in ["--since", "--until"] {
+        ctl.fails(&format!("history / {flag} 1800000000"), 0, advice)
+            .await;
+    }
+    ctl.fails("undo / --to 1800000000", 1, advice).await;
+    for point in ["7d", "2001-01-01T00:00:00+0000"] {
+        let listed = ctl.ok(&format!("history / --since {point}")).await;
+        assert!(listed.ends_with("/a = b\n"), "{listed}");
+    }
+}
