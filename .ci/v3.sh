@@ -67,6 +67,12 @@ gate_kubernetes() {
     timeout 600 "$v3_tests/kubernetes.py" "$quorate" --short
 }
 
+gate_kubernetes_runbook() {
+    local PATH=$PATH
+    need_kube_apiserver
+    timeout 600 "$v3_tests/kubernetes_runbook.py" "$quorate" --trials 1
+}
+
 gate_kubernetes_outages() {
     local PATH=$PATH
     need ip iproute2
@@ -180,7 +186,7 @@ gate_v3_full() {
     need_kube_apiserver
     need_etcd_to_migrate
     isolate
-    for test in kubernetes kubernetes_migration etcdctl import_etcd differential; do
+    for test in kubernetes kubernetes_runbook kubernetes_migration etcdctl import_etcd differential; do
         timeout 1800 "$v3_tests/$test.py" "$quorate"
     done
     migrate --seeds 6

@@ -68,7 +68,7 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
         let charge = account.map(|it| it.try_charge(capacity)).transpose();
         let _charge = charge.map_err(|error| Failure::busy(error.to_string()))?;
         let mut out = Vec::with_capacity(capacity);
-        write_page(&mut out, history, &page, oldest, query.has_values);
+        write_page(&mut out, history, &page, oldest, &query);
         out.shrink_to_fit();
         Ok(reply::json(StatusCode::OK, out))
     });
@@ -172,6 +172,8 @@ fn parse_query(head: &Parts) -> Result<(HistoryQuery, Option<HistoryPosition>), 
     query.limit = limit?.unwrap_or(LIMIT_DEFAULT);
     let has_values = parameter(head, "values", "true or false", |text| text.parse().ok());
     query.has_values = has_values?.unwrap_or(true);
+    let directories = parameter(head, "directories", "true or false", |it| it.parse().ok());
+    query.lists_directories = directories?.unwrap_or(false);
     Ok((query, from))
 }
 
@@ -208,7 +210,7 @@ fn write_page(
     history: &History,
     page: &HistoryPage,
     oldest: i64,
-    has_values: bool,
+    query: &HistoryQuery,
 ) {
     let next = json!(page.next.map(|next| match next.offset {
         0 => next.revision.to_string(),
@@ -221,9 +223,13 @@ fn write_page(
     );
     for (position, event) in page.events.iter().enumerate() {
         out.extend((position > 0).then_some(b','));
-        write_event(out, history, event, has_values);
+        write_event(out, history, event, query.has_values);
     }
-    out.extend(b"]}\n");
+    out.push(b']');
+    if query.lists_directories {
+        out.extend(br#","directories":true"#);
+    }
+    out.extend(b"}\n");
 }
 
 fn write_event(out: &mut Vec<u8>, history: &History, event: &HistoryEvent, has_values: bool) {

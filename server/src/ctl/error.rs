@@ -18,7 +18,7 @@ pub(crate) mod exit {
     pub(crate) const UNHEALTHY: u8 = 5;
     pub(crate) const LOCK_LOST: u8 = 6;
     pub(crate) const LOCK_BUSY: u8 = 7;
-    /// `undo` has left some keys as they were.
+    /// `undo` has left some keys as they were, or they were deleted again.
     pub(crate) const INCOMPLETE: u8 = 8;
 
     /// The codes to which etcdctl v3 gives another meaning.

@@ -19,6 +19,9 @@ test('a point is a revision, an age or a time', () => {
   assert.equal(parsePoint(' 9007199254740993 ', now), 9007199254740993n);
   assert.equal(parsePoint('1h30m', now), now - 90 * 60_000);
   assert.equal(parsePoint('2026-01-31T14:05:09+01:00', now), Date.UTC(2026, 0, 31, 13, 5, 9));
+  for (const text of ['2026-01-31T14:05:09+0100', '2026-01-31 13:05:09 UTC']) {
+    assert.equal(parsePoint(text, now), Date.UTC(2026, 0, 31, 13, 5, 9));
+  }
   assert.equal(parsePoint('2026-01-31 14:05', now), new Date(2026, 0, 31, 14, 5).getTime());
   for (const text of ['', '0', '-1', '10x', '2026-02-30 10:00', '2026-01-01 25:00', '99999999d']) {
     assert.throws(() => parsePoint(text, now), /is not a revision/);
@@ -79,6 +82,35 @@ scenario('undoes a directory, and reports what it leaves', async ({ page, db, ui
   await ui.submit('Close');
   await assertValue(db, '/app/lease-2', 'old');
   assert.equal((await db.get('/app/lease-2')).lease, undefined);
+});
+
+scenario('leaves locks and expired directories, and notices a loss', async ({ page, db, ui }) => {
+  for (const id of [26, 27]) await db.grant(id);
+  await db.put('/app/lock/1a', '', 26);
+  await db.v2('PUT', '/app/long?dir=true&ttl=7000');
+  for (const name of ['long/key', 'short/key', 'victim']) await db.put(`/app/${name}`, 'old');
+  const revision = await db.put('/other', '');
+  await db.v2('PUT', '/app/short?dir=true&prevExist=true&ttl=1');
+  await eventually(async () => assert.equal(await db.get('/app/short/key'), undefined));
+  await db.v2('DELETE', '/app?recursive=true');
+  await db.put('/app/lock/1b', '', 27);
+  await ui.open('history?dir=/app/');
+  await preview(page, revision);
+  await becomes(() => plan(page), [
+    'Create/app/long/key with a new lease for the rest of its TTL', 'Create/app/victim ',
+    'Skip/app/short/key its lease or TTL has ended',
+  ]);
+  await ui.sees('Leaving 2 keys of locks or elections unchanged');
+  await page.route('**/kv/txn', async route => {
+    const response = await route.fetch();
+    await db.delete('/app/victim');
+    await route.fulfill({ response });
+  });
+  await ui.choose('Undo');
+  await ui.sees('The undo is incomplete');
+  await ui.sees('/app/victim Another client deleted it again');
+  assert.equal(await db.get('/app/lock/1a'), undefined);
+  assert.equal((await db.get('/app/lock/1b')).lease, '27');
 });
 
 scenario('continues an undo whose response was lost', async ({ page, db, ui }) => {
@@ -145,6 +177,8 @@ scenario('shows times, and undoes to one as a restricted user', async ({ page, d
   await preview(page, '2001-01-01 00:00');
   await ui.sees('the oldest known time is');
   await preview(page, point.toISOString());
+  await ui.sees(/Last change before: none that you can see/);
+  await ui.sees(/First change after: revision \d+ updated \/app\/key/);
   await ui.choose('Undo');
   await ui.sees('Restored 1 key.');
   await ui.submit('Close');

@@ -1,4 +1,4 @@
-"""A case of kubernetes.py: the recipe in docs/undo.md brings back a deleted namespace."""
+"""A case of kubernetes.py: undo restores each kind of object. See also kubernetes_runbook.py."""
 
 import json
 from pathlib import Path

@@ -5,7 +5,7 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::{KeyRange, WatchEvent};
+use super::{KeyRange, KeyValue, WatchEvent};
 use crate::ids::V3Revision;
 use crate::store::history::{KeyFilter, Segment, SegmentRows};
 use crate::store::tag::Effect;
@@ -59,6 +59,9 @@ pub struct HistoryQuery {
     pub bytes_max: usize,
     /// Whether values count toward the size.
     pub has_values: bool,
+    /// Instead of the keys' changes, list those by which a v2 directory among or above the keys
+    /// gained or lost a TTL. Such a change has the revision that was current after it.
+    pub lists_directories: bool,
 }
 
 /// Consecutive changes, oldest first.
@@ -133,7 +136,19 @@ impl HistoryQuery {
             limit: usize::MAX,
             bytes_max: usize::MAX,
             has_values: true,
+            lists_directories: false,
         }
+    }
+
+    fn selects(&self, row: &Event) -> bool {
+        if !self.lists_directories {
+            return row.effect() != Effect::None && self.keys.contains(&row.path);
+        }
+        let had_ttl = row.previous.as_ref().is_some_and(|it| it.lease.is_some());
+        let below = self.keys.key.strip_prefix(&row.path[..]);
+        row.node.value.is_none()
+            && had_ttl != row.node.lease.is_some()
+            && (self.keys.contains(&row.path) || below.is_some_and(|it| it.starts_with(b"/")))
     }
 }
 
@@ -152,7 +167,7 @@ impl HistoryView {
             let oldest = self.oldest;
             return Err(HistoryGone { oldest });
         }
-        let single_key = query.keys.end.is_empty();
+        let single_key = query.keys.end.is_empty() && !query.lists_directories;
         let hash = single_key.then(|| KeyFilter::hash(&query.keys.key));
         let mut page = HistoryPage::default();
         let (mut visited, mut loads, mut skipped) = (0, 0, 0);
@@ -186,7 +201,7 @@ impl HistoryView {
                     }
                 }
                 visited += 1;
-                if row.effect() == Effect::None || !query.keys.contains(&row.path) {
+                if !query.selects(row) {
                     continue;
                 }
                 if revision == from && skipped < query.from.offset {
@@ -263,8 +278,17 @@ impl HistoryEvent {
         let deadline = |node: Option<&NodeState>, lease: i64| {
             Some(node?.lease.filter(|_| lease == 0)?.deadline)
         };
+        let mut change = WatchEvent::of(row)?;
+        if row.node.value.is_none() {
+            change.is_delete = row.action.removes();
+            change.kv = KeyValue {
+                key: change.kv.key,
+                mod_revision: tag.revision,
+                ..KeyValue::default()
+            };
+        }
         Some(Self {
-            change: WatchEvent::of(row)?,
+            change,
             at: row.at,
             is_expiry: row.action == Action::Expire,
             deadline: deadline(Some(&row.node), tag.lease),

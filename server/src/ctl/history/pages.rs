@@ -75,6 +75,8 @@ struct Page {
     next: Option<String>,
     #[serde(default)]
     events: Vec<Change>,
+    #[serde(default)]
+    directories: bool,
 }
 
 /// Reads the changes to a range in order. Every page may come from another member.
@@ -87,6 +89,8 @@ pub(crate) struct Pages<'a> {
     /// The last revision to read. The first page lowers it to the current one.
     pub(crate) to: i64,
     pub(crate) has_values: bool,
+    /// Whether to list the TTLs of directories instead. An older member clears it, and ends them.
+    pub(crate) lists_directories: bool,
     /// The cluster's revision at the last page.
     pub(crate) current: Option<i64>,
 }
@@ -108,6 +112,7 @@ impl<'a> Pages<'a> {
             is_finished: false,
             to: i64::MAX,
             has_values: true,
+            lists_directories: false,
             current: None,
         }
     }
@@ -126,6 +131,7 @@ impl<'a> Pages<'a> {
             .query_if_set("from", self.from.clone().unwrap_or_default())
             .query("to", self.to)
             .query("limit", PAGE_EVENTS)
+            .query("directories", self.lists_directories)
             .query("values", self.has_values);
         let response = send(self.client, request).await?;
         if response.status == StatusCode::GONE {
@@ -133,6 +139,10 @@ impl<'a> Pages<'a> {
             return Ok(Next::Gap(response.error()));
         }
         let page: Page = response.json()?;
+        if self.lists_directories && !page.directories {
+            self.lists_directories = false;
+            return Ok(Next::End);
+        }
         self.to = self.to.min(page.revision);
         self.current = Some(page.revision);
         self.is_finished = page.next.is_none();

@@ -3,16 +3,20 @@
 //! It keeps no state of its own. Keys that already match are left out of the plan, so running it
 //! again finishes an interrupted undo.
 
+mod kubernetes;
 mod plan;
 mod report;
+mod settle;
 mod sources;
 mod write;
 
 use std::io::{self, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use quorate::backup::archive;
+use quorate::client::parse_duration;
 
 use crate::atomic_file::in_file;
 use crate::backup::location::ReadOptions;
@@ -25,8 +29,10 @@ use crate::options::Options;
 use crate::output::{self, errln, outln};
 use crate::snapshot::input::Input;
 use crate::v3_client;
+use kubernetes::Controllers;
 use plan::{Differences, Expired, Step};
 use report::{Report, keys};
+use write::Outcome;
 
 /// The most keys of each kind that are listed before the question.
 const PREVIEW_LINES: usize = 100;
@@ -51,6 +57,13 @@ pub(crate) struct Undo {
     /// What to do with a key whose lease or v2 TTL has ended since
     #[arg(long, value_name = "POLICY", default_value = "skip")]
     expired: Expired,
+    /// Also restore and delete the keys of locks and elections
+    #[arg(long)]
+    include_locks: bool,
+    /// How long after the writes to check that no restored key was deleted again [default: 2s; 5s
+    /// for Kubernetes objects, or 15s if kube-controller-manager is running]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    settle: Option<Duration>,
     /// List what differs, and write nothing
     #[arg(long)]
     dry_run: bool,
@@ -77,7 +90,15 @@ impl Undo {
             (None, None) => return Err(Error::new("pass --to or --from")),
         };
         let leases = write::live_leases(&client, &differences).await?;
-        let steps = plan::steps(differences, report.until, &leases, self.expired);
+        let steps = plan::steps(
+            differences,
+            report.until,
+            &leases,
+            self.expired,
+            self.include_locks,
+        );
+        let writes: Vec<_> = steps.iter().filter(|step| step.is_write()).collect();
+        let controllers = kubernetes::check(&client, &writes).await?;
         if !report.is_json {
             outln!("Restoring the prefix {} to {source}:", self.keys.describe());
         }
@@ -87,16 +108,31 @@ impl Undo {
             PREVIEW_LINES
         };
         report.plan(&steps, lines_max);
-        let writes: Vec<_> = steps.iter().filter(|step| step.is_write()).collect();
         let mut result = Ok(());
         if !self.dry_run && !writes.is_empty() {
             self.confirm()?;
-            result = apply(&client, &writes, &self.advice(&report), &mut report).await;
+            let wait = self.settle.unwrap_or(settle::default_wait(controllers));
+            result = apply(&client, &writes, wait, &self.advice(&report), &mut report).await;
         }
         if report.is_json {
             output::json(&report);
         }
         result?;
+        if report.deleted_again > 0 {
+            let culprit = match controllers {
+                Controllers::Irrelevant => "that client",
+                Controllers::NotSeen | Controllers::Running => "every kube-controller-manager",
+            };
+            let flags = report
+                .to
+                .map(|to| format!(" with --to {to} and no --until"));
+            let message = format!(
+                "another client has deleted {} again; stop {culprit}, and repeat the command{}",
+                keys(report.deleted_again),
+                flags.unwrap_or_default()
+            );
+            return Err(Error::new(message).with_exit(exit::INCOMPLETE));
+        }
         match report.conflicts + report.refused {
             count @ 1.. if !self.dry_run => Err(Error::new(format!(
                 "{} not restored: {} changed meanwhile, and the server refused {}",
@@ -228,24 +264,35 @@ impl Undo {
 async fn apply(
     client: &v3_client::Client,
     writes: &[&Step],
+    wait: Duration,
     advice: &str,
     report: &mut Report,
 ) -> Result<()> {
     errln!("Writing. After an interruption, {advice}.");
     let progress = output::count_progress("Writing", Some(writes.len() as u64));
+    let mut puts = Vec::new();
     let written = write::apply(client, writes, |step, outcome| {
         progress.inc(1);
-        match outcome {
-            write::Outcome::Restored => report.outcome(step, outcome),
-            write::Outcome::Conflict | write::Outcome::Expired | write::Outcome::Refused(_) => {
-                progress.suspend(|| report.outcome(step, outcome));
-            }
+        if let Outcome::Restored(written) = outcome {
+            puts.extend(step.difference.target.is_some().then_some((step, written)));
+            report.outcome(step, outcome);
+        } else {
+            progress.suspend(|| report.outcome(step, outcome));
         }
     });
-    let written = written.await;
+    let mut result = written.await;
     drop(progress);
+    if result.is_ok() && !puts.is_empty() {
+        errln!("Checking in {wait:?} that the restored keys stay.");
+        tokio::time::sleep(wait).await;
+        let checked = settle::check(client, &puts, |step, outcome| {
+            report.restored -= 1;
+            report.outcome(step, outcome);
+        });
+        result = checked.await;
+    }
     let restored = keys(report.restored);
-    if let Err(status) = written {
+    if let Err(status) = result {
         let cause = Error::from(status);
         let message = format!("stopped after {restored}: {cause}; to finish, {advice}");
         return Err(Error::new(message).with_exit(exit::REQUEST_FAILED));

@@ -27,6 +27,9 @@ pub(super) struct Report {
     pub(super) expired: usize,
     pub(super) conflicts: usize,
     pub(super) refused: usize,
+    pub(super) locks: usize,
+    /// Restored, but deleted again by another client.
+    pub(super) deleted_again: usize,
 }
 
 impl Report {
@@ -39,6 +42,7 @@ impl Report {
             let (count, lines_max) = match step.verdict {
                 Verdict::Write | Verdict::WritePermanent => (&mut self.planned, lines_max),
                 Verdict::Expired => (&mut self.expired, lines_max),
+                Verdict::Lock => (&mut self.locks, lines_max),
                 Verdict::Conflict => (&mut self.conflicts, usize::MAX),
             };
             *count += 1;
@@ -66,6 +70,12 @@ impl Report {
                 keys(self.expired)
             );
         }
+        if self.locks > 0 {
+            outln!(
+                "Skipping {} of locks or elections; --include-locks treats them as other keys.",
+                keys(self.locks)
+            );
+        }
     }
 
     fn planned_step(&self, step: &Step) {
@@ -74,6 +84,12 @@ impl Report {
             (Verdict::Conflict, _) => {
                 let revision = step.difference.changed_at;
                 return self.line("conflict", step, &format!("changed at revision {revision}"));
+            }
+            (Verdict::Lock, _) => return self.line("lock", step, "only its owner may change it"),
+            (Verdict::Expired, Some(Expiry::Ttl(end)))
+                if step.difference.directory_end == Some(end) =>
+            {
+                return self.line("expired", step, "the TTL of its directory has ended");
             }
             (Verdict::Expired, Some(Expiry::Lease(id))) => {
                 return self.line("expired", step, &format!("its lease {id:016x} has ended"));
@@ -103,7 +119,11 @@ impl Report {
 
     pub(super) fn outcome(&mut self, step: &Step, outcome: Outcome) {
         match outcome {
-            Outcome::Restored => self.restored += 1,
+            Outcome::Restored(_) => self.restored += 1,
+            Outcome::Deleted => {
+                self.deleted_again += 1;
+                self.line("lost", step, "another client deleted it again");
+            }
             Outcome::Conflict => {
                 self.conflicts += 1;
                 self.line("conflict", step, "changed during the undo");

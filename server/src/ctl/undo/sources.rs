@@ -1,19 +1,20 @@
 //! Finds the earlier and the current state of the keys, from history or from a backup.
 
+use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate::backup::format::Contents;
 use quorate_core::store::backup::Record;
 
-use super::plan::{Difference, Differences, Expiry, State};
+use super::plan::{Difference, Differences, Directories, Expiry, State};
 use crate::client::Client;
 use crate::error::{Error, Result, exit};
 use crate::history::filter::KeyFilter;
 use crate::history::pages::{KeyValue, Kind, Next, Pages};
 use crate::history::point::now_ms;
-use crate::output;
+use crate::output::{self, errln};
 use crate::v3_client::{self, Scan};
 
 /// The keys that changed after the revision `to` and up to `until`, and the current revision.
@@ -36,7 +37,7 @@ pub(super) async fn read_history(
         let changes = match pages.next().await? {
             Next::Changes(changes) => changes,
             Next::Gap(reason) => return Err(out_of_reach(&reason)),
-            Next::End => return Ok((differences, pages.to)),
+            Next::End => break,
         };
         progress.inc(changes.len() as u64);
         for change in changes.into_iter().filter(|it| keys.contains(&it.kv.key)) {
@@ -52,6 +53,54 @@ pub(super) async fn read_history(
             difference.current = (change.kind == Kind::Put).then(|| state(change.kv, change.ttl));
         }
     }
+    differences.retain(|_, difference| !difference.is_empty());
+    let has_path = |(key, it): (&Bytes, &Difference)| key.starts_with(b"/") && it.target.is_some();
+    if differences.iter().any(has_path) {
+        let directories = removed_directories(client, keys, to, pages.to).await?;
+        for (key, difference) in &mut differences {
+            difference.limit_to(key, &directories);
+        }
+    }
+    Ok((differences, pages.to))
+}
+
+/// The directories that had a TTL at the revision `to`, and were removed with it. One that still
+/// exists takes its restored keys along when it expires.
+async fn removed_directories(
+    client: &Client,
+    keys: &KeyFilter,
+    to: i64,
+    current: i64,
+) -> Result<Directories> {
+    let mut pages = Pages::new(client, keys.range(), Some(to.saturating_add(1)));
+    (pages.to, pages.lists_directories) = (current, true);
+    let (mut seen, mut directories) = (BTreeSet::new(), Directories::new());
+    loop {
+        let changes = match pages.next().await? {
+            Next::Changes(changes) => changes,
+            Next::Gap(reason) => return Err(out_of_reach(&reason)),
+            Next::End => break,
+        };
+        for change in changes {
+            if seen.insert(change.kv.key.clone())
+                && let (Kind::Delete, Some(ttl)) = (change.kind, change.prev_ttl)
+            {
+                let ttl = Duration::from_secs(if change.expired { 0 } else { ttl });
+                directories.extend(
+                    Instant::now()
+                        .checked_add(ttl)
+                        .map(|end| (change.kv.key, end)),
+                );
+            }
+        }
+    }
+    if !pages.lists_directories {
+        errln!(
+            "Warning: this member's version does not list the TTLs of v2 directories, so keys that \
+             expired with one would come back for good; check the list, or upgrade it"
+        );
+    }
+    Ok(directories)
 }
 
 pub(super) fn out_of_reach(reason: &Error) -> Error {
@@ -67,7 +116,7 @@ pub(super) fn read_backup(
     let age = (now_ms() / 1000).saturating_sub(contents.header.taken_at);
     let age = Duration::from_secs(age.try_into().unwrap_or(0));
     let progress = output::count_progress("Reading the backup", Some(contents.header.keys));
-    let mut differences = Differences::new();
+    let (mut differences, mut directories) = (Differences::new(), Directories::new());
     for record in progress.wrap_iter(contents.records) {
         let record = record?;
         let (key, value, lease, create_revision) = if let Record::Kv { kv, .. } = &record {
@@ -75,6 +124,10 @@ pub(super) fn read_backup(
         } else if let Record::Key { node, value, .. } = &record {
             (&node.path[..], value, 0, node.created.cast_signed())
         } else {
+            if let Some((node, ttl)) = record.node().and_then(|it| Some((it, it.ttl?))) {
+                let end = Instant::now().checked_add(ttl.saturating_sub(age));
+                directories.extend(end.map(|end| (Bytes::copy_from_slice(&node.path), end)));
+            }
             continue;
         };
         if keys.contains(key) {
@@ -90,6 +143,9 @@ pub(super) fn read_backup(
             };
             differences.insert(Bytes::copy_from_slice(key), difference);
         }
+    }
+    for (key, difference) in &mut differences {
+        difference.limit_to(key, &directories);
     }
     Ok(differences)
 }
@@ -117,6 +173,10 @@ pub(super) async fn compare_with_cluster(
         {
             current.expiry = target.expiry;
         }
+        // A key that exists without a lease ends with its present directory.
+        difference
+            .directory_end
+            .take_if(|_| !matches!(current.expiry, Expiry::Lease(_)));
         difference.current = Some(current);
         if !difference.is_empty() {
             differences.insert(key, difference);

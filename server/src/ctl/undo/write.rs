@@ -20,13 +20,28 @@ const REQUESTS_MAX: usize = 32;
 const BYTES_MAX: usize = 4 << 20;
 
 pub(super) enum Outcome {
-    Restored,
+    Restored(Written),
+    /// Another client has deleted the key since it was restored.
+    Deleted,
     /// Another client has changed the key since it was read.
     Conflict,
     /// Its lease or TTL has ended since it was checked.
     Expired,
     /// The server refuses this key, but may accept others.
     Refused(Status),
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Written {
+    pub(super) revision: i64,
+    pub(super) lease: i64,
+}
+
+/// How many requests for these steps may be in flight.
+pub(super) fn requests_max<'a>(steps: impl Iterator<Item = &'a Step>) -> usize {
+    let targets = steps.filter_map(|it| it.difference.target.as_ref());
+    let largest = targets.map(|it| it.value.len()).max().unwrap_or(0);
+    (BYTES_MAX / largest.max(1)).clamp(1, REQUESTS_MAX)
 }
 
 /// The leases of the targets that still exist.
@@ -49,10 +64,10 @@ pub(super) async fn live_leases(
 
 /// Writes the steps in roughly their order, and reports each outcome. Stops at the first error
 /// that is not about one key.
-pub(super) async fn apply(
+pub(super) async fn apply<'a>(
     client: &Client,
-    steps: &[&Step],
-    mut report: impl FnMut(&Step, Outcome),
+    steps: &[&'a Step],
+    mut report: impl FnMut(&'a Step, Outcome),
 ) -> Result<(), Status> {
     let targets = || steps.iter().filter_map(|it| it.difference.target.as_ref());
     // Keys whose TTLs end in the same second share a new lease.
@@ -70,7 +85,6 @@ pub(super) async fn apply(
     let grants = stream::iter(ttls.collect::<BTreeSet<_>>()).map(grant);
     let leases: BTreeMap<_, _> = grants.buffered(REQUESTS_MAX).try_collect().await?;
 
-    let largest = targets().map(|it| it.value.len()).max().unwrap_or(0);
     let writes = stream::iter(steps).map(|&step| {
         let lease = match step.difference.target.as_ref().map(|it| it.expiry) {
             Some(Expiry::Lease(id)) => Some(id),
@@ -85,7 +99,7 @@ pub(super) async fn apply(
             }
         }
     });
-    let mut writes = writes.buffered((BYTES_MAX / largest.max(1)).clamp(1, REQUESTS_MAX));
+    let mut writes = writes.buffered(requests_max(steps.iter().copied()));
     while let Some((step, outcome)) = writes.next().await {
         report(step, outcome?);
     }
@@ -121,7 +135,10 @@ async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, Stat
         failure: Vec::new(),
     };
     match client.call_idempotent(txn).await {
-        Ok(response) if response.succeeded => return Ok(Outcome::Restored),
+        Ok(response) if response.succeeded => {
+            let revision = response.header.unwrap_or_default().revision;
+            return Ok(Outcome::Restored(Written { revision, lease }));
+        }
         Ok(_) => {}
         Err(status) if status.code() == Code::NotFound => return Ok(Outcome::Expired),
         Err(status)
@@ -136,10 +153,11 @@ async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, Stat
     }
     // The guard also fails after an earlier attempt whose response was lost.
     let mut found = client.call(KeyRange::single(key).request()).await?;
+    let revision = found.header.unwrap_or_default().revision;
     let current = found.kvs.pop().map(State::from);
     Ok(
         match is_restored(difference.target.as_ref(), current.as_ref()) {
-            true => Outcome::Restored,
+            true => Outcome::Restored(Written { revision, lease }),
             false => Outcome::Conflict,
         },
     )

@@ -11,6 +11,7 @@ mod members;
 mod purge;
 mod selection;
 mod undo;
+mod undo_model;
 mod v3_outages;
 mod v3_subtrees;
 

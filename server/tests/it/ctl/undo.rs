@@ -20,7 +20,7 @@ use crate::v3::{connect, get, put, put_op, range_request, txn_request};
 type Contents = BTreeMap<Bytes, (Bytes, i64)>;
 
 /// The revision, and each key's value and lease.
-async fn contents(client: &GrpcClient) -> (i64, Contents) {
+pub(super) async fn contents(client: &GrpcClient) -> (i64, Contents) {
     let all = client.range(range_request("\0", "\0")).await;
     let all = all.expect("a range");
     let kvs = all.kvs.into_iter().map(|kv| (kv.key, (kv.value, kv.lease)));
@@ -41,13 +41,13 @@ async fn put_bytes(client: &GrpcClient, key: &'static [u8], value: &'static [u8]
     client.put(request).await.expect("a put");
 }
 
-async fn grant(client: &GrpcClient, id: i64) {
+pub(super) async fn grant(client: &GrpcClient, id: i64) {
     let lease = pb::LeaseGrantRequest { id, ttl: 600 };
     client.lease_grant(lease).await.expect("a lease");
 }
 
 /// Starts an undo, and waits until it has shown its plan.
-async fn preview(ctl: &Ctl, arguments: &str) -> Running {
+pub(super) async fn preview(ctl: &Ctl, arguments: &str) -> Running {
     let mut command = ctl.command(arguments);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let child = command.stderr(Stdio::piped()).kill_on_drop(true).spawn();
@@ -58,7 +58,7 @@ async fn preview(ctl: &Ctl, arguments: &str) -> Running {
     running
 }
 
-async fn respond(running: &mut Running, line: &str) {
+pub(super) async fn respond(running: &mut Running, line: &str) {
     let mut stdin = running.child.stdin.take().expect("piped");
     stdin.write_all(line.as_bytes()).await.expect("written");
 }
@@ -202,6 +202,119 @@ async fn a_ttl_that_ends_during_the_question_does_not_replace_a_live_key() {
     respond(&mut undo, "y\n").await;
     assert_shows(&undo.exits(0).await, "Restored 1 key.");
     assert_eq!(value(&client, "/key").await, Some("new".into()));
+}
+
+#[tokio::test]
+async fn keys_end_with_their_directories_from_history_and_from_a_backup() {
+    let scratch = Scratch::new();
+    let file = scratch.join("saved").display().to_string();
+    for is_backup in [false, true] {
+        let server = TestServer::start(&[]).await;
+        let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+        for key in ["/long/sub/a", "/plain/sub/a"] {
+            put(&client, key, "v").await;
+        }
+        ctl.ok("updatedir /long --ttl 1000").await;
+        // On a slow machine, the directory may expire before it is saved.
+        let (mut to, mut ttl) = (0, 1);
+        while get(&client, "/short/sub/a").await.is_none() {
+            put(&client, "/short/sub/a", "v").await;
+            to = put(&client, "/short/sub/deleted", "v").await;
+            ttl *= 2;
+            ctl.ok(&format!("updatedir /short --ttl {ttl}")).await;
+            ctl.ok(&format!("snapshot save {file}")).await;
+        }
+        let source = if is_backup {
+            format!("--from {file}")
+        } else {
+            format!("--to {to}")
+        };
+        ctl.ok("del /short/sub/deleted").await;
+        ctl.ok("rm --recursive /long").await;
+        // This TTL is one of the mistakes.
+        ctl.ok("updatedir /plain --ttl 1").await;
+        while !contents(&client).await.1.is_empty() {
+            sleep(Duration::from_millis(50)).await;
+        }
+        let undo = |prefix: &str| format!("undo {prefix} {source} -y --settle 0");
+        assert_eq!(ctl.json(&undo("/short/sub/")).await["expired"], 2);
+        for restored in [2, 0] {
+            assert_eq!(ctl.json(&undo("/")).await["restored"], restored);
+        }
+        let ttl = ctl.json("get /long/sub/a").await["node"]["ttl"].as_u64();
+        assert!((Some(800)..=Some(1001)).contains(&ttl), "{ttl:?}");
+        assert_eq!(get(&client, "/plain/sub/a").await.expect("a key").lease, 0);
+    }
+}
+
+#[tokio::test]
+async fn locks_are_neither_taken_nor_released_unasked() {
+    let server = TestServer::start(&[]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    for id in [26, 27] {
+        grant(&client, id).await;
+    }
+    put_bytes(&client, b"/lock/1a", b"", 26).await;
+    let v2 = ctl.json("mk --in-order /_locks/v2 x --ttl 1000").await;
+    ctl.ok("del /lock/1a").await;
+    ctl.ok(&format!(
+        "rm {}",
+        v2["node"]["key"].as_str().expect("a key")
+    ))
+    .await;
+    put_bytes(&client, b"/lock/1b", b"", 27).await;
+    let before = contents(&client).await;
+    let undo = ctl.spawn("undo / --to 3 -y").exits(0).await;
+    assert_eq!(contents(&client).await, before);
+    assert_shows(&undo, "lock      /lock/1a ");
+    assert_shows(&undo, "Skipping 3 keys of locks");
+    let forced = ctl
+        .json("undo / --to 3 -y --include-locks --settle 0")
+        .await;
+    assert_eq!(forced["restored"], 3);
+}
+
+#[tokio::test]
+async fn a_running_controller_manager_is_named_first_and_its_deletions_fail_the_undo() {
+    let server = TestServer::start(&[]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let object = r#"{"apiVersion":"v1","metadata":{}}"#;
+    let doomed = r#"{"apiVersion":"v1","metadata":{"deletionTimestamp":"now"}}"#;
+    let keys = ["deleted", "replaced", "marked", "updated"].map(|it| format!("/k8s/carts/{it}"));
+    for key in &keys {
+        put(&client, key, object).await;
+    }
+    ctl.ok("del --prefix /k8s/carts/").await;
+    let lease = "/k8s/leases/kube-system/kube-controller-manager";
+    put(&client, lease, "").await;
+    let controller = async {
+        while get(&client, &keys[3]).await.is_none() {
+            put(&client, lease, "").await;
+            sleep(Duration::from_millis(20)).await;
+        }
+        for key in &keys[..3] {
+            while get(&client, key).await.is_none() {}
+        }
+        let request = pb::DeleteRangeRequest::default;
+        for key in keys[..2].iter().map(|it| it.clone().into()) {
+            let request = pb::DeleteRangeRequest { key, ..request() };
+            client.delete_range(request).await.expect("a delete");
+        }
+        for (key, value) in keys[1..].iter().zip([object, doomed, "{}"]) {
+            put(&client, key, value).await;
+        }
+    };
+    let mut undo = ctl.spawn("undo /k8s/carts/ --to 5 -y");
+    let (finished, ()) = tokio::join!(undo.exits(8), controller);
+    let (first, _) = finished.stderr.split_once("Writing.").expect("writes");
+    assert!(
+        first.contains("kube-controller-manager is running"),
+        "{finished:?}"
+    );
+    for key in &keys[..3] {
+        assert_shows(&finished, &format!("lost      {key} "));
+    }
+    assert_shows(&finished, "Restored 1 key.");
 }
 
 #[tokio::test]

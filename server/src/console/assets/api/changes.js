@@ -1,6 +1,6 @@
 // The `/admin` routes that list a range's changes with their times. Older members lack them.
 
-import { encodeRange } from '../lib/ranges.js';
+import { encodeRange, prefixRange } from '../lib/ranges.js';
 import { ApiError, adminRequest } from './gateway.js';
 import { decodeKv } from './kv.js';
 
@@ -60,6 +60,55 @@ async function query(route, parameters) {
 /** The last revision at a time. @param {number} time */
 export const revisionAt = async time =>
   BigInt((await query('revision', { at: Math.floor(time) })).revision);
+
+/** The time by the clock that dates the changes. Only the leader reports it. */
+export async function leaderTime() {
+  try {
+    return /** @type {number | null} */ ((await query('revision', { at: 'now' })).timeMs);
+  } catch (error) {
+    // An older member takes only a number.
+    if (error instanceof ApiError && error.code === 400) return null;
+    throw error;
+  }
+}
+
+/**
+ * The first change of `revision` and of the next one, among all keys or else in `range`.
+ * @param {KeyRange} range @param {bigint} revision
+ */
+export const changesAround = (range, revision) =>
+  Promise.all([revision, revision + 1n].map(async from => {
+    const read = (/** @type {KeyRange} */ keys) => readChanges(keys, { from, to: from });
+    try {
+      return (await read(prefixRange('')).catch(() => read(range))).changes.at(0);
+    } catch (error) {
+      if (error instanceof TooOld) return undefined;
+      throw error;
+    }
+  }));
+
+/**
+ * Returns the v2 directories that had a TTL at the revision `to` and were removed with it, each
+ * with the seconds that would now remain.
+ * @param {KeyRange} range @param {bigint} to @param {bigint} revision @param {AbortSignal} signal
+ */
+export async function removedDirectories(range, to, revision, signal) {
+  /** @type {Map<string, number | undefined>} */
+  const found = new Map();
+  for (let from = /** @type {string | null} */ (`${to + 1n}`); from;) {
+    /** @type {import('./types.js').HistoryResponse} */
+    const page =
+      await query('history', { ...encodeRange(range), from, to: revision, directories: true });
+    signal.throwIfAborted();
+    if (!page.directories) throw new Unsupported();
+    for (const { type, kv, prevTtl, expired } of page.events) {
+      const ttl = type === 'DELETE' ? prevTtl : undefined;
+      if (!found.has(atob(kv.key))) found.set(atob(kv.key), ttl && expired ? 0 : ttl);
+    }
+    from = page.next;
+  }
+  return found;
+}
 
 /**
  * Reads one page, oldest first. `next` is the `from` of the following page: a revision, or

@@ -68,15 +68,19 @@ async function transact(request) {
   }
 }
 
-/** @param {Bytes} key @param {Kv | undefined} expected @param {object} operation */
+/**
+ * Returns the revision of the write.
+ * @param {Bytes} key @param {Kv | undefined} expected @param {object} operation
+ */
 export async function compareAndSwap(key, expected, operation) {
   const mod_revision = expected?.revision ?? 0n;
-  const { succeeded, responses } = await transact({
+  const { header, succeeded, responses } = await transact({
     compare: [{ key: btoa(key), target: 'MOD', result: 'EQUAL', mod_revision }],
     success: [operation],
     failure: [{ request_range: { key: btoa(key) } }],
   });
   if (!succeeded) throw new Conflict(responses?.[0].response_range?.kvs?.map(decodeKv)[0]);
+  return BigInt(header.revision);
 }
 
 /**
@@ -100,8 +104,9 @@ export async function put(key, value, expected, expiry) {
 }
 
 /** @param {Kv} kv */
-export const remove = kv =>
-  compareAndSwap(kv.key, kv, { request_delete_range: { key: btoa(kv.key) } });
+export async function remove(kv) {
+  await compareAndSwap(kv.key, kv, { request_delete_range: { key: btoa(kv.key) } });
+}
 
 /**
  * Deletes a prefix. Returns false, deleting nothing, if it has a key created after `revision`.

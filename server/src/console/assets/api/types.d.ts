@@ -40,7 +40,11 @@ export interface Responses {
   'auth/user/get': { roles?: string[] };
   'auth/user/list': { users?: string[] };
   'kv/range': RangeResponse;
-  'kv/txn': { succeeded?: boolean; responses?: { response_range?: RangeResponse }[] };
+  'kv/txn': {
+    header: { revision: string };
+    succeeded?: boolean;
+    responses?: { response_range?: RangeResponse }[];
+  };
   'lease/grant': { ID: string };
   'lease/leases': { leases?: { ID: string }[] };
   'lease/revoke': object;
@@ -51,6 +55,7 @@ export interface HistoryResponse {
   revision: string;
   oldest: string;
   next: string | null;
+  directories?: boolean;
   events: {
     type: 'PUT' | 'DELETE';
     revision: string;
@@ -59,6 +64,7 @@ export interface HistoryResponse {
     prev_kv?: KeyValue;
     ttl?: number;
     prevTtl?: number;
+    expired?: boolean;
   }[];
 }
 

@@ -2,11 +2,11 @@
 
 import { number, size } from '../lib/format.js';
 import { prefixRange } from '../lib/ranges.js';
-import { inParallel } from '../lib/tasks.js';
-import { readChanges } from './changes.js';
+import { inParallel, sleep } from '../lib/tasks.js';
+import { readChanges, removedDirectories } from './changes.js';
 import { call, hasReason } from './gateway.js';
-import { Conflict, compareAndSwap } from './kv.js';
-import { leaseState } from './leases.js';
+import { Conflict, compareAndSwap, get } from './kv.js';
+import { leaseState, queueOf } from './leases.js';
 
 /** @import { Bytes } from '../lib/bytes.js' */
 /** @typedef {import('./kv.js').Kv & {deadline?: number}} State `deadline` ends a v2 TTL. */
@@ -16,13 +16,15 @@ import { leaseState } from './leases.js';
  * @property {State} [target] The key at the revision to restore.
  * @property {State} [current] The key when the history was read.
  * @property {boolean} [hasExpired] Whether the lease or TTL of `target` has ended.
+ * @property {bigint} [written] A revision at which the undo had restored the key.
  */
-/** @typedef {'restored' | 'conflict' | 'expired' | 'too large'} Outcome */
+/** @typedef {'restored' | 'conflict' | 'expired' | 'too large' | 'lost'} Outcome */
 
 const KEYS_MAX = 10_000;
 const CHANGES_MAX = 200_000;
 const BYTES_MAX = 64 * 1024 * 1024;
 const TTL_MAX = 9_000_000_000;
+const SETTLE_MS = 2000;
 
 /** @param {State | undefined} target @param {State | undefined} current */
 function isRestored(target, current) {
@@ -80,8 +82,37 @@ export async function planUndo(prefix, to, onProgress, signal) {
     throw new Error(`Revision ${to} is after the current revision ${revision}.`);
   }
   const differing = [...steps.values()].filter(step => !isRestored(step.target, step.current));
-  await markExpired(differing, signal);
-  return { steps: differing, revision };
+  const others = differing.filter(step => !isLock(step));
+  if (others.some(step => step.target && step.key.startsWith('/'))) {
+    const directories = await removedDirectories(prefixRange(prefix), to, revision, signal);
+    for (const step of others) limitToDirectories(step, directories);
+  }
+  const rest = others.filter(step => !isRestored(step.target, step.current));
+  await markExpired(rest, signal);
+  return { steps: rest, locks: differing.length - others.length, revision };
+}
+
+/**
+ * Whether a key is a contender for a lock or an election. Its owner would never release a restored
+ * one, and deleting one would give the lock two holders.
+ * @param {Step} step
+ */
+const isLock = ({ key, target, current }) => [target, current].some(state => {
+  const queue = state && queueOf(state);
+  if (!queue?.isV2) return queue !== undefined;
+  return state?.deadline !== undefined || /^\/_(locks|elections)\//.test(key);
+});
+
+/**
+ * Makes a target end no later than the directories above it.
+ * @param {Step} step @param {Map<string, number | undefined>} directories
+ */
+function limitToDirectories({ key, target }, directories) {
+  for (let end = key.indexOf('/', 1); target && end > 0; end = key.indexOf('/', end + 1)) {
+    const ttl = directories.get(key.slice(0, end));
+    if (ttl === undefined || ttl > 0 && target.lease) continue;
+    target.deadline = Math.min(target.deadline ?? Infinity, performance.now() + ttl * 1000);
+  }
 }
 
 /** @param {Step[]} steps @param {AbortSignal} signal */
@@ -135,12 +166,13 @@ export function applyUndo(steps, onOutcome, signal) {
   }
 
   /** @param {Step} step @returns {Promise<Outcome>} */
-  async function write({ key, target, current }) {
+  async function write(step) {
+    const { key, target, current } = step;
     const deadline = target?.deadline;
     if (deadline !== undefined && deadline <= performance.now()) return 'expired';
     const lease = deadline === undefined ? target?.lease : await leaseUntil(deadline);
     try {
-      await compareAndSwap(key, current, target
+      step.written = await compareAndSwap(key, current, target
         ? { request_put: { key: btoa(key), value: btoa(target.value), lease } }
         : { request_delete_range: { key: btoa(key) } });
       return 'restored';
@@ -149,9 +181,28 @@ export function applyUndo(steps, onOutcome, signal) {
       if (hasReason(error, /too large|larger than/)) return 'too large';
       if (!(error instanceof Conflict)) throw error;
       // The guard also fails after an earlier attempt whose response was lost.
+      step.written = error.current?.revision;
       return isRestored(target, error.current) ? 'restored' : 'conflict';
     }
   }
 
   return inParallel(steps, async step => onOutcome(step, await write(step)), signal);
+}
+
+/**
+ * Reads the restored keys again a little later, and reports those that have not stayed.
+ * @param {Step[]} restored @param {(step: Step, outcome: Outcome) => void} onOutcome
+ * @param {AbortSignal} signal
+ */
+export async function checkUndo(restored, onOutcome, signal) {
+  const puts = restored.filter(step => step.target);
+  if (puts.length) await sleep(SETTLE_MS);
+  await inParallel(puts, async step => {
+    const { key, target, written = 0n } = step;
+    const kv = await get(key, { keys_only: true });
+    if (kv && kv.created <= written) return;
+    const hasEnded = (target?.deadline ?? Infinity) <= performance.now()
+      || target?.lease && !await leaseState(target.lease);
+    onOutcome(step, hasEnded ? 'expired' : 'lost');
+  }, signal);
 }

@@ -1,11 +1,12 @@
 // The dialogs of an undo: the preview with its confirmation, and the report.
 
-import { revisionAt } from '../api/changes.js';
-import { applyUndo, planUndo, selectWrites } from '../api/undo.js';
+import { changesAround, leaderTime, revisionAt } from '../api/changes.js';
+import { applyUndo, checkUndo, planUndo, selectWrites } from '../api/undo.js';
 import { keyLabel } from '../lib/bytes.js';
 import { badge, fill, h, notice } from '../lib/dom.js';
 import { dateTime, message, number, plural } from '../lib/format.js';
 import { parsePoint } from '../lib/point.js';
+import { prefixRange } from '../lib/ranges.js';
 import { openDialog } from './dialog.js';
 import { pager } from './pager.js';
 import { diffBlock, valueBlock } from './value.js';
@@ -14,11 +15,13 @@ import { diffBlock, valueBlock } from './value.js';
 /** @import { Bytes } from '../lib/bytes.js' */
 
 const PAGE_KEYS = 20;
+const SKEW_MAX_MS = 86_400_000;
 
 /** @type {Record<string, string>} */
 const REASONS = {
   'conflict': 'Another client changed it after the preview.',
   'expired': 'Its lease or TTL ended after the preview.',
+  'lost': 'Another client deleted it again. Stop that client, and repeat the undo.',
   'too large': 'It exceeds --max-request-bytes.',
 };
 
@@ -28,13 +31,13 @@ const REASONS = {
  * @param {(text: string) => void} onStatus @param {AbortSignal} signal Cancels the preview.
  */
 export async function undo(prefix, input, onStatus, signal) {
-  const point = parsePoint(input, Date.now());
   onStatus('Reading the history…');
-  const to = typeof point === 'bigint' ? point : await revisionAt(point);
-  const { steps, revision } = await planUndo(prefix, to,
+  const { to, source, context } = await resolve(prefix, input);
+  const { steps, locks, revision } = await planUndo(prefix, to,
     count => onStatus(`Read ${plural(count, 'change')}…`), signal);
-  const source = `revision ${to}${typeof point === 'bigint' ? '' : ` (${dateTime(point)})`}`;
-  onStatus(steps.length ? '' : `Nothing differs from ${source}.`);
+  if (locks) context.push(`Leaving ${plural(locks, 'key')} of locks or elections unchanged.`);
+  const subject = locks ? 'Nothing else' : 'Nothing';
+  onStatus(steps.length ? '' : [`${subject} differs from ${source}.`, ...context].join(' '));
   if (!steps.length) return false;
 
   const preview = planPreview(steps);
@@ -51,7 +54,8 @@ export async function undo(prefix, input, onStatus, signal) {
     attempt = applyUndo(all.filter(step => !outcomes.has(step)), (step, outcome) => {
       outcomes.set(step, outcome);
       submit.textContent = `${number(outcomes.size)} of ${number(all.length)} done`;
-    }, closed.signal);
+    }, closed.signal).then(() => checkUndo(all.filter(step => outcomes.get(step) === 'restored'),
+      (step, outcome) => outcomes.set(step, outcome), closed.signal));
     try {
       await attempt;
     } catch (cause) {
@@ -65,6 +69,9 @@ export async function undo(prefix, input, onStatus, signal) {
     body: [
       h('p', {}, 'This returns ', h('code', {}, keyLabel(prefix)), ` to ${source}. `,
         'Keys that change after this preview are reported, and not overwritten.'),
+      ...context.map(text => h('p', 'muted', text)),
+      steps.some(isKubernetesObject) && notice('warn', 'These are Kubernetes objects. Stop every '
+        + 'kube-controller-manager first, or its garbage collector may delete them again.'),
       ...preview.elements,
     ],
     action: 'Undo', onSubmit, isDangerous: true, isWide: true,
@@ -75,6 +82,36 @@ export async function undo(prefix, input, onStatus, signal) {
   await showReport(writes, outcomes, preview.skipped(), { to, revision });
   return true;
 }
+
+/**
+ * Finds the revision of a point. For a time, `context` describes the changes around it.
+ * @param {Bytes} prefix @param {string} input
+ */
+async function resolve(prefix, input) {
+  const leader = /^\s*\d+\s*$/.test(input) ? null : await leaderTime();
+  // The server knows better whether a time has occurred, unless it is far ahead of both clocks.
+  const now = leader ?? Date.now();
+  const point = parsePoint(input, now, Math.max(now, Date.now()) + SKEW_MAX_MS);
+  if (typeof point === 'bigint') return { to: point, source: `revision ${point}`, context: [] };
+  const to = await revisionAt(point);
+  const [before, after] = await changesAround(prefixRange(prefix), to);
+  if (!after && point > now + 1000) {
+    throw new Error(`${input.trim()} is in the future. Enter an earlier time.`);
+  }
+  /** @param {string} label @param {import('../api/changes.js').Change | undefined} change */
+  function describe(label, change) {
+    if (!change) return `${label}: none that you can see.`;
+    const verb = change.before ? 'updated' : 'created';
+    return `${label}: revision ${change.revision} ${change.after ? verb : 'deleted'} `
+      + `${keyLabel(change.key)}${change.time === null ? '' : ` at ${dateTime(change.time)}`}.`;
+  }
+  const context = [describe('Last change before', before), describe('First change after', after)];
+  return { to, source: `revision ${to} (${dateTime(point)})`, context };
+}
+
+/** @param {Step} step */
+const isKubernetesObject = ({ key, target }) =>
+  key.startsWith('/registry/') || /^(k8s[\0:]|\{"apiVersion":)/.test(target?.value ?? '');
 
 /** @param {Step[]} steps */
 function planPreview(steps) {

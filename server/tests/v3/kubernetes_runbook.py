@@ -1,0 +1,254 @@
+#!/usr/bin/env python3
+"""Runs the runbook of docs/undo.md with kube-apiserver and kube-controller-manager.
+
+Each trial deletes a chain of owners that ends in volume claims, and restores it. There are no
+nodes, so the Pods stay pending.
+"""
+
+import json
+import signal
+import time
+from pathlib import Path
+
+from apiserver import ApiServer, config_map, name_of
+from cluster import (
+    TIMEOUT,
+    Cluster,
+    Process,
+    argument_parser,
+    equal,
+    eventually,
+    new_directory,
+    run,
+)
+
+LEASE = (
+    "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager"
+)
+VOLUMES = "/api/v1/persistentvolumes"
+RUNNING = "kube-controller-manager is running"
+SETS = 3
+# The number of objects of each kind that a trial starts with.
+KINDS = {
+    "api/v1/configmaps": 2,
+    "apis/apps/v1/deployments": 1,
+    "apis/apps/v1/replicasets": 1,
+    "apis/apps/v1/statefulsets": SETS,
+    "api/v1/pods": SETS + 1,
+    "api/v1/persistentvolumeclaims": SETS,
+}
+
+
+class ControllerManager(Process):
+    def __init__(self, api):
+        directory = new_directory()
+        configuration = {
+            "apiVersion": "v1",
+            "kind": "Config",
+            "clusters": [
+                {
+                    "name": "it",
+                    "cluster": {"server": api.url, "insecure-skip-tls-verify": True},
+                }
+            ],
+            "users": [{"name": "it", "user": {"token": "token"}}],
+            "contexts": [{"name": "it", "context": {"cluster": "it", "user": "it"}}],
+            "current-context": "it",
+        }
+        (directory / "kubeconfig").write_text(json.dumps(configuration))
+        super().__init__(
+            "kube-controller-manager",
+            f"--kubeconfig={directory}/kubeconfig",
+            f"--flex-volume-plugin-dir={directory}/plugins",
+            "--secure-port=0",
+            "--controllers=*,-root-ca-certificate-publisher-controller",
+        )
+
+
+def collection(kind, namespace):
+    group, plural = kind.rsplit("/", 1)
+    return f"/{group}/namespaces/{namespace}/{plural}"
+
+
+def owned_by(owner):
+    reference = {key: owner[key] for key in ("apiVersion", "kind")}
+    reference |= {key: owner["metadata"][key] for key in ("name", "uid")}
+    return {"ownerReferences": [reference]}
+
+
+def workload(name, owner, **spec):
+    labels = {"app": name}
+    template = {
+        "metadata": {"labels": labels},
+        "spec": {"containers": [{"name": "main", "image": "none"}]},
+    }
+    spec |= {"selector": {"matchLabels": labels}, "template": template}
+    return {"metadata": {"name": name} | owned_by(owner), "spec": spec}
+
+
+def create_chain(api, namespace):
+    """root → release → a Deployment and StatefulSets → a ReplicaSet, Pods and volume claims."""
+    maps = api.config_maps(namespace)
+    release = api.call("POST", maps, config_map("release"))
+    api.call(
+        "POST",
+        collection("apis/apps/v1/deployments", namespace),
+        workload("web", release),
+    )
+    storage = {"accessModes": ["ReadWriteOnce"], "storageClassName": namespace}
+    for n in range(SETS):
+        volume = storage | {
+            "capacity": {"storage": "1Gi"},
+            "hostPath": {"path": "/none"},
+        }
+        api.call(
+            "POST", VOLUMES, {"metadata": {"name": f"{namespace}-{n}"}, "spec": volume}
+        )
+        claim = storage | {"resources": {"requests": {"storage": "1Gi"}}}
+        spec = {
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim}],
+            "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete"},
+        }
+        sets = collection("apis/apps/v1/statefulsets", namespace)
+        api.call("POST", sets, workload(f"db{n}", release, **spec))
+    # An owner that is younger than its dependents is restored after them.
+    root = api.call("POST", maps, config_map("root"))
+    api.call("PATCH", f"{maps}/release", {"metadata": owned_by(root)})
+
+
+def objects(api, namespace):
+    return {
+        kind: api.call("GET", collection(kind, namespace))["items"] for kind in KINDS
+    }
+
+
+def identities(api, namespace):
+    """What must survive: each object's UID and owners, and each claim's volume."""
+    return {
+        (kind, name_of(item)): (
+            item["metadata"]["uid"],
+            item["metadata"].get("deletionTimestamp"),
+            [owner["uid"] for owner in item["metadata"].get("ownerReferences", [])],
+            item.get("spec", {}).get("volumeName"),
+        )
+        for kind, items in objects(api, namespace).items()
+        for item in items
+    }
+
+
+def is_complete(api, namespace):
+    found = objects(api, namespace)
+    claims = found["api/v1/persistentvolumeclaims"]
+    volumes = [api.call("GET", f"{VOLUMES}/{namespace}-{n}") for n in range(SETS)]
+    return (
+        {kind: len(items) for kind, items in found.items()} == KINDS
+        and all(item["status"].get("phase") == "Bound" for item in claims + volumes)
+        and all(claim["metadata"].get("ownerReferences") for claim in claims)
+    )
+
+
+def wait_for_collector(api, namespace):
+    """Waits until the garbage collector has removed an orphan that is younger than all else."""
+    maps = collection("api/v1/configmaps", namespace)
+    gone = {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": "gone", "uid": "gone"},
+    }
+    api.call("POST", maps, {"metadata": {"name": "orphan"} | owned_by(gone)})
+    eventually(
+        "the collector", lambda: api.status("GET", f"{maps}/orphan") == 404, 3 * TIMEOUT
+    )
+
+
+def quoratectl(api, *arguments, succeeds=True):
+    program = Path(api.cluster.binary).with_name("quoratectl")
+    flags = ["--endpoints", api.cluster.endpoints, "--command-timeout=60s", "--json"]
+    done = run(program, *flags, *arguments, succeeds=succeeds)
+    return [json.loads(line) for line in done.stdout.splitlines()], done
+
+
+def trial(api, manager, number):
+    namespace = f"shop{number}"
+    create_chain(api, namespace)
+    eventually(
+        "the controllers' objects", lambda: is_complete(api, namespace), 3 * TIMEOUT
+    )
+    before = identities(api, namespace)
+
+    # Odd trials delete the namespace, and even ones the root of the chain.
+    if number % 2:
+        path, key = (
+            f"/api/v1/namespaces/{namespace}",
+            f"/registry/namespaces/{namespace}",
+        )
+    else:
+        path = collection("api/v1/configmaps", namespace) + "/root"
+        key = f"/registry/configmaps/{namespace}/root"
+    api.call("DELETE", path)
+    eventually(
+        "the deletion",
+        lambda: api.status("GET", path) == 404 and not identities(api, namespace),
+        3 * TIMEOUT,
+    )
+    changes, _ = quoratectl(api, "history", key, "--match", key, "--keys-only")
+    equal(changes[0]["type"], "create")
+    undo = ["undo", "/registry/", f"--to={changes[1]['revision'] - 1}"]
+    undo += [
+        f"--match=/registry/namespaces/{namespace}",
+        f"--match=/registry/**/{namespace}/*",
+    ]
+    undo += ["--exclude=/registry/events/**"]
+    _, warned = quoratectl(api, *undo, "--dry-run")
+    assert RUNNING in warned.stderr, warned.stderr
+
+    if number == 0:
+        # Without their owner, the running collector is certain to delete the objects again.
+        lines, failed = quoratectl(
+            api, *undo, f"--exclude={key}", "--yes", succeeds=False
+        )
+        assert failed.returncode == 8 and lines[-1]["deletedAgain"] > 0, failed
+        eventually("the second deletion", lambda: not identities(api, namespace))
+
+    manager.stop(signal.SIGTERM)
+    if number == 0:
+        # Spares the short form the wait for the Lease's end.
+        api.call("PATCH", LEASE, {"spec": {"leaseDurationSeconds": 1}})
+    lines, done = quoratectl(api, *undo, "--yes")
+    assert RUNNING not in done.stderr and "already deleting" not in done.stderr, (
+        done.stderr
+    )
+    assert lines[-1]["restored"] >= len(before), lines[-1]
+    # The next process would otherwise wait for a whole lease duration.
+    api.call("DELETE", LEASE)
+    manager.start()
+
+    wait_for_collector(api, namespace)
+    eventually("bound volumes", lambda: is_complete(api, namespace))
+    equal(identities(api, namespace), before)
+    return before
+
+
+def main():
+    parser = argument_parser(__doc__)
+    parser.add_argument(
+        "--trials", type=int, default=20, help="how often to delete and restore"
+    )
+    arguments = parser.parse_args()
+    with (
+        Cluster(arguments.server) as cluster,
+        ApiServer(cluster) as api,
+        ControllerManager(api) as manager,
+    ):
+        restored = []
+        for number in range(arguments.trials):
+            started = time.monotonic()
+            restored.append(trial(api, manager, number))
+            print(f"ok trial {number} ({time.monotonic() - started:.1f} s)", flush=True)
+        for number, before in enumerate(restored):
+            equal(identities(api, f"shop{number}"), before)
+        print(f"ok: none of {sum(map(len, restored))} objects was lost")
+
+
+if __name__ == "__main__":
+    main()
