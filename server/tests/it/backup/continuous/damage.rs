@@ -133,3 +133,21 @@ fn the_first_format_stays_readable() {
     assert_eq!(at("3")["/app/key"], "second");
     assert_eq!(at("latest").into_keys().collect::<Vec<_>>(), ["leased"]);
 }
+
+/// Version 0.1.1 wrote it from a follower whose clock was a minute behind.
+#[test]
+fn an_older_backup_is_restored_by_the_times_of_its_changes() {
+    let cluster = Cluster::new(1, &[]);
+    std::os::unix::fs::symlink(testdata("continuous-skewed"), cluster.path("fixture")).unwrap();
+    let at = |time| format!("--from fixture --at 2026-12-26T23:{time}Z");
+    for (time, keys) in [
+        ("38:37.980", 1),
+        ("38:37.981", 2),
+        ("38:39.376", 2),
+        ("38:39.377", 1),
+    ] {
+        assert_eq!(extract(&cluster, &at(time)).len(), keys, "{time}");
+    }
+    let misdated = format!("backup extract file {}", at("37:41.005"));
+    fails(&cluster, &misdated, &["cannot reach"]);
+}
