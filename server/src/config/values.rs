@@ -64,10 +64,10 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     let (number, unit) = text.split_at(unit.unwrap_or(text.len()));
     let scale: u64 = match unit.trim_start() {
         "" | "B" => 1,
-        "K" | "KiB" => 1 << 10,
-        "M" | "MiB" => 1 << 20,
-        "G" | "GiB" => 1 << 30,
-        "T" | "TiB" => 1 << 40,
+        "K" | "Ki" | "KiB" => 1 << 10,
+        "M" | "Mi" | "MiB" => 1 << 20,
+        "G" | "Gi" | "GiB" => 1 << 30,
+        "T" | "Ti" | "TiB" => 1 << 40,
         "kB" | "KB" => 1000,
         "MB" => 1_000_000,
         "GB" => 1_000_000_000,
@@ -142,6 +142,7 @@ mod tests {
     fn bytes_have_units() {
         assert_eq!(bytes("1572864"), Ok(1_572_864));
         assert_eq!(bytes("512MiB"), Ok(512 << 20));
+        assert_eq!(bytes("4Gi"), Ok(4 << 30));
         assert_eq!(bytes("1 GB"), Ok(1_000_000_000));
         for text in ["", "MiB", "1.5MiB", "-1", "1XB", "18446744073709551615K"] {
             assert!(bytes(text).is_err(), "{text}");
