@@ -70,7 +70,7 @@ gate_kubernetes() {
 gate_kubernetes_runbook() {
     local PATH=$PATH
     need_kube_apiserver
-    timeout 600 "$v3_tests/kubernetes_runbook.py" "$quorate" --trials 1
+    timeout 600 "$v3_tests/kubernetes_runbook.py" "$quorate" --trials 2 --together 2
 }
 
 gate_kubernetes_outages() {

@@ -8,6 +8,7 @@ nodes, so the Pods stay pending.
 import json
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from apiserver import ApiServer, config_map, name_of
@@ -27,6 +28,8 @@ LEASE = (
 )
 VOLUMES = "/api/v1/persistentvolumes"
 RUNNING = "kube-controller-manager is running"
+CONTROLLERS = """garbagecollector namespace serviceaccount deployment replicaset statefulset
+    persistentvolume-binder pv-protection pvc-protection""".split()
 SETS = 3
 # The number of objects of each kind that a trial starts with.
 KINDS = {
@@ -61,7 +64,10 @@ class ControllerManager(Process):
             f"--kubeconfig={directory}/kubeconfig",
             f"--flex-volume-plugin-dir={directory}/plugins",
             "--secure-port=0",
-            "--controllers=*,-root-ca-certificate-publisher-controller",
+            "--controllers=" + ",".join(CONTROLLERS),
+            # On a busy machine, it would otherwise exit after a few slow renewals.
+            "--leader-elect-lease-duration=120s",
+            "--leader-elect-renew-deadline=110s",
         )
 
 
@@ -168,7 +174,8 @@ def quoratectl(api, *arguments, succeeds=True):
     return [json.loads(line) for line in done.stdout.splitlines()], done
 
 
-def trial(api, manager, number):
+def make_mistake(api, number):
+    """Returns what was deleted, and the command that restores it."""
     namespace = f"shop{number}"
     create_chain(api, namespace)
     eventually(
@@ -210,23 +217,35 @@ def trial(api, manager, number):
         assert failed.returncode == 8 and lines[-1]["deletedAgain"] > 0, failed
         eventually("the second deletion", lambda: not identities(api, namespace))
 
-    manager.stop(signal.SIGTERM)
-    if number == 0:
-        # Spares the short form the wait for the Lease's end.
-        api.call("PATCH", LEASE, {"spec": {"leaseDurationSeconds": 1}})
+    return before, undo
+
+
+def restore(api, before, undo):
     lines, done = quoratectl(api, *undo, "--yes")
     assert RUNNING not in done.stderr and "already deleting" not in done.stderr, (
         done.stderr
     )
     assert lines[-1]["restored"] >= len(before), lines[-1]
-    # The next process would otherwise wait for a whole lease duration.
+
+
+def run_trials(api, manager, numbers):
+    """These trials share one restart of the controller manager."""
+    with ThreadPoolExecutor(len(numbers)) as pool:
+        mistakes = list(pool.map(lambda number: make_mistake(api, number), numbers))
+        manager.stop(signal.SIGTERM)
+        # Neither undo nor the next process need wait for the long Lease to end.
+        api.call("PATCH", LEASE, {"spec": {"leaseDurationSeconds": 1}})
+        list(pool.map(lambda mistake: restore(api, *mistake), mistakes))
     api.call("DELETE", LEASE)
     manager.start()
-
-    wait_for_collector(api, namespace)
-    eventually("bound volumes", lambda: is_complete(api, namespace))
-    equal(identities(api, namespace), before)
-    return before
+    for number, (before, _) in zip(numbers, mistakes, strict=True):
+        namespace = f"shop{number}"
+        wait_for_collector(api, namespace)
+        eventually(
+            "bound volumes", lambda namespace=namespace: is_complete(api, namespace)
+        )
+        equal(identities(api, namespace), before)
+    return [before for before, _ in mistakes]
 
 
 def main():
@@ -234,17 +253,23 @@ def main():
     parser.add_argument(
         "--trials", type=int, default=20, help="how often to delete and restore"
     )
+    parser.add_argument(
+        "--together", type=int, default=1, help="trials that run at once"
+    )
     arguments = parser.parse_args()
     with (
-        Cluster(arguments.server) as cluster,
+        Cluster(arguments.server, size=1) as cluster,
         ApiServer(cluster) as api,
         ControllerManager(api) as manager,
     ):
         restored = []
-        for number in range(arguments.trials):
+        while numbers := range(len(restored), arguments.trials)[: arguments.together]:
             started = time.monotonic()
-            restored.append(trial(api, manager, number))
-            print(f"ok trial {number} ({time.monotonic() - started:.1f} s)", flush=True)
+            restored += run_trials(api, manager, numbers)
+            print(
+                f"ok trials {list(numbers)} ({time.monotonic() - started:.1f} s)",
+                flush=True,
+            )
         for number, before in enumerate(restored):
             equal(identities(api, f"shop{number}"), before)
         print(f"ok: none of {sum(map(len, restored))} objects was lost")
