@@ -204,6 +204,14 @@ pub(crate) fn claimed_by_any_credential(head: &Parts) -> Option<String> {
     }
 }
 
+/// Whether a request has a password that was verified, a valid token or a user's certificate.
+pub(crate) fn has_valid_credentials(node: &Node, passwords: &Passwords, head: &Parts) -> bool {
+    let (claim, caller) = (Claim::of(head), Caller::new(head, node, passwords));
+    let identity = claim.recall(&node.auth(), passwords);
+    identity.is_some_and(|it| session::Permit::new(node.auth(), it, Need::User).is_ok())
+        || caller.check(node.auth(), Need::User).is_ok()
+}
+
 /// Whether a command was refused only because users or roles changed after it was authorized. This
 /// member has applied that change by then, so it can authorize the command again.
 #[must_use]

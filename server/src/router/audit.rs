@@ -6,21 +6,25 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::auth::authorize::claimed_by_any_credential;
+use crate::auth::authorize::{claimed_by_any_credential, has_valid_credentials};
 use crate::auth::caller::certificate_name;
 use crate::http::body::Body;
-use crate::http::reply::Reply;
+use crate::http::budget::Account;
+use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
-use crate::telemetry::security::{Details, Kind, Outcome, SecurityLog};
-use crate::v2::path;
+use crate::telemetry::security::{Details, Event, Kind, Outcome, SecurityLog, Stalled, shorten};
+use crate::v2::error::{Code, Error};
+use crate::v2::{keys, path};
 
 /// A request in progress. Dropping it records the request, also if its client has left.
 pub(super) struct PendingRecord<'a> {
     log: &'a SecurityLog,
+    app: &'a App,
     head: &'a Parts,
     client: Option<SocketAddr>,
     kind: Kind,
     checks_credentials: bool,
+    is_admitted: bool,
     status: Option<StatusCode>,
     /// What the response says about the effect of the request.
     effect: Option<(&'static str, Value)>,
@@ -29,19 +33,37 @@ pub(super) struct PendingRecord<'a> {
 impl<'a> PendingRecord<'a> {
     pub(super) fn begin(
         log: &'a SecurityLog,
-        app: &App,
+        app: &'a App,
         head: &'a Parts,
         client: Option<SocketAddr>,
     ) -> Self {
         Self {
             log,
+            app,
             head,
             client,
             kind: kind(head),
             checks_credentials: app.node.auth().is_enabled(),
+            is_admitted: false,
             status: None,
             effect: None,
         }
+    }
+
+    /// Returns the response to send instead, if the audit log could not record the request.
+    pub(super) async fn admit(&mut self) -> Option<Reply> {
+        let kind = self.kind;
+        self.is_admitted = self.log.admit(|| kind).await.is_ok();
+        if self.is_admitted {
+            return None;
+        }
+        let mut reply = if kind == Kind::Write {
+            keys::refusal(&Error::new(Code::Busy, Stalled.to_string()))
+        } else {
+            Failure::busy(Stalled.to_string()).reply()
+        };
+        self.app.gatekeeper.allow(self.head, reply.headers_mut());
+        Some(reply::signed(reply))
     }
 
     pub(super) fn finish(mut self, reply: &Reply) {
@@ -75,6 +97,7 @@ impl<'a> PendingRecord<'a> {
 impl Drop for PendingRecord<'_> {
     fn drop(&mut self) {
         let outcome = match self.status {
+            _ if !self.is_admitted => Outcome::Failed,
             Some(status) if status.is_success() => Outcome::Ok,
             Some(StatusCode::UNAUTHORIZED) => Outcome::Denied,
             // A write that timed out gets this status.
@@ -84,17 +107,33 @@ impl Drop for PendingRecord<'_> {
             Some(_) => Outcome::Failed,
         };
         let effect = self.effect.take();
-        self.log.record(self.kind, outcome, self.client, || {
+        let event = Event {
+            kind: self.kind,
+            outcome,
+            client: self.client,
+            is_identified: match outcome {
+                Outcome::Ok => true,
+                Outcome::Denied => false,
+                Outcome::Failed | Outcome::Unknown => {
+                    !self.checks_credentials
+                        || self.kind != Kind::Read
+                            && has_valid_credentials(&self.app.node, &self.app.passwords, self.head)
+                }
+            },
+        };
+        self.log.record(event, |_| {
             let mut result = json!(self.status.map(|it| json!({"status": it.as_u16()})));
             if let Some((name, value)) = effect {
                 result[name] = value;
             }
+            // The query of an export selects its data. Any other may hold a value.
+            let query = self.head.uri.query().filter(|_| self.kind == Kind::Export);
             Details {
                 user: self.user(),
-                // The query may hold a value.
                 action: format!("{} {}", self.head.method, self.head.uri.path()),
                 headers: &self.head.headers,
-                request: Value::Null,
+                account: Account::of(self.head),
+                request: query.map(|it| json!({"query": shorten(it)}).to_string()),
                 result,
             }
         });
@@ -112,6 +151,8 @@ fn kind(head: &Parts) -> Kind {
         || head.method == Method::GET && is_below(&["/admin/backup"])
     {
         Kind::Admin
+    } else if head.method == Method::GET && is_below(&["/admin/log", "/admin/history"]) {
+        Kind::Export
     } else {
         Kind::Read
     }

@@ -284,8 +284,11 @@ impl Router {
                     return budget::refusal(app, &head);
                 }
                 let client = connection.and_then(Connection::client);
-                let record = PendingRecord::begin(&self.security_log, app, &head, client);
-                let reply = app.respond_with(&head, body, *enabled).await;
+                let mut record = PendingRecord::begin(&self.security_log, app, &head, client);
+                let reply = match record.admit().await {
+                    Some(refusal) => refusal,
+                    None => app.respond_with(&head, body, *enabled).await,
+                };
                 record.finish(&reply);
                 budget::charge_reply(&head, reply)
             }

@@ -1,59 +1,87 @@
 //! Appends the records of the audit log to a file, on a thread of its own.
 //!
-//! Requests never wait for the file. Records that do not fit in the queue or cannot be written are
-//! dropped, and a later record reports their number.
+//! The record of a request that may have taken effect is never dropped, whatever its size: a write
+//! that fails is retried. The queue is bounded by admission instead. While it is full or the file
+//! fails, no further request that needs a record starts.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
+use std::{iter, thread};
 
 use prometheus_client::metrics::counter::Counter;
 use quorate_runtime::LogThrottle;
-use serde_json::{Value, json};
+use serde_json::json;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
 use tracing::error;
 
-/// The memory for records that wait for the file.
-const QUEUE_BYTES_MAX: usize = 16 << 20;
+use crate::http::budget::{Account, Charge};
 
-/// How long a stopping member waits for the queued records to be written.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Requests that need a record wait while this much is queued.
+const QUEUE_BYTES_MAX: usize = 4 << 20;
+
+/// Optional records are dropped beyond this, so that refused requests cannot block writes.
+const OPTIONAL_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
+
+/// Records are joined into writes of about this size.
+const BATCH_BYTES: usize = 64 << 10;
+
+/// How long a request waits for a full queue, and a stopping member for the queued records.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The sending end of the queue. Dropping it ends the thread.
 #[derive(Debug)]
 pub(super) struct AuditFile {
     queue: mpsc::Sender<Job>,
-    queued_bytes: Arc<AtomicUsize>,
+    backlog: Arc<Backlog>,
     pub(super) dropped: Counter,
+    pub(super) refused: Counter,
+}
+
+/// The audit log cannot take a request's record, so the request must not start.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error(
+    "quorate: the request was not executed, because this member's --audit-log-file is too slow or \
+     cannot be written; see its log"
+)]
+pub(crate) struct Stalled;
+
+#[derive(Debug, Default)]
+struct Backlog {
+    bytes: AtomicUsize,
+    is_failing: AtomicBool,
+    has_shrunk: Notify,
 }
 
 enum Job {
-    Append(String),
+    Append(String, Option<Charge>),
     Flush(oneshot::Sender<()>),
 }
 
 struct Writer {
     path: PathBuf,
     file: File,
-    queued_bytes: Arc<AtomicUsize>,
+    backlog: Arc<Backlog>,
     dropped: Counter,
     /// The dropped records that the file already mentions.
     reported: u64,
-    /// Whether the file may end with a partial line.
-    has_failed: bool,
+    errors: LogThrottle,
 }
 
 impl AuditFile {
     /// Opens or creates the file, which only its owner may read.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let (this, writer, jobs) = Self::with_writer(path)?;
-        std::thread::Builder::new()
+        thread::Builder::new()
             .name("quorate-audit".to_owned())
             .spawn(move || writer.run(&jobs))?;
         Ok(this)
@@ -67,28 +95,58 @@ impl AuditFile {
         let (queue, jobs) = mpsc::channel();
         let this = Self {
             queue,
-            queued_bytes: Arc::default(),
+            backlog: Arc::default(),
             dropped: Counter::default(),
+            refused: Counter::default(),
         };
         let writer = Writer {
             path: path.to_owned(),
             file,
-            queued_bytes: Arc::clone(&this.queued_bytes),
+            backlog: Arc::clone(&this.backlog),
             dropped: this.dropped.clone(),
             reported: 0,
-            has_failed: false,
+            errors: LogThrottle::default(),
         };
         Ok((this, writer, jobs))
     }
 
-    /// Queues a JSON object, together with the current time.
-    pub(super) fn append(&self, record: Value) {
-        let line = line(record);
-        let add = |bytes| Some(bytes + line.capacity()).filter(|&sum| sum <= QUEUE_BYTES_MAX);
-        let reserved = self
-            .queued_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
-        if reserved.is_err() || self.queue.send(Job::Append(line)).is_err() {
+    pub(super) fn is_stalled(&self) -> bool {
+        self.backlog.bytes.load(Ordering::Relaxed) >= QUEUE_BYTES_MAX
+            || self.backlog.is_failing.load(Ordering::Relaxed)
+    }
+
+    /// Waits briefly until the file takes records again.
+    pub(super) async fn admit(&self) -> Result<(), Stalled> {
+        let has_space = async {
+            loop {
+                let has_shrunk = self.backlog.has_shrunk.notified();
+                if !self.is_stalled() {
+                    return;
+                }
+                has_shrunk.await;
+            }
+        };
+        timeout(WAIT_TIMEOUT, has_space).await.map_err(|_| {
+            self.refused.inc();
+            Stalled
+        })
+    }
+
+    /// Queues a line, which is charged to `account` until it is written.
+    pub(super) fn append(&self, mut line: String, account: Option<&Account>) {
+        line.shrink_to_fit();
+        let charge = account.map(|account| account.charge(line.len()));
+        self.backlog.bytes.fetch_add(line.len(), Ordering::Relaxed);
+        if self.queue.send(Job::Append(line, charge)).is_err() {
+            self.dropped.inc();
+        }
+    }
+
+    /// Like [`AuditFile::append`], but only counts the line if the file has fallen behind.
+    pub(super) fn append_optional(&self, line: String, account: Option<&Account>) {
+        if self.backlog.bytes.load(Ordering::Relaxed) < OPTIONAL_BYTES_MAX {
+            self.append(line, account);
+        } else {
             self.dropped.inc();
         }
     }
@@ -97,56 +155,89 @@ impl AuditFile {
     pub(super) async fn flush(&self) {
         let (done, flushed) = oneshot::channel();
         let _ = self.queue.send(Job::Flush(done));
-        if tokio::time::timeout(FLUSH_TIMEOUT, flushed).await.is_err() {
-            error!("the audit log file is too slow; its last records are lost");
+        if timeout(WAIT_TIMEOUT, flushed).await.is_err() {
+            let bytes = self.backlog.bytes.load(Ordering::Relaxed);
+            error!(
+                bytes,
+                "cannot write the audit log; its last records are lost"
+            );
         }
     }
 }
 
 impl Writer {
     fn run(mut self, jobs: &mpsc::Receiver<Job>) {
-        let throttle = LogThrottle::default();
         while let Ok(first) = jobs.recv() {
-            let (mut text, mut records, mut bytes, mut flushes) = (String::new(), 0, 0, Vec::new());
-            for job in [first].into_iter().chain(jobs.try_iter()) {
+            let (mut text, mut charges, mut flushes) = (String::new(), Vec::new(), Vec::new());
+            for job in iter::once(first).chain(jobs.try_iter()) {
                 match job {
-                    Job::Append(line) => {
-                        text.push_str(&line);
-                        records += 1;
-                        bytes += line.capacity();
+                    Job::Append(mut line, charge) => {
+                        // A large line is extended in place instead of being copied.
+                        if line.len() > BATCH_BYTES {
+                            line.insert_str(0, &text);
+                            text = line;
+                        } else {
+                            text.push_str(&line);
+                        }
+                        charges.push(charge);
                     }
                     Job::Flush(done) => flushes.push(done),
                 }
-            }
-            if let Err(error) = self.write(text) {
-                self.dropped.inc_by(records);
-                if throttle.allow(()) {
-                    let path = self.path.display();
-                    error!(%path, %error, "cannot write the audit log; dropping its records");
+                if text.len() >= BATCH_BYTES {
+                    break;
                 }
             }
-            self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            self.write(&text);
+            self.backlog.bytes.fetch_sub(text.len(), Ordering::Relaxed);
+            drop((text, charges));
+            self.report_dropped();
+            self.backlog.has_shrunk.notify_waiters();
             for done in flushes {
                 let _ = done.send(());
             }
         }
     }
 
-    fn write(&mut self, mut text: String) -> io::Result<()> {
+    fn report_dropped(&mut self) {
+        let dropped = self.dropped.get();
+        if dropped > self.reported {
+            let record = json!({"dropped": dropped - self.reported, "time": now()});
+            self.write(&format!("{record}\n"));
+            self.reported = dropped;
+        }
+    }
+
+    /// Retries until the lines are written, or the member has stopped.
+    fn write(&mut self, lines: &str) {
+        let mut written = 0;
+        while let Err(error) = self.try_write(lines.as_bytes(), &mut written) {
+            self.backlog.is_failing.store(true, Ordering::Relaxed);
+            if self.errors.allow(()) {
+                let path = self.path.display();
+                error!(%path, %error, "cannot write the audit log; refusing writes");
+            }
+            if Arc::strong_count(&self.backlog) == 1 {
+                return;
+            }
+            thread::sleep(RETRY_INTERVAL);
+        }
+        self.backlog.is_failing.store(false, Ordering::Relaxed);
+    }
+
+    fn try_write(&mut self, lines: &[u8], written: &mut usize) -> io::Result<()> {
         // Log rotation renames or removes the file.
         let identity = |file: fs::Metadata| (file.dev(), file.ino());
         if fs::metadata(&self.path).map(identity).ok() != Some(identity(self.file.metadata()?)) {
             self.file = open(&self.path)?;
+            // The new file gets all of a line that the old one had no space for.
+            *written = memchr::memrchr(b'\n', &lines[..*written]).map_or(0, |end| end + 1);
         }
-        let dropped = self.dropped.get();
-        if dropped > self.reported {
-            text.push_str(&line(json!({"dropped": dropped - self.reported})));
+        while *written < lines.len() {
+            match self.file.write(&lines[*written..])? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                count => *written += count,
+            }
         }
-        if std::mem::replace(&mut self.has_failed, true) {
-            text.insert(0, '\n');
-        }
-        self.file.write_all(text.as_bytes())?;
-        (self.reported, self.has_failed) = (dropped, false);
         Ok(())
     }
 }
@@ -159,45 +250,47 @@ fn open(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-fn line(mut record: Value) -> String {
-    record["time"] = OffsetDateTime::now_utc().format(&Rfc3339).ok().into();
-    format!("{record}\n")
+/// The field `time` of a record.
+pub(super) fn now() -> Option<String> {
+    OffsetDateTime::now_utc().format(&Rfc3339).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_stalled_file_drops_records_and_reports_them() {
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_file_refuses_requests_and_drops_only_optional_records() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("audit");
         let (audit, writer, jobs) = AuditFile::with_writer(&path).unwrap();
-        for _ in 0..20 {
-            audit.append(json!({"key": "k".repeat(1 << 20)}));
-            assert!(audit.queued_bytes.load(Ordering::Relaxed) <= QUEUE_BYTES_MAX);
-        }
-        let dropped = audit.dropped.get();
-        assert!((1..20).contains(&dropped), "{dropped}");
+        let large = format!("{}\n", "k".repeat(2 * QUEUE_BYTES_MAX));
+        audit.admit().await.unwrap();
+        audit.append_optional("early\n".to_owned(), None);
+        audit.append(large.clone(), None);
+        audit.append("admitted before\n".to_owned(), None);
+        audit.append_optional("late\n".to_owned(), None);
+        assert!(audit.admit().await.is_err());
+        assert_eq!((audit.dropped.get(), audit.refused.get()), (1, 1));
+        let backlog = Arc::clone(&audit.backlog);
         drop(audit);
         writer.run(&jobs);
+        assert_eq!(backlog.bytes.load(Ordering::Relaxed), 0);
         let text = fs::read_to_string(path).unwrap();
-        let last: Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
-        assert_eq!(last["dropped"], dropped);
-        assert_eq!(text.lines().count() as u64, 20 - dropped + 1);
+        let rest = text.strip_prefix(&format!("early\n{large}")).unwrap();
+        assert!(rest.starts_with("{\"dropped\":1,"), "{rest}");
+        assert!(rest.ends_with("}\nadmitted before\n"), "{rest}");
     }
 
-    #[tokio::test]
-    async fn a_renamed_file_is_replaced() {
+    #[test]
+    fn a_renamed_file_is_replaced_and_gets_whole_lines() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("audit");
-        let audit = AuditFile::open(&path).unwrap();
+        let (_audit, mut writer, _jobs) = AuditFile::with_writer(&path).unwrap();
         fs::rename(&path, directory.path().join("audit.1")).unwrap();
-        audit.append(json!({"key": "second"}));
-        let (done, flushed) = oneshot::channel();
-        audit.queue.send(Job::Flush(done)).unwrap();
-        flushed.await.unwrap();
-        assert!(fs::read_to_string(&path).unwrap().contains("second"));
+        let mut written = "first\nsec".len();
+        writer.try_write(b"first\nsecond\n", &mut written).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
         assert_eq!(fs::metadata(path).unwrap().mode() & 0o077, 0);
     }
 }

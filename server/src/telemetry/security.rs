@@ -15,7 +15,9 @@ use quorate_runtime::LogThrottle;
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
-use super::audit_file::AuditFile;
+pub(crate) use super::audit_file::Stalled;
+use super::audit_file::{AuditFile, now};
+use crate::http::budget::Account;
 
 const WINDOW: Duration = Duration::from_secs(10);
 
@@ -26,8 +28,11 @@ const CHANGES_MAX: u32 = 1000;
 /// Lines per client address and window for each other combination of kind and outcome.
 const OTHERS_MAX: u32 = 10;
 
-/// Longer fields are cut. The audit log keeps the whole request.
-const FIELD_CHARS_MAX: usize = 1024;
+/// A continuous backup downloads every second, so one line stands for this long.
+const EXPORT_WINDOW: Duration = Duration::from_secs(60);
+
+/// Longer fields are cut, except the action and request of a complete audit record.
+const FIELD_BYTES_MAX: usize = 1024;
 
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +44,15 @@ pub(crate) enum Kind {
     Login,
     /// Changes users, roles, members or settings, or takes a backup.
     Admin,
+    /// Downloads a page of the log or of the history.
+    Export,
+}
+
+impl Kind {
+    /// Whether such a request may take effect only with a record in the audit log.
+    const fn needs_record(self) -> bool {
+        matches!(self, Self::Write | Self::Admin | Self::Export)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,6 +65,25 @@ pub(crate) enum Outcome {
     Unknown,
 }
 
+/// How a request ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Event {
+    pub(crate) kind: Kind,
+    pub(crate) outcome: Outcome,
+    pub(crate) client: Option<SocketAddr>,
+    /// Whether the client had valid credentials, or needed none.
+    pub(crate) is_identified: bool,
+}
+
+/// How much of a request to describe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Extent {
+    /// Every name and key.
+    Complete,
+    /// A beginning of constant size, so that a refused request costs little memory and disk space.
+    Excerpt,
+}
+
 /// The description of a request. Its texts come from the client.
 #[derive(Debug)]
 pub(crate) struct Details<'a> {
@@ -59,8 +92,10 @@ pub(crate) struct Details<'a> {
     /// The gRPC method, or the HTTP method and path.
     pub(crate) action: String,
     pub(crate) headers: &'a HeaderMap,
-    /// The names, keys and IDs that the request concerns; null if there are none.
-    pub(crate) request: Value,
+    /// Pays for the audit record until it is written.
+    pub(crate) account: Option<&'a Account>,
+    /// The names, keys and IDs that the request concerns, as JSON.
+    pub(crate) request: Option<String>,
     /// The status, the error or the revision.
     pub(crate) result: Value,
 }
@@ -71,6 +106,8 @@ pub(crate) struct SecurityLog {
     changes: LogThrottle<Option<IpAddr>>,
     /// Keyed so that a flood of one kind of event, or from one client, hides no others.
     others: LogThrottle<(Option<IpAddr>, Kind, Outcome)>,
+    /// Keyed by client address, user and action.
+    exports: LogThrottle<(Option<IpAddr>, Option<String>, String)>,
     failed_logins: Counter,
     denials: Counter,
     audit: Option<AuditFile>,
@@ -81,6 +118,7 @@ impl Default for SecurityLog {
         Self {
             changes: LogThrottle::new(CHANGES_MAX, WINDOW),
             others: LogThrottle::new(OTHERS_MAX, WINDOW),
+            exports: LogThrottle::new(1, EXPORT_WINDOW),
             failed_logins: Counter::default(),
             denials: Counter::default(),
             audit: None,
@@ -104,6 +142,8 @@ impl SecurityLog {
         if let Some(audit) = &self.audit {
             let help = "Records missing from the audit log";
             registry.register("quorate_audit_dropped", help, audit.dropped.clone());
+            let help = "Requests refused because the audit log could not take their records";
+            registry.register("quorate_audit_refusals", help, audit.refused.clone());
         }
     }
 
@@ -112,49 +152,67 @@ impl SecurityLog {
         self.audit.is_some()
     }
 
-    /// Records a finished request. `describe` runs only if a log takes the event.
-    pub(crate) fn record<'a>(
-        &self,
-        kind: Kind,
-        outcome: Outcome,
-        client: Option<SocketAddr>,
-        describe: impl FnOnce() -> Details<'a>,
-    ) {
+    /// Must succeed before a request starts. `kind` runs only if the audit log has fallen behind.
+    pub(crate) async fn admit(&self, kind: impl FnOnce() -> Kind) -> Result<(), Stalled> {
+        match &self.audit {
+            Some(audit) if audit.is_stalled() && kind().needs_record() => {
+                Box::pin(audit.admit()).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Records a finished request. `describe` runs only if a log may take the event.
+    pub(crate) fn record<'a>(&self, event: Event, describe: impl FnOnce(Extent) -> Details<'a>) {
+        let Event { kind, outcome, .. } = event;
         match (kind, outcome) {
             (Kind::Login, Outcome::Denied) => _ = self.failed_logins.inc(),
             (_, Outcome::Denied) => _ = self.denials.inc(),
             _ => {}
         }
-        let ip = client.map(|address| address.ip());
-        let suppressed = match (kind, outcome) {
+        let ip = event.client.map(|address| address.ip());
+        let admit_other = || self.others.admit_key((ip, kind, outcome), Instant::now());
+        let mut suppressed = match (kind, outcome) {
             (Kind::Admin, Outcome::Ok) => self.changes.admit_key(ip, Instant::now()),
-            (Kind::Admin, _) | (Kind::Login, Outcome::Ok) | (_, Outcome::Denied) => {
-                self.others.admit_key((ip, kind, outcome), Instant::now())
-            }
+            (Kind::Admin, _) | (Kind::Login, Outcome::Ok) | (_, Outcome::Denied) => admit_other(),
             _ => None,
         };
-        // A flood of denials must not push the accepted writes out of the audit log's queue.
-        let is_audited = suppressed.is_some()
-            || outcome != Outcome::Denied && matches!(kind, Kind::Write | Kind::Admin);
-        let audit = self.audit.as_ref().filter(|_| is_audited);
-        if suppressed.is_none() && audit.is_none() {
+        let is_required = kind.needs_record() && matches!(outcome, Outcome::Ok | Outcome::Unknown);
+        // Clients without credentials must not fill the disk with requests that have no effect.
+        let is_failure_audited = || {
+            (kind.needs_record() && outcome == Outcome::Failed)
+                && (event.is_identified || kind != Kind::Admin && admit_other().is_some())
+        };
+        let audit = self.audit.as_ref();
+        let audit = audit.filter(|_| is_required || suppressed.is_some() || is_failure_audited());
+        let is_export = (kind, outcome) == (Kind::Export, Outcome::Ok);
+        if suppressed.is_none() && audit.is_none() && !is_export {
             return;
         }
-        let details = describe();
-        let client = client.map_or_else(|| "unix".to_owned(), |address| address.to_string());
+        let may_have_effect = is_required && (outcome == Outcome::Ok || event.is_identified);
+        let extent = if may_have_effect {
+            Extent::Complete
+        } else {
+            Extent::Excerpt
+        };
+        let details = describe(extent);
+        if is_export {
+            let user = details.user.as_deref().map(|it| shorten(it).to_owned());
+            let key = (ip, user, shorten(&details.action).to_owned());
+            suppressed = self.exports.admit_key(key, Instant::now());
+        }
+        let address = event.client.map_or("unix".to_owned(), |it| it.to_string());
         if let Some(suppressed) = suppressed {
-            details.log(kind, outcome, &client, suppressed);
+            details.log(kind, outcome, &address, suppressed);
         }
         if let Some(audit) = audit {
-            audit.append(json!({
-                "user": details.user.as_deref().map(shorten),
-                "address": client,
-                "forwarded_for": details.forwarded_for(),
-                "action": details.action,
-                "request": details.request,
-                "outcome": outcome.as_str(),
-                "result": details.result,
-            }));
+            let account = details.account;
+            let line = details.into_audit_line(outcome, &address, extent);
+            if is_required {
+                audit.append(line, account);
+            } else {
+                audit.append_optional(line, account);
+            }
         }
     }
 
@@ -169,8 +227,7 @@ impl SecurityLog {
 impl Details<'_> {
     /// Both log formats escape fields of type `&str`, so a client cannot forge a line.
     fn log(&self, kind: Kind, outcome: Outcome, address: &str, suppressed: u64) {
-        let text = |value: &Value| (!value.is_null()).then(|| value.to_string());
-        let (request, result) = (text(&self.request), text(&self.result));
+        let result = (!self.result.is_null()).then(|| self.result.to_string());
         macro_rules! emit {
             ($level:ident, $message:literal) => {
                 $level!(
@@ -178,7 +235,7 @@ impl Details<'_> {
                     address,
                     forwarded_for = self.forwarded_for(),
                     action = shorten(&self.action),
-                    request = request.as_deref().map(shorten),
+                    request = self.request.as_deref().map(shorten),
                     outcome = outcome.as_str(),
                     result = result.as_deref().map(shorten),
                     suppressed,
@@ -190,8 +247,31 @@ impl Details<'_> {
             (Kind::Login, Outcome::Denied) => emit!(warn, "login failed"),
             (_, Outcome::Denied) => emit!(warn, "access denied"),
             (Kind::Login, _) => emit!(info, "login succeeded"),
+            (Kind::Export, _) => emit!(info, "data downloaded"),
             _ => emit!(info, "administrative request"),
         }
+    }
+
+    /// Builds the line around the request, which can have many megabytes.
+    fn into_audit_line(self, outcome: Outcome, address: &str, extent: Extent) -> String {
+        let action = match extent {
+            Extent::Complete => &self.action,
+            Extent::Excerpt => shorten(&self.action),
+        };
+        let head = format!(
+            r#"{{"action":{},"address":{},"forwarded_for":{},"outcome":"{}","request":"#,
+            json!(action),
+            json!(address),
+            json!(self.forwarded_for()),
+            outcome.as_str(),
+        );
+        let user = json!(self.user.as_deref().map(shorten));
+        let (result, time) = (self.result, json!(now()));
+        let tail = format!(",\"result\":{result},\"time\":{time},\"user\":{user}}}\n");
+        let mut line = self.request.unwrap_or_else(|| "null".to_owned());
+        line.reserve_exact(head.len() + tail.len());
+        line.insert_str(0, &head);
+        line + &tail
     }
 
     fn forwarded_for(&self) -> Option<&str> {
@@ -211,7 +291,8 @@ impl Outcome {
     }
 }
 
-fn shorten(text: &str) -> &str {
-    let end = text.char_indices().nth(FIELD_CHARS_MAX);
-    end.map_or(text, |(end, _)| &text[..end])
+/// Cuts a text that comes from a client.
+pub(crate) fn shorten(text: &str) -> &str {
+    let mut prefixes = (0..=FIELD_BYTES_MAX.min(text.len())).rev();
+    prefixes.find_map(|end| text.get(..end)).unwrap_or_default()
 }

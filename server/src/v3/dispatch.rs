@@ -235,11 +235,15 @@ async fn invoke(
             check_available(call, method).await?;
             let is_short = request.len() <= INLINE_BYTES_MAX;
             if is_short && operations(call, &request) <= INLINE_OPERATIONS_MAX {
+                record.admit().await?;
                 return handle(call, handler, request).await.map(Output::Unary);
             }
-            let (owned, record) = (Arc::clone(call), record.transfer());
+            let (owned, mut record) = (Arc::clone(call), record.transfer());
             let handling = call.api.large_requests.run(async move {
-                let result = handle(&owned, handler, request).await;
+                let result = match record.admit().await {
+                    Ok(()) => handle(&owned, handler, request).await,
+                    Err(status) => Err(status),
+                };
                 record.finish(result.as_ref().err());
                 result
             });
@@ -250,6 +254,7 @@ async fn invoke(
             metrics.received(request.len());
             record.request = Some(request.clone());
             check_available(call, method).await?;
+            record.admit().await?;
             handler(Arc::clone(call), request).await.map(Output::Stream)
         }
         Handler::BidiStream(handler) => {

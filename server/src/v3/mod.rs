@@ -30,6 +30,7 @@ mod lock;
 mod maintenance;
 mod methods;
 mod metrics;
+mod request_summary;
 mod requests;
 mod response;
 mod tasks;

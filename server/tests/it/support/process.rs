@@ -53,6 +53,16 @@ impl Process {
         assert!(sent.expect("kill").success());
     }
 
+    /// The most resident memory that the process has had.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn peak_bytes(&self) -> u64 {
+        let path = format!("/proc/{}/status", self.child.id());
+        let status = std::fs::read_to_string(path).expect("a running process");
+        let size = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+        let kibibytes = size.and_then(|it| it.split_whitespace().next()?.parse::<u64>().ok());
+        kibibytes.expect("a size") << 10
+    }
+
     /// Waits for a log line that contains `expected_text`, and returns it.
     pub(crate) fn says(&mut self, expected_text: &str) -> String {
         loop {

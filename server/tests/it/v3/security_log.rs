@@ -1,5 +1,7 @@
 //! Security events in the log, and the audit log.
 
+use std::path::Path;
+
 use serde_json::json;
 
 use super::session::Session;
@@ -8,6 +10,8 @@ use crate::support::harness::Scratch;
 use crate::support::process::{Process, check_refused};
 
 const VALUE: &str = "confidential";
+
+const EXPORTS: [&str; 2] = ["/admin/log", "/admin/history?key=L2E%3D"];
 
 fn parse(text: &str) -> Vec<Value> {
     for secret in [VALUE, &b64(VALUE), "secret", "$2b$", "argon2"] {
@@ -64,6 +68,10 @@ async fn security_and_administrative_events_of_all_apis_are_logged() {
         let headers = [("Authorization", &*session.token)];
         let mut client = Client::connect(server.address).await;
         client.open_with("/admin/backup", &headers).await;
+        for target in EXPORTS {
+            let mut client = Client::connect(server.address).await;
+            client.ask_with("GET", target, &headers, "").await;
+        }
     }
     let grant = json!({"user": "alice", "role": "root"});
     root.ok("auth/user/grant", grant).await;
@@ -90,6 +98,9 @@ async fn security_and_administrative_events_of_all_apis_are_logged() {
         ["bob", "GET /v2/keys/a", "denied", "401"],
         ["alice", "GET /admin/backup", "denied", ""],
         ["root", "GET /admin/backup", "ok", ""],
+        ["alice", "GET /admin/log", "denied", ""],
+        ["root", "GET /admin/log", "ok", "data downloaded"],
+        ["root", "GET /admin/history", "ok", "key=L2E"],
         ["root", "Auth/RoleGrantPermission", "ok", "READ"],
         [
             "root",
@@ -194,4 +205,149 @@ async fn the_audit_log_records_writes_without_values() {
     ] {
         assert_logged(&lines, expected);
     }
+}
+
+fn start_audited(scratch: &Scratch, path: &Path, flags: &[&str]) -> Process {
+    let flag = format!("--audit-log-file={}", path.display());
+    Process::start(&scratch.join("data"), &[&[&*flag], flags].concat())
+}
+
+fn records(path: &Path, action: &str) -> Vec<Value> {
+    let (text, field) = (std::fs::read_to_string(path).unwrap(), json!(action));
+    let start = format!("{{\"action\":{field},");
+    let lines = text.lines().filter(|line| line.starts_with(&start));
+    lines.map(|it| serde_json::from_str(it).unwrap()).collect()
+}
+
+/// A byte that takes five in a record.
+fn unprintable_put(key_bytes: usize) -> pb::PutRequest {
+    pb::PutRequest {
+        key: vec![0xff; key_bytes].into(),
+        ..Default::default()
+    }
+}
+
+fn put_operation(key_bytes: usize) -> pb::RequestOp {
+    let put = pb::request_op::Request::RequestPut(unprintable_put(key_bytes));
+    pb::RequestOp { request: Some(put) }
+}
+
+#[tokio::test]
+async fn every_download_of_the_log_is_audited() {
+    let scratch = Scratch::new();
+    let path = scratch.join("audit");
+    let server = start_audited(&scratch, &path, &[]);
+    let mut client = Client::connect(server.address).await;
+    assert_eq!(client.ask("PUT", "/admin/log", "").await.status, 200);
+    let probe = client.open_with("/admin/log?after=0-0-0", &[]).await;
+    let applied = probe.header("x-quorate-applied").expect("a position");
+    let target = format!("/admin/%6cog?after={applied}");
+    for _ in 0..30 {
+        let mut client = Client::connect(server.address).await;
+        assert_eq!(client.open_with(&target, &[]).await.status, 200);
+    }
+    let log = server.end("-TERM").1;
+    assert!((1..5).contains(&log.matches("data downloaded").count()));
+    let downloads = records(&path, "GET /admin/%6cog");
+    assert_eq!(downloads.len(), 30);
+    assert_eq!(downloads[0]["request"]["query"], format!("after={applied}"));
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn refused_anonymous_requests_cost_little_disk_space_and_memory() {
+    let scratch = Scratch::new();
+    let path = scratch.join("audit");
+    let server = start_audited(&scratch, &path, &["--client-memory-bytes=64MiB"]);
+    let guest = Session::anonymous(server.address);
+    guest.enable_auth().await;
+    let before = std::fs::metadata(&path).unwrap().len();
+    let client = connect(server.address);
+    let txn = pb::TxnRequest {
+        compare: Vec::new(),
+        success: vec![put_operation(1)],
+        failure: vec![pb::RequestOp::default(); 700_000],
+    };
+    client.txn(txn).await.expect_err("too many operations");
+    // The first is denied, and the second is invalid whoever sends it.
+    for ignore_lease in [false, true].repeat(30) {
+        let put = pb::PutRequest {
+            ignore_lease,
+            lease: 1,
+            ..unprintable_put(60_000)
+        };
+        client.put(put).await.expect_err("no credentials");
+    }
+    let key = format!("keys/{}?ttl=invalid", "k".repeat(30_000));
+    for _ in 0..20 {
+        assert_eq!(guest.v2("PUT", &key, "").await.status / 100, 4);
+    }
+    let peak = server.peak_bytes();
+    assert!(peak < 200 << 20, "{peak} bytes of memory");
+
+    server.end("-TERM");
+    let text = std::fs::read_to_string(&path).unwrap();
+    assert!(text.lines().all(|line| line.len() < 2048));
+    assert!(text.len() as u64 - before < 200_000, "{}", text.len());
+    let put = &records(&path, "etcdserverpb.KV/Put")[0]["request"];
+    assert!(put["key"].as_str().unwrap().starts_with("\\xff"), "{put}");
+    assert!(put["request_bytes"].as_u64().unwrap() > 60_000, "{put}");
+}
+
+#[tokio::test]
+async fn a_write_of_any_size_is_audited_with_all_its_keys() {
+    let scratch = Scratch::new();
+    let path = scratch.join("audit");
+    let flags = ["--max-request-bytes=8388608", "--max-txn-ops=2000"];
+    let server = start_audited(&scratch, &path, &flags);
+    let client = connect(server.address);
+    let puts = (1101..=2900).map(put_operation);
+    let txn = pb::TxnRequest {
+        success: puts.collect(),
+        ..Default::default()
+    };
+    client.txn(txn).await.expect("a transaction");
+    put(&client, "/next", "").await;
+    server.end("-TERM");
+    assert!(std::fs::metadata(&path).unwrap().len() > 16 << 20);
+    let record = &records(&path, "etcdserverpb.KV/Txn")[0];
+    let last = &record["request"]["success"][1799]["request_put"]["key"];
+    assert_eq!(*last, "\\xff".repeat(2900));
+    assert_eq!(records(&path, "etcdserverpb.KV/Put").len(), 1);
+}
+
+#[tokio::test]
+async fn writes_are_refused_rather_than_applied_without_a_record() {
+    let scratch = Scratch::new();
+    let (directory, away) = (scratch.join("logs"), scratch.join("away"));
+    std::fs::create_dir(&directory).unwrap();
+    let path = directory.join("audit");
+    let server = start_audited(&scratch, &path, &[]);
+    let (client, guest) = (connect(server.address), Session::anonymous(server.address));
+    std::fs::rename(&directory, &away).unwrap();
+    let mut applied = 0;
+    let refusal = loop {
+        match client.put(unprintable_put(1)).await {
+            Ok(_) => applied += 1,
+            Err(status) => break status,
+        }
+        assert!(applied < 1000, "writes continue without an audit log");
+    };
+    assert!(refusal.message().contains("--audit-log-file"), "{refusal}");
+    let (v2, read) = tokio::join!(
+        guest.v2("PUT", "keys/a", "value=a"),
+        guest.ok(
+            "kv/txn",
+            r#"{"success":[{"request_range":{"key":"</a>"}}]}"#
+        )
+    );
+    assert_eq!(v2.status, 503, "{v2:?}");
+    assert_eq!(read["header"]["revision"], (1 + applied).to_string());
+
+    std::fs::rename(&away, &directory).unwrap();
+    put(&client, "/after", "").await;
+    server.end("-TERM");
+    let puts = records(&path, "etcdserverpb.KV/Put");
+    let recorded = puts.iter().filter(|it| it["outcome"] == "ok");
+    assert_eq!(recorded.count(), applied + 1);
 }

@@ -1,0 +1,319 @@
+//! Renders the names, keys and IDs of an encoded request as JSON, for the security log.
+//!
+//! A decoded request can take hundreds of times its encoded size. Only [`complete`] decodes all of
+//! one, so it is only for requests that the memory budget has admitted.
+
+use std::fmt::{self, Write as _};
+use std::iter;
+
+use bytes::Bytes;
+use prost::encoding::{
+    DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field,
+};
+use prost_reflect::{
+    DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage as _, Value,
+};
+use serde_json::json;
+
+/// The fields of requests that may be logged. Values and passwords are not among them.
+const LOGGED_FIELDS: &[&str] = &[
+    "ID",
+    "TTL",
+    "action",
+    "alarm",
+    "failure",
+    "isLearner",
+    "key",
+    "leader",
+    "lease",
+    "memberID",
+    "name",
+    "no_password",
+    "options",
+    "peerURLs",
+    "perm",
+    "permType",
+    "range_end",
+    "request_delete_range",
+    "request_put",
+    "request_range",
+    "request_txn",
+    "revision",
+    "role",
+    "success",
+    "targetID",
+    "user",
+];
+
+/// An excerpt covers this many fields at all levels, and this many bytes of their keys and names.
+const EXCERPT_FIELDS_MAX: usize = 32;
+const EXCERPT_BYTES_MAX: usize = 256;
+
+/// prost refuses messages that are nested deeper.
+const DEPTH_MAX: usize = 100;
+
+/// Every field that may be logged. Returns `None` for a malformed request.
+pub(super) fn complete(descriptor: MessageDescriptor, request: Bytes) -> Option<String> {
+    let message = DynamicMessage::decode(descriptor, request).ok()?;
+    let mut text = String::new();
+    write_message(&mut text, &message).ok()?;
+    Some(text)
+}
+
+/// The beginning of a request. If something is left out, `request_bytes` gives the full size.
+pub(super) fn excerpt(descriptor: MessageDescriptor, request: &[u8]) -> Option<String> {
+    let mut excerpt = Excerpt {
+        fields_left: EXCERPT_FIELDS_MAX,
+        bytes_left: EXCERPT_BYTES_MAX,
+        is_cut: false,
+    };
+    let beginning = excerpt.copy(&descriptor, request)?;
+    let mut text = complete(descriptor, beginning.into())?;
+    if excerpt.is_cut {
+        text.pop();
+        let comma = if text == "{" { "" } else { "," };
+        write!(text, "{comma}\"request_bytes\":{}}}", request.len()).ok()?;
+    }
+    Some(text)
+}
+
+/// The excerpt of a request that consists of a key.
+pub(super) fn of_key(key: &[u8]) -> String {
+    let key = &key[..key.len().min(EXCERPT_BYTES_MAX)];
+    json!({"key": key.escape_ascii().to_string()}).to_string()
+}
+
+/// Whether an encoded `TxnRequest` may write. A malformed one counts as a write.
+pub(super) fn has_write(txn: &[u8]) -> bool {
+    !is_read_only(txn, DEPTH_MAX)
+}
+
+fn is_read_only(txn: &[u8], depth: usize) -> bool {
+    const COMPARE: u32 = 1;
+    const REQUEST_RANGE: u32 = 1;
+    const REQUEST_TXN: u32 = 4;
+
+    let is_read = |field| match field {
+        Some((REQUEST_RANGE, _)) => true,
+        Some((REQUEST_TXN, Field::Bytes(txn))) => depth > 0 && is_read_only(txn, depth - 1),
+        _ => false,
+    };
+    fields(txn).all(|field| match field {
+        Some((COMPARE, _)) => true,
+        Some((_, Field::Bytes(operation))) => fields(operation).all(is_read),
+        _ => false,
+    })
+}
+
+/// The value of a field on the wire.
+enum Field<'a> {
+    Varint(u64),
+    Bytes(&'a [u8]),
+    Other,
+}
+
+/// The numbers and values of a message's fields. The caller must stop at `None`, which is an error.
+fn fields(mut message: &[u8]) -> impl Iterator<Item = Option<(u32, Field<'_>)>> {
+    iter::from_fn(move || (!message.is_empty()).then(|| next_field(&mut message)))
+}
+
+fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, Field<'a>)> {
+    let (number, kind) = decode_key(message).ok()?;
+    let value = if kind == WireType::Varint {
+        Field::Varint(decode_varint(message).ok()?)
+    } else if kind == WireType::LengthDelimited {
+        let length = usize::try_from(decode_varint(message).ok()?).ok()?;
+        Field::Bytes(message.split_off(..length)?)
+    } else {
+        skip_field(kind, number, message, DecodeContext::default()).ok()?;
+        Field::Other
+    };
+    Some((number, value))
+}
+
+/// What an excerpt can still take.
+struct Excerpt {
+    fields_left: usize,
+    bytes_left: usize,
+    is_cut: bool,
+}
+
+impl Excerpt {
+    /// Encodes the first fields that may be logged.
+    fn copy(&mut self, descriptor: &MessageDescriptor, message: &[u8]) -> Option<Vec<u8>> {
+        let mut copy = Vec::new();
+        for field in fields(message) {
+            if self.fields_left == 0 {
+                self.is_cut = true;
+                break;
+            }
+            self.fields_left -= 1;
+            let (number, value) = field?;
+            let Some(field) = descriptor.get_field(number).filter(is_logged) else {
+                continue;
+            };
+            match value {
+                Field::Varint(value) => {
+                    encode_key(number, WireType::Varint, &mut copy);
+                    encode_varint(value, &mut copy);
+                }
+                Field::Bytes(value) => {
+                    let value = self.copy_value(&field.kind(), value)?;
+                    encode_key(number, WireType::LengthDelimited, &mut copy);
+                    encode_varint(value.len() as u64, &mut copy);
+                    copy.extend(value);
+                }
+                Field::Other => {}
+            }
+        }
+        Some(copy)
+    }
+
+    fn copy_value(&mut self, kind: &Kind, value: &[u8]) -> Option<Vec<u8>> {
+        if let Some(descriptor) = kind.as_message() {
+            return self.copy(descriptor, value);
+        }
+        let kept = &value[..value.len().min(self.bytes_left)];
+        self.bytes_left -= kept.len();
+        self.is_cut |= kept.len() < value.len();
+        if *kind == Kind::String {
+            return Some(String::from_utf8_lossy(kept).into_owned().into_bytes());
+        }
+        Some(kept.to_vec())
+    }
+}
+
+fn is_logged(field: &FieldDescriptor) -> bool {
+    LOGGED_FIELDS.contains(&field.name())
+}
+
+fn write_message(text: &mut String, message: &DynamicMessage) -> fmt::Result {
+    let descriptor = message.descriptor();
+    // The default of an enum has a meaning, such as the permission to read.
+    let is_set = |it: &FieldDescriptor| message.has_field(it) || it.kind().as_enum().is_some();
+    let mut logged: Vec<_> = (descriptor.fields().filter(is_set).filter(is_logged)).collect();
+    logged.sort_by(|a, b| a.name().cmp(b.name()));
+    text.push('{');
+    for (position, field) in logged.iter().enumerate() {
+        let comma = if position == 0 { "" } else { "," };
+        write!(text, "{comma}\"{}\":", field.name())?;
+        write_value(text, field, &message.get_field(field))?;
+    }
+    text.write_char('}')
+}
+
+fn write_value(text: &mut String, field: &FieldDescriptor, value: &Value) -> fmt::Result {
+    match value {
+        Value::Message(message) => write_message(text, message),
+        Value::List(items) => {
+            text.push('[');
+            for (position, item) in items.iter().enumerate() {
+                text.extend((position > 0).then_some(','));
+                write_value(text, field, item)?;
+            }
+            text.write_char(']')
+        }
+        Value::Bytes(bytes) => {
+            text.push('"');
+            for byte in bytes.escape_ascii() {
+                if matches!(byte, b'"' | b'\\') {
+                    text.push('\\');
+                }
+                text.push(byte.into());
+            }
+            text.write_char('"')
+        }
+        Value::String(name) => write!(text, "{}", json!(name)),
+        Value::EnumNumber(number) => {
+            match field.kind().as_enum().and_then(|it| it.get_value(*number)) {
+                Some(value) => write!(text, "\"{}\"", value.name()),
+                None => write!(text, "{number}"),
+            }
+        }
+        Value::Bool(flag) => write!(text, "{flag}"),
+        // As in the gateway, 64-bit numbers are strings.
+        Value::I64(number) => write!(text, "\"{number}\""),
+        Value::U64(number) => write!(text, "\"{number}\""),
+        Value::I32(_) | Value::U32(_) | Value::F32(_) | Value::F64(_) | Value::Map(_) => {
+            text.write_str("null")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::proto::request_op::Request;
+    use crate::proto::{self as pb, DESCRIPTORS};
+
+    fn descriptor() -> MessageDescriptor {
+        let pool = prost_reflect::DescriptorPool::decode(DESCRIPTORS).unwrap();
+        pool.get_message_by_name("etcdserverpb.TxnRequest").unwrap()
+    }
+
+    fn txn(requests: impl IntoIterator<Item = Option<Request>>) -> pb::TxnRequest {
+        let operation = |request| pb::RequestOp { request };
+        pb::TxnRequest {
+            compare: vec![pb::Compare::default()],
+            success: Vec::new(),
+            failure: requests.into_iter().map(operation).collect(),
+        }
+    }
+
+    fn put(key: Vec<u8>) -> Option<Request> {
+        Some(Request::RequestPut(pb::PutRequest {
+            key: key.into(),
+            value: vec![b'v'; 1000].into(),
+            ..Default::default()
+        }))
+    }
+
+    fn nested(depth: usize, request: Option<Request>) -> pb::TxnRequest {
+        (0..depth).fold(txn([request]), |it, _| txn([Some(Request::RequestTxn(it))]))
+    }
+
+    #[test]
+    fn a_short_excerpt_is_complete_and_escapes_every_byte() {
+        let key: Vec<u8> = (0..=255).collect();
+        let request = txn([put(key.clone())]).encode_to_vec();
+        let key = key.escape_ascii().to_string();
+        let expected = json!({"failure": [{"request_put": {"key": key}}]}).to_string();
+        assert_eq!(excerpt(descriptor(), &request).unwrap(), expected);
+        assert_eq!(complete(descriptor(), request.into()).unwrap(), expected);
+    }
+
+    #[test]
+    fn an_excerpt_is_small_whatever_the_request() {
+        for request in [
+            txn([put(vec![0xff; 100_000])]),
+            txn(vec![put(vec![0xff; 200]); 1000]),
+            txn(vec![None; 100_000]),
+            nested(200, put(vec![0])),
+        ] {
+            let request = request.encode_to_vec();
+            let text = excerpt(descriptor(), &request).unwrap();
+            assert!(text.len() < 2000, "{text}");
+            let fields: serde_json::Value = serde_json::from_str(&text).unwrap();
+            assert_eq!(fields["request_bytes"], request.len());
+        }
+    }
+
+    #[test]
+    fn writes_are_found_at_every_level() {
+        let range = Some(Request::RequestRange(pb::RangeRequest::default()));
+        let delete = Request::RequestDeleteRange(pb::DeleteRangeRequest::default());
+        for depth in [0, 1, 40] {
+            for (request, expected) in [
+                (None, false),
+                (range.clone(), false),
+                (put(vec![0]), true),
+                (Some(delete.clone()), true),
+            ] {
+                assert_eq!(has_write(&nested(depth, request).encode_to_vec()), expected);
+            }
+        }
+        assert!(has_write(&[0xff; 3]));
+    }
+}
