@@ -18,7 +18,7 @@ const FALLBACK_BYTES: u64 = 1 << 30;
 /// Parses `--client-memory-bytes`.
 pub(super) fn client_bytes(text: &str) -> Result<usize, String> {
     let bytes = match values::bytes(text)? {
-        0 => default_bytes(|path| fs::read_to_string(path).ok()),
+        0 => default_bytes(physical_bytes(), |path| fs::read_to_string(path).ok()),
         1..BYTES_MIN => return Err("expected at least 16MiB, or 0 for the default".to_owned()),
         bytes => bytes,
     };
@@ -28,9 +28,23 @@ pub(super) fn client_bytes(text: &str) -> Result<usize, String> {
         .min(usize::MAX / 4))
 }
 
+/// The machine's memory from a system call, which also works where systemd hides `/proc/meminfo`.
+#[cfg(target_os = "linux")]
+fn physical_bytes() -> Option<u64> {
+    let machine = rustix::system::sysinfo();
+    let bytes = u128::from(machine.totalram) * u128::from(machine.mem_unit);
+    u64::try_from(bytes).ok().filter(|&bytes| bytes > 0)
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn physical_bytes() -> Option<u64> {
+    None
+}
+
 /// A quarter of the memory that this process may use.
-fn default_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
-    let mut limits = Vec::new();
+fn default_bytes(physical: Option<u64>, read: impl Fn(&Path) -> Option<String>) -> u64 {
+    let mut limits = Vec::from_iter(physical);
+    // Some containers replace this file to show their own limit.
     let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
     let kibibytes = meminfo.lines().find_map(|line| {
         let size = line.strip_prefix("MemTotal:")?.split_whitespace().next()?;
@@ -66,7 +80,7 @@ mod tests {
 
     fn default_mebibytes(files: &[(&str, &str)]) -> u64 {
         let find = |path: &Path| files.iter().find(|file| Path::new(file.0) == path);
-        default_bytes(|path| find(path).map(|file| file.1.to_owned())) >> 20
+        default_bytes(None, |path| find(path).map(|file| file.1.to_owned())) >> 20
     }
 
     #[test]
@@ -86,6 +100,13 @@ mod tests {
             ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1000\n"),
         ];
         assert_eq!(default_mebibytes(&v1), 64);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_size_of_the_machine_is_known_without_any_file() {
+        assert!(physical_bytes().is_some_and(|bytes| bytes > 64 << 20));
+        assert_eq!(default_bytes(Some(2 << 30), |_| None), 512 << 20);
     }
 
     #[test]
