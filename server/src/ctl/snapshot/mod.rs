@@ -3,6 +3,7 @@
 pub(crate) mod convert;
 pub(crate) mod download;
 pub(crate) mod input;
+mod ownership;
 pub(crate) mod restore;
 mod save;
 mod stdin;

@@ -13,6 +13,7 @@ use quorate_runtime::RestoreOptions;
 use serde_json::json;
 
 use super::input::Input;
+use super::ownership::Owner;
 use super::stdin;
 use super::summary::Summary;
 use crate::backup::location::ReadOptions;
@@ -110,8 +111,10 @@ impl Restore {
         restore.checksum = checksum;
         let records =
             output::count_progress("Restoring", Some(header.keys)).wrap_iter(contents.records);
+        let owner = Owner::before_restore(&data_dir)?;
         quorate_runtime::restore(&data_dir, restore, records)
             .map_err(|error| Error::new(format!("cannot restore {}: {error}", source.display())))?;
+        owner.map(Owner::take_over).transpose()?;
 
         let (keys, data_dir) = (header.keys, data_dir.to_string_lossy());
         if options.is_json() {

@@ -1,0 +1,92 @@
+//! Gives a data directory that root has restored to the user who will run the server.
+//!
+//! systemd corrects the owner of a state directory's contents only if the directory itself has the
+//! wrong owner. Files of root in the service's own directory therefore stay unreadable.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::path::{self, Path, PathBuf};
+
+use rustix::fs::{Dir, Mode, OFlags, openat};
+
+use crate::atomic_file::in_file;
+use crate::error::{Error, Result};
+use crate::output::errln;
+
+/// The data directory if it existed before the restore, or else its nearest parent that did.
+pub(crate) struct Owner {
+    /// Held open, because its owner could replace a path below it with a link at any time.
+    directory: File,
+    uid: u32,
+    gid: u32,
+    data_dir: PathBuf,
+    /// The first missing directory on the way to the data directory.
+    created: Option<PathBuf>,
+}
+
+impl Owner {
+    /// Returns `None` unless this process is root's and the directory is another user's.
+    pub(crate) fn before_restore(data_dir: &Path) -> Result<Option<Self>> {
+        if !rustix::process::geteuid().is_root() {
+            return Ok(None);
+        }
+        let data_dir = path::absolute(data_dir)?;
+        let Some(existing) = data_dir.ancestors().find(|it| it.is_dir()) else {
+            return Ok(None);
+        };
+        let directory = File::open(existing).map_err(in_file(existing))?;
+        let metadata = directory.metadata().map_err(in_file(existing))?;
+        let created = data_dir.iter().nth(existing.iter().count());
+        Ok((metadata.uid() != 0).then_some(Self {
+            directory,
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+            created: created.map(PathBuf::from),
+            data_dir,
+        }))
+    }
+
+    /// Changes the owner of what the restore has created.
+    pub(crate) fn take_over(self) -> Result<()> {
+        let (uid, gid, path) = (self.uid, self.gid, self.data_dir.display());
+        let result = match &self.created {
+            Some(name) => self.change(&self.directory, name.as_os_str()),
+            None => self.change_entries(&self.directory),
+        };
+        result.map_err(|error| {
+            Error::new(format!(
+                "the data is restored, but its owner cannot be changed: {error}; run \
+                 `chown -R {uid}:{gid}` on {path} before starting the server"
+            ))
+        })?;
+        errln!("The restored files belong to user {uid}, who owns the enclosing directory");
+        Ok(())
+    }
+
+    fn change_entries(&self, directory: &File) -> io::Result<()> {
+        for entry in Dir::read_from(directory)? {
+            let entry = entry?;
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if ![".", "..", "lost+found"].map(OsStr::new).contains(&name) {
+                self.change(directory, name)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Follows no link of either kind, so the owner cannot obtain another file of root.
+    fn change(&self, parent: &File, name: &OsStr) -> io::Result<()> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = File::from(openat(parent, name, flags, Mode::empty())?);
+        let metadata = file.metadata()?;
+        if metadata.is_dir() {
+            self.change_entries(&file)?;
+        } else if metadata.nlink() > 1 {
+            return Err(io::Error::other(format!("{name:?} has several hard links")));
+        }
+        fchown(&file, Some(self.uid), Some(self.gid))
+    }
+}
