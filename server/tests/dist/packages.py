@@ -2,7 +2,9 @@
 """Runs the tarball in a minimal root file system, and the Debian package in a throwaway one."""
 
 import argparse
+import functools
 import json
+import os
 import re
 import shutil
 import signal
@@ -14,6 +16,8 @@ from sandbox import Container, Host, artifact, start_dns  # isort: skip
 from cluster import Process, equal, eventually, new_directory, run, run_cases
 
 BYTES_MAX = 30_000_000
+# From the range in which systemd allocates users.
+SERVICE_USER = 61234
 
 
 def is_healthy(address):
@@ -104,14 +108,29 @@ class System:
         self.run("dpkg", "--force-confold", "--no-triggers", *arguments)
         return (self.root / "run/calls").read_text()
 
-    def start_service(self):
-        """Runs the unit's command with its environment."""
+    def start_service(self, *flags):
+        """Runs the unit's command with its environment, its kind of user and its view of /proc."""
         unit = (self.root / "lib/systemd/system/quorate.service").read_text()
         settings = dict(re.findall(r"(?m)^(\w+)=(.*)", unit.replace("%S", "/var/lib")))
         defaults = (self.root / settings["EnvironmentFile"].lstrip("-/")).read_text()
         variables = [settings["Environment"], *re.findall(r"(?m)^\w+=.*", defaults)]
-        service = Process("chroot", self.root, "env", "-i", *variables, settings["ExecStart"])
-        eventually("the service", lambda: is_healthy("127.0.0.1"))
+        state = self.root / "var/lib" / settings["StateDirectory"]
+        state.mkdir(0o700, exist_ok=True)
+        # systemd looks no further than the directory's own owner.
+        if state.stat().st_uid != SERVICE_USER:
+            run("chown", "-R", f"{SERVICE_USER}:{SERVICE_USER}", state)
+        mount = f'mount -t proc -o subset={settings["ProcSubset"]} proc "$0/proc"; exec "$@"'
+        service = Process(
+            *("unshare", "--mount", "sh", "-ec", mount, self.root),
+            *("chroot", f"--userspec={SERVICE_USER}:{SERVICE_USER}", self.root),
+            *("env", "-i", *variables, settings["ExecStart"], *flags),
+        )
+
+        def is_serving():
+            assert service.child.poll() is None, service.output()
+            return is_healthy("127.0.0.1")
+
+        eventually("the service", is_serving)
         return service
 
     def start_backup(self):
@@ -131,8 +150,13 @@ class System:
         return self.run("/usr/bin/quoratectl", endpoint, "--total-timeout=60s", *arguments)
 
 
+@functools.cache
+def shared_system():
+    return System()
+
+
 def debian_package_keeps_data(artifacts):
-    system, package = System(), artifact(artifacts, "*.deb")
+    system, package = shared_system(), artifact(artifacts, "*.deb")
     shutil.copy(package, system.root / "run/new.deb")
     tree = new_directory() / "tree"
     run("dpkg-deb", "--raw-extract", package, tree)
@@ -161,12 +185,44 @@ def debian_package_keeps_data(artifacts):
         system.client("backup", "verify", "--from=/var/lib/quorate-backup")
 
 
+def service_finds_the_memory_size(_):
+    with shared_system().start_service():
+        with urllib.request.urlopen("http://127.0.0.1:2379/metrics", timeout=10) as response:
+            metrics = response.read().decode()
+        limit = re.search(r"(?m)^quorate_client_memory_limit_bytes (\d+)", metrics)[1]
+    # The throwaway root has no cgroup files, so only the machine's size counts.
+    total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    equal(int(limit), min(total // 4, 4 << 30))
+
+
+def service_opens_what_root_has_restored(_):
+    system = shared_system()
+    with system.start_service():
+        system.client("snapshot", "save", "/run/backup")
+    for directory in "/var/lib/quorate", "/var/lib/quorate/new/data":
+        system.run("find", "/var/lib/quorate", "-mindepth", "1", "-delete")
+        system.client("snapshot", "restore", "/run/backup", "--data-dir", directory)
+        with system.start_service(f"--data-dir={directory}"):
+            equal(system.client("get", "/key"), "value\n")
+
+
+def lintian_finds_no_error(artifacts):
+    run("lintian", "--allow-root", "--fail-on=error,warning", artifact(artifacts, "*.deb"))
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("artifacts", help="the output of server/dist/build")
     parser.add_argument("--optimized", action="store_true", help="also check the sizes")
     arguments = parser.parse_args()
-    cases = [checksums_cover_all_artifacts, tarball_needs_only_glibc, debian_package_keeps_data]
+    cases = [
+        checksums_cover_all_artifacts,
+        tarball_needs_only_glibc,
+        debian_package_keeps_data,
+        service_finds_the_memory_size,
+        service_opens_what_root_has_restored,
+        lintian_finds_no_error,
+    ]
     run_cases("packages", cases + [artifacts_are_small] * arguments.optimized, arguments.artifacts)
 
 
