@@ -5,6 +5,7 @@
 need_dist_tools() {
     need dpkg-shlibdeps dpkg-dev
     need umoci umoci
+    need lintian lintian
     need groff groff-base
     need systemd-analyze systemd
     need ip iproute2
@@ -37,7 +38,7 @@ gate_dist() {
     local PATH=$PATH
     need_dist_tools
     server/dist/build --binaries "$(dirname "${quorate:?}")" --output "${scratch:?}/dist"
-    test_artifacts "$scratch/dist" packages kubeadm 'chart --short'
+    test_artifacts "$scratch/dist" packages kubeadm 'chart --short' 'chart_upgrade --short'
 }
 
 # Not run by default: all cases, on the optimized artifacts. It leaves them in target/dist.
@@ -46,5 +47,5 @@ gate_dist_full() {
     need_dist_tools
     rm -rf target/dist
     server/dist/build
-    test_artifacts target/dist 'packages --optimized' kubeadm chart
+    test_artifacts target/dist 'packages --optimized' kubeadm chart chart_upgrade
 }

@@ -68,3 +68,5 @@ pub mod version;
 
 #[doc(hidden)]
 pub use compat::*;
+#[doc(hidden)]
+pub use statefulset::rollout;

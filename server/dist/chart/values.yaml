@@ -1,5 +1,10 @@
 # The manual page for this chart is docs/helm.md.
 
+# These replace "quorate" in the name RELEASE-quorate, or the whole name. Changing either in an
+# existing release starts a new, empty cluster.
+nameOverride: ""
+fullnameOverride: ""
+
 # Members. Change it at any time; 0 pauses the cluster.
 replicas: 3
 
@@ -7,6 +12,8 @@ image:
   repository: localhost/quorate
   # Defaults to the chart's appVersion.
   tag: ""
+  # Such as sha256:0123…. It takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -14,6 +21,12 @@ image:
 flags:
   # Fits the default persistence.size.
   quota-backend-bytes: 2147483648
+
+# Added to the members' pods, in the form of Kubernetes' env, envFrom, volumes and volumeMounts.
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
 
 # Also serve HTTP/3 on the client port. Needs client TLS.
 http3: false
@@ -30,6 +43,9 @@ tls:
     secretName: ""
     # Whether clients need a certificate from the same CA. Its common name is their user name.
     requireCertificate: true
+    # Admit only client certificates with this DNS name, for a CA that also signs for others. The
+    # chart adds it to the certificates that it requests. Use a name that no server has.
+    allowedHostname: ""
     # Further host names for the server certificate.
     extraDnsNames: []
   peer:
@@ -110,6 +126,15 @@ tolerations: []
 priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
+
+# A pod that replaces the members after an upgrade, and stops none while another is down.
+rollout:
+  # If false, Kubernetes replaces them, which costs the quorum if a member is already down.
+  enabled: true
+  # Defaults to the members' image.
+  image: ""
+  # Defaults to requests of 10m and 32Mi, and limits of 200m and 128Mi.
+  resources: {}
 
 # How long a restarted member must be ready before a rolling update continues.
 minReadySeconds: 5

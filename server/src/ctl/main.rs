@@ -30,6 +30,7 @@ mod policy;
 mod purge;
 mod request;
 mod role_ranges;
+mod rollout;
 mod select;
 mod signals;
 mod snapshot;
@@ -120,6 +121,9 @@ enum Command {
     Bench(bench::Bench),
     /// Run a local cluster for development
     Dev(dev::Dev),
+    /// Carry out the rolling updates of the Helm chart's StatefulSet
+    #[command(hide = true)]
+    Rollout(rollout::Rollout),
     /// Print a shell completion script
     Completion { shell: clap_complete::Shell },
 }
@@ -178,6 +182,7 @@ impl Command {
             Self::Import(command) => command.run(options).await,
             Self::Bench(command) => command.run(options).await,
             Self::Dev(command) => command.run(options).await,
+            Self::Rollout(command) => command.run().await,
             Self::Completion { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut help::command(), program_name(), &mut script);

@@ -8,6 +8,7 @@
 
 mod plan;
 mod requests;
+pub mod rollout;
 mod volume;
 
 use std::collections::BTreeMap;

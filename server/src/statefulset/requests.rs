@@ -1,12 +1,13 @@
-//! Read-only requests to the Kubernetes API and to the other pods.
+//! Requests to the Kubernetes API and to the other pods.
 
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{env, fs};
 
-use http::Request;
-use http::header::AUTHORIZATION;
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited};
 use quorate_runtime::tls::Source;
 use serde::Deserialize;
@@ -58,27 +59,60 @@ impl JsonClient {
         url: &str,
         token: Option<&str>,
     ) -> Result<T, String> {
-        let mut request = Request::get(url);
+        let (status, body) = self.send(Method::GET, url, token, &Value::Null).await?;
+        parse(status, &body).map_err(|error| format!("GET {url}: {error}"))
+    }
+
+    /// Whether a GET gets a successful response.
+    pub(super) async fn succeeds(&self, url: &str) -> bool {
+        let response = self.send(Method::GET, url, None, &Value::Null).await;
+        response.is_ok_and(|(status, _)| status.is_success())
+    }
+
+    /// A null `body` is not sent.
+    async fn send(
+        &self,
+        method: Method,
+        url: &str,
+        token: Option<&str>,
+        body: &Value,
+    ) -> Result<(StatusCode, Bytes), String> {
+        let mut request = Request::builder().method(&method).uri(url);
         if let Some(token) = token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
+        let request = if body.is_null() {
+            request.body(Full::default())
+        } else {
+            let kind = if method == Method::PATCH {
+                "application/merge-patch+json"
+            } else {
+                "application/json"
+            };
+            let request = request.header(CONTENT_TYPE, kind);
+            request.body(Full::from(body.to_string()))
+        };
         let exchange = async {
-            let request = request.body(Full::default()).map_err(|e| causes(&e))?;
+            let request = request.map_err(|e| causes(&e))?;
             let response = self.client()?.request(request).await;
             let (head, body) = response.map_err(|e| causes(&e))?.into_parts();
             let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| causes(&*error))?.to_bytes();
-            if !head.status.is_success() {
-                let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-                let message = body["message"].as_str().unwrap_or_default();
-                return Err(format!("{} {message}", head.status));
-            }
-            serde_json::from_slice(&body).map_err(|error| error.to_string())
+            let body = body.map_err(|error| causes(&*error))?;
+            Ok((head.status, body.to_bytes()))
         };
         let result = timeout(TIMEOUT, exchange).await;
         let result = result.unwrap_or_else(|_| Err(format!("timed out after {TIMEOUT:?}")));
-        result.map_err(|error| format!("GET {url}: {error}"))
+        result.map_err(|error| format!("{method} {url}: {error}"))
     }
+}
+
+fn parse<T: DeserializeOwned>(status: StatusCode, body: &[u8]) -> Result<T, String> {
+    if !status.is_success() {
+        let body: Value = serde_json::from_slice(body).unwrap_or_default();
+        let message = body["message"].as_str().unwrap_or_default();
+        return Err(format!("{status} {message}"));
+    }
+    serde_json::from_slice(body).map_err(|error| error.to_string())
 }
 
 /// The `scale` subresource of a StatefulSet. Both fields are required, so that another document
@@ -146,12 +180,32 @@ impl Kubernetes {
         Ok(names.find(is_surplus).map(str::to_owned))
     }
 
+    /// Returns the resulting object, or `None` if the resource does not exist.
+    pub(super) async fn request(
+        &self,
+        method: Method,
+        api: &str,
+        resource: &str,
+        body: Value,
+    ) -> Result<Option<Value>, String> {
+        let (url, token) = self.url_and_token(api, resource)?;
+        let response = self.client.send(method.clone(), &url, Some(&token), &body);
+        match response.await? {
+            (StatusCode::NOT_FOUND, _) => Ok(None),
+            (status, body) => parse(status, &body).map_err(|it| format!("{method} {url}: {it}")),
+        }
+    }
+
     async fn get<T: DeserializeOwned>(&self, api: &str, resource: &str) -> Result<T, String> {
+        let (url, token) = self.url_and_token(api, resource)?;
+        self.client.get(&url, Some(&token)).await
+    }
+
+    fn url_and_token(&self, api: &str, resource: &str) -> Result<(String, String), String> {
         let (origin, namespace) = (&self.origin, &self.namespace);
         let url = format!("{origin}/{api}/namespaces/{namespace}/{resource}");
         // The kubelet rotates the token.
-        let token = service_account("token")?;
-        self.client.get(&url, Some(&token)).await
+        Ok((url, service_account("token")?))
     }
 }
 

@@ -6,6 +6,7 @@ import http.client
 import itertools
 import json
 import random
+import re
 import shutil
 import socket
 import ssl
@@ -32,18 +33,20 @@ class Release:
         self.api, self.held = self.kubernetes.api, self.kubernetes.held
         self.acknowledged, self.tls = set(), None
 
-    def helm(self, *values, **options):
+    def helm(self, *values, chart=None, flags=(), **options):
         values = ["minReadySeconds=0", "flags.enable-v2=false", *values]
-        command = ["upgrade", "--install", "--reuse-values", "quorate", self.chart]
+        command = ["upgrade", "--install", "--reuse-values", "quorate", chart or self.chart]
         # Some cases scale through the API, which then owns that field.
-        command.append("--force-conflicts")
-        return self.kubernetes.helm(*command, *(f"--set={it}" for it in values), **options)
+        command += ["--force-conflicts", *flags, *(f"--set={it}" for it in values)]
+        return self.kubernetes.helm(*command, **options)
 
     def pod(self, ordinal):
         return self.kubernetes.pods.get(f"quorate-{ordinal}")
 
-    def pods(self):
-        return [pod for pod in list(self.kubernetes.pods.values()) if not pod.is_gone]
+    def pods(self, suffix=r"\d+"):
+        """The members' pods, or those with another suffix."""
+        pods = [pod for pod in list(self.kubernetes.pods.values()) if not pod.is_gone]
+        return [pod for pod in pods if re.fullmatch(f"quorate-{suffix}", pod.name)]
 
     def wait(self, what, probe):
         def checked():
@@ -77,6 +80,11 @@ class Release:
             raise OSError(error) from error
         finally:
             connection.close()
+
+    def start_writers(self):
+        self.connect()
+        for writer in "ab":
+            self.kubernetes.spawn(lambda writer=writer: self.write_forever(writer))
 
     def write_forever(self, writer):
         for number in itertools.count():
@@ -122,7 +130,7 @@ class Release:
 
     def pause(self):
         self.helm("replicas=0")
-        self.wait("all pods to stop", lambda: not self.pods())
+        self.wait("all pods to stop", lambda: not self.pods(".*"))
 
     def delete_pods(self, *ordinals):
         pods = [self.pod(ordinal) for ordinal in ordinals]
@@ -159,9 +167,7 @@ def kept(before, after):
 
 def install(release):
     release.helm()
-    release.connect()
-    for writer in "ab":
-        release.kubernetes.spawn(lambda writer=writer: release.write_forever(writer))
+    release.start_writers()
     release.settle(3)
     assert "quorate-2" in release.pod(0).execute("quoratectl", "status")
 
@@ -265,11 +271,58 @@ def optional_resources_are_accepted(release):
     helm("uninstall", "other")
 
 
+def two_clusters_in_a_parent_chart(release):
+    parent = new_directory()
+    (parent / "charts").mkdir()
+    shutil.copy(release.chart, parent / "charts")
+    dependencies = [
+        {"name": "quorate", "version": "*", "alias": alias, "condition": f"{alias}.enabled"}
+        for alias in ("one", "two", "off")
+    ]
+    chart = {"apiVersion": "v2", "name": "app", "version": "1.0.0", "dependencies": dependencies}
+    digest = "sha256:" + "0" * 64
+    mount = {"name": "logs", "mountPath": "/logs"}
+    common = {
+        "enabled": True,
+        "replicas": 0,
+        "image": {"tag": "t", "digest": digest},
+        "podAnnotations": {"port": 2381, "large": 12345678, "scrape": True},
+        "podLabels": {"tier": 1},
+        "service": {"annotations": {"timeout": 60}},
+        "extraEnv": [{"name": "COUNT", "value": 0}],
+        "extraEnvFrom": [{"secretRef": {"name": "more"}}],
+        "extraVolumes": [{"name": "logs", "emptyDir": {}}],
+        "extraVolumeMounts": [mount],
+    }
+    values = {
+        "global": {"any": 1},
+        "one": common | {"nameOverride": "etcd"},
+        "two": common | {"fullnameOverride": "store"},
+        "off": {"enabled": False},
+    }
+    (parent / "Chart.yaml").write_text(json.dumps(chart))
+    (parent / "values.yaml").write_text(json.dumps(values))
+    release.kubernetes.helm("install", "app", parent)
+    selector = "app.kubernetes.io/instance=app"
+    sets = release.api.call("GET", SET.removesuffix("/quorate"), labelSelector=selector)["items"]
+    equal([it["metadata"]["name"] for it in sets], ["app-etcd", "store"])
+    assert sets[0]["spec"]["selector"] != sets[1]["spec"]["selector"]
+    pod = sets[0]["spec"]["template"]
+    equal(pod["metadata"]["annotations"], {"port": "2381", "large": "12345678", "scrape": "true"})
+    [container] = pod["spec"]["containers"]
+    equal(container["image"], f"localhost/quorate:t@{digest}")
+    equal(container["env"][-1], {"name": "COUNT", "value": "0"})
+    equal((container["envFrom"], container["volumeMounts"][-1]), (common["extraEnvFrom"], mount))
+    release.kubernetes.helm("uninstall", "app")
+
+
 def bad_values_are_refused(release):
     for value, error in [
         ("tls.peer.source=none", "peer URLs cannot change"),
         ("tls.client.source=existing", "needs a secretName"),
         ("backup.enabled=true,backup.to=/tmp", "backup.to must be"),
+        ("tls.client.allowedHostname=a,tls.client.requireCertificate=false", "needs client cert"),
+        ("image.digest=latest", "does not match pattern"),
         ("replica=5", "'replica' not allowed"),
     ]:
         refused = release.helm(value, succeeds=False)
@@ -419,6 +472,7 @@ SHORT = [
     restart_two_pods_at_once,
     back_up_continuously,
     optional_resources_are_accepted,
+    two_clusters_in_a_parent_chart,
     bad_values_are_refused,
 ]
 LONG = [
@@ -435,27 +489,31 @@ LONG = [
 ]
 
 
+def run_in_order(label, cases, release, logs):
+    """Each case continues where the last one ended, so the first failure ends the test."""
+    try:
+        for case in cases:
+            run_cases(label, [case], release)
+    except SystemExit:
+        for name, pod in sorted(release.kubernetes.pods.items()):
+            print(f"--- {name}", *pod.output().splitlines()[-15:], sep="\n", file=sys.stderr)
+        raise
+    finally:
+        for pod in release.kubernetes.all_pods if logs else ():
+            for line in pod.output().splitlines():
+                print(pod.name, line, file=logs)
+    assert not release.kubernetes.errors, release.kubernetes.errors[0]
+    print(f"{label}: {len(release.acknowledged)} acknowledged writes in the last cluster")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("artifacts", help="the output of server/dist/build")
     parser.add_argument("--short", action="store_true", help="leave out the slow cases")
     parser.add_argument("--logs", type=argparse.FileType("w"), help="a file for all pods' logs")
     arguments = parser.parse_args()
-    release = Release(arguments.artifacts)
-    try:
-        # Each case continues where the last one ended, so the first failure ends the test.
-        for case in SHORT if arguments.short else SHORT + LONG:
-            run_cases("chart", [case], release)
-    except SystemExit:
-        for name, pod in sorted(release.kubernetes.pods.items()):
-            print(f"--- {name}", *pod.output().splitlines()[-15:], sep="\n", file=sys.stderr)
-        raise
-    finally:
-        for pod in release.kubernetes.all_pods if arguments.logs else ():
-            for line in pod.output().splitlines():
-                print(pod.name, line, file=arguments.logs)
-    assert not release.kubernetes.errors, release.kubernetes.errors[0]
-    print(f"chart: {len(release.acknowledged)} acknowledged writes in the last cluster")
+    cases = SHORT if arguments.short else SHORT + LONG
+    run_in_order("chart", cases, Release(arguments.artifacts), arguments.logs)
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import signal
+import socket
 import threading
 import time
 import traceback
@@ -24,7 +25,10 @@ from cluster import Cluster, Process, eventually, new_directory, run
 NAMESPACE = "test"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
 API_ADDRESS = "10.96.0.1"
-CONTROLLERS = "statefulset,serviceaccount,root-ca-cert-publisher,endpointslice,disruption"
+CONTROLLERS = (
+    "statefulset,deployment,replicaset,serviceaccount,root-ca-cert-publisher,endpointslice,"
+    "disruption"
+)
 # Changes to pods and the results of probes are noticed this often, in seconds.
 TICK = 0.25
 
@@ -34,7 +38,7 @@ class Kubernetes:
         self.image, self.pods, self.volumes, self.errors = image, {}, {}, []
         # The names of pods that are not started, as if their node were down.
         self.held = set()
-        self.all_pods = []
+        self.all_pods, self.old_image = [], None
         ip(f"address add {API_ADDRESS}/32 dev lo")
         self.api = ApiServer(
             Cluster(image.server, 1),
@@ -92,7 +96,10 @@ class Kubernetes:
                     pod = self.pods[name] = Pod(self, resource)
                     self.all_pods.append(pod)
                     self.spawn(pod.live)
-                pod.is_deleted = "deletionTimestamp" in resource["metadata"]
+                if "deletionTimestamp" in resource["metadata"] and not pod.is_deleted:
+                    others = [it for it in self.pods.values() if it.owner == pod.owner]
+                    pod.was_needed = pod.is_ready and not all(it.is_ready for it in others)
+                    pod.is_deleted = True
             time.sleep(TICK)
 
     def volume(self, claim):
@@ -111,7 +118,11 @@ class Pod:
         self.name, self.uid = name_of(resource), resource["metadata"]["uid"]
         self.path, self.spec = f"{CORE}/pods/{self.name}", resource["spec"]
         [self.definition] = self.spec["containers"]
-        self.process, self.host = None, None
+        self.labels = resource["metadata"]["labels"]
+        self.owner = resource["metadata"]["ownerReferences"][0]["uid"]
+        self.process, self.host, self.published = None, None, None
+        # Whether it was ready when it was deleted, while another pod of its owner was not.
+        self.was_needed = False
         self.is_ready = self.is_deleted = self.is_gone = False
 
     def live(self):
@@ -128,8 +139,8 @@ class Pod:
         self.api.status("DELETE", self.path, options)
 
     def create(self):
-        image, security = self.kubernetes.image, self.spec["securityContext"]
-        assert self.definition["image"] == image.name, self.definition["image"]
+        images = {it.name: it for it in (self.kubernetes.image, self.kubernetes.old_image) if it}
+        image, security = images[self.definition["image"]], self.spec["securityContext"]
         self.host = Host()
         self.enforce_policies()
         environment = {
@@ -142,13 +153,13 @@ class Pod:
                 r"\$\$|\$\((\w+)\)", lambda it: environment[it[1]] if it[1] else "$", text
             )
 
-        for variable in self.definition["env"]:
+        for variable in self.definition.get("env", []):
             field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
             value = {"metadata.name": self.name}[field] if field else expand(variable["value"])
             environment[variable["name"]] = value
         volumes = {volume["name"]: self.provide(volume) for volume in self.spec["volumes"]}
         mounts = {it["mountPath"]: volumes[it["name"]] for it in self.definition["volumeMounts"]}
-        self.data = mounts["/data"]
+        self.data = mounts.get("/data")
         user = "{runAsUser}:{runAsGroup}".format(**security)
         self.container = Container(
             self.host, image.rootfs, image.environment | environment, mounts, user
@@ -184,6 +195,9 @@ class Pod:
     def enforce_policies(self):
         path = f"/apis/networking.k8s.io/v1/namespaces/{NAMESPACE}/networkpolicies"
         [policy] = self.api.call("GET", path)["items"]
+        is_selected = policy["spec"]["podSelector"]["matchLabels"].items() <= self.labels.items()
+        if not is_selected:
+            return
         ports = [port for rule in policy["spec"]["ingress"] for port in rule["ports"]]
         rules = [
             "type filter hook input priority 0; policy drop",
@@ -200,20 +214,24 @@ class Pod:
             if self.process.child.poll() is not None and self.name not in self.kubernetes.held:
                 self.process.start()
             assert self.probe("livenessProbe") in (200, None), f"{self.name} is not live"
-            if self.is_ready != (self.probe("readinessProbe") == 200):
-                self.is_ready = not self.is_ready
-                self.publish()
+            self.is_ready = self.probe("readinessProbe") == 200
+            self.publish()
         self.is_ready = False
         self.process.child.send_signal(signal.SIGTERM)
         self.process.child.wait(self.spec["terminationGracePeriodSeconds"])
 
     def probe(self, kind):
         """Returns the status, or None without a response."""
-        probe = self.definition[kind]
+        if not (probe := self.definition.get(kind)):
+            return None
         ports = {port["name"]: port["containerPort"] for port in self.definition["ports"]}
-        target = probe["httpGet"]
-        url = f"http://{self.host.address}:{ports[target['port']]}{target['path']}"
+        target = probe.get("httpGet") or probe["tcpSocket"]
+        address = self.host.address, ports[target["port"]]
         try:
+            if "tcpSocket" in probe:
+                socket.create_connection(address, probe["timeoutSeconds"]).close()
+                return 200
+            url = "http://{}:{}{}".format(*address, target["path"])
             with urllib.request.urlopen(url, timeout=probe["timeoutSeconds"]) as response:
                 return response.status
         except urllib.error.HTTPError as response:
@@ -222,6 +240,12 @@ class Pod:
             return None
 
     def publish(self):
+        state = "running" if self.process.child.poll() is None else "waiting"
+        if self.published == (state, self.is_ready):
+            return
+        self.published = state, self.is_ready
+        container = {key: self.definition[key] for key in ("name", "image")}
+        container |= {"ready": self.is_ready, "state": {state: {}}}
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         condition = {"type": "Ready", "status": str(self.is_ready), "lastTransitionTime": now}
         status = {
@@ -230,6 +254,7 @@ class Pod:
             "podIP": self.host.address,
             "podIPs": [{"ip": self.host.address}],
             "conditions": [condition],
+            "containerStatuses": [container],
         }
         self.api.call("PATCH", f"{self.path}/status", {"status": status})
 

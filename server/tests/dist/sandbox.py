@@ -4,6 +4,7 @@ Importing this module restarts the test in its own network, mount and PID namesp
 cannot reach or change the machine's own services. It also makes the helpers in ../v3 importable.
 """
 
+import copy
 import importlib
 import itertools
 import json
@@ -110,6 +111,15 @@ class Image:
         self.environment = dict(variable.split("=", 1) for variable in process["env"])
         self.user = "{uid}:{gid}".format(**process["user"])
         self.server = self.rootfs / "usr/local/bin/quorate"
+
+    def with_binaries(self, directory, tag):
+        """A copy with other programs."""
+        other = copy.copy(self)
+        other.name, other.rootfs = f"{self.name.split(':')[0]}:{tag}", new_directory() / "rootfs"
+        run("cp", "--archive", "--link", self.rootfs, other.rootfs)
+        for program in "quorate", "quoratectl":
+            run("install", Path(directory, program), other.rootfs / "usr/local/bin")
+        return other
 
 
 def start_dns(plugin):

@@ -1,17 +1,79 @@
+{{/*
+`helm upgrade --reuse-values` ignores the defaults of a newer chart, so the templates must also work
+without any value that was added after 0.1.1.
+*/}}
+
 {{/* Kubernetes appends 11 characters to a StatefulSet's name in a label of at most 63. */}}
 {{- define "quorate.name" -}}
-{{- $name := ternary .Release.Name (printf "%s-quorate" .Release.Name) (contains "quorate" .Release.Name) -}}
-{{- $name | trunc 52 | trimSuffix "-" -}}
+{{- $app := default "quorate" .Values.nameOverride -}}
+{{- $name := ternary .Release.Name (printf "%s-%s" .Release.Name $app) (contains $app .Release.Name) -}}
+{{- default $name .Values.fullnameOverride | trunc 52 | trimSuffix "-" -}}
+{{- end }}
+
+{{/* Either override keeps two clusters of one release from selecting each other's pods. */}}
+{{- define "quorate.app" -}}
+{{ coalesce .Values.nameOverride .Values.fullnameOverride "quorate" | trunc 52 | trimSuffix "-" }}
 {{- end }}
 
 {{- define "quorate.selector" -}}
-app.kubernetes.io/name: quorate
+app.kubernetes.io/name: {{ include "quorate.app" . }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
 {{- define "quorate.backupSelector" -}}
-app.kubernetes.io/name: quorate-backup
+app.kubernetes.io/name: {{ include "quorate.app" . }}-backup
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "quorate.rolloutSelector" -}}
+app.kubernetes.io/name: {{ include "quorate.app" . }}-rollout
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* Changes with the members' template, and is empty if Kubernetes does the rolling updates. */}}
+{{- define "quorate.rolloutId" -}}
+{{- if dig "enabled" true (default dict .Values.rollout) -}}
+{{ list .Values .Chart.Version .Chart.AppVersion | toJson | sha256sum | trunc 16 }}
+{{- end -}}
+{{- end }}
+
+{{- define "quorate.image" -}}
+{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}
+{{- with .Values.image.digest }}@{{ . }}{{ end }}
+{{- end }}
+
+{{/* Takes a value. toJson keeps large numbers out of exponent notation. */}}
+{{- define "quorate.string" -}}
+{{ ternary (toString .) (toJson .) (kindIs "string" .) }}
+{{- end }}
+
+{{/* Takes labels or annotations, whose values Kubernetes accepts only as strings. */}}
+{{- define "quorate.strings" -}}
+{{- $strings := dict -}}
+{{- range $key, $value := . -}}
+{{- if not (kindIs "invalid" $value) -}}
+{{- $_ := set $strings $key (include "quorate.string" $value) -}}
+{{- end -}}
+{{- end -}}
+{{ toJson $strings }}
+{{- end }}
+
+{{/* The fields of a pod's spec that all pods share. */}}
+{{- define "quorate.scheduling" -}}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{ include "quorate.strings" . }}
+{{- end }}
+{{- range $key := list "tolerations" "priorityClassName" }}
+{{- with index $.Values $key }}
+{{ $key }}: {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
 {{- end }}
 
 {{- define "quorate.labels" -}}
@@ -49,13 +111,17 @@ quoratectl inside a pod; the one for root is for clients elsewhere.
 {{- $service := printf "%s.%s" $name .Release.Namespace -}}
 {{- $pods := printf "*.%s" (include "quorate.domain" .) -}}
 {{- $names := list $pods $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) "localhost" -}}
+{{- $allowed := compact (list .Values.tls.client.allowedHostname) -}}
 client:
   server:
     commonName: {{ $name }}
-    dnsNames: {{ concat $names .Values.tls.client.extraDnsNames | toJson }}
+    dnsNames: {{ concat $names .Values.tls.client.extraDnsNames $allowed | toJson }}
     ipAddresses: [127.0.0.1]
   root:
     commonName: root
+    {{- with $allowed }}
+    dnsNames: {{ toJson . }}
+    {{- end }}
 peer:
   peer:
     commonName: {{ $name }}-peer

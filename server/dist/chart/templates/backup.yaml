@@ -30,8 +30,7 @@ spec:
       {{- include "quorate.backupSelector" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- merge (include "quorate.backupSelector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      labels: {{ include "quorate.strings" (merge (include "quorate.backupSelector" . | fromYaml) .Values.podLabels) }}
     spec:
       {{- with $backup.serviceAccountName }}
       serviceAccountName: {{ quote . }}
@@ -39,20 +38,10 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext: {{ toJson .Values.podSecurityContext }}
-      {{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
-      {{- with index $.Values $key }}
-      {{ $key }}: {{ toJson . }}
-      {{- end }}
-      {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ quote . }}
-        {{- end }}
-      {{- end }}
+      {{- include "quorate.scheduling" . | trim | nindent 6 }}
       containers:
         - name: backup
-          image: {{ printf "%s:%s" .Values.image.repository (default .Chart.AppVersion .Values.image.tag) | quote }}
+          image: {{ include "quorate.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [/usr/local/bin/quoratectl]
           args:
@@ -113,7 +102,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   {{- include "quorate.metadata" (list . "-backup") | nindent 2 }}
-    {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- with .Values.monitoring.labels }}{{ include "quorate.strings" . | fromJson | toYaml | nindent 4 }}{{ end }}
 spec:
   selector:
     matchLabels:

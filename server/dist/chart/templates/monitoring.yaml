@@ -4,7 +4,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   {{- include "quorate.metadata" (list . "") | nindent 2 }}
-    {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- with .Values.monitoring.labels }}{{ include "quorate.strings" . | fromJson | toYaml | nindent 4 }}{{ end }}
 spec:
   selector:
     matchLabels:
@@ -21,7 +21,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   {{- include "quorate.metadata" (list . "") | nindent 2 }}
-    {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- with .Values.monitoring.labels }}{{ include "quorate.strings" . | fromJson | toYaml | nindent 4 }}{{ end }}
 spec:
   {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
 {{- end }}
@@ -31,7 +31,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "quorate.metadata" (list . "-dashboard") | nindent 2 }}
-    {{- merge (dict) .Values.monitoring.labels (dict "grafana_dashboard" "1") | toYaml | nindent 4 }}
+    {{- merge (include "quorate.strings" .Values.monitoring.labels | fromJson) (dict "grafana_dashboard" "1") | toYaml | nindent 4 }}
 data:
   quorate.json: {{ .Files.Get "files/dashboard.json" | toJson }}
 {{- end }}

@@ -24,6 +24,7 @@ spec:
     - ports:
         - {port: 2381, protocol: TCP}
       {{- with .Values.networkPolicy.metricsFrom }}
-      from: {{ toJson . }}
+      {{- $rollout := dict "podSelector" (dict "matchLabels" (include "quorate.rolloutSelector" $ | fromYaml)) }}
+      from: {{ append . $rollout | toJson }}
       {{- end }}
 {{- end }}

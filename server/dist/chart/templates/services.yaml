@@ -3,7 +3,7 @@ kind: Service
 metadata:
   {{- include "quorate.metadata" (list . "") | nindent 2 }}
   {{- with .Values.service.annotations }}
-  annotations: {{ toJson . }}
+  annotations: {{ include "quorate.strings" . }}
   {{- end }}
 spec:
   type: {{ .Values.service.type }}

@@ -5,7 +5,8 @@
 {{- $peerScheme := include "quorate.scheme" $peer }}
 {{- $host := printf "$(POD_NAME).%s" (include "quorate.domain" .) }}
 {{- $peerUrl := printf "%s://%s:2380" $peerScheme $host }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- with $live }}
 {{- if ne (dig "metadata" "annotations" "quorate/peer-url" $peerUrl .) $peerUrl }}
 {{- fail "the members' peer URLs cannot change: keep clusterDomain, and do not switch tls.peer.source to or from none" }}
 {{- end }}
@@ -17,6 +18,10 @@
 {{- if and .Values.http3 (eq $client.source "none") }}
 {{- fail "http3 needs client TLS: set tls.client.source" }}
 {{- end }}
+{{- if and $client.allowedHostname (or (eq $client.source "none") (not $client.requireCertificate)) }}
+{{- fail "tls.client.allowedHostname needs client certificates: set tls.client.source and tls.client.requireCertificate" }}
+{{- end }}
+{{- $rolloutId := include "quorate.rolloutId" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -24,22 +29,37 @@ metadata:
   annotations:
     quorate/peer-url: {{ $peerUrl | quote }}
     quorate/directory: {{ .Values.persistence.directory | quote }}
+    {{- with $rolloutId }}
+    quorate/rollout: {{ quote . }}
+    {{- end }}
 spec:
   # The pod template must not depend on this, or scaling would restart every member.
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-peers
   # No member is ready without a quorum, so pods cannot start one after another.
   podManagementPolicy: Parallel
+  {{- if $rolloutId }}
+  # Kubernetes would stop a pod while another one is down, so the rollout pod replaces them.
+  updateStrategy:
+    {{- if eq (dig "spec" "updateStrategy" "type" "" $live) "RollingUpdate" }}
+    # Server-side apply cannot remove the defaults that OnDelete forbids. This protects the running
+    # pods until the rollout pod has changed the type.
+    type: RollingUpdate
+    rollingUpdate: {partition: {{ $live.spec.replicas }}}
+    {{- else }}
+    type: OnDelete
+    rollingUpdate: null
+    {{- end }}
+  {{- end }}
   minReadySeconds: {{ .Values.minReadySeconds }}
   selector:
     matchLabels:
       {{- include "quorate.selector" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- merge (include "quorate.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      labels: {{ include "quorate.strings" (merge (include "quorate.selector" . | fromYaml) .Values.podLabels) }}
       {{- with .Values.podAnnotations }}
-      annotations: {{ toJson . }}
+      annotations: {{ include "quorate.strings" . }}
       {{- end }}
     spec:
       serviceAccountName: {{ $name }}
@@ -48,16 +68,9 @@ spec:
       # Up to 60 s to wait for removal after scaling down, then the final checkpoint.
       terminationGracePeriodSeconds: 150
       securityContext: {{ toJson .Values.podSecurityContext }}
-      {{- range $key := list "topologySpreadConstraints" "nodeSelector" "tolerations" "priorityClassName" }}
-      {{- with index $.Values $key }}
-      {{ $key }}: {{ toJson . }}
-      {{- end }}
-      {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ quote . }}
-        {{- end }}
+      {{- include "quorate.scheduling" . | trim | nindent 6 }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{ toJson . }}
       {{- end }}
       {{- with .Values.affinity }}
       affinity: {{ toJson . }}
@@ -74,7 +87,7 @@ spec:
       {{- end }}
       containers:
         - name: quorate
-          image: {{ printf "%s:%s" .Values.image.repository (default .Chart.AppVersion .Values.image.tag) | quote }}
+          image: {{ include "quorate.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - --statefulset
@@ -92,6 +105,9 @@ spec:
             {{- if $client.requireCertificate }}
             - --trusted-ca-file=/tls/server/ca.crt
             - --client-cert-auth
+            {{- with $client.allowedHostname }}
+            - --client-cert-allowed-hostname={{ . }}
+            {{- end }}
             {{- end }}
             {{- end }}
             {{- if ne $peer.source "none" }}
@@ -111,8 +127,8 @@ spec:
             - {{ printf "--force-new-cluster-on=%s" . | quote }}
             {{- end }}
             {{- range $flag, $value := .Values.flags }}
-            {{- /* toJson keeps large numbers out of exponent notation. Kubernetes expands $(NAME). */}}
-            - {{ printf "--%s=%s" $flag (ternary (toString $value) (toJson $value) (kindIs "string" $value)) | replace "$" "$$" | quote }}
+            {{- /* Kubernetes expands $(NAME). */}}
+            - {{ printf "--%s=%s" $flag (include "quorate.string" $value) | replace "$" "$$" | quote }}
             {{- end }}
           env:
             - name: POD_NAME
@@ -130,6 +146,16 @@ spec:
             - name: ETCDCTL_KEY
               value: /tls/server/tls.key
             {{- end }}
+            {{- range .Values.extraEnv }}
+            {{- $variable := deepCopy . }}
+            {{- if not (kindIs "invalid" .value) }}
+            {{- $_ := set $variable "value" (include "quorate.string" .value) }}
+            {{- end }}
+            - {{ toJson $variable }}
+            {{- end }}
+          {{- with .Values.extraEnvFrom }}
+          envFrom: {{ toJson . }}
+          {{- end }}
           ports:
             - {name: client, containerPort: 2379, protocol: TCP}
             {{- if .Values.http3 }}
@@ -163,6 +189,9 @@ spec:
             - {name: {{ $role }}-tls, mountPath: /tls/{{ $role }}, readOnly: true}
             {{- end }}
             {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         {{- range $role, $tls := dict "server" $client "peer" $peer }}
         {{- if ne $tls.source "none" }}
@@ -176,6 +205,9 @@ spec:
             # 0440
             defaultMode: 288
         {{- end }}
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1

@@ -45,7 +45,7 @@ spec:
   secretName: {{ include "quorate.name" $ }}-{{ $role }}-tls
   issuerRef: {{ toJson $tls.issuerRef }}
   privateKey: {algorithm: ECDSA}
-  usages: [digital signature, client auth{{ if $it.dnsNames }}, server auth{{ end }}]
+  usages: [digital signature, client auth{{ if ne $role "root" }}, server auth{{ end }}]
   {{- toYaml $it | nindent 2 }}
 {{- end }}
 {{- end }}
