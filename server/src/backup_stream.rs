@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use crate::backup::etcd;
 use crate::backup::format::{self, Header};
+use crate::http::budget::Account;
 use crate::http::reply::Reply;
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
 use crate::state::App;
@@ -21,6 +22,9 @@ pub(crate) const NO_DATA: &str = "this member has no quorum and no data; use ano
 
 /// How long a backup waits for an election before it falls back on this member's own state.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
+
+/// An entry in the sorted list of keys for etcd's format.
+const SORTED_KEY_BYTES: usize = 32;
 
 /// Brings this member up to date, and returns whether a quorum has confirmed that.
 pub(crate) async fn reaches_quorum(node: &Node) -> bool {
@@ -36,8 +40,13 @@ pub(crate) async fn reaches_quorum(node: &Node) -> bool {
 
 /// A response whose body is the backup file. `None` if too many large responses are in progress.
 /// `age` is that of a state that no quorum has confirmed.
-pub(crate) async fn respond(app: &App, snapshot: Snapshot, age: Option<Duration>) -> Option<Reply> {
-    send(app, snapshot, age, |header, snapshot| {
+pub(crate) async fn respond(
+    app: &App,
+    account: Option<&Account>,
+    snapshot: Snapshot,
+    age: Option<Duration>,
+) -> Option<Reply> {
+    send(app, account, snapshot, age, |header, snapshot| {
         format::encode(header, snapshot.into_backup())
     })
     .await
@@ -46,10 +55,12 @@ pub(crate) async fn respond(app: &App, snapshot: Snapshot, age: Option<Duration>
 /// Like [`respond`], in etcd's format. `permit` is held as long as the sorted list of keys.
 pub(crate) async fn respond_as_etcd(
     app: &App,
+    account: &Account,
     snapshot: Snapshot,
     age: Option<Duration>,
     permit: OwnedSemaphorePermit,
 ) -> Option<Reply> {
+    account.hold(SORTED_KEY_BYTES * snapshot.key_count()).ok()?;
     // The keys are sorted when the first chunk is requested, which happens on a blocking thread.
     let encode = |header, snapshot| {
         let chunks = iter::once(snapshot).flat_map(move |it| etcd::encode(header, &it));
@@ -57,11 +68,12 @@ pub(crate) async fn respond_as_etcd(
             let _held = &permit;
         })
     };
-    send(app, snapshot, age, encode).await
+    send(app, Some(account), snapshot, age, encode).await
 }
 
 async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
     app: &App,
+    account: Option<&Account>,
     snapshot: Snapshot,
     age: Option<Duration>,
     encode: impl FnOnce(Header, Snapshot) -> I,
@@ -74,7 +86,7 @@ async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
         chunks: encode(header, snapshot),
         unsent: Bytes::new(),
     };
-    let reply = app.intake.streamer.respond(source).await?;
+    let reply = app.intake.streamer.respond_charged(source, account).await?;
     let Header { index, keys, .. } = header;
     match age {
         None => info!(index, keys, "sending a backup"),

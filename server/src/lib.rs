@@ -50,6 +50,7 @@ pub mod http;
 #[doc(hidden)]
 pub mod load;
 pub mod net;
+mod parse_work;
 mod peer_probe;
 #[doc(hidden)]
 pub mod proto;

@@ -369,7 +369,14 @@ impl Serving {
         let task = tokio::spawn(async move {
             let (stopping, ending) = (stopped.clone(), stopped.clone());
             tokio::join!(
-                clients.serve(&for_all, &tls, connections_max, stopping, GRACE),
+                clients.serve_within(
+                    for_all.budget(),
+                    &for_all,
+                    &tls,
+                    connections_max,
+                    stopping,
+                    GRACE
+                ),
                 metrics.serve(&for_metrics, &tls, OTHERS_MAX, ending, GRACE),
                 peers.serve(&for_peers, &peer_tls, OTHERS_MAX, stopped, GRACE)
             );

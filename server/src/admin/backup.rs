@@ -13,6 +13,7 @@ use serde::Deserialize;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup::json::whole_number;
 use crate::backup_stream;
+use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
@@ -43,7 +44,7 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
     };
 
     let index = snapshot.revision().0;
-    let reply = backup_stream::respond(app, snapshot, age).await;
+    let reply = backup_stream::respond(app, Account::of(head), snapshot, age).await;
     let mut reply = reply.ok_or_else(|| Failure::busy("too many large responses in progress"))?;
     let headers = reply.headers_mut();
     headers.insert(
@@ -75,10 +76,7 @@ where
         return Ok(reply::not_allowed("PUT"));
     }
     let permit = app.admit_root(head).await?;
-    let body = app
-        .intake
-        .read(body, head.headers.contains_key(header::EXPECT))
-        .await;
+    let body = app.intake.read_for(head, body).await;
     let body = body.map_err(|error| Failure::bad(error.to_string()))?;
     let wanted = serde_json::from_slice::<RequestBody>(&body).ok();
     let index = wanted.and_then(|wanted| u64::try_from(whole_number(&wanted.index)?).ok());

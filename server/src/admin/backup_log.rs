@@ -15,6 +15,7 @@ use tracing::info;
 use crate::backup::archive::protocol::{self, APPLIED, CLUSTER_ID, CURRENT_AT, DATED_AT, MARK};
 use crate::backup::archive::{Mark, image, now_ms};
 use crate::backup_stream::reaches_quorum;
+use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
 use crate::state::App;
@@ -56,7 +57,11 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
     };
     let spawned = thread::Builder::new().name("quorate-image".into());
     spawned.spawn(encode).map_err(|_| busy())?;
-    let mut reply = app.intake.streamer.respond(source).await.ok_or_else(busy)?;
+    let reply = app
+        .intake
+        .streamer
+        .respond_charged(source, Account::of(head));
+    let mut reply = reply.await.ok_or_else(busy)?;
     info!(revision = mark.revision, "sending a full backup");
     reply.headers_mut().insert(header::CONTENT_TYPE, BINARY);
     Ok(with_headers(app, reply, [(MARK, mark.to_string())]))

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use http::request::Parts;
-use http::{Method, StatusCode, header};
+use http::{Method, StatusCode};
 use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError};
 use quorate_core::replica::PurgeStage;
 use quorate_core::store::Refusal;
@@ -68,8 +68,7 @@ where
         let mut parameters = head.uri.query().unwrap_or_default().split('&');
         parameters.find_map(|it| it.strip_prefix("revision=").map(Value::from))
     } else {
-        let expects = head.headers.contains_key(header::EXPECT);
-        let body = app.intake.read(body, expects).await;
+        let body = app.intake.read_for(head, body).await;
         let body = body.map_err(|error| Failure::bad(error.to_string()))?;
         let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();
         if let Some(through) = document.get("through") {

@@ -1,6 +1,7 @@
 //! Identifies the user of an HTTP request by password, token or certificate. Core decides what that
 //! user may do.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -16,7 +17,9 @@ use quorate_runtime::Node;
 use super::caller::{Caller, certificate_name, token_user};
 use super::driver::{self, Verifier};
 use super::passwords::{PasswordError, Passwords};
+use crate::http::budget::Account;
 use crate::http::reply::Failure;
+use crate::parse_work;
 
 /// etcd's message for every authentication or authorization failure.
 pub(crate) const DENIED: &str = "Insufficient credentials";
@@ -137,6 +140,7 @@ impl Verifier for Authorizer<'_> {
 pub(super) struct Claim {
     credentials: Result<Option<Credentials>, Denied>,
     certified: Option<String>,
+    address: Option<IpAddr>,
 }
 
 impl Claim {
@@ -144,6 +148,7 @@ impl Claim {
         Self {
             credentials: Credentials::read(&head.headers),
             certified: certificate_name(head),
+            address: Account::of(head).map(Account::address),
         }
     }
 
@@ -177,7 +182,10 @@ impl Claim {
         };
         let user = auth.users().get(name);
         let hash = user.map(|user| &*user.password);
-        match passwords.is_right(name, password, hash).await {
+        match passwords
+            .is_right_from(self.address, name, password, hash)
+            .await
+        {
             // v3 can create a user with an empty password.
             Ok(true) if user.is_some() && !password.is_empty() => Ok(Identity::User(name)),
             Ok(_) => Ok(Identity::Invalid),
@@ -244,6 +252,7 @@ impl Credentials {
         if !scheme.eq_ignore_ascii_case(SCHEME) {
             return None;
         }
+        parse_work::count(2 * rest.len());
         let mut name = STANDARD.decode(rest).ok()?;
         let colon = name.iter().position(|&byte| byte == b':')?;
         let password = name.split_off(colon + 1);
@@ -292,5 +301,11 @@ mod tests {
         ] {
             assert_eq!(Credentials::parse(header.as_bytes()), expected, "{header}");
         }
+    }
+
+    #[test]
+    fn parsing_credentials_is_linear() {
+        let grammar = parse_work::Grammar::new(b"Basic ", &["Ojo6", "cm9v", "===="], b"");
+        parse_work::assert_linear(&grammar, 2, |pieces| Credentials::parse(&pieces.concat()));
     }
 }

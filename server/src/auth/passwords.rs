@@ -4,6 +4,7 @@
 //! - A wrong password delays the next attempt for that user, which limits guessing to a tenth of a
 //!   core per user. All unknown users share one queue.
 //! - Queues take turns, so guessing mostly delays the targeted user, and only on a cache miss.
+//! - Within a queue, addresses take turns, so a guesser cannot lock the user out from elsewhere.
 //! - Cache keys are HMACs under a per-process key. They cover the stored hash, so a password change
 //!   invalidates them.
 //! - A check and its penalty run to completion even if the client disconnects.
@@ -11,12 +12,13 @@
 //! Limitation: an unknown user takes as long to check as a native hash, but timing can distinguish
 //! users with imported hashes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::mem;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use argon2::Argon2;
@@ -34,7 +36,7 @@ const REMEMBERED: usize = 8192;
 /// The number of queues that user names are hashed into. A collision only causes extra waiting.
 const LANES: usize = 64;
 
-/// Checks that may wait in one queue. Further ones fail with [`PasswordError::Busy`].
+/// Checks that may wait in one queue, per address. Further ones fail with [`PasswordError::Busy`].
 const WAITING_MAX: usize = 256;
 
 /// How long a check may wait in its queue before it fails as busy.
@@ -76,6 +78,8 @@ struct Shared {
     lanes: [Lane; LANES],
     /// The queue for unknown users.
     nobody: Lane,
+    /// Where the checks of one address wait, so that only one at a time is in each of those queues.
+    ramps: Mutex<Ramps>,
     /// The queue for hashing new passwords.
     new: Lane,
     bench: Arc<Bench>,
@@ -97,6 +101,14 @@ struct Lane {
     waiting: AtomicUsize,
 }
 
+#[derive(Debug, Default)]
+struct Ramps {
+    /// By address and position in `lanes`, which is `None` for unknown users.
+    lanes: BTreeMap<(Option<IpAddr>, Option<usize>), Weak<Lane>>,
+    /// Unused entries are removed when there are more than this many entries.
+    prune_above: usize,
+}
+
 impl Default for Passwords {
     fn default() -> Self {
         Self::new(TokenLifetimes::default())
@@ -112,6 +124,7 @@ impl Passwords {
             names: RandomState::new(),
             lanes: std::array::from_fn(|_| Lane::default()),
             nobody: Lane::default(),
+            ramps: Mutex::default(),
             new: Lane::default(),
             bench: Arc::new(Bench {
                 turn: Semaphore::new(1),
@@ -138,18 +151,28 @@ impl Passwords {
         password: &[u8],
         hash: Option<&str>,
     ) -> Result<bool, PasswordError> {
+        self.is_right_from(None, name, password, hash).await
+    }
+
+    /// Like [`is_right`](Self::is_right), and takes turns with the checks of other addresses.
+    pub(crate) async fn is_right_from(
+        &self,
+        address: Option<IpAddr>,
+        name: &str,
+        password: &[u8],
+        hash: Option<&str>,
+    ) -> Result<bool, PasswordError> {
         let sum = self.sum(name, password, hash);
         if let Some(known) = self.0.bench.recall(&sum) {
             return Ok(known);
         }
-        let lane = match hash {
-            Some(_) => {
-                let lane = self.0.names.hash_one(name) % LANES as u64;
-                &self.0.lanes[usize::try_from(lane).expect("there are few lanes")]
-            }
-            None => &self.0.nobody,
-        };
+        let position = hash.map(|_| self.0.names.hash_one(name) % LANES as u64);
+        let position = position.map(|it| usize::try_from(it).expect("there are few lanes"));
+        let lane = position.map_or(&self.0.nobody, |it| &self.0.lanes[it]);
+        let ramp = lock(&self.0.ramps).get(address, position);
+        let ramp_head = ramp.wait().await?;
         let head = lane.wait().await?;
+        drop(ramp_head);
         // A client often opens many connections at once, and the first check has filled the cache.
         if let Some(known) = self.0.bench.recall(&sum) {
             return Ok(known);
@@ -248,6 +271,19 @@ impl Lane {
     }
 }
 
+impl Ramps {
+    fn get(&mut self, address: Option<IpAddr>, position: Option<usize>) -> Arc<Lane> {
+        if self.lanes.len() > self.prune_above {
+            self.lanes.retain(|_, lane| lane.strong_count() > 0);
+            self.prune_above = LANES + 2 * self.lanes.len();
+        }
+        let entry = self.lanes.entry((address, position)).or_default();
+        let lane = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&lane);
+        lane
+    }
+}
+
 type Sum = [u8; 32];
 
 /// An approximate LRU set in two generations. A key that goes unused for a whole generation is
@@ -278,8 +314,8 @@ impl Memory {
     }
 }
 
-fn lock(memory: &Mutex<Memory>) -> std::sync::MutexGuard<'_, Memory> {
-    memory.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Counts one waiter in a queue, until dropped.
@@ -335,6 +371,8 @@ pub(crate) fn is_hash(text: &str) -> Result<bool, PasswordError> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
 
     /// The hash that etcd stores for the password "rp".
@@ -408,5 +446,28 @@ mod tests {
         assert!(place.is_ok() && QueueSlot::take(&waiting).is_err());
         drop(place);
         assert!(QueueSlot::take(&waiting).is_ok());
+    }
+
+    #[tokio::test]
+    async fn guesses_from_one_address_do_not_lock_out_another() {
+        let passwords = Passwords::default();
+        let hash = bcrypt::hash("rp", 4).expect("a valid cost");
+        let check = async |host: u8, password: String| {
+            let (address, password) = (Some([10, 0, 0, host].into()), password.as_bytes());
+            (passwords.is_right_from(address, "root", password, Some(&hash))).await
+        };
+        let guesses = (0..2 * WAITING_MAX).map(|number| Box::pin(check(1, number.to_string())));
+        let mut guesses: Vec<_> = guesses.collect();
+        guesses.retain_mut(|guess| guess.now_or_never().is_none());
+        assert!(guesses.len() > WAITING_MAX, "their queue is full");
+        let guessing = async {
+            for guess in guesses.iter_mut().take(10) {
+                assert_eq!(guess.await, Ok(false));
+            }
+        };
+        tokio::select! {
+            result = check(2, "rp".into()) => assert_eq!(result, Ok(true)),
+            () = guessing => panic!("root waits behind at most two guesses"),
+        }
     }
 }

@@ -36,7 +36,8 @@ pub(super) struct Token {
 
 impl Token {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let mut parts = text.strip_prefix("Bearer ").unwrap_or(text).splitn(3, '.');
+        let parts = text.strip_prefix("Bearer ").unwrap_or(text).splitn(3, '.');
+        let mut parts = parts.inspect(|part| crate::parse_work::count(part.len()));
         Some(Self {
             user: String::from_utf8(BASE64.decode(parts.next()?).ok()?).ok()?,
             expiry: parts.next()?.parse().ok()?,
@@ -229,5 +230,16 @@ mod tests {
         assert!(!lifetimes.touch_at(&token(EXTENDED_MAX, 0), TTL + 1, || true));
         assert!(lifetimes.touch_at(&token(EXTENDED_MAX + 1, TTL + 1), 2 * TTL, || true));
         assert_eq!(entries(&lifetimes), 2);
+    }
+
+    #[test]
+    fn parsing_a_token_is_linear() {
+        use crate::parse_work::{Grammar, assert_linear};
+
+        assert_linear(
+            &Grammar::new(b"Bearer ", &["cm9v", ".", "1"], b""),
+            1,
+            |pieces| Token::parse(&String::from_utf8_lossy(&pieces.concat())).is_some(),
+        );
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::{AttemptError, ResponseBody, tls_config};
 use crate::config::Trust;
-use crate::http::http3::{transport_config, varint};
+use crate::http::http3::{client_transport_config, varint};
 
 /// How long dropping the client waits for its last packets to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ impl Http3Client {
         tls.alpn_protocols = vec![b"h3".to_vec()];
         let tls = QuicClientConfig::try_from(tls).map_err(|error| error.to_string())?;
         let mut config = ClientConfig::new(Arc::new(tls));
-        config.transport_config(transport_config(0));
+        config.transport_config(client_transport_config());
         Ok(Self {
             config,
             dial_timeout,

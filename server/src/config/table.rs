@@ -141,7 +141,7 @@ const MEMBER: &[Flag] = &[
     flag(Own, "local-reads", "asked|never", "asked",
         "Whether reads with quorum=false may be served from local, possibly stale state."),
     flag(Own, "max-connections", "COUNT", "16384",
-        "Maximum number of client connections; further ones wait."),
+        "Maximum number of client connections; further ones evict idle ones."),
     flag(Own, "client-memory-bytes", "BYTES", "0",
         "Memory for the requests, watches and unsent responses of all clients; 0 means a quarter \
          of the cgroup limit or of the RAM, between 64 MiB and 4 GiB."),

@@ -14,6 +14,8 @@ use httlib_huffman::DecoderSpeed;
 use http::uri::Authority;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::parse_work;
+
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
 /// h2 refuses a larger frame, so it is not buffered.
@@ -67,6 +69,7 @@ impl Rewriter {
         let (mut rest, mut output) = (&self.incomplete[..], Vec::new());
         loop {
             let skipped = self.skip.min(rest.len());
+            parse_work::count(1 + skipped);
             output.extend_from_slice(&rest[..skipped]);
             rest.advance(skipped);
             self.skip -= skipped;
@@ -97,12 +100,14 @@ impl Rewriter {
         }
         let consumed = self.incomplete.len() - rest.len();
         self.incomplete.drain(..consumed);
+        parse_work::count(input.len() + usize::from(consumed > 0) * self.incomplete.len());
         (output, true)
     }
 }
 
 /// Locates the encoded value of an invalid `:authority` in a HEADERS frame (RFC 7541 §6).
 fn find_invalid_authority(frame: &[u8]) -> Option<Range<usize>> {
+    parse_work::count(frame.len());
     let has = |flag| usize::from(frame[4] & flag != 0);
     let padding = has(PADDED) * usize::from(*frame.get(FRAME_HEAD_BYTES)?);
     let end = frame.len().checked_sub(padding)?;
@@ -280,5 +285,23 @@ mod tests {
                 assert!(Rewriter::default().rewrite(&input).0.len() <= input.len());
             }
         }
+    }
+
+    #[test]
+    fn rewriting_is_linear() {
+        let invalid = frame(HEADERS, &huffman("http://a"));
+        let long = [&[0x7f, 0x81, 0x3f][..], &[b'/'; 8192]].concat();
+        let frames = [invalid.clone(), frame(HEADERS, &long), frame(0, &long)];
+        let grammar = parse_work::Grammar::new(&invalid, &frames, b"");
+        parse_work::assert_linear(&grammar, 6, |pieces| {
+            let (mut rewriter, mut output) = (Some(Rewriter::default()), Vec::new());
+            for piece in pieces {
+                let rewritten = rewriter.as_mut().map(|it| it.rewrite(piece));
+                let (bytes, is_needed) = rewritten.unwrap_or_else(|| (piece.to_vec(), false));
+                rewriter.take_if(|_| !is_needed);
+                output.extend(bytes);
+            }
+            output
+        });
     }
 }

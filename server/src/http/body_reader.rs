@@ -139,6 +139,7 @@ impl BodyReader {
                 Some(account) => hold(account, &bytes)?,
                 None => share.add(bytes.len())?,
             }
+            crate::parse_work::count(bytes.len());
             whole.extend_from_slice(&bytes);
             next = pace.piece(&mut body).await?;
         }
@@ -211,6 +212,8 @@ impl Pace {
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         loop {
+            // Thousands of small frames can be ready at once.
+            tokio::task::coop::consume_budget().await;
             let frame = poll_fn(|context| Pin::new(&mut *body).poll_frame(context));
             match tokio::time::timeout_at(self.deadline(), frame).await {
                 Err(_) => return Err(BodyError::Slow),
@@ -378,5 +381,21 @@ mod tests {
             intake.read(body, false).await.as_deref(),
             Ok(&b"abcdef"[..])
         );
+    }
+
+    #[test]
+    fn assembling_a_body_is_linear() {
+        use crate::parse_work::{Grammar, assert_linear};
+
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build();
+        let runtime = runtime.expect("a runtime");
+        assert_linear(&Grammar::new(b"", &["a", "NNNN"], b""), 1, |pieces| {
+            let frame = |it: &&[u8]| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(it)));
+            let frames = futures_util::stream::iter(pieces.iter().map(frame));
+            let body = http_body_util::StreamBody::new(frames);
+            runtime.block_on(BodyReader::new(1 << 20, 1 << 20).read(body, false))
+        });
     }
 }

@@ -1,68 +1,102 @@
-//! Charges the memory that clients hold to core's [`MemoryBudget`], and closes the connections that
-//! it names. That is the only way to free what a connection has already queued.
+//! Charges the memory that clients hold, from a connection's first byte, and closes the connections
+//! that core's [`MemoryBudget`] or the [`Occupancy`] names. That is the only way to free what a
+//! connection has already queued.
 
-use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::request::Parts;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use quorate_core::session::{Class, Holder, MemoryBudget};
+#[cfg(doc)]
+use quorate_core::session::MemoryBudget;
+use quorate_core::session::{Class, Holder};
 use quorate_runtime::LogThrottle;
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-/// The buffers and state of an idle connection.
-const CONNECTION_BYTES: usize = 16 << 10;
+use super::handle::Connection;
+use super::occupancy::{Occupancy, Owner};
 
-/// The task and state of a request or stream, besides its headers and body.
-const REQUEST_BYTES: usize = 16 << 10;
+/// The buffers and state of a new TCP connection.
+pub(super) const CONNECTION_BYTES: usize = 16 << 10;
+
+/// The handler of a request or stream, besides what its transport has charged and its body.
+const HANDLER_BYTES: usize = 12 << 10;
+
+/// Beyond its share, a connection that is not trusted is closed rather than buffer more than this.
+/// Up to this size, it gets as far as a refusal that says why.
+const UNTRUSTED_INPUT_BYTES_MAX: usize = 96 << 10;
 
 /// The time between checks while memory is scarce.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The memory for all clients of a member.
+/// The memory for all clients of a member or proxy.
 #[derive(Debug)]
 pub(crate) struct Budget {
     total: usize,
-    state: Mutex<State>,
+    occupancy: Mutex<Occupancy>,
+    started: Instant,
     is_plentiful: AtomicBool,
     scarce: Notify,
     used: Gauge,
     refused: Counter,
     evicted: Counter,
-    warnings: LogThrottle,
+    displaced: Counter,
+    warnings: LogThrottle<&'static str>,
 }
 
-#[derive(Debug)]
-struct State {
-    memory: MemoryBudget,
-    /// Closes each connection, by its ID.
-    connections: BTreeMap<u64, Arc<Notify>>,
-    last_id: u64,
+/// Whose share a request counts against, and which reserve it may use.
+#[derive(Clone, Debug)]
+pub(crate) struct Payer {
+    pub(crate) class: Class,
+    pub(crate) client: Client,
+}
+
+/// What is known about the sender of a request.
+#[derive(Clone, Debug)]
+pub(crate) enum Client {
+    /// It has no valid credentials, or this request does not show them. Its address pays.
+    Guest,
+    /// Authentication is off, or up to another server. Its address pays.
+    Unchecked,
+    User(Arc<str>),
+    /// It has the root role.
+    Root,
 }
 
 /// The budget's state in a connection.
 #[derive(Debug, Default)]
-pub(super) struct ConnectionShare {
-    registration: OnceLock<Arc<Registration>>,
-    /// Covers [`CONNECTION_BYTES`].
-    charge: OnceLock<Charge>,
-}
+pub(super) struct ConnectionShare(OnceLock<Arc<Registration>>);
 
 #[derive(Debug)]
 struct Registration {
     budget: Arc<Budget>,
     id: u64,
+    address: IpAddr,
+    /// The name of the address's share.
+    address_name: Arc<str>,
+    transport: Mutex<Transport>,
     /// Held by the first message that waits for memory.
     waiting: tokio::sync::Mutex<()>,
     /// Held by the one message that may exceed the connection's share.
     overdraft: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// The memory of a connection itself.
+#[derive(Debug)]
+struct Transport {
+    /// Covers `fixed_bytes` and the buffers.
+    charge: Charge,
+    fixed_bytes: usize,
+    /// The [`Payer::rank`] of the charge.
+    rank: u8,
 }
 
 /// The memory of one request. It is released when the last clone is dropped.
@@ -72,7 +106,7 @@ pub(crate) struct Account(Arc<AccountState>);
 #[derive(Debug)]
 struct AccountState {
     connection: Arc<Registration>,
-    holder: Holder,
+    empty: Charge,
     held: Mutex<Charge>,
 }
 
@@ -80,12 +114,15 @@ struct AccountState {
 #[derive(Debug)]
 pub(crate) struct Charge {
     budget: Arc<Budget>,
+    connection: u64,
     holder: Holder,
+    /// Whether it may evict connections that are busy without a login.
+    is_urgent: bool,
     bytes: usize,
     overdraft: Option<OwnedMutexGuard<()>>,
 }
 
-/// The connection or its user has reached its share of the budget.
+/// The connection, its user or its address has reached its share of the budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("quorate: this client has reached its share of --client-memory-bytes")]
 pub(crate) struct Exhausted;
@@ -94,18 +131,30 @@ impl Budget {
     pub(crate) fn new(total: usize) -> Arc<Self> {
         Arc::new(Self {
             total,
-            state: Mutex::new(State {
-                memory: MemoryBudget::new(total),
-                connections: BTreeMap::new(),
-                last_id: 0,
-            }),
+            occupancy: Mutex::new(Occupancy::new(total)),
+            started: Instant::now(),
             is_plentiful: AtomicBool::new(true),
             scarce: Notify::new(),
             used: Gauge::default(),
             refused: Counter::default(),
             evicted: Counter::default(),
+            displaced: Counter::default(),
             warnings: LogThrottle::new(1, Duration::from_secs(10)),
         })
+    }
+
+    /// A budget for listeners that limit only the number of their connections.
+    pub(crate) fn unlimited() -> Arc<Self> {
+        Self::new(usize::MAX / 4)
+    }
+
+    pub(crate) const fn total(&self) -> usize {
+        self.total
+    }
+
+    #[cfg(test)]
+    pub(super) fn used(&self) -> usize {
+        self.lock().memory.used()
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
@@ -131,88 +180,133 @@ impl Budget {
             "Connections closed to free memory",
             self.evicted.clone(),
         );
+        registry.register(
+            "quorate_client_connections_displaced",
+            "Connections that were idle or had no login, and were closed to make room for others",
+            self.displaced.clone(),
+        );
     }
 
-    /// Admits a request. For `class` and `user`, see [`Holder::new`].
+    /// Charges a new connection to its address. It may use the reserve, because it may carry a
+    /// login or a probe.
+    pub(super) fn accept(
+        self: &Arc<Self>,
+        connection: &Connection,
+        bytes: usize,
+    ) -> Result<(), Exhausted> {
+        let mut transport = self.register(connection).transport();
+        transport.charge.try_add(bytes)?;
+        transport.fixed_bytes = bytes;
+        Ok(())
+    }
+
+    /// Admits a request.
     pub(crate) fn admit(
         self: &Arc<Self>,
-        connection: &super::Connection,
-        (class, user): (Class, Option<Arc<str>>),
-        head: &Parts,
+        connection: &Connection,
+        payer: Payer,
     ) -> Result<Account, Exhausted> {
-        let share = &connection.0.share;
-        let registration = share.registration.get_or_init(|| {
-            let mut state = self.lock();
-            state.last_id += 1;
-            let id = state.last_id;
-            state
-                .connections
-                .insert(id, Arc::clone(&connection.0.close));
-            Arc::new(Registration {
-                budget: Arc::clone(self),
-                id,
-                waiting: tokio::sync::Mutex::default(),
-                overdraft: Arc::default(),
-            })
-        });
-        let holder = Holder::new(class, user, registration.id);
-        let mut held = self.empty_charge(&holder);
-        held.try_add(REQUEST_BYTES + head_bytes(head))?;
-        // A connection usually begins with a login, but belongs to the user who has logged in.
-        if class != Class::Essential && share.charge.get().is_none() {
-            let mut charge = self.empty_charge(&holder);
-            charge.try_add(CONNECTION_BYTES)?;
-            let _ = share.charge.set(charge);
-        }
+        let registration = self.register(connection);
+        let mut held = registration.adopt(&payer)?;
+        held.try_add(HANDLER_BYTES)?;
         Ok(Account(Arc::new(AccountState {
             connection: Arc::clone(registration),
-            holder,
+            empty: held.sibling(),
             held: Mutex::new(held),
         })))
     }
 
+    /// An empty charge for a cache that serves all clients, and belongs to no connection.
+    pub(crate) fn shared_charge(self: &Arc<Self>) -> Charge {
+        self.empty_charge(0, Class::Ordinary, None)
+    }
+
+    /// Evicts a connection for a newcomer at the connection limit, unless that one is younger than
+    /// `age_min`. Returns whether it did.
+    pub(super) fn evict_for(&self, address: Option<IpAddr>, age_min: Duration) -> bool {
+        let has_evicted = self.update(|occupancy| {
+            let victim = occupancy.victim_for(network(address));
+            victim.is_some_and(|(since, id)| since.elapsed() >= age_min && occupancy.evict(id))
+        });
+        self.displaced.inc_by(has_evicted.into());
+        has_evicted
+    }
+
+    /// See [`MemoryBudget::is_plentiful`].
+    pub(super) fn is_plentiful(&self) -> bool {
+        self.is_plentiful.load(Ordering::Relaxed)
+    }
+
     /// Closes connections when memory stays scarce or the budget is exceeded. Never returns.
-    pub(crate) async fn enforce(&self) {
-        let start = Instant::now();
+    pub(super) async fn enforce(&self) {
         loop {
             self.scarce.notified().await;
-            while self.evict(quorate_core::Instant::default() + start.elapsed()) {
+            while self.evict_largest() {
                 sleep(CHECK_INTERVAL).await;
             }
         }
     }
 
     /// Returns whether memory is scarce.
-    fn evict(&self, now: quorate_core::Instant) -> bool {
-        let mut state = self.lock();
-        let victims = state.memory.poll_evictions(now);
-        let open = victims.iter().filter_map(|id| state.connections.remove(id));
-        let closed = open.map(|close| close.notify_one()).count();
-        let is_scarce = state.memory.is_scarce();
-        drop(state);
-        if closed > 0 {
-            self.evicted.inc_by(closed as u64);
+    fn evict_largest(&self) -> bool {
+        let now = quorate_core::Instant::default() + self.started.elapsed();
+        let (closed, is_scarce) = self.update(|occupancy| {
+            let victims = occupancy.memory.poll_evictions(now).into_iter();
+            let closed = victims.filter(|&id| occupancy.evict(id)).count();
+            (closed, occupancy.memory.is_scarce())
+        });
+        self.evicted.inc_by(closed as u64);
+        if closed > 0
+            && let Some(suppressed) = self.admit_warning("evicted")
+        {
             warn!(
                 closed,
                 limit = self.total,
+                suppressed,
                 "--client-memory-bytes is used up; closed the connections that hold the most"
             );
         }
         is_scarce
     }
 
-    fn empty_charge(self: &Arc<Self>, holder: &Holder) -> Charge {
+    fn register<'a>(self: &Arc<Self>, connection: &'a Connection) -> &'a Arc<Registration> {
+        connection.0.share.0.get_or_init(|| {
+            let address = network(connection.client().map(|it| it.ip()));
+            let address_name: Arc<str> = format!("address {address}").into();
+            let close = Arc::clone(&connection.0.close);
+            let id = self.lock().add(address, close, Instant::now());
+            let charge = self.empty_charge(id, Class::Essential, Some(Arc::clone(&address_name)));
+            Arc::new(Registration {
+                budget: Arc::clone(self),
+                id,
+                address,
+                address_name,
+                transport: Mutex::new(Transport {
+                    charge,
+                    fixed_bytes: 0,
+                    rank: 0,
+                }),
+                waiting: tokio::sync::Mutex::default(),
+                overdraft: Arc::default(),
+            })
+        })
+    }
+
+    fn empty_charge(self: &Arc<Self>, id: u64, class: Class, name: Option<Arc<str>>) -> Charge {
         Charge {
             budget: Arc::clone(self),
-            holder: holder.clone(),
+            connection: id,
+            holder: Holder::new(class, name, id),
+            is_urgent: class != Class::Ordinary,
             bytes: 0,
             overdraft: None,
         }
     }
 
-    fn update<T>(&self, change: impl FnOnce(&mut MemoryBudget) -> T) -> T {
-        let memory = &mut self.lock().memory;
-        let result = change(memory);
+    fn update<T>(&self, change: impl FnOnce(&mut Occupancy) -> T) -> T {
+        let mut occupancy = self.lock();
+        let result = change(&mut occupancy);
+        let memory = &occupancy.memory;
         self.used.set(memory.used() as i64);
         self.is_plentiful
             .store(memory.is_plentiful(), Ordering::Relaxed);
@@ -222,9 +316,13 @@ impl Budget {
         result
     }
 
+    fn admit_warning(&self, kind: &'static str) -> Option<u64> {
+        self.warnings.admit_key(kind, std::time::Instant::now())
+    }
+
     fn refuse(&self, holder: &Holder, bytes: usize) -> Exhausted {
         self.refused.inc();
-        if let Some(suppressed) = self.warnings.admit(std::time::Instant::now()) {
+        if let Some(suppressed) = self.admit_warning("refused") {
             warn!(
                 user = ?holder.user(),
                 bytes,
@@ -236,22 +334,117 @@ impl Budget {
         Exhausted
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn report_displaced(&self, closed: usize) {
+        self.displaced.inc_by(closed as u64);
+        if let Some(suppressed) = self.admit_warning("displaced") {
+            warn!(
+                closed,
+                limit = self.total,
+                suppressed,
+                "a share of --client-memory-bytes is used up; closed connections that were idle or \
+                 had no login"
+            );
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Occupancy> {
+        lock(&self.occupancy)
     }
 }
 
-/// Counts the target three times, because a v2 request copies its key.
-fn head_bytes(head: &Parts) -> usize {
-    let target = head.uri.path_and_query().map_or(0, |it| it.as_str().len());
-    let fields = head.headers.iter();
-    let fields = fields.map(|(name, value)| 128 + name.as_str().len() + value.len());
-    3 * target + fields.sum::<usize>()
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The address that has a share. One host can use a whole IPv6 /64, and Unix sockets count as one.
+fn network(address: Option<IpAddr>) -> IpAddr {
+    match address.map(|it| it.to_canonical()) {
+        Some(IpAddr::V6(address)) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        Some(address) => address,
+        None => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+impl Payer {
+    /// A connection is charged to the first payer of the highest rank that it has had. It usually
+    /// begins with a login, but belongs to the user who has logged in.
+    fn rank(&self) -> u8 {
+        let client = match self.client {
+            Client::Guest => 0,
+            Client::Unchecked => 1,
+            Client::User(_) | Client::Root => 2,
+        };
+        2 * client + u8::from(self.class != Class::Essential)
+    }
+}
+
+impl Registration {
+    fn transport(&self) -> MutexGuard<'_, Transport> {
+        lock(&self.transport)
+    }
+
+    /// Returns an empty charge of `payer`, who takes over the connection if its rank is higher.
+    fn adopt(&self, payer: &Payer) -> Result<Charge, Exhausted> {
+        let name = match &payer.client {
+            Client::Guest | Client::Unchecked => Some(Arc::clone(&self.address_name)),
+            Client::User(name) => Some(Arc::clone(name)),
+            Client::Root => None,
+        };
+        let empty = self.budget.empty_charge(self.id, payer.class, name);
+        let mut transport = self.transport();
+        if payer.rank() > transport.rank {
+            let owner = match &payer.client {
+                Client::Guest => None,
+                Client::Unchecked => Some(Owner::Address(self.address)),
+                Client::User(name) => Some(Owner::User(Arc::clone(name))),
+                Client::Root => Some(Owner::Root),
+            };
+            if let Some(owner) = owner {
+                self.budget.lock().trust(self.id, owner, Instant::now());
+            }
+            let mut charge = empty.sibling();
+            charge.try_add(transport.charge.bytes)?;
+            (transport.charge, transport.rank) = (charge, payer.rank());
+        }
+        Ok(empty)
+    }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.budget.lock().connections.remove(&self.id);
+        self.budget.lock().remove(self.id);
+    }
+}
+
+impl ConnectionShare {
+    /// Sets what the connection has buffered. See [`Charge::resize_input`].
+    pub(super) fn set_buffer_bytes(&self, bytes: usize) {
+        if let Some(registration) = self.0.get() {
+            let mut transport = registration.transport();
+            let bytes = transport.fixed_bytes + bytes;
+            transport.charge.resize_input(bytes);
+        }
+    }
+
+    /// Charges input that no request has an account for. See [`Charge::resize_input`].
+    pub(super) fn charge_input(&self, bytes: usize) -> Option<Charge> {
+        let mut charge = self.0.get()?.transport().charge.sibling();
+        charge.resize_input(bytes);
+        Some(charge)
+    }
+
+    /// Takes `bytes` that only serve speed, if memory is plentiful.
+    pub(super) fn charge_spare(&self, bytes: usize) -> Option<Charge> {
+        let registration = self.0.get().filter(|it| it.budget.is_plentiful())?;
+        let mut charge = registration.transport().charge.sibling();
+        charge.take(bytes).then_some(charge)
+    }
+
+    /// See [`Occupancy::set_working`].
+    pub(super) fn set_working(&self, is_working: bool) {
+        if let Some(Registration { budget, id, .. }) = self.0.get().map(Arc::as_ref) {
+            budget.lock().set_working(*id, is_working, Instant::now());
+        }
     }
 }
 
@@ -261,10 +454,14 @@ impl Account {
         head.extensions.get()
     }
 
+    /// The address whose share the request's connection began in.
+    pub(crate) fn address(&self) -> IpAddr {
+        self.0.connection.address
+    }
+
     /// Takes `bytes` until the request ends.
     pub(crate) fn hold(&self, bytes: usize) -> Result<(), Exhausted> {
-        let mut held = self.0.held.lock().unwrap_or_else(PoisonError::into_inner);
-        held.try_add(bytes)
+        lock(&self.0.held).try_add(bytes)
     }
 
     /// Takes `bytes` for a buffer that is yet to be allocated.
@@ -276,7 +473,7 @@ impl Account {
 
     /// Counts a buffer that already exists.
     pub(crate) fn charge(&self, bytes: usize) -> Charge {
-        let mut charge = self.budget().empty_charge(&self.0.holder);
+        let mut charge = self.0.empty.sibling();
         charge.resize(bytes);
         charge
     }
@@ -286,8 +483,7 @@ impl Account {
     pub(crate) async fn wait_for(&self, bytes: usize) -> Charge {
         let (budget, mut charge) = (self.budget(), self.charge(0));
         let bytes = bytes.min(budget.total / 32);
-        if budget.update(|memory| memory.take(&self.0.holder, bytes)) {
-            charge.bytes = bytes;
+        if charge.take_or_evict(bytes) {
             return charge;
         }
         // A stream whose client stops reading is no longer polled, and must not keep its turn.
@@ -298,30 +494,29 @@ impl Account {
     }
 
     async fn wait_in_turn(&self, bytes: usize) -> Charge {
-        let (budget, holder, connection) = (self.budget(), &self.0.holder, &self.0.connection);
+        let (budget, connection) = (self.budget(), &self.0.connection);
         let mut charge = self.charge(0);
         let _turn = connection.waiting.lock().await;
         let mut pause = Duration::from_millis(1);
-        while !budget.update(|memory| memory.take(holder, bytes)) {
+        while !charge.take(bytes) {
             if let Ok(overdraft) = Arc::clone(&connection.overdraft).try_lock_owned()
-                && budget.update(|memory| memory.take_free(holder, bytes))
+                && budget.update(|it| it.take_free(connection.id, &charge.holder, bytes))
             {
-                charge.overdraft = Some(overdraft);
+                (charge.bytes, charge.overdraft) = (bytes, Some(overdraft));
                 break;
             }
             sleep(pause).await;
             pause = CHECK_INTERVAL.min(2 * pause);
         }
-        charge.bytes = bytes;
         if pause > Duration::from_millis(1) {
-            budget.update(MemoryBudget::postpone_evictions);
+            budget.update(|occupancy| occupancy.memory.postpone_evictions());
         }
         charge
     }
 
     /// See [`MemoryBudget::is_plentiful`].
     pub(crate) fn is_plentiful(&self) -> bool {
-        self.budget().is_plentiful.load(Ordering::Relaxed)
+        self.budget().is_plentiful()
     }
 
     fn budget(&self) -> &Arc<Budget> {
@@ -330,15 +525,11 @@ impl Account {
 }
 
 impl Charge {
-    /// Takes `bytes` more, if they are within the client's share.
+    /// Takes `bytes` more, if they are within the client's share or evictions make room.
     pub(crate) fn try_add(&mut self, bytes: usize) -> Result<(), Exhausted> {
-        if !self
-            .budget
-            .update(|memory| memory.take(&self.holder, bytes))
-        {
+        if !self.take_or_evict(bytes) {
             return Err(self.budget.refuse(&self.holder, bytes));
         }
-        self.bytes += bytes;
         Ok(())
     }
 
@@ -346,11 +537,79 @@ impl Charge {
     pub(crate) fn resize(&mut self, bytes: usize) {
         let old = std::mem::replace(&mut self.bytes, bytes);
         if bytes != old {
-            self.budget.update(|memory| match bytes.checked_sub(old) {
-                Some(more) => memory.force(&self.holder, more),
-                None => memory.release(&self.holder, old - bytes),
+            self.budget.update(|it| match bytes.checked_sub(old) {
+                Some(more) => it.force(self.connection, &self.holder, more),
+                None => it.release(self.connection, &self.holder, old - bytes),
             });
         }
+    }
+
+    /// Sets the size of a buffer that the client fills. That cannot be refused, and goes on at the
+    /// speed of the network. So beyond the share, connections are closed at once: idle ones, else
+    /// this one if it is not trusted, else the largest if the total is exceeded.
+    pub(crate) fn resize_input(&mut self, bytes: usize) {
+        if bytes <= self.bytes {
+            return self.resize(bytes);
+        }
+        if self.take_or_evict(bytes - self.bytes) {
+            return;
+        }
+        self.resize(bytes);
+        let (id, budget) = (self.connection, &self.budget);
+        let is_large = bytes > UNTRUSTED_INPUT_BYTES_MAX;
+        if is_large && budget.update(|it| !it.is_trusted(id) && it.evict(id)) {
+            budget.report_displaced(1);
+        } else if budget.lock().memory.used() > budget.total {
+            budget.evict_largest();
+        }
+    }
+
+    /// Keeps this charge until the last copy of `bytes` is dropped.
+    pub(crate) fn attach(self, bytes: Bytes) -> Bytes {
+        let _charge = self;
+        Bytes::from_owner(ChargedBytes { bytes, _charge })
+    }
+
+    /// An empty charge with the same holder.
+    fn sibling(&self) -> Self {
+        Self {
+            budget: Arc::clone(&self.budget),
+            holder: self.holder.clone(),
+            bytes: 0,
+            overdraft: None,
+            ..*self
+        }
+    }
+
+    fn take(&mut self, bytes: usize) -> bool {
+        let is_taken = (self.budget).update(|it| it.take(self.connection, &self.holder, bytes));
+        self.bytes += usize::from(is_taken) * bytes;
+        is_taken
+    }
+
+    fn take_or_evict(&mut self, bytes: usize) -> bool {
+        if self.take(bytes) {
+            return true;
+        }
+        let (id, holder) = (self.connection, &self.holder);
+        let take = |it: &mut Occupancy| it.take_by_evicting(id, holder, bytes, self.is_urgent);
+        let Some(closed) = self.budget.update(take) else {
+            return false;
+        };
+        self.bytes += bytes;
+        self.budget.report_displaced(closed);
+        true
+    }
+}
+
+struct ChargedBytes {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for ChargedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
@@ -366,13 +625,12 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::http::Connection;
 
     const MIB: usize = 1 << 20;
 
     fn admit(budget: &Arc<Budget>, connection: &Connection) -> Account {
-        let head = http::Request::new(()).into_parts().0;
-        let account = budget.admit(connection, (Class::Ordinary, None), &head);
+        let (class, client) = (Class::Ordinary, Client::Unchecked);
+        let account = budget.admit(connection, Payer { class, client });
         account.expect("free memory")
     }
 
@@ -381,7 +639,8 @@ mod tests {
         let budget = Budget::new(128 * MIB);
         let enforcer = Arc::clone(&budget);
         tokio::spawn(async move { enforcer.enforce().await });
-        let (stalled, healthy) = (Connection::default(), Connection::default());
+        let from = |host| Connection::new(Some(([10, 0, 0, host], 1).into()));
+        let (stalled, healthy) = (from(1), from(2));
         let backlog = admit(&budget, &stalled).charge(80 * MIB);
         for _ in 0..10 {
             let _response = admit(&budget, &healthy).charge(15 * MIB);
@@ -395,7 +654,7 @@ mod tests {
         assert!(healthy.closed().now_or_never().is_none());
         drop((backlog, response, stalled, healthy));
         assert_eq!(budget.used.get(), 0);
-        assert!(budget.lock().connections.is_empty());
+        assert!(budget.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -409,5 +668,13 @@ mod tests {
         assert!(wait().await.is_err());
         drop(first);
         assert!(wait().await.is_ok());
+    }
+
+    #[test]
+    fn an_ipv6_network_has_one_share() {
+        let of = |text: &str| network(text.parse().ok());
+        assert_eq!(of("2001:db8:0:1::1"), of("2001:db8:0:1:ffff::2"));
+        assert_ne!(of("2001:db8:0:1::1"), of("2001:db8:0:2::1"));
+        assert_ne!(of("::ffff:10.0.0.1"), of("::ffff:10.0.0.2"));
     }
 }

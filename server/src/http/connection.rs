@@ -3,7 +3,6 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,9 +24,11 @@ use tracing::debug;
 
 use super::authority::LenientAuthority;
 use super::body::{Aborted, Body};
+use super::buffers::Buffers;
 use super::cross_site::{Certified, OverTls};
 use super::handle::Connection;
 use super::lenient::LenientStream;
+use super::meter::{Exchange, Meter};
 use super::pacing::{Pacer, TURN_BYTES};
 use super::reply::{self, Reply};
 use super::streaming::AbortHook;
@@ -114,11 +115,21 @@ pub(super) struct Service<H> {
     pub(super) stop: watch::Receiver<bool>,
 }
 
+/// Serves a connection until it ends or is evicted.
 pub(super) async fn connection(
     stream: Stream,
+    handle: Connection,
     service: Service<impl Handler>,
-    slot: OwnedSemaphorePermit,
+    _slot: OwnedSemaphorePermit,
 ) {
+    tokio::select! {
+        biased;
+        () = handle.closed() => {}
+        () = serve(stream, &handle, service) => {}
+    }
+}
+
+async fn serve(stream: Stream, handle: &Connection, service: Service<impl Handler>) {
     let Service {
         handler,
         http,
@@ -127,17 +138,14 @@ pub(super) async fn connection(
         alt_svc,
         stop,
     } = service;
-    // A connection that is already reset has no address, and its requests could not be traced.
-    let Ok(client) = stream.remote() else {
-        return;
-    };
     let begun = until_shutdown(stop.clone(), timeout(HEAD_TIMEOUT, opening(&stream))).await;
     let Some(Ok(Ok(opening))) = begun else {
         return;
     };
     let session = Session {
         handler,
-        connection: Connection::new(client),
+        connection: handle.clone(),
+        meter: Meter::new(handle.clone()),
         http2,
         alt_svc,
         speaks_tls: false,
@@ -154,15 +162,15 @@ pub(super) async fn connection(
     if let Err(error) = served {
         debug!(%error, "connection failed");
     }
-    drop(slot);
 }
 
 async fn secured(
-    stream: Stream,
+    mut stream: Stream,
     tls: &DeferredTls,
     session: Session<impl Handler>,
     stop: watch::Receiver<bool>,
 ) -> hyper::Result<()> {
+    stream.observe(Arc::<Meter>::clone(&session.meter));
     let accepted = async {
         let tls = timeout(HEAD_TIMEOUT, tls.wait()).await.ok()?;
         tls.accept(stream).await
@@ -240,6 +248,7 @@ async fn opening(stream: &Stream) -> io::Result<Protocol> {
 pub(super) struct Session<H> {
     handler: Arc<H>,
     pub(super) connection: Connection,
+    pub(super) meter: Arc<Meter>,
     http2: Http2Options,
     alt_svc: Option<HeaderValue>,
     speaks_tls: bool,
@@ -255,11 +264,12 @@ impl<H: Handler> Session<H> {
     pub(super) fn over_quic(
         service: &Service<H>,
         name: Option<CommonName>,
-        client: SocketAddr,
+        connection: Connection,
     ) -> Self {
         Self {
             handler: Arc::clone(&service.handler),
-            connection: Connection::new(Some(client)),
+            meter: Meter::new(connection.clone()),
+            connection,
             http2: service.http2,
             alt_svc: service.alt_svc.clone(),
             speaks_tls: true,
@@ -269,9 +279,14 @@ impl<H: Handler> Session<H> {
         }
     }
 
-    pub(super) async fn respond(&self, mut request: Request<impl RequestBody>) -> Reply {
+    /// Responds to a request that [`Meter::begin`] has returned with `exchange`.
+    pub(super) async fn respond(
+        &self,
+        mut request: Request<impl RequestBody>,
+        exchange: &mut Exchange,
+    ) -> Reply {
         if self.needs_tls {
-            return reply::bad_request(": this port requires TLS; use https://");
+            return exchange.respond(reply::bad_request(": this port requires TLS; use https://"));
         }
         if self.speaks_tls {
             request.extensions_mut().insert(OverTls);
@@ -288,7 +303,7 @@ impl<H: Handler> Session<H> {
         {
             reply.headers_mut().insert(ALT_SVC, alt_svc.clone());
         }
-        reply
+        exchange.respond(reply)
     }
 }
 
@@ -300,9 +315,8 @@ async fn serve_http1<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let socket = LenientStream::new(stream);
+    let socket = LenientStream::new(session.meter.observe(stream));
     let turn = socket.turn();
-    let handle = session.connection.clone();
     let session = Arc::new(session);
     let accepted = Arc::new(Mutex::new(None));
     let shared = (Arc::clone(&session), Arc::clone(&accepted));
@@ -312,9 +326,9 @@ where
         let turn = turn.clone();
         let cancels_on_eof = session.handler.cancels_on_eof(request.uri().path());
         let answering = (!cancels_on_eof).then(|| turn.answer());
-        let request = request.map(|body| turn.hear(body));
+        let (request, mut exchange) = session.meter.begin(request.map(|body| turn.hear(body)));
         async move {
-            let reply = session.respond(request).await;
+            let reply = session.respond(request, &mut exchange).await;
             if let Some((upgrade, accepted)) = upgrade
                 && let Some(&messages) = reply.extensions().get::<Messages>()
             {
@@ -329,13 +343,13 @@ where
             if let Some(hook) = hook {
                 hook.register(Arc::clone(&session.connection.0.close));
             }
-            let _open = if is_long && hook.is_none() {
+            let answering = if is_long && hook.is_none() {
                 answering.let_go();
                 None
             } else {
                 Some(answering)
             };
-            Ok::<_, Infallible>(reply.map(|body| Held { body, _open }))
+            Ok::<_, Infallible>(reply.map(|body| Held::new(body, (answering, exchange))))
         }
     });
     let connection = http1::Builder::new()
@@ -351,7 +365,6 @@ where
         // Read any request that has already arrived before starting the shutdown.
         biased;
         served = connection.as_mut() => served.map(|()| false)?,
-        () = handle.closed() => return Ok(()),
         _ = stop.wait_for(|&stop| stop) => true,
     };
     if is_stopping {
@@ -363,10 +376,8 @@ where
         .unwrap_or_else(PoisonError::into_inner)
         .take();
     if let Some((upgrade, messages)) = accepted {
-        tokio::select! {
-            () = Box::pin(upgrade.serve(messages, &session)) => {}
-            () = handle.closed() => {}
-        }
+        session.meter.update(Buffers::begin_websocket);
+        Box::pin(upgrade.serve(messages, &session)).await;
     }
     Ok(())
 }
@@ -385,13 +396,16 @@ where
     let requests = Requests::default();
     let begun = requests.clone();
     let (handle, options) = (session.connection.clone(), session.http2);
+    session.meter.update(Buffers::begin_http2);
+    let stream = session.meter.observe(stream);
     let session = Arc::new(session);
-    let service = service_fn(move |request| {
+    let service = service_fn(move |request: Request<Incoming>| {
         let session = Arc::clone(&session);
         let open = begun.begin();
+        let (request, mut exchange) = session.meter.begin(request);
         async move {
-            let reply = session.respond(request).await;
-            Ok::<_, Infallible>(reply.map(|body| Held { body, _open: open }))
+            let reply = session.respond(request, &mut exchange).await;
+            Ok::<_, Infallible>(reply.map(|body| Held::new(body, (open, exchange))))
         }
     });
     let pacer = Pacer::default();
@@ -414,17 +428,13 @@ where
     tokio::select! {
         served = pacer.drive(connection.as_mut()) => return served,
         _ = stop.wait_for(|&stop| stop) => {}
-        () = handle.closed() => return Ok(()),
         () = handle.draining() => {}
         () = requests.idle(&handle) => {}
     }
     connection.as_mut().graceful_shutdown();
     let connection = pacer.drive(connection);
     if requests.begun.load(Ordering::Relaxed) > 0 {
-        return tokio::select! {
-            served = connection => served,
-            () = handle.closed() => Ok(()),
-        };
+        return connection.await;
     }
     // A TLS client that never sends the preface would otherwise block shutdown forever.
     timeout(HEAD_TIMEOUT, connection).await.unwrap_or(Ok(()))
@@ -469,9 +479,15 @@ impl Drop for Open {
 }
 
 /// A response body that keeps its request counted as open until it is dropped.
-struct Held<T> {
+pub(super) struct Held<T> {
     body: Body,
     _open: T,
+}
+
+impl<T> Held<T> {
+    pub(super) const fn new(body: Body, open: T) -> Self {
+        Self { body, _open: open }
+    }
 }
 
 impl<T: Unpin> http_body::Body for Held<T> {
@@ -491,5 +507,73 @@ impl<T: Unpin> http_body::Body for Held<T> {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::Full;
+    use tokio::net::UnixStream;
+    use tokio::task::{JoinSet, yield_now};
+
+    use super::*;
+    use crate::http::budget::Budget;
+
+    /// Keeps each request without reading its body.
+    #[derive(Clone)]
+    struct Stalled;
+
+    impl Handler for Stalled {
+        async fn handle(&self, _request: Request<impl RequestBody>, _: &Connection) -> Reply {
+            std::future::pending().await
+        }
+
+        fn cancels_on_eof(&self, _: &str) -> bool {
+            true
+        }
+    }
+
+    #[tokio::test]
+    async fn data_in_the_windows_of_stalled_streams_is_charged_until_they_end() {
+        const BODY_BYTES: usize = 200_000;
+
+        let (budget, handle) = (Budget::new(64 << 20), Connection::default());
+        budget.accept(&handle, 0).expect("free memory");
+        let (client, server) = UnixStream::pair().expect("sockets");
+        let session = Session {
+            handler: Arc::new(Stalled),
+            meter: Meter::new(handle.clone()),
+            connection: handle,
+            http2: Http2Options::default(),
+            alt_svc: None,
+            speaks_tls: false,
+            is_certified: false,
+            name: None,
+            needs_tls: false,
+        };
+        let (_stop, stopped) = watch::channel(false);
+        tokio::spawn(serve_http2(server, session, stopped));
+        let client =
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client));
+        let (mut sender, client) = client.await.expect("HTTP/2");
+        tokio::spawn(client);
+        let mut requests = JoinSet::new();
+        for _ in 0..20 {
+            let request =
+                Request::put("http://a/").body(Full::new(Bytes::from(vec![0; BODY_BYTES])));
+            requests.spawn(sender.send_request(request.expect("a request")));
+        }
+        let test = async {
+            while budget.used() < 20 * BODY_BYTES {
+                yield_now().await;
+            }
+            drop(requests);
+            while budget.used() > BODY_BYTES {
+                yield_now().await;
+            }
+        };
+        timeout(Duration::from_secs(20), test)
+            .await
+            .expect("the charge rises and falls");
     }
 }

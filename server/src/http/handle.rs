@@ -52,6 +52,10 @@ impl Connection {
         self.0.drain.notified().await;
     }
 
+    pub(super) fn share(&self) -> &ConnectionShare {
+        &self.0.share
+    }
+
     pub(super) fn stays_open(&self) -> bool {
         self.0.stays_open.load(Ordering::Relaxed)
     }

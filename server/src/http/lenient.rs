@@ -14,6 +14,8 @@ use bytes::{Buf, Bytes};
 use http_body::{Body, Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::parse_work;
+
 /// Wraps an HTTP/1 connection to escape request lines and hold back a half-close.
 #[derive(Debug)]
 pub struct LenientStream<S> {
@@ -79,6 +81,7 @@ impl<S> LenientStream<S> {
             return None;
         }
         let end = read.iter().position(|&byte| byte == b'\n');
+        parse_work::count(end.unwrap_or(read.len()));
         self.in_line = end.is_none();
         let (line, rest) = read.split_at(end.unwrap_or(read.len()));
         if !line.iter().any(|&byte| is_escaped(byte)) {
@@ -93,6 +96,7 @@ impl<S> LenientStream<S> {
             }
         }
         escaped.extend_from_slice(rest);
+        parse_work::count(escaped.len());
         Some(escaped)
     }
 
@@ -106,6 +110,7 @@ impl<S> LenientStream<S> {
 /// Whether the input starts with an HTTP method, or the prefix of one.
 fn begins_request(read: &[u8]) -> bool {
     let method = read.split(|&byte| byte == b' ').next().unwrap_or_default();
+    parse_work::count(method.len());
     !method.is_empty() && method.iter().all(u8::is_ascii_uppercase)
 }
 
@@ -350,5 +355,15 @@ mod tests {
         drop(end);
         socket.flush().await.expect("nothing is in the way");
         assert_eq!(socket.read(&mut byte).await.expect("it ends"), 0);
+    }
+
+    #[test]
+    fn escaping_is_linear() {
+        let grammar = parse_work::Grammar::new(b"GET /", &["a", "<", "\u{e4}", " "], b"\r\n\r\n");
+        parse_work::assert_linear(&grammar, 5, |pieces| {
+            let mut socket = LenientStream::new(());
+            let escape = |piece: &&[u8]| socket.escaped(piece).unwrap_or_else(|| piece.to_vec());
+            pieces.iter().flat_map(escape).collect::<Vec<_>>()
+        });
     }
 }

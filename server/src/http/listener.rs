@@ -1,4 +1,4 @@
-//! Binds listen URLs and accepts connections up to a limit.
+//! Binds listen URLs and accepts connections within the limits on their number and memory.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,14 +9,18 @@ use std::{fmt, io};
 use http::HeaderValue;
 use quinn::Endpoint;
 use quorate_runtime::LogThrottle;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use super::budget::{Budget, CONNECTION_BYTES};
 use super::connection::{Handler, Service, connection};
+use super::handle::Connection;
 use super::http3;
+use super::slots::Slots;
 use crate::config::{Http2Options, Listen};
-use crate::net::socket::Acceptor;
+use crate::net::socket::{Acceptor, Stream};
 use crate::net::tcp;
 use crate::tls::DeferredTls;
 
@@ -187,8 +191,25 @@ impl Listeners {
         stop: watch::Receiver<bool>,
         grace: Duration,
     ) {
-        let most = connections_max.min(Semaphore::MAX_PERMITS);
-        let slots = Arc::new(Semaphore::new(most));
+        let budget = Budget::unlimited();
+        let serving = self.serve_within(budget, handler, tls, connections_max, stop, grace);
+        serving.await;
+    }
+
+    /// Like [`Listeners::serve`], and charges the connections to `budget`.
+    pub(crate) async fn serve_within(
+        self,
+        budget: Arc<Budget>,
+        handler: &Arc<impl Handler>,
+        tls: &DeferredTls,
+        connections_max: usize,
+        stop: watch::Receiver<bool>,
+        grace: Duration,
+    ) {
+        let slots = Arc::new(Slots::new(connections_max, Arc::clone(&budget)));
+        // The task ends when the set is dropped.
+        let mut enforcing = JoinSet::new();
+        enforcing.spawn(async move { budget.enforce().await });
         let mut tasks = Vec::new();
         for bound in self.0 {
             let (endpoint, alt_svc) = bound.http3.unzip();
@@ -213,8 +234,7 @@ impl Listeners {
             // The panic hook has already reported any panic.
             let _ = task.await;
         }
-        let all = u32::try_from(most).unwrap_or(u32::MAX);
-        if timeout(grace, slots.acquire_many(all)).await.is_err() {
+        if timeout(grace, slots.drained()).await.is_err() {
             warn!("shutdown grace period expired; closing the remaining client connections");
         }
     }
@@ -279,27 +299,26 @@ fn open<'a>(
     Ok(listeners.last_mut().expect("just added"))
 }
 
-async fn accept(listener: Acceptor, mut service: Service<impl Handler>, slots: Arc<Semaphore>) {
+async fn accept(listener: Acceptor, service: Service<impl Handler>, slots: Arc<Slots>) {
     let throttle = LogThrottle::default();
+    let mut stop = service.stop.clone();
     loop {
-        if slots.available_permits() == 0 && throttle.allow("full") {
-            warn!(
-                "connection limit reached; new clients wait (raise --max-connections; health \
-                 checks on --listen-metrics-urls have a separate limit)"
-            );
-        }
-        let accepted = async {
-            let slot = Arc::clone(&slots).acquire_owned().await;
-            let slot = slot.expect("the semaphore is never closed");
-            listener.accept().await.map(|stream| (stream, slot))
-        };
         let accepted = tokio::select! {
-            accepted = accepted => accepted,
-            _ = service.stop.wait_for(|&stop| stop) => break,
+            accepted = listener.accept() => accepted,
+            _ = stop.wait_for(|&stop| stop) => break,
         };
         match accepted {
-            Ok((stream, slot)) => {
-                tokio::spawn(connection(stream, service.clone(), slot));
+            Ok(stream) => {
+                // A connection that is already reset has no address, and could not be traced.
+                if let Ok(client) = stream.remote()
+                    && let Some(slot) = slots.acquire(client.map(|it| it.ip())).await
+                {
+                    start(stream, client, slot, &service, &slots);
+                }
+                // Let it read its request before a later one can evict it.
+                if !slots.budget.is_plentiful() {
+                    yield_now().await;
+                }
             }
             Err(error) => {
                 // The connection was reset in the backlog, or file descriptors have run out.
@@ -312,8 +331,24 @@ async fn accept(listener: Acceptor, mut service: Service<impl Handler>, slots: A
     }
     // Drain the backlog, because those clients may already have sent a whole request.
     while let Ok(Ok(stream)) = timeout(Duration::ZERO, listener.accept()).await
-        && let Ok(slot) = Arc::clone(&slots).try_acquire_owned()
+        && let Some(slot) = slots.try_acquire()
     {
-        tokio::spawn(connection(stream, service.clone(), slot));
+        if let Ok(client) = stream.remote() {
+            start(stream, client, slot, &service, &slots);
+        }
+    }
+}
+
+/// Serves a connection in its own task, or closes it if there is no memory for it.
+fn start(
+    stream: Stream,
+    client: Option<SocketAddr>,
+    slot: OwnedSemaphorePermit,
+    service: &Service<impl Handler>,
+    slots: &Slots,
+) {
+    let handle = Connection::new(client);
+    if slots.budget.accept(&handle, CONNECTION_BYTES).is_ok() {
+        tokio::spawn(connection(stream, handle, service.clone(), slot));
     }
 }

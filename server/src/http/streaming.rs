@@ -112,22 +112,25 @@ impl Streamer {
         );
     }
 
-    /// A response that streams `source`; `None` if no memory became free in time.
-    pub(crate) async fn respond(self: &Arc<Self>, source: impl ChunkSource) -> Option<Reply> {
+    async fn respond(self: &Arc<Self>, source: impl ChunkSource) -> Option<Reply> {
         let admission = Arc::clone(&self.responses).acquire_owned();
         let permit = timeout(ADMISSION_TIMEOUT, admission).await.ok()?.ok()?;
         self.start(source, permit).await
     }
 
-    /// Like [`Streamer::respond`], but takes the memory from the client's share of the budget.
+    /// A response that streams `source`, with memory from the client's share of the budget if it
+    /// has an account; `None` if none became free in time.
     pub(crate) async fn respond_charged(
         self: &Arc<Self>,
         source: impl ChunkSource,
-        account: &Account,
+        account: Option<&Account>,
     ) -> Option<Reply> {
+        let Some(account) = account else {
+            return self.respond(source).await;
+        };
         let admission = account.wait_for(CHUNKS_PER_RESPONSE * CHUNK_BYTES);
         let charge = timeout(ADMISSION_TIMEOUT, admission).await.ok()?;
-        self.start(source, charge).await
+        self.start(source, (charge, account.clone())).await
     }
 
     /// Runs `work` on another thread. `None` if the runtime is shutting down.

@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_websockets::{Error, Limits, Message, ServerBuilder, WebSocketStream};
 
-use super::connection::{Handler, Session};
+use super::connection::{Handler, Held, Session};
 use super::reply::{self, Reply};
 
 /// The largest message from a client.
@@ -94,7 +94,10 @@ fn tokens<'a>(
     name: &HeaderName,
 ) -> impl Iterator<Item = &'a str> + use<'a> {
     let values = headers.get_all(name).into_iter();
-    values.flat_map(|value| value.to_str().unwrap_or_default().split(',').map(str::trim))
+    let tokens = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
+    tokens
+        .inspect(|it| crate::parse_work::count(1 + it.len()))
+        .map(str::trim)
 }
 
 /// A connection that is about to become a WebSocket.
@@ -153,12 +156,14 @@ async fn relay(
         } else {
             usize::MAX
         });
-    let response = session.respond(request.map(|()| StreamBody::new(frames)));
-    let mut chunks = pin!(
-        response
-            .map(|reply| reply.into_body().into_data_stream())
-            .flatten_stream()
-    );
+    let (request, mut exchange) = session
+        .meter
+        .begin(request.map(|()| StreamBody::new(frames)));
+    let response = async move {
+        let reply = session.respond(request, &mut exchange).await;
+        Held::new(reply.into_body(), exchange).into_data_stream()
+    };
+    let mut chunks = pin!(response.flatten_stream());
     let mut unread: Option<Bytes> = None;
     loop {
         tokio::select! {
@@ -176,13 +181,36 @@ async fn relay(
             }
             message = socket.next(), if unread.is_none() => match message.transpose()? {
                 Some(message) if message.is_text() || message.is_binary() => {
-                    unread = Some(message.into_payload().into());
+                    // A copy, so that a message does not keep the read buffer alive.
+                    let payload = Bytes::copy_from_slice(message.as_payload());
+                    unread = Some(session.meter.charged(payload));
                 }
                 Some(message) if !message.is_close() => {}
                 _ => return Ok(()),
             },
         }
+        // Thousands of small frames can arrive in one read.
+        tokio::task::coop::consume_budget().await;
         // A client that stops reading stops this loop, so neither messages nor pongs pile up.
         poll_fn(|context| Pin::new(&mut *socket).poll_flush(context)).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parse_work::{Grammar, assert_linear};
+
+    #[test]
+    fn parsing_the_upgrade_header_is_linear() {
+        assert_linear(
+            &Grammar::new(b"", &[",", " ", "h2c, "], b",websocket"),
+            1,
+            |pieces| {
+                let value = HeaderValue::from_bytes(&pieces.concat()).ok()?;
+                let headers = HeaderMap::from_iter([(header::UPGRADE, value)]);
+                Some(is_requested(&Method::GET, Version::HTTP_11, &headers))
+            },
+        );
     }
 }

@@ -1,12 +1,14 @@
 //! Listeners and connections over either TCP or a Unix domain socket.
 
+use std::fmt::Debug;
 use std::fs;
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
@@ -52,9 +54,12 @@ impl Acceptor {
                 {
                     debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
                 }
-                Ok(Stream::Tcp(stream))
+                Ok(stream.into())
             }
-            Self::Unix(listener, _) => Ok(Stream::Unix(listener.accept().await?.0)),
+            Self::Unix(listener, _) => Ok(Stream {
+                socket: Socket::Unix(listener.accept().await?.0),
+                observer: None,
+            }),
         }
     }
 }
@@ -70,17 +75,41 @@ impl Drop for Acceptor {
 
 /// An accepted connection.
 #[derive(Debug)]
-pub(crate) enum Stream {
+pub(crate) struct Stream {
+    socket: Socket,
+    observer: Option<Arc<dyn ReadObserver>>,
+}
+
+#[derive(Debug)]
+enum Socket {
     Tcp(TcpStream),
     Unix(UnixStream),
 }
 
+/// Learns how much is read from a [`Stream`] after another layer has taken it over.
+pub(crate) trait ReadObserver: Debug + Send + Sync {
+    fn on_read(&self, bytes: usize);
+}
+
+impl From<TcpStream> for Stream {
+    fn from(stream: TcpStream) -> Self {
+        Self {
+            socket: Socket::Tcp(stream),
+            observer: None,
+        }
+    }
+}
+
 impl Stream {
+    pub(crate) fn observe(&mut self, observer: Arc<dyn ReadObserver>) {
+        self.observer = Some(observer);
+    }
+
     /// Waits for data and copies it without consuming it.
     pub(crate) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Self::Tcp(stream) => stream.peek(buffer).await,
-            Self::Unix(stream) => {
+        match &self.socket {
+            Socket::Tcp(stream) => stream.peek(buffer).await,
+            Socket::Unix(stream) => {
                 let peek = || Ok(recv(stream, &mut *buffer, RecvFlags::PEEK)?.0);
                 stream.async_io(Interest::READABLE, peek).await
             }
@@ -89,19 +118,19 @@ impl Stream {
 
     /// The remote address of a TCP connection.
     pub(crate) fn remote(&self) -> io::Result<Option<SocketAddr>> {
-        match self {
-            Self::Tcp(stream) => stream.peer_addr().map(Some),
-            Self::Unix(_) => Ok(None),
+        match &self.socket {
+            Socket::Tcp(stream) => stream.peer_addr().map(Some),
+            Socket::Unix(_) => Ok(None),
         }
     }
 
     /// The local and the remote address. A Unix socket counts as loopback.
     pub(crate) fn ips(&self) -> io::Result<[IpAddr; 2]> {
-        Ok(match self {
-            Self::Tcp(stream) => {
+        Ok(match &self.socket {
+            Socket::Tcp(stream) => {
                 [stream.local_addr()?, stream.peer_addr()?].map(|end| end.ip().to_canonical())
             }
-            Self::Unix(_) => [Ipv4Addr::LOCALHOST.into(); 2],
+            Socket::Unix(_) => [Ipv4Addr::LOCALHOST.into(); 2],
         })
     }
 }
@@ -112,10 +141,15 @@ impl AsyncRead for Stream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Unix(stream) => Pin::new(stream).poll_read(context, buffer),
+        let (this, before) = (self.get_mut(), buffer.filled().len());
+        ready!(match &mut this.socket {
+            Socket::Tcp(stream) => Pin::new(stream).poll_read(context, buffer),
+            Socket::Unix(stream) => Pin::new(stream).poll_read(context, buffer),
+        })?;
+        if let Some(observer) = &this.observer {
+            observer.on_read(buffer.filled().len() - before);
         }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -125,9 +159,9 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Unix(stream) => Pin::new(stream).poll_write(context, bytes),
+        match &mut self.get_mut().socket {
+            Socket::Tcp(stream) => Pin::new(stream).poll_write(context, bytes),
+            Socket::Unix(stream) => Pin::new(stream).poll_write(context, bytes),
         }
     }
 
@@ -143,9 +177,9 @@ impl AsyncWrite for Stream {
             io::Write::write_vectored(&mut &mut *flat, slices)?;
             return self.poll_write(context, flat);
         }
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            Self::Unix(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+        match &mut self.get_mut().socket {
+            Socket::Tcp(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            Socket::Unix(stream) => Pin::new(stream).poll_write_vectored(context, slices),
         }
     }
 
@@ -154,16 +188,16 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_flush(context),
-            Self::Unix(stream) => Pin::new(stream).poll_flush(context),
+        match &mut self.get_mut().socket {
+            Socket::Tcp(stream) => Pin::new(stream).poll_flush(context),
+            Socket::Unix(stream) => Pin::new(stream).poll_flush(context),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Unix(stream) => Pin::new(stream).poll_shutdown(context),
+        match &mut self.get_mut().socket {
+            Socket::Tcp(stream) => Pin::new(stream).poll_shutdown(context),
+            Socket::Unix(stream) => Pin::new(stream).poll_shutdown(context),
         }
     }
 }

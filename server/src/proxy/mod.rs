@@ -31,6 +31,7 @@ use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX};
 use crate::config::{Options, Trust};
 use crate::http::access::{AccessPolicy, Route};
 use crate::http::body_reader::BodyReader;
+use crate::http::budget::Budget;
 use crate::http::client::ApiClient;
 use crate::http::reply::{self, Failure, Reply};
 use crate::random;
@@ -162,11 +163,23 @@ impl Proxy {
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         let (head, body) = request.into_parts();
-        if let Some(refusal) = self.gatekeeper.refuse(&head) {
+        self.respond_to(&head, body).await
+    }
+
+    /// Charges the events of shared watches to the budget for clients.
+    pub(crate) fn charge_events_to(&self, budget: &Arc<Budget>) {
+        self.watches.kept.charge_to(budget);
+    }
+
+    pub(crate) async fn respond_to<B>(self: &Arc<Self>, head: &Parts, body: B) -> Reply
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        if let Some(refusal) = self.gatekeeper.refuse(head) {
             return reply::signed(refusal);
         }
         self.counts.asked(&head.method);
-        let mut reply = self.serve(&head, body).await;
+        let mut reply = self.serve(head, body).await;
         self.counts.answered(&head.method, reply.status());
         // The proxy's CORS policy applies, not the member's.
         for name in [
@@ -176,7 +189,7 @@ impl Proxy {
         ] {
             reply.headers_mut().remove(name);
         }
-        self.gatekeeper.allow(&head, reply.headers_mut());
+        self.gatekeeper.allow(head, reply.headers_mut());
         reply
     }
 
@@ -234,8 +247,7 @@ impl Proxy {
             let text = "httpproxy: a member's client URL leads back to this proxy";
             return reply::signed(Failure::new(StatusCode::LOOP_DETECTED, text).reply());
         }
-        let waits = head.headers.contains_key(header::EXPECT);
-        let body = match self.intake.read(body, waits).await {
+        let body = match self.intake.read_for(head, body).await {
             Ok(body) => body,
             Err(error) => return reply::signed(keys::refusal(&error.into())),
         };

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -20,6 +19,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Proxy;
 use super::watches::{Topic, WatchRequest, index};
 use crate::http::body::{Aborted, Body, EventSource};
+use crate::http::budget::{Budget, Charge};
 use crate::http::reply::Reply;
 use crate::v2::event_stream;
 use crate::v2::heartbeat::Heartbeat;
@@ -38,6 +38,40 @@ const BYTES_MAX: usize = 1 << 20;
 /// The limit on bytes in all channels. Above it, a channel that publishes drops its own events.
 const KEPT_MAX: usize = 256 << 20;
 
+/// The bytes buffered in all channels.
+#[derive(Debug, Default)]
+pub(super) struct KeptBytes(Mutex<Kept>);
+
+#[derive(Debug, Default)]
+struct Kept {
+    bytes: usize,
+    /// Their charge, and the part of the budget that they may take.
+    budget: Option<(Charge, usize)>,
+}
+
+impl KeptBytes {
+    pub(super) fn charge_to(&self, budget: &Arc<Budget>) {
+        self.lock().budget = Some((budget.shared_charge(), budget.total() / 4));
+    }
+
+    fn change(&self, change: impl FnOnce(usize) -> usize) {
+        let Kept { bytes, budget } = &mut *self.lock();
+        *bytes = change(*bytes);
+        if let Some((charge, _)) = budget {
+            charge.resize(*bytes);
+        }
+    }
+
+    fn is_excessive(&self) -> bool {
+        let Kept { bytes, budget } = &*self.lock();
+        *bytes > KEPT_MAX || budget.as_ref().is_some_and(|(_, limit)| bytes > limit)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Kept> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// An upstream watch and its buffer of recent events.
 #[derive(Debug)]
 pub(super) struct Channel {
@@ -46,8 +80,7 @@ pub(super) struct Channel {
     left: Notify,
     /// Whether a member accepted the upstream watch.
     begun: SetOnce<bool>,
-    /// The bytes buffered in all channels.
-    kept: Arc<AtomicUsize>,
+    kept: Arc<KeptBytes>,
     state: Mutex<State>,
 }
 
@@ -77,7 +110,7 @@ struct Listener {
 
 impl Channel {
     /// Creates a channel for the events from index `from` on. The upstream watch is not started.
-    pub(super) fn new(topic: Topic, from: u64, kept: Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(topic: Topic, from: u64, kept: Arc<KeptBytes>) -> Self {
         Self {
             topic,
             left: Notify::new(),
@@ -156,11 +189,11 @@ impl Channel {
     pub(super) fn publish(&self, index: u64, event: Bytes) {
         let mut state = self.state();
         state.bytes += event.len();
-        self.kept.fetch_add(event.len(), Ordering::Relaxed);
+        self.kept.change(|kept| kept + event.len());
         state.recent.push_back((index, event));
         while state.recent.len() > EVENTS_MAX
             || state.bytes > BYTES_MAX && state.recent.len() > 1
-            || self.kept.load(Ordering::Relaxed) > KEPT_MAX && !state.recent.is_empty()
+            || self.kept.is_excessive() && !state.recent.is_empty()
         {
             self.forget(&mut state);
         }
@@ -202,7 +235,7 @@ impl Channel {
     fn forget(&self, state: &mut State) {
         let (index, event) = state.recent.pop_front().expect("one of several");
         state.bytes -= event.len();
-        self.kept.fetch_sub(event.len(), Ordering::Relaxed);
+        self.kept.change(|kept| kept - event.len());
         state.from = index + 1;
     }
 
@@ -272,7 +305,7 @@ impl Channel {
 impl Drop for Channel {
     fn drop(&mut self) {
         let bytes = self.state().bytes;
-        self.kept.fetch_sub(bytes, Ordering::Relaxed);
+        self.kept.change(|kept| kept - bytes);
     }
 }
 

@@ -4,7 +4,6 @@
 //! proxy's own watch, which resumes on another member after a failure.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use http::{Method, StatusCode};
 use quorate_core::store::Path;
 
 use super::Proxy;
-use super::shared_watch::Channel;
+use super::shared_watch::{Channel, KeptBytes};
 use crate::client::{Outgoing, ResumingWatch, WatchUpdate, etcd_index};
 use crate::http::body::{Body, EventBody};
 use crate::http::reply::Reply;
@@ -43,8 +42,7 @@ pub(super) struct Topic {
 #[derive(Debug, Default)]
 pub(super) struct Watches {
     topics: Mutex<BTreeMap<Topic, Vec<Arc<Channel>>>>,
-    /// The bytes buffered in all channels.
-    kept: Arc<AtomicUsize>,
+    pub(super) kept: Arc<KeptBytes>,
 }
 
 /// The parameters of a client's watch request.

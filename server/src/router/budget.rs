@@ -1,15 +1,18 @@
-//! Applies the memory budget to the requests of a member other than v3 calls.
+//! Applies the memory budget to the requests of a proxy, and of a member other than v3 calls.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http::Version;
 use http::request::Parts;
+use http_body::{Frame, SizeHint};
 
 use crate::admin::health;
-use crate::auth::budget::{ESSENTIAL, of_request};
+use crate::auth::budget::{ESSENTIAL, UNCHECKED, of_request};
 use crate::http::Connection;
+use crate::http::access::AccessPolicy;
 use crate::http::body::{Aborted, Body, EventBody, EventSource};
 use crate::http::budget::{Account, Budget, Charge, Exhausted};
 use crate::http::reply::{self, Failure, Reply};
@@ -23,25 +26,30 @@ const UNCHARGED_BYTES_MAX: usize = 4 << 10;
 /// The state of an HTTP/2 or HTTP/3 stream whose response waits for the client.
 const STREAM_BYTES: usize = 2 << 10;
 
-/// Opens the request's [`Account`].
+/// A proxy's connection to a member, for one request.
+const UPSTREAM_BYTES: usize = 16 << 10;
+
+/// Opens the request's [`Account`]. A proxy has no `app`.
 pub(super) fn admit(
     budget: &Arc<Budget>,
-    app: &App,
+    app: Option<&App>,
     head: &mut Parts,
     connection: &Connection,
 ) -> Result<(), Exhausted> {
     let path = head.uri.path();
-    let payer = match health::is_probe(path) || matches!(path, "/metrics" | "/version") {
-        true => ESSENTIAL,
-        false => of_request(&app.node, &app.passwords, head),
+    let is_probe = health::is_probe(path) || matches!(path, "/metrics" | "/version");
+    let payer = match app {
+        _ if is_probe => ESSENTIAL,
+        Some(app) => of_request(&app.node, &app.passwords, head),
+        None => UNCHECKED,
     };
-    let account = budget.admit(connection, payer, head)?;
+    let account = budget.admit(connection, payer)?;
     head.extensions.insert(account);
     Ok(())
 }
 
 /// The response to a request that was not admitted.
-pub(super) fn refusal(app: &App, head: &Parts) -> Reply {
+pub(super) fn refusal(policy: &AccessPolicy, head: &Parts) -> Reply {
     let error = Error::new(Code::Busy, Exhausted.to_string());
     let mut reply = if !head.uri.path().starts_with("/v2/keys") {
         Failure::busy(Exhausted.to_string()).reply()
@@ -50,7 +58,7 @@ pub(super) fn refusal(app: &App, head: &Parts) -> Reply {
     } else {
         keys::refusal(&error)
     };
-    app.gatekeeper.allow(head, reply.headers_mut());
+    policy.allow(head, reply.headers_mut());
     reply::signed(reply)
 }
 
@@ -62,25 +70,56 @@ pub(super) fn charge_reply(head: &Parts, reply: Reply) -> Reply {
     let is_multiplexed = head.version >= Version::HTTP_2;
     reply.map(|body| match body {
         Body::Full(bytes) if is_multiplexed || bytes.len() > UNCHARGED_BYTES_MAX => {
-            let _charge = account.charge(STREAM_BYTES + bytes.len());
-            Body::Full(Bytes::from_owner(ChargedBytes { bytes, _charge }))
+            Body::Full(account.charge(STREAM_BYTES + bytes.len()).attach(bytes))
         }
-        Body::Watch(events) => {
-            let _account = account.clone();
-            Body::Watch(EventBody::boxed(ChargedWatch { events, _account }))
-        }
-        Body::Empty | Body::Full(_) | Body::Relayed(_) | Body::Shared(_) => body,
+        Body::Watch(events) => Body::Watch(ChargedWatch::boxed(events, account)),
+        Body::Shared(events) => Body::Shared(ChargedWatch::boxed(events, account)),
+        Body::Empty | Body::Full(_) | Body::Relayed(_) => body,
     })
 }
 
-struct ChargedBytes {
-    bytes: Bytes,
-    _charge: Charge,
+/// Like [`charge_reply`] for a proxy, whose relayed responses do not charge for themselves.
+pub(super) fn charge_relayed(head: &Parts, reply: Reply) -> Reply {
+    let Some(account) = Account::of(head).cloned() else {
+        return reply;
+    };
+    charge_reply(head, reply).map(|body| {
+        if !matches!(body, Body::Relayed(_)) {
+            return body;
+        }
+        let upstream = account.charge(UPSTREAM_BYTES);
+        Body::streamed(ChargedRelay {
+            body,
+            account,
+            _upstream: upstream,
+        })
+    })
 }
 
-impl AsRef<[u8]> for ChargedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
+struct ChargedRelay {
+    body: Body,
+    account: Account,
+    _upstream: Charge,
+}
+
+impl http_body::Body for ChargedRelay {
+    type Data = Bytes;
+    type Error = Aborted;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        frame.map_ok(|it| it.map_data(|bytes| self.account.charge(bytes.len()).attach(bytes)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }
 
@@ -89,6 +128,13 @@ impl AsRef<[u8]> for ChargedBytes {
 struct ChargedWatch {
     events: Box<EventBody>,
     _account: Account,
+}
+
+impl ChargedWatch {
+    fn boxed(events: Box<EventBody>, account: &Account) -> Box<EventBody> {
+        let _account = account.clone();
+        EventBody::boxed(Self { events, _account })
+    }
 }
 
 impl EventSource for ChargedWatch {

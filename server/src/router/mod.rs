@@ -47,6 +47,7 @@ pub struct Router {
     starting: Option<Arc<Starting>>,
     security_log: Arc<SecurityLog>,
     pod: Option<Arc<Pod>>,
+    budget: Arc<Budget>,
 }
 
 /// What serves a router's requests.
@@ -65,7 +66,6 @@ enum Opened {
         app: Arc<App>,
         enabled: Enabled,
         v3: Option<Arc<v3::Api>>,
-        budget: Option<Arc<Budget>>,
     },
     Proxy(Arc<Proxy>),
 }
@@ -91,6 +91,7 @@ impl Router {
             starting: None,
             security_log: Arc::default(),
             pod: None,
+            budget: Budget::unlimited(),
         }
     }
 
@@ -102,8 +103,14 @@ impl Router {
             starting: Some(Arc::new(Starting::new(options))),
             security_log: Arc::new(SecurityLog::open(audit_file)?),
             pod,
+            budget: Budget::new(options.extended().client_memory_bytes),
             ..Self::new()
         })
+    }
+
+    /// The memory budget, to which the listeners for clients must charge their connections.
+    pub(crate) fn budget(&self) -> Arc<Budget> {
+        Arc::clone(&self.budget)
     }
 
     /// Lets probes check a member that has loaded its state but does not serve clients yet.
@@ -148,9 +155,11 @@ impl Router {
                 app: app.into(),
                 enabled: Enabled::ALL,
                 v3: None,
-                budget: None,
             },
-            Backend::Proxy(proxy) => Opened::Proxy(proxy),
+            Backend::Proxy(proxy) => {
+                proxy.charge_events_to(&self.budget);
+                Opened::Proxy(proxy)
+            }
         });
     }
 
@@ -164,24 +173,12 @@ impl Router {
         };
         version::register_metrics(&app);
         let log = Arc::clone(&self.security_log);
-        let budget = Budget::new(extended.client_memory_bytes);
         app.node.metrics().register(|registry| {
             log.register_metrics(registry);
-            budget.register_metrics(registry);
+            self.budget.register_metrics(registry);
         });
-        let v3 = Some(v3::start(
-            Arc::clone(&app),
-            options,
-            log,
-            Arc::clone(&budget),
-        ));
-        let budget = Some(budget);
-        self.set(Opened::Member {
-            app,
-            enabled,
-            v3,
-            budget,
-        });
+        let v3 = Some(v3::start(Arc::clone(&app), options, log, self.budget()));
+        self.set(Opened::Member { app, enabled, v3 });
     }
 
     fn set(&self, backend: Opened) {
@@ -269,19 +266,11 @@ impl Router {
             (Opened::Member { app, .. }, Audience::Peers(_)) => {
                 reply::signed(members::for_peers(app, &head).await)
             }
-            (
-                Opened::Member {
-                    app,
-                    enabled,
-                    budget,
-                    ..
-                },
-                Audience::Clients,
-            ) => {
-                if let Some((total, connection)) = budget.as_ref().zip(connection)
-                    && budget::admit(total, app, &mut head, connection).is_err()
+            (Opened::Member { app, enabled, .. }, Audience::Clients) => {
+                if let Some(connection) = connection
+                    && budget::admit(&self.budget, Some(app), &mut head, connection).is_err()
                 {
-                    return budget::refusal(app, &head);
+                    return budget::refusal(&app.gatekeeper, &head);
                 }
                 let client = connection.and_then(Connection::client);
                 let mut record = PendingRecord::begin(&self.security_log, app, &head, client);
@@ -292,7 +281,14 @@ impl Router {
                 record.finish(&reply);
                 budget::charge_reply(&head, reply)
             }
-            (Opened::Proxy(proxy), _) => proxy.respond(Request::from_parts(head, body)).await,
+            (Opened::Proxy(proxy), _) => {
+                if let Some(connection) = connection
+                    && budget::admit(&self.budget, None, &mut head, connection).is_err()
+                {
+                    return budget::refusal(&proxy.gatekeeper, &head);
+                }
+                budget::charge_relayed(&head, proxy.respond_to(&head, body).await)
+            }
         }
     }
 }

@@ -278,7 +278,7 @@ mod tests {
         let host = ServerName::try_from("localhost").expect("a name");
         let connecting = TlsConnector::from(Arc::new(config)).connect(host, client);
         let tls = tls.expect("good files");
-        let (connected, secured) = tokio::join!(connecting, tls.accept(Stream::Tcp(server)));
+        let (connected, secured) = tokio::join!(connecting, tls.accept(server.into()));
         connected.expect("TLS");
         secured.expect("TLS").name
     }

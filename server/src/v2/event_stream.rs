@@ -48,6 +48,7 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
     let (mut events, mut document) = (0.0, (0, 0.0));
     let accepted = headers.get_all(header::ACCEPT).into_iter();
     for range in accepted.flat_map(|value| value.as_bytes().split(|&b| b == b',')) {
+        crate::parse_work::count(1 + range.len());
         let mut parts = range.split(|&b| b == b';').map(<[u8]>::trim_ascii);
         let kind = parts.next().unwrap_or_default().to_ascii_lowercase();
         let quality = parts.find_map(quality).unwrap_or(1.0);
@@ -304,5 +305,16 @@ mod tests {
             "{said:?}"
         );
         assert!(!said.ends_with(b"\n\n"), "{said:?}");
+    }
+
+    #[test]
+    fn parsing_accept_is_linear() {
+        use crate::parse_work::{Grammar, assert_linear};
+
+        let ranges = [",", ";", "*/*;q=0.5,", "text/event-stream,"];
+        assert_linear(&Grammar::new(b"", &ranges, b""), 1, |pieces| {
+            let value = HeaderValue::from_bytes(&pieces.concat()).ok()?;
+            Some(is_wanted(&HeaderMap::from_iter([(header::ACCEPT, value)])))
+        });
     }
 }

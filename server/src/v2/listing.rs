@@ -47,10 +47,7 @@ pub(super) async fn respond(
         displaced_at_start: app.node.displaced_bytes(),
     };
     let busy = || Error::new(Code::Busy, "quorate: too many large responses in progress");
-    let reply = match account {
-        Some(account) => app.intake.streamer.respond_charged(source, account).await,
-        None => app.intake.streamer.respond(source).await,
-    };
+    let reply = app.intake.streamer.respond_charged(source, account).await;
     let mut reply = reply.ok_or_else(busy)?;
     reply
         .headers_mut()

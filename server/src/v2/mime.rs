@@ -1,5 +1,10 @@
 //! Parses `Content-Type` headers as Go does.
 
+use std::collections::HashSet;
+use std::hash::{Hash, Hasher};
+
+use crate::parse_work;
+
 /// Returns the media type of a `Content-Type`. Its parameters are validated and discarded.
 ///
 /// # Errors
@@ -9,7 +14,7 @@ pub fn parse(text: &[u8]) -> Result<&[u8], &'static str> {
     let end = text.iter().position(|&b| b == b';').unwrap_or(text.len());
     let media = text[..end].trim_ascii();
     check_media(media)?;
-    let mut names: Vec<Vec<u8>> = Vec::new();
+    let mut names = HashSet::new();
     let mut rest = text[end..].trim_ascii_start();
     while !rest.is_empty() {
         let Some((name, after)) = parameter(rest) else {
@@ -18,14 +23,30 @@ pub fn parse(text: &[u8]) -> Result<&[u8], &'static str> {
             }
             return Err("mime: invalid media parameter");
         };
-        let name = name.to_ascii_lowercase();
-        if names.contains(&name) {
+        if !names.insert(Name(name.to_ascii_lowercase())) {
             return Err("mime: duplicate parameter name");
         }
-        names.push(name);
         rest = after.trim_ascii_start();
     }
     Ok(media)
+}
+
+/// A parameter name, whose comparisons count as work.
+#[derive(Eq)]
+struct Name(Vec<u8>);
+
+impl PartialEq for Name {
+    fn eq(&self, other: &Self) -> bool {
+        parse_work::count(self.0.len());
+        self.0 == other.0
+    }
+}
+
+impl Hash for Name {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        parse_work::count(self.0.len());
+        self.0.hash(hasher);
+    }
 }
 
 fn check_media(media: &[u8]) -> Result<(), &'static str> {
@@ -70,6 +91,7 @@ fn parameter(text: &[u8]) -> Option<(&[u8], &[u8])> {
 fn after_quote(quoted: &[u8]) -> Option<&[u8]> {
     let mut rest = quoted;
     loop {
+        parse_work::count(1);
         rest = match rest {
             [b'"', after @ ..] => return Some(after),
             [b'\\', escaped, after @ ..] if is_special(*escaped) => after,
@@ -82,6 +104,7 @@ fn after_quote(quoted: &[u8]) -> Option<&[u8]> {
 fn token(text: &[u8]) -> (&[u8], &[u8]) {
     let in_token = |&b: &u8| b.is_ascii_graphic() && !is_special(b);
     let end = text.iter().position(|b| !in_token(b)).unwrap_or(text.len());
+    parse_work::count(end);
     text.split_at(end)
 }
 
@@ -138,5 +161,12 @@ mod tests {
         check("a/b; charset=", Err("mime: invalid media parameter"));
         check(r#"a/b; x="y"#, Err("mime: invalid media parameter"));
         check("a/b; x=1; X=2", Err("mime: duplicate parameter name"));
+    }
+
+    #[test]
+    fn parsing_is_linear() {
+        let parameters = [";NNNN=1", r#"; NNNN="a\";b""#, ";NNNN=aaaaaaaaaaaaaaaa"];
+        let grammar = parse_work::Grammar::new(b"a/b", &parameters, b"");
+        parse_work::assert_linear(&grammar, 4, |pieces| parse(&pieces.concat()).is_ok());
     }
 }

@@ -180,6 +180,7 @@ impl<'a> Fields<'a> {
         for end in memchr::memchr_iter(b'&', source).chain([source.len()]) {
             let pair = &source[start..end];
             start = end + 1;
+            crate::parse_work::count(1 + 2 * pair.len());
             if memchr::memchr(b';', pair).is_some() {
                 failure = Some("invalid semicolon separator in query".to_owned());
                 continue;
@@ -465,5 +466,16 @@ mod tests {
         let error = is_form(&Method::PUT, Some(b"a b")).expect_err("no media type");
         assert_eq!(error.code, Code::InvalidForm);
         assert!(error.cause.starts_with(b"mime: "));
+    }
+
+    #[test]
+    fn parsing_a_form_is_linear() {
+        use crate::parse_work::{Grammar, assert_linear};
+
+        let pairs = ["NNNN=1&", "value=%41+", "&", "%", ";", "ttl=1&"];
+        assert_linear(&Grammar::new(b"", &pairs, b""), 4, |pieces| {
+            let text = pieces.concat();
+            Params::read(&Method::PUT, b"", Some(&text), usize::MAX)
+        });
     }
 }

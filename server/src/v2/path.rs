@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crate::parse_work;
+
 /// An invalid percent-escape. Holds the offending bytes as Go reports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadEscape(pub String);
@@ -31,6 +33,7 @@ pub fn decode_form(raw: &[u8]) -> Result<Cow<'_, [u8]>, BadEscape> {
 }
 
 fn unescape(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, BadEscape> {
+    parse_work::count(raw.len());
     let plus = if plus_is_space { b'+' } else { b'%' };
     let Some(first) = memchr::memchr2(b'%', plus, raw) else {
         return Ok(Cow::Borrowed(raw));
@@ -39,6 +42,7 @@ fn unescape(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, BadEscape>
     decoded.extend_from_slice(&raw[..first]);
     let mut rest = &raw[first..];
     while let Some((&byte, after)) = rest.split_first() {
+        parse_work::count(1);
         match byte {
             b'%' => {
                 let (high, low) = match *after {
@@ -86,6 +90,7 @@ pub fn cleaned(path: &[u8]) -> Option<Vec<u8>> {
     let mut clean = Vec::with_capacity(path.len() + 1);
     let mut starts = Vec::new();
     for name in path.split(|&b| b == b'/') {
+        parse_work::count(1 + name.len());
         match name {
             b"" | b"." => {}
             b".." => clean.truncate(starts.pop().unwrap_or(0)),
@@ -104,6 +109,7 @@ pub fn cleaned(path: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn is_clean(path: &[u8]) -> bool {
+    parse_work::count(path.len());
     let Some(names) = path.strip_prefix(b"/") else {
         return false;
     };
@@ -189,5 +195,13 @@ mod tests {
             String::from_utf8(out).unwrap(),
             "/a%20b/%C3%A9%3F%23%25%5Bx%5D%21~@"
         );
+    }
+
+    #[test]
+    fn decoding_and_cleaning_are_linear() {
+        let grammar = parse_work::Grammar::new(b"", &["/a", "/..", "/", "%2F", "/a/."], b"");
+        parse_work::assert_linear(&grammar, 4, |it| {
+            decode(&it.concat()).map(|it| cleaned(&it))
+        });
     }
 }

@@ -18,7 +18,7 @@ use super::large_requests::count_operations;
 use super::methods::{Handler, METHOD_DESCRIPTORS, METHODS, Method, UnaryHandler};
 use super::metrics::{MethodMetrics, Metrics};
 use super::{error, failover, grpc, json, requests, response, tasks};
-use crate::auth::budget::{of_caller, of_login};
+use crate::auth::budget::{ESSENTIAL, of_caller};
 use crate::auth::caller::Caller;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
@@ -148,10 +148,10 @@ async fn admit(
     let node = &api.app.node;
     let caller = Caller::new(&head, node, &api.app.passwords);
     let payer = match METHODS[method].path {
-        "/etcdserverpb.Auth/Authenticate" | "/grpc.health.v1.Health/Check" => of_login(),
+        "/etcdserverpb.Auth/Authenticate" | "/grpc.health.v1.Health/Check" => ESSENTIAL,
         path => of_caller(node, &caller, path == "/etcdserverpb.Lease/LeaseKeepAlive"),
     };
-    let Ok(account) = api.budget.admit(connection, payer, &head) else {
+    let Ok(account) = api.budget.admit(connection, payer) else {
         api.metrics.begin(method, &head.headers).code = Code::ResourceExhausted;
         return response::failure(format, Exhausted.into());
     };
@@ -262,7 +262,7 @@ async fn invoke(
             let metrics = Arc::clone(metrics);
             let stream = requests::RequestStream::new(call, body);
             let requests = stream
-                .messages()
+                .messages(Arc::clone(call))
                 .inspect_ok(move |request| metrics.received(request.len()))
                 .boxed();
             let responses = handler(Arc::clone(call), requests).await?;

@@ -5,6 +5,7 @@ use prost_reflect::MethodDescriptor;
 use quorate_core::store::v3::{OpResult, Request, Watch};
 
 use super::call::Format;
+use super::json_stream::JsonScanner;
 use super::methods::{METHOD_DESCRIPTORS, decode};
 use super::{convert, import, json};
 use crate::proto as pb;
@@ -33,7 +34,7 @@ impl Method {
     /// Transcodes the first complete message of a JSON stream to protobuf.
     #[must_use]
     pub fn transcode_first(self, stream: &[u8]) -> Option<Bytes> {
-        json::take_request(self.0, &mut BytesMut::from(stream)).ok()?
+        self.transcode(&JsonScanner::default().take_message(&mut BytesMut::from(stream))?)
     }
 
     /// Decodes the message of a KV, Lease, HashKV or Import call.

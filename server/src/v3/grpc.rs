@@ -19,6 +19,7 @@ use tonic::Status;
 use super::error;
 use crate::http::body::Body;
 use crate::http::reply::Reply;
+use crate::parse_work;
 
 /// A message is preceded by a compression flag and a 32-bit length.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -114,16 +115,33 @@ impl Encoding {
     }
 }
 
-/// Decompresses a message, and stops as soon as it exceeds `bytes_max`.
-pub(super) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Status> {
-    let mut message = Vec::new();
-    let mut decoder = MultiGzDecoder::new(compressed).take(bytes_max as u64 + 1);
-    match decoder.read_to_end(&mut message) {
-        Ok(length) if length > bytes_max => Err(error::oversized(None, bytes_max)),
-        Ok(_) => Ok(message),
-        Err(error) => Err(Status::internal(format!(
-            "grpc: failed to decompress the received message: {error}"
-        ))),
+/// Decompresses a message, and stops as soon as it exceeds `bytes_max`. `reserve` is asked for the
+/// memory of each step.
+pub(super) fn gunzip(
+    compressed: &[u8],
+    bytes_max: usize,
+    mut reserve: impl FnMut(usize) -> Result<(), Status>,
+) -> Result<Vec<u8>, Status> {
+    const STEP_BYTES: usize = 64 << 10;
+
+    parse_work::count(compressed.len());
+    let (mut decoder, mut message) = (MultiGzDecoder::new(compressed), Vec::new());
+    loop {
+        let step = STEP_BYTES.min(bytes_max + 1 - message.len());
+        reserve(step)?;
+        let read = (&mut decoder).take(step as u64).read_to_end(&mut message);
+        let read = read.map_err(|error| {
+            Status::internal(format!(
+                "grpc: failed to decompress the received message: {error}"
+            ))
+        })?;
+        parse_work::count(read);
+        if message.len() > bytes_max {
+            return Err(error::oversized(None, bytes_max));
+        }
+        if read < step {
+            return Ok(message);
+        }
     }
 }
 
@@ -143,6 +161,7 @@ pub(super) fn take_message(
     encoding: Encoding,
     bytes_max: usize,
 ) -> Result<Option<Payload>, Status> {
+    parse_work::count(1);
     let mut rest = &buffer[..];
     let (Ok(flag), Ok(length)) = (rest.try_get_u8(), rest.try_get_u32()) else {
         return Ok(None);
@@ -156,6 +175,7 @@ pub(super) fn take_message(
     let Some(message) = rest.get(..length).map(Bytes::copy_from_slice) else {
         return Ok(None);
     };
+    parse_work::count(length);
     buffer.advance(PREFIX_BYTES + length);
     encoding.payload(flag, message).map(Some)
 }

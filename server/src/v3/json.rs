@@ -1,6 +1,6 @@
 //! The wire format of the JSON gateway. Messages are transcoded from and to protobuf by reflection.
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::Bytes;
 use http::{HeaderMap, HeaderName, StatusCode};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions};
@@ -8,6 +8,7 @@ use serde_json::{Deserializer, Serializer, Value};
 use tonic::{Code, Status};
 
 use crate::http::reply::{self, Reply};
+use crate::parse_work;
 
 /// The part of a path after the gateway's prefix, such as `kv/range`.
 pub(crate) fn gateway_path(path: &str) -> Option<&str> {
@@ -31,6 +32,7 @@ pub(super) fn adopt_metadata(headers: &mut HeaderMap) {
 /// Transcodes the body of a unary call. An empty body is an empty message. As in etcd, text after
 /// the message is ignored.
 pub(super) fn decode_request(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
+    parse_work::count(body.len());
     let first = Deserializer::from_slice(body).into_iter().next();
     let value = first.transpose().map_err(malformed)?;
     transcode(method, value.unwrap_or_default())
@@ -41,23 +43,6 @@ pub(super) fn tree_bytes(body: &[u8]) -> usize {
     // An object's first node has space for eleven fields.
     let objects = memchr::memchr_iter(b'{', body).count();
     768 * objects + 128 * memchr::memchr2_iter(b',', b'[', body).count()
-}
-
-/// Removes the first message of a stream from `buffer`, if it is complete, and transcodes it.
-pub(super) fn take_request(
-    method: &MethodDescriptor,
-    buffer: &mut BytesMut,
-) -> Result<Option<Bytes>, Status> {
-    let mut values = Deserializer::from_slice(buffer).into_iter();
-    let (value, consumed) = (values.next().transpose(), values.byte_offset());
-    match value {
-        Err(error) if error.is_eof() => Ok(None),
-        Err(error) => Err(malformed(error)),
-        Ok(value) => {
-            buffer.advance(consumed);
-            value.map(|value| transcode(method, value)).transpose()
-        }
-    }
 }
 
 fn transcode(method: &MethodDescriptor, mut value: Value) -> Result<Bytes, Status> {
@@ -72,12 +57,14 @@ fn transcode(method: &MethodDescriptor, mut value: Value) -> Result<Bytes, Statu
 /// Removes nulls, unknown fields and line breaks in base64. The library's lenient mode would also
 /// drop a misspelled enum value, and so turn a comparison into `EQUAL`.
 fn remove_ignored(message: &MessageDescriptor, value: &mut Value) {
+    parse_work::count(1);
     if let Value::Array(items) = value {
         for item in items {
             remove_ignored(message, item);
         }
     } else if let Value::Object(fields) = value {
         fields.retain(|name, value| {
+            parse_work::count(name.len());
             let field = message
                 .get_field_by_name(name)
                 .or_else(|| message.get_field_by_json_name(name));

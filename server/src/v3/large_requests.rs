@@ -88,6 +88,7 @@ fn count_in_txn(txn: &[u8], depth: usize) -> Option<usize> {
 fn sum_fields(mut message: &[u8], count: impl Fn(u32, &[u8]) -> Option<usize>) -> Option<usize> {
     let mut sum = 0;
     while !message.is_empty() {
+        crate::parse_work::count(1);
         match decode_key(&mut message).ok()? {
             (tag, WireType::LengthDelimited) => {
                 let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
@@ -117,5 +118,19 @@ mod tests {
         let outer = txn(vec![pb::RequestOp { request }; 5]).encode_to_vec();
         assert_eq!(count_operations(&outer), 3 + 5 * (1 + 3));
         assert_eq!(count_operations(&[0xff; 100]), 50);
+    }
+
+    #[test]
+    fn counting_operations_is_linear() {
+        use crate::parse_work::{Grammar, assert_linear};
+
+        let nest = |inner: Vec<u8>, tag| [vec![tag, u8::try_from(inner.len()).unwrap()], inner];
+        let deep = (0..30).fold(Vec::new(), |it, _| {
+            nest(nest(it, 0x22).concat(), 0x12).concat()
+        });
+        let fields: [&[u8]; 4] = [b"\x0a\0", b"\x12\x02\x22\0", b"\x08\x01", &deep];
+        assert_linear(&Grammar::new(b"", &fields, b""), 1, |it| {
+            count_operations(&it.concat())
+        });
     }
 }

@@ -178,9 +178,9 @@ pub(super) async fn snapshot(
     let reply = if call.api.options.etcd_snapshots {
         let permit = Arc::clone(&call.api.snapshots).try_acquire_owned();
         let permit = permit.map_err(|_| from_request(RequestError::Busy))?;
-        backup_stream::respond_as_etcd(call.app(), snapshot, age, permit).await
+        backup_stream::respond_as_etcd(call.app(), &call.account, snapshot, age, permit).await
     } else {
-        backup_stream::respond(call.app(), snapshot, age).await
+        backup_stream::respond(call.app(), Some(&call.account), snapshot, age).await
     };
     let chunks = reply
         .ok_or_else(|| from_request(RequestError::Busy))?

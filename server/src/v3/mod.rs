@@ -22,6 +22,7 @@ mod health;
 mod history_monitor;
 mod import;
 mod json;
+mod json_stream;
 mod kv;
 mod large_requests;
 mod large_response;

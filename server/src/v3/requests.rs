@@ -1,4 +1,7 @@
 //! Reads a request body in either wire format as protobuf messages, within the size limits.
+//!
+//! The thread that serves connections decodes only what costs little more than receiving it. Any
+//! other message needs a login, and is decoded on a worker thread.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
@@ -8,10 +11,12 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::EXPECT;
 use http_body_util::BodyDataStream;
 use quorate_core::RequestError;
-use tonic::Status;
+use tokio::task::coop::consume_budget;
+use tonic::{Code, Status};
 
 use super::call::{Call, Format, INLINE_BYTES_MAX, Messages};
 use super::grpc::Payload;
+use super::json_stream::JsonScanner;
 use super::wake_filter::WakeFilter;
 use super::{error, grpc, import, json};
 use crate::http::RequestBody;
@@ -23,6 +28,15 @@ const STREAM_MESSAGE_BYTES_MAX: usize = 128 << 10;
 
 /// The requests of a stream that are read before its handler asks for them: 75,000 keepalives.
 const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
+
+/// A compressed message of up to this size is decompressed inline, if it grows by no more than the
+/// ratio plus the allowance. Deflate can reach a ratio of 1,000.
+const INLINE_COMPRESSED_BYTES_MAX: usize = 16 << 10;
+const INLINE_RATIO_MAX: usize = 16;
+const INLINE_ALLOWANCE_BYTES: usize = 1 << 10;
+
+/// The bytes of a stream's messages that count as one of the 128 operations in a task's turn.
+const OPERATION_BYTES: usize = 256;
 
 /// Reads the only message of a call.
 pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result<Bytes, Status> {
@@ -39,19 +53,13 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
     let message = match call.format {
         Format::Grpc(encoding) => match grpc::single_message(body, encoding)? {
             Payload::Plain(message) => message,
-            Payload::Gzip(compressed) => Box::pin(decompress(call, compressed)).await?,
+            compressed @ Payload::Gzip(_) => {
+                let message = Box::pin(decode(call, compressed, limit)).await?;
+                call.account.hold(BODY_COPIES * message.len())?;
+                message
+            }
         },
-        Format::Json(method) if body.len() <= INLINE_BYTES_MAX => {
-            json::decode_request(method, &body)?
-        }
-        Format::Json(method) => {
-            let account = call.account.clone();
-            let decode = move || {
-                account.hold(json::tree_bytes(&body))?;
-                json::decode_request(method, &body)
-            };
-            Box::pin(call.api.offload(decode)).await?
-        }
+        Format::Json(_) => Box::pin(decode(call, Payload::Plain(body), limit)).await?,
     };
     // etcd has two limits with different errors: gRPC's, and the smaller `--max-request-bytes`.
     if message.len() > limit {
@@ -70,23 +78,43 @@ async fn authenticate(call: &Call) -> Result<(), Status> {
     Ok(())
 }
 
-/// The result counts against the memory for request bodies, as if it had been sent uncompressed.
-async fn decompress(call: &Call, compressed: Bytes) -> Result<Bytes, Status> {
-    let (account, limit) = (call.account.clone(), call.api.message_bytes_max);
-    let hold = move |message: Vec<u8>| {
-        account.hold(BODY_COPIES * message.len())?;
-        Ok(Bytes::from(message))
-    };
-    // A small input can expand greatly, so the inline attempt also limits its output. Anything
-    // larger is decompressed on another thread, where it cannot delay heartbeats.
-    if compressed.len() <= INLINE_BYTES_MAX
-        && let Ok(message) = grpc::gunzip(&compressed, INLINE_BYTES_MAX)
-    {
-        return hold(message);
+/// Turns a message into protobuf of at most `limit` bytes, if it is compressed or JSON.
+async fn decode(call: &Call, payload: Payload, limit: usize) -> Result<Bytes, Status> {
+    if let Some(result) = decode_inline(call.format, &payload) {
+        return result;
     }
     authenticate(call).await?;
-    let work = move || hold(grpc::gunzip(&compressed, limit)?);
+    let (format, mut charge) = (call.format, call.account.charge(0));
+    let work = move || match (format, payload) {
+        (Format::Json(method), Payload::Plain(text)) => {
+            charge.try_add(json::tree_bytes(&text))?;
+            json::decode_request(method, &text)
+        }
+        (Format::Grpc(_), Payload::Plain(message)) => Ok(message),
+        (_, Payload::Gzip(compressed)) => {
+            let message = grpc::gunzip(&compressed, limit, |bytes| Ok(charge.try_add(bytes)?))?;
+            Ok(message.into())
+        }
+    };
     call.api.offload(work).await
+}
+
+/// `None` if the message takes too much work.
+fn decode_inline(format: Format, payload: &Payload) -> Option<Result<Bytes, Status>> {
+    match (format, payload) {
+        (Format::Json(method), Payload::Plain(text)) => {
+            (text.len() <= INLINE_BYTES_MAX).then(|| json::decode_request(method, text))
+        }
+        (Format::Grpc(_), Payload::Plain(message)) => Some(Ok(message.clone())),
+        (_, Payload::Gzip(compressed)) if compressed.len() > INLINE_COMPRESSED_BYTES_MAX => None,
+        (_, Payload::Gzip(compressed)) => {
+            let limit = INLINE_ALLOWANCE_BYTES + INLINE_RATIO_MAX * compressed.len();
+            match grpc::gunzip(compressed, limit.min(INLINE_BYTES_MAX), |_| Ok(())) {
+                Err(status) if status.code() == Code::ResourceExhausted => None,
+                result => Some(result.map(Bytes::from)),
+            }
+        }
+    }
 }
 
 fn body_error(error: BodyError, limit: usize) -> Status {
@@ -102,13 +130,19 @@ fn body_error(error: BodyError, limit: usize) -> Status {
 pub(super) struct RequestStream(Arc<Mutex<Reader>>);
 
 struct Reader {
-    format: Format,
     chunks: Messages<Bytes>,
     filter: WakeFilter,
     /// How the body ended, once it has.
     end: Option<Result<(), Status>>,
-    buffer: BytesMut,
+    framer: Framer,
     charge: Charge,
+}
+
+/// Splits the body of a streaming call into messages.
+struct Framer {
+    format: Format,
+    buffer: BytesMut,
+    scanner: JsonScanner,
 }
 
 impl RequestStream {
@@ -117,19 +151,33 @@ impl RequestStream {
             .map_err(|_| Status::cancelled(BodyError::Broken.to_string()))
             .boxed();
         Self(Arc::new(Mutex::new(Reader {
-            format: call.format,
             chunks,
             filter: WakeFilter::default(),
             end: None,
-            buffer: BytesMut::new(),
+            framer: Framer::new(call.format),
             charge: call.account.charge(0),
         })))
     }
 
     /// The messages, which only the stream passed to [`Self::read_ahead_of`] may poll.
-    pub(super) fn messages(&self) -> Messages<Bytes> {
+    pub(super) fn messages(&self, call: Arc<Call>) -> Messages<Bytes> {
         let this = self.clone();
-        stream::poll_fn(move |context| this.reader().poll_message(context)).boxed()
+        let payloads = stream::poll_fn(move |context| this.reader().poll_message(context));
+        let decode = move |payload: Payload| {
+            let call = Arc::clone(&call);
+            // Boxed, so that an idle stream stays small.
+            Box::pin(async move {
+                let (Payload::Plain(sent) | Payload::Gzip(sent)) = &payload;
+                let sent_bytes = sent.len();
+                let message = decode(&call, payload, STREAM_MESSAGE_BYTES_MAX).await?;
+                // A full buffer never makes the stream wait, so it would never yield otherwise.
+                for _ in 0..=(sent_bytes + message.len()) / OPERATION_BYTES {
+                    consume_budget().await;
+                }
+                Ok(message)
+            })
+        };
+        payloads.and_then(decode).boxed()
     }
 
     /// Keeps reading the body while the handler is busy. h2 counts 256 bytes for each unread frame,
@@ -152,15 +200,15 @@ impl Reader {
     fn fill(&mut self, context: &Context<'_>) -> bool {
         let mut has_read = false;
         while self.end.is_none()
-            && self.buffer.len() < READ_AHEAD_BYTES_MAX
+            && self.framer.buffer.len() < READ_AHEAD_BYTES_MAX
             && let Poll::Ready(chunk) =
                 (self.filter).poll(context, |context| self.chunks.poll_next_unpin(context))
         {
             has_read = true;
             match chunk.transpose() {
                 Ok(Some(chunk)) => {
-                    self.buffer.extend_from_slice(&chunk);
-                    self.charge.resize(self.buffer.capacity());
+                    self.framer.buffer.extend_from_slice(&chunk);
+                    self.charge.resize_input(self.framer.buffer.capacity());
                 }
                 end => self.end = Some(end.map(drop)),
             }
@@ -168,13 +216,20 @@ impl Reader {
         has_read
     }
 
-    fn poll_message(&mut self, context: &Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    fn poll_message(&mut self, context: &Context<'_>) -> Poll<Option<Result<Payload, Status>>> {
         loop {
-            let result = match (self.take_message(), &self.end) {
+            let message = self.framer.take_message();
+            let is_empty = self.framer.buffer.is_empty();
+            if is_empty {
+                // Most streams are idle watches, which should hold no buffer.
+                self.framer.buffer = BytesMut::new();
+                self.charge.resize(0);
+            }
+            let result = match (message, &self.end) {
                 (Ok(Some(message)), _) => return Poll::Ready(Some(Ok(message))),
                 (Err(status), _) => status,
                 (Ok(None), Some(Err(status))) => status.clone(),
-                (Ok(None), Some(Ok(()))) if self.buffer.is_empty() => return Poll::Ready(None),
+                (Ok(None), Some(Ok(()))) if is_empty => return Poll::Ready(None),
                 (Ok(None), Some(Ok(()))) => Status::invalid_argument("unexpected EOF"),
                 (Ok(None), None) => {
                     if self.fill(context) {
@@ -184,42 +239,116 @@ impl Reader {
                 }
             };
             // The first error ends the stream.
-            (self.buffer, self.end) = (BytesMut::new(), Some(Ok(())));
+            (self.framer, self.end) = (Framer::new(self.framer.format), Some(Ok(())));
             return Poll::Ready(Some(Err(result)));
         }
     }
+}
 
-    fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
+impl Framer {
+    fn new(format: Format) -> Self {
+        Self {
+            format,
+            buffer: BytesMut::new(),
+            scanner: JsonScanner::default(),
+        }
+    }
+
+    fn take_message(&mut self) -> Result<Option<Payload>, Status> {
         const LIMIT: usize = STREAM_MESSAGE_BYTES_MAX;
 
-        let before = self.buffer.len();
-        let message = match self.format {
-            Format::Grpc(encoding) => {
-                match grpc::take_message(&mut self.buffer, encoding, LIMIT)? {
-                    Some(Payload::Gzip(compressed)) => {
-                        Some(grpc::gunzip(&compressed, LIMIT)?.into())
-                    }
-                    Some(Payload::Plain(message)) => Some(message),
-                    None => None,
-                }
-            }
-            Format::Json(method) => json::take_request(method, &mut self.buffer)?,
-        };
-        let consumed = before - self.buffer.len();
+        if let Format::Grpc(encoding) = self.format {
+            return grpc::take_message(&mut self.buffer, encoding, LIMIT);
+        }
+        let message = self.scanner.take_message(&mut self.buffer);
         // JSON has no length prefix, so the limit must also apply to an incomplete message.
-        let length = if message.is_some() {
-            consumed
-        } else {
-            self.buffer.len()
-        };
-        if length > grpc::PREFIX_BYTES + LIMIT {
+        if message.as_ref().map_or(self.buffer.len(), Bytes::len) > grpc::PREFIX_BYTES + LIMIT {
             return Err(error::oversized(None, LIMIT));
         }
-        if self.buffer.is_empty() {
-            // Most streams are idle watches, which should hold no buffer.
-            self.buffer = BytesMut::new();
-            self.charge.resize(0);
+        Ok(message.map(Payload::Plain))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use flate2::Compression;
+    use flate2::write::GzEncoder;
+
+    use super::*;
+    use crate::parse_work::{Grammar, assert_linear};
+    use crate::v3::methods::METHOD_DESCRIPTORS;
+
+    /// Does all that a stream does before a login is needed, and goes on after such messages.
+    fn decode_stream(format: Format, pieces: &[&[u8]]) -> Vec<Option<Result<Bytes, Code>>> {
+        let (mut framer, mut results) = (Framer::new(format), Vec::new());
+        for piece in pieces {
+            framer.buffer.extend_from_slice(piece);
+            while let Some(payload) = framer.take_message().transpose() {
+                let Ok(payload) = payload else {
+                    return results;
+                };
+                results.push(decode_inline(format, &payload).map(|it| it.map_err(|it| it.code())));
+            }
         }
-        Ok(message)
+        results
+    }
+
+    fn frame(flag: u8, payload: &[u8]) -> Vec<u8> {
+        let length = u32::try_from(payload.len()).expect("a small message");
+        [&[flag][..], &length.to_be_bytes(), payload].concat()
+    }
+
+    fn gzip(length: usize) -> Vec<u8> {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+        encoder.write_all(&vec![0; length]).expect("memory");
+        encoder.finish().expect("memory")
+    }
+
+    #[test]
+    fn decoding_a_grpc_stream_is_linear_whatever_its_compression() {
+        let messages = [
+            frame(0, b""),
+            frame(0, &[7; 10_000]),
+            frame(1, &gzip(1400)),
+            frame(1, &gzip(STREAM_MESSAGE_BYTES_MAX)),
+            frame(1, &gzip(0).repeat(100)),
+        ];
+        let format = Format::Grpc(grpc::Encoding::Gzip);
+        assert_linear(&Grammar::new(b"", &messages, b""), 64, |it| {
+            decode_stream(format, it)
+        });
+    }
+
+    #[test]
+    fn decoding_json_is_linear() {
+        let method = |name| METHOD_DESCRIPTORS.iter().find(|it| it.name() == name);
+        let nested = r#"{"request_txn":{"success":["#.repeat(30) + &"]}}".repeat(30) + ",";
+        for (name, prefix, fragments, suffix) in [
+            (
+                "Watch",
+                r#"{"create_request":{"key":""#,
+                vec!["QUJD", "\\n"],
+                r#""}}"#,
+            ),
+            (
+                "Watch",
+                "{",
+                vec![r#""NNNN":1,"#, " ", r#""a":[[],{}],"#],
+                r#""z":0}"#,
+            ),
+            (
+                "Watch",
+                "",
+                vec!["{}", "null", "\n", r#"{"progress_request":{}}"#],
+                "",
+            ),
+            ("Txn", r#"{"success":["#, vec!["{},", &nested], "{}]}"),
+        ] {
+            let format = Format::Json(method(name).expect("a method"));
+            let grammar = Grammar::new(prefix.as_bytes(), &fragments, suffix.as_bytes());
+            assert_linear(&grammar, 4, |pieces| decode_stream(format, pieces));
+        }
     }
 }

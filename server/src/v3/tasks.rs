@@ -17,14 +17,7 @@ pub(super) async fn run(api: Arc<Api>, serves_v2: bool) {
             warn_about_guests(&api.app.node).await;
         }
     };
-    let work = async {
-        tokio::join!(
-            guests,
-            track_leader(&api),
-            api.budget.enforce(),
-            history_monitor::run(&api)
-        )
-    };
+    let work = async { tokio::join!(guests, track_leader(&api), history_monitor::run(&api)) };
     tokio::select! {
         () = shutdown => {}
         _ = work => {}

@@ -445,14 +445,13 @@ async fn members_and_proxies_advertise_only_their_own_port() {
 #[tokio::test]
 async fn the_connection_limit_applies() {
     let site = Site::new();
-    // The TCP listener reserves one slot for its next client.
-    let server = site.start("--http3 --max-connections=2");
+    let server = site.start("--http3 --max-connections=1");
     let first = site.connect(&server).await.expect("QUIC");
     first.call(request("GET", "/version"), &[], 200).await;
-    assert!(site.connect(&server).await.is_err());
-    first.quic.close(0_u32.into(), b"");
-    until("the slot is free", async || {
-        site.connect(&server).await.is_ok()
+    let second = site.connect(&server).await.expect("QUIC");
+    second.call(request("GET", "/version"), &[], 200).await;
+    until("the idle connection is evicted", async || {
+        first.quic.close_reason().is_some()
     })
     .await;
 }

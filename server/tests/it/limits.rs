@@ -177,16 +177,29 @@ async fn requests_in_flight_complete_during_shutdown() {
 }
 
 #[tokio::test]
-async fn connections_beyond_the_limit_wait() {
+async fn a_connection_beyond_the_limit_evicts_the_oldest_idle_one() {
+    let server = TestServer::start(&["--max-connections=3"]).await;
+    let mut watcher = server.client().await;
+    assert_eq!(watcher.open("/v2/keys/a?wait=true").await.status, 200);
+    let (mut active, mut idle) = (server.client().await, server.client().await);
+    assert_eq!(idle.ask("GET", "/v2/keys/", "").await.status, 200);
+    assert_eq!(active.ask("GET", "/v2/keys/", "").await.status, 200);
+    assert_eq!(server.ask("GET", "/health", "").await.status, 200);
+    assert!(idle.is_closed().await);
+    assert_eq!(
+        active.ask("PUT", "/v2/keys/a", "value=seen").await.status,
+        201
+    );
+    assert!(watcher.piece().await.expect("an event").contains("seen"));
+}
+
+#[tokio::test]
+async fn a_burst_of_short_connections_beyond_the_limit_is_served() {
     let server = TestServer::start(&["--max-connections=2"]).await;
-    let first = server.client().await;
-    let mut second = server.client().await;
-    assert_eq!(second.ask("GET", "/health", "").await.status, 200);
-    let mut third = server.client().await;
-    third.send_request("GET", "/health", &[], "").await;
-    assert!(third.is_quiet().await);
-    drop(first);
-    assert_eq!(third.head().await.status, 200);
+    let burst = (0..10).map(|_| server.ask("GET", "/version", ""));
+    for response in futures_util::future::join_all(burst).await {
+        assert_eq!(response.status, 200);
+    }
 }
 
 /// `nc` half-closes the connection after sending its request.

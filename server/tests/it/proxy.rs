@@ -531,6 +531,25 @@ async fn a_watch_takes_one_way_to_the_members() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unfinished_requests_count_against_the_budget_of_a_proxy() {
+    let cluster = Cluster::start(1, &[]).await;
+    let proxy = start(&cluster, 1, &["--client-memory-bytes=16MiB"]).await;
+    let head = "PUT /v2/keys/a HTTP/1.1\r\nHost: x\r\nContent-Length: 200000\r\n\r\n";
+    let (request, mut stalled) = (head.to_owned() + &"x".repeat(100_000), Vec::new());
+    for _ in 0..100 {
+        let mut client = proxy.client().await;
+        // The proxy may close the connection before all is sent.
+        let _ = client.try_send(request.as_bytes()).await;
+        stalled.push(client);
+    }
+    let ends = stalled
+        .iter_mut()
+        .map(|client| Box::pin(client.is_closed()));
+    futures_util::future::select_all(ends).await;
+    assert_eq!(proxy.ask("GET", "/livez", "").await.status, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_proxy_never_forwards_to_itself() {
     let scratch = Scratch::new();
     // The member advertises the proxy's address, as happens when it advertises localhost.

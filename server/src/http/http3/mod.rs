@@ -6,6 +6,7 @@
 mod frames;
 mod request;
 mod transport;
+mod windows;
 
 use std::io;
 use std::net::UdpSocket;
@@ -14,26 +15,25 @@ use std::time::Duration;
 
 use h3::error::{Code, ConnectionError};
 use quinn::{Endpoint, EndpointConfig, ServerConfig, TokioRuntime, TransportConfig};
-use quorate_runtime::LogThrottle;
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::connection::{
     HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Service, Session, until_shutdown,
 };
+use super::handle::Connection;
+use super::slots::Slots;
 pub(crate) use frames::varint;
 use transport::Transport;
+use windows::{CONNECTION_BYTES, FIRST_WINDOW_BYTES, WINDOW_BYTES, Windows};
 
 /// QUIC has no counterpart of the TCP reset that follows a killed process. Only silence tells.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const KEEPALIVE: Duration = Duration::from_secs(2);
-
-/// Unread and unacknowledged data of one connection, each.
-const WINDOW_BYTES: u32 = 2 << 20;
 
 /// Requested from the kernel, which may grant less.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
@@ -84,8 +84,12 @@ pub(crate) async fn close(endpoints: &[Endpoint]) {
     }
 }
 
-/// The QUIC settings that the server and quoratectl share.
-pub(crate) fn transport_config(requests_max: u32) -> Arc<TransportConfig> {
+/// The QUIC settings of quoratectl.
+pub(crate) fn client_transport_config() -> Arc<TransportConfig> {
+    transport_config(0, WINDOW_BYTES)
+}
+
+fn transport_config(requests_max: u32, window_bytes: u32) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
         .max_concurrent_bidi_streams(requests_max.into())
@@ -93,19 +97,15 @@ pub(crate) fn transport_config(requests_max: u32) -> Arc<TransportConfig> {
         .max_idle_timeout(SILENCE_MAX.try_into().ok())
         .keep_alive_interval(Some(KEEPALIVE))
         .initial_rtt(Duration::from_millis(100))
-        .receive_window(WINDOW_BYTES.into())
+        .receive_window(window_bytes.into())
         .stream_receive_window((WINDOW_BYTES / 4).into())
-        .send_window(WINDOW_BYTES.into())
+        .send_window(window_bytes.into())
         .datagram_receive_buffer_size(None);
     Arc::new(config)
 }
 
 /// Serves clients until the server stops. Each connection holds one of `slots`.
-pub(super) async fn serve(
-    endpoint: Endpoint,
-    service: Service<impl Handler>,
-    slots: Arc<Semaphore>,
-) {
+pub(super) async fn serve(endpoint: Endpoint, service: Service<impl Handler>, slots: Arc<Slots>) {
     let mut stop = service.stop.clone();
     tokio::select! {
         _ = accept(&endpoint, &service, &slots) => {}
@@ -120,56 +120,57 @@ pub(super) async fn serve(
     let _ = timeout(REFUSAL_PERIOD, refuse).await;
 }
 
-async fn accept(
-    endpoint: &Endpoint,
-    service: &Service<impl Handler>,
-    slots: &Arc<Semaphore>,
-) -> Option<()> {
+async fn accept(endpoint: &Endpoint, service: &Service<impl Handler>, slots: &Slots) -> Option<()> {
     /// quinn allocates state for every stream that a client may open.
     const STREAMS_MAX: u32 = 1024;
 
     let tls = service.tls.as_ref()?.wait().await;
     let mut config = ServerConfig::with_crypto(tls.quic());
     config
-        .transport_config(transport_config(service.http2.streams_max.min(STREAMS_MAX)))
+        .transport_config(transport_config(
+            service.http2.streams_max.min(STREAMS_MAX),
+            FIRST_WINDOW_BYTES,
+        ))
         .max_incoming(BACKLOG)
         .incoming_buffer_size_total(BACKLOG_BYTES);
     endpoint.set_server_config(Some(config.clone()));
     let handshakes = Arc::new(Semaphore::new(UNVALIDATED_MAX));
-    let throttle = LogThrottle::default();
     loop {
         let incoming = endpoint.accept().await?;
-        // Packets with forged source addresses must not use up the slots.
+        // Packets with forged source addresses must not use up the slots, or evict anybody.
         let handshake = Arc::clone(&handshakes).try_acquire_owned();
-        let is_scarce = handshake.is_err() || slots.available_permits() <= UNVALIDATED_MAX;
+        let is_scarce = handshake.is_err()
+            || slots.available() <= UNVALIDATED_MAX
+            || !slots.budget.is_plentiful();
         if is_scarce && !incoming.remote_address_validated() {
             let _ = incoming.retry();
             continue;
         }
-        let Ok(slot) = Arc::clone(slots).try_acquire_owned() else {
-            if throttle.allow("full") {
-                warn!(
-                    "connection limit reached; refusing HTTP/3 clients (raise --max-connections)"
-                );
-            }
+        let client = incoming.remote_address();
+        let handle = Connection::new(Some(client));
+        let slot = slots.acquire(Some(client.ip())).await;
+        let Some(slot) = slot.filter(|_| slots.budget.accept(&handle, CONNECTION_BYTES).is_ok())
+        else {
             incoming.refuse();
             continue;
         };
         let (tls, config, service) = (Arc::clone(tls), config.clone(), service.clone());
         tokio::spawn(async move {
-            let accepted = until_shutdown(service.stop.clone(), tls.accept_quic(incoming, config));
-            let Some(Some((quic, name))) = accepted.await else {
-                return;
-            };
-            drop(handshake);
-            let session = Arc::new(Session::over_quic(&service, name, quic.remote_address()));
-            tokio::select! {
-                served = connection(quic, &session, service.stop) => {
-                    if let Err(error) = served {
-                        debug!(%error, "HTTP/3 connection ended");
-                    }
+            let serve = async {
+                let accepted = tls.accept_quic(incoming, config);
+                let Some(Some((quic, name))) = until_shutdown(service.stop.clone(), accepted).await
+                else {
+                    return;
+                };
+                drop(handshake);
+                let session = Arc::new(Session::over_quic(&service, name, handle.clone()));
+                if let Err(error) = connection(quic, &session, service.stop).await {
+                    debug!(%error, "HTTP/3 connection ended");
                 }
-                () = session.connection.closed() => {}
+            };
+            tokio::select! {
+                () = serve => {}
+                () = handle.closed() => {}
             }
             drop(slot);
         });
@@ -186,7 +187,13 @@ async fn connection(
     builder
         .max_field_section_size(HEADER_LIST_BYTES.into())
         .send_grease(false);
-    let Ok(h3) = timeout(HEAD_TIMEOUT, builder.build(Transport::new(quic.clone()))).await else {
+    let windows = Arc::new(Windows::new(quic.clone(), session.connection.clone()));
+    let Ok(h3) = timeout(
+        HEAD_TIMEOUT,
+        builder.build(Transport::new(quic.clone(), windows)),
+    )
+    .await
+    else {
         return Ok(());
     };
     let (mut h3, mut requests, mut failed) = (h3?, JoinSet::new(), 0);

@@ -41,9 +41,10 @@ pub(super) async fn serve(
             input: Some(input),
             remaining,
         });
+        let (request, mut exchange) = session.meter.begin(request);
         let aborted = Arc::new(Notify::new());
         let respond = async {
-            let reply = session.respond(request).await;
+            let reply = session.respond(request, &mut exchange).await;
             if let Some(hook) = reply.extensions().get::<AbortHook>() {
                 hook.register(Arc::clone(&aborted));
             }
@@ -54,6 +55,7 @@ pub(super) async fn serve(
             () = &mut ended => return Ok(()),
             () = aborted.notified() => return Err("the client is too slow".into()),
         }
+        drop(exchange);
         // Closing the connection would discard unacknowledged data.
         ended.await;
         Ok(())

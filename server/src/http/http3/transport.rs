@@ -17,7 +17,8 @@ use h3::error::Code;
 use h3::quic::{self, ConnectionErrorIncoming, StreamErrorIncoming, StreamId, WriteBuf};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
 
-use super::frames::{FrameReader, varint};
+use super::frames::{FrameReader, QuicSource, varint};
+use super::windows::Windows;
 
 /// Completes when a response is acknowledged or canceled, or the connection is lost.
 pub(super) type Ended = BoxFuture<'static, ()>;
@@ -28,6 +29,7 @@ type Accepted<T> = Poll<Result<T, ConnectionErrorIncoming>>;
 
 pub(super) struct Transport {
     connection: Connection,
+    windows: Arc<Windows>,
     requests: Streams<(SendStream, RecvStream)>,
     incoming: Streams<RecvStream>,
     outgoing: Streams<SendStream>,
@@ -35,7 +37,7 @@ pub(super) struct Transport {
 }
 
 impl Transport {
-    pub(super) fn new(connection: Connection) -> Self {
+    pub(super) fn new(connection: Connection, windows: Arc<Windows>) -> Self {
         let repeat = || stream::repeat(connection.clone());
         Self {
             requests: repeat()
@@ -49,6 +51,7 @@ impl Transport {
                 .boxed(),
             ended: None,
             connection,
+            windows,
         }
     }
 
@@ -73,18 +76,18 @@ impl quic::Connection<Bytes> for Transport {
 
     fn poll_accept_recv(&mut self, context: &mut Context<'_>) -> Accepted<Stream> {
         poll_next(&mut self.incoming, context)
-            .map_ok(|input| Stream::new(input.id(), None, Some(input)))
+            .map_ok(|input| Stream::new(input.id(), None, Some(input), &self.windows))
     }
 
     fn poll_accept_bidi(&mut self, context: &mut Context<'_>) -> Accepted<Stream> {
         poll_next(&mut self.requests, context).map_ok(|(output, input)| {
             self.ended = Some(output.stopped().map(drop).boxed());
-            Stream::new(input.id(), Some(output), Some(input))
+            Stream::new(input.id(), Some(output), Some(input), &self.windows)
         })
     }
 
     fn opener(&self) -> Self {
-        Self::new(self.connection.clone())
+        Self::new(self.connection.clone(), Arc::clone(&self.windows))
     }
 }
 
@@ -100,7 +103,7 @@ impl quic::OpenStreams<Bytes> for Transport {
 
     fn poll_open_send(&mut self, context: &mut Context<'_>) -> StreamPoll<Stream> {
         poll_next(&mut self.outgoing, context)
-            .map_ok(|output| Stream::new(output.id(), Some(output), None))
+            .map_ok(|output| Stream::new(output.id(), Some(output), None, &self.windows))
             .map_err(
                 |connection_error| StreamErrorIncoming::ConnectionErrorIncoming {
                     connection_error,
@@ -116,6 +119,7 @@ impl quic::OpenStreams<Bytes> for Transport {
 /// Either direction of a QUIC stream, or both. Dropping it resets an unfinished response.
 pub(super) struct Stream {
     id: StreamId,
+    windows: Arc<Windows>,
     input: Option<BoxStream<'static, io::Result<Bytes>>>,
     output: Option<SendStream>,
     unsent: Option<WriteBuf<Bytes>>,
@@ -125,13 +129,20 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    fn new(id: quinn::StreamId, output: Option<SendStream>, input: Option<RecvStream>) -> Self {
-        let read = |mut reader: FrameReader| async {
+    fn new(
+        id: quinn::StreamId,
+        output: Option<SendStream>,
+        input: Option<RecvStream>,
+        windows: &Arc<Windows>,
+    ) -> Self {
+        let reader = |input| FrameReader::new(QuicSource::new(input, windows), id.dir());
+        let read = |mut reader: FrameReader<QuicSource>| async {
             Ok(reader.next().await?.map(|bytes| (bytes, reader)))
         };
         Self {
             id: u64::from(id).try_into().expect("stream IDs have 62 bits"),
-            input: input.map(|input| stream::try_unfold(FrameReader::new(input), read).boxed()),
+            input: input.map(|input| stream::try_unfold(reader(input), read).boxed()),
+            windows: Arc::clone(windows),
             output,
             unsent: None,
             is_refused: false,
@@ -189,7 +200,8 @@ impl quic::SendStream<Bytes> for Stream {
         if self.unsent.is_some() {
             return Err(failure("the previous frame is not sent yet"));
         }
-        self.unsent = Some(data.into());
+        self.windows
+            .carry(self.unsent.insert(data.into()).remaining());
         Ok(())
     }
 
@@ -218,6 +230,7 @@ impl quic::BidiStream<Bytes> for Stream {
         self.is_split = true;
         let input = Self {
             input: self.input.take(),
+            windows: Arc::clone(&self.windows),
             output: None,
             unsent: None,
             ..self

@@ -87,10 +87,12 @@ pub(super) async fn authenticate(
         if hash == Some("") {
             return Err(Status::unknown(NO_PASSWORD_USER));
         }
-        let check = call
-            .app()
-            .passwords
-            .is_right(&request.name, request.password.as_bytes(), hash);
+        let check = call.app().passwords.is_right_from(
+            Some(call.account.address()),
+            &request.name,
+            request.password.as_bytes(),
+            hash,
+        );
         if !check.await.map_err(from_password)? || hash.is_none() {
             return Err(invalid(WRONG_PASSWORD));
         }

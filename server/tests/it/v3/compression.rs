@@ -12,6 +12,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
 use tokio::net::TcpStream;
 
+use super::session::Session;
 use super::*;
 use crate::support::harness::TestServer;
 
@@ -101,4 +102,26 @@ async fn oversized_corrupt_and_unknown_compression_is_refused() {
         assert_eq!(headers["grpc-status"], code, "{path} {headers:?}");
     }
     assert_eq!(get(&connect(server.address), "a").await, None);
+}
+
+#[tokio::test]
+async fn a_message_that_expands_greatly_needs_a_login() {
+    let server = TestServer::start(&[]).await;
+    // The value is an unknown field of a keepalive.
+    let padded = |length| gzip(&put_request("", &"v".repeat(length))).repeat(3);
+    let renew = async |body| call(&server, "Lease/LeaseKeepAlive", "gzip", body).await.0;
+    assert_eq!(renew(padded(120_000)).await["grpc-status"], "0");
+
+    Session::anonymous(server.address).enable_auth().await;
+    let create = pb::WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(watch_request(
+            &"k".repeat(30_000),
+            "",
+            0,
+        ))),
+    };
+    let refused = timeout(TIMEOUT, call(&server, "Watch/Watch", "gzip", gzip(&create))).await;
+    let (headers, body) = refused.expect("the stream ends");
+    assert_eq!(headers["grpc-status"], "3");
+    assert!(body.is_empty());
 }

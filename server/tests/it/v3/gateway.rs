@@ -153,3 +153,19 @@ async fn a_proxy_forwards_json_and_refuses_grpc() {
         assert!(refusal.unwrap_err().message().contains("quorate gateway"));
     }
 }
+
+#[tokio::test]
+async fn a_watch_request_may_arrive_in_small_pieces() {
+    let server = TestServer::start(&[]).await;
+    let mut client = server.client().await;
+    client
+        .send(b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
+        .await;
+    let padding = "1,".repeat(60_000);
+    let request = format!(r#"{{"unknown":[{padding}1],"create_request":{{"key":"YQ=="}}}}"#);
+    let chunks = request.as_bytes().chunks(4);
+    let chunks = chunks.map(|it| [format!("{}\r\n", it.len()).as_bytes(), it, b"\r\n"].concat());
+    client.send(&chunks.collect::<Vec<_>>().concat()).await;
+    assert_eq!(client.head().await.status, 200);
+    assert!(client.piece().await.unwrap().contains(r#""created":true"#));
+}

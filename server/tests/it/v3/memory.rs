@@ -221,11 +221,11 @@ async fn an_unread_stream_queues_little_and_then_gets_every_event() {
 async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
     let server = TestServer::start(&[SMALL_BUDGET]).await;
     let (client, value) = (connect(server.address), "x".repeat(1 << 20));
-    let write_all = async || {
+    let write_all = async |value: &str| {
         for number in 0..24 {
             let request = pb::PutRequest {
                 key: format!("a{number}").into(),
-                value: value.clone().into(),
+                value: bytes(value),
                 ..Default::default()
             };
             // The budget is exceeded from the overwrites until the reader is disconnected.
@@ -233,7 +233,7 @@ async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
             eventually("the put is accepted", write).await;
         }
     };
-    write_all().await;
+    write_all(&value).await;
     let (reader, mut unread) = (connect(server.address), Vec::new());
     for _ in 0..2 {
         let request = stream::iter(once(range_request("a", "b")));
@@ -251,7 +251,8 @@ async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
     let kvs = unread[0].message().await.unwrap().unwrap().kvs;
     assert!(kvs.len() == 24 && kvs.iter().all(|kv| kv.value == value));
 
-    write_all().await;
+    // Large values could be refused while the reader holds too little to be disconnected.
+    write_all("small").await;
     let evictions = async || metric(&server, "quorate_client_memory_evictions_total").await;
     eventually("the reader is disconnected", async || {
         evictions().await == 1

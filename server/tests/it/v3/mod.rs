@@ -5,6 +5,7 @@ mod auth;
 mod codegen;
 mod compression;
 mod flags;
+mod floods;
 mod gateway;
 mod kv;
 mod locks;

@@ -1,0 +1,51 @@
+//! Charges QUIC's flow-control windows, which bound what quinn buffers for a connection.
+//!
+//! quinn does not report how full they are. They start small, and grow once the connection has
+//! carried enough data to benefit, if memory is plentiful.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use crate::http::budget::Charge;
+use crate::http::handle::Connection;
+
+/// Unread and unacknowledged data of one connection, each.
+pub(super) const FIRST_WINDOW_BYTES: u32 = 64 << 10;
+pub(super) const WINDOW_BYTES: u32 = 2 << 20;
+
+/// A new connection: its first windows, its handshake and its table of streams.
+pub(super) const CONNECTION_BYTES: usize = 2 * FIRST_WINDOW_BYTES as usize + (128 << 10);
+
+pub(super) struct Windows {
+    quic: quinn::Connection,
+    pub(super) connection: Connection,
+    carried: AtomicUsize,
+    charge: OnceLock<Charge>,
+}
+
+impl Windows {
+    pub(super) fn new(quic: quinn::Connection, connection: Connection) -> Self {
+        Self {
+            quic,
+            connection,
+            carried: AtomicUsize::new(0),
+            charge: OnceLock::new(),
+        }
+    }
+
+    /// Records data in either direction.
+    pub(super) fn carry(&self, bytes: usize) {
+        if self.charge.get().is_none()
+            && self.carried.fetch_add(bytes, Ordering::Relaxed) + bytes
+                > FIRST_WINDOW_BYTES as usize
+            && let Some(charge) = self
+                .connection
+                .share()
+                .charge_spare(2 * WINDOW_BYTES as usize)
+            && self.charge.set(charge).is_ok()
+        {
+            self.quic.set_receive_window(WINDOW_BYTES.into());
+            self.quic.set_send_window(WINDOW_BYTES.into());
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Clients without a login that fill a member's memory or its connection limit.
+
+use std::net::Ipv4Addr;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpSocket, TcpStream};
+
+use super::session::Session;
+use super::*;
+use crate::support::harness::Scratch;
+use crate::support::process::Process;
+
+const BUDGET_BYTES: u64 = 16 << 20;
+const DISPLACED: &str = "quorate_client_connections_displaced_total";
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const HEADERS: u8 = 1;
+const END_HEADERS: u8 = 4;
+
+const WEBSOCKET: &[u8] = b"GET /v3/watch HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\n\
+    Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a2V5\r\n\r\n";
+
+/// Starts a member with http and https on one port.
+fn start(scratch: &Scratch, flag: &str) -> Process {
+    assert!(quorate::server::raise_files() > 4096, "raise ulimit -n");
+    let flags = [
+        "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
+        "--advertise-client-urls=http://127.0.0.1:2379",
+        "--auto-tls",
+        "--client-memory-bytes=16MiB",
+        flag,
+    ];
+    Process::start(&scratch.join("data"), &flags)
+}
+
+async fn metric(address: SocketAddr, name: &str) -> u64 {
+    let mut client = Client::connect(address).await;
+    let text = client.ask("GET", "/metrics", "").await.body;
+    let value = |line: &str| line.strip_prefix(name)?.trim().parse().ok();
+    text.lines().find_map(value).expect(name)
+}
+
+/// Connects from `127.0.0.host`, and sends as much of `bytes` as the server takes.
+async fn send_from(host: u8, address: SocketAddr, bytes: &[u8]) -> TcpStream {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    let local = (Ipv4Addr::new(127, 0, 0, host), 0).into();
+    socket.bind(local).expect("a loopback address");
+    let mut stream = socket.connect(address).await.expect("a server");
+    // The server may close the connection before all is sent.
+    let _ = stream.write_all(bytes).await;
+    stream
+}
+
+/// Waits until the server closes one of `streams`.
+async fn any_closed(streams: &mut [TcpStream]) {
+    let ends = streams.iter_mut().map(|stream| {
+        Box::pin(async { while matches!(stream.read(&mut [0; 1024]).await, Ok(1..)) {} })
+    });
+    let closed = timeout(TIMEOUT, futures_util::future::select_all(ends)).await;
+    assert!(closed.is_ok(), "a connection of the flood is evicted");
+}
+
+async fn status_line(stream: &mut TcpStream) -> String {
+    let mut line = [0; 12];
+    let read = timeout(TIMEOUT, stream.read_exact(&mut line)).await;
+    read.expect("a timely response").expect("a response");
+    String::from_utf8_lossy(&line).into_owned()
+}
+
+/// HEADERS frames that open `count` calls of `path`, with uncompressed fields.
+fn grpc_calls(path: &str, count: u32, flags: u8) -> Vec<u8> {
+    let field = |name: &[u8], value: &str| {
+        [
+            name,
+            &[u8::try_from(value.len()).expect("short")],
+            value.as_bytes(),
+        ]
+        .concat()
+    };
+    let fields = [
+        field(b"\x83\x86\x04", path),
+        field(b"\x0f\x10", "application/grpc"),
+    ]
+    .concat();
+    let head = [
+        0,
+        0,
+        u8::try_from(fields.len()).expect("short"),
+        HEADERS,
+        flags,
+    ];
+    let frame = |number: u32| [&head[..], &(2 * number + 1).to_be_bytes(), &fields].concat();
+    PREFACE
+        .iter()
+        .copied()
+        .chain((0..count).flat_map(frame))
+        .collect()
+}
+
+/// The head of a WebSocket text frame with a mask of zeros, and the start of its payload.
+fn websocket_frame(length: u64, sent: usize) -> Vec<u8> {
+    let mut payload = br#"{"create_request":{"key":""#.to_vec();
+    payload.resize(sent, b'A');
+    [
+        WEBSOCKET,
+        &[0x81, 0xff],
+        &length.to_be_bytes(),
+        &[0; 4],
+        &payload,
+    ]
+    .concat()
+}
+
+/// Sends `bytes` on `count` connections, which is more than the budget holds. Root comes from the
+/// same address, and has one connection from before.
+async fn check_flood(count: usize, bytes: &[u8]) {
+    let scratch = Scratch::new();
+    let server = start(&scratch, "--max-connections=4000");
+    let guest = Session::anonymous(server.address);
+    let token = guest.enable_auth().await.token;
+    let mut established = Client::connect(server.address).await;
+    let mut put = async || {
+        let (headers, body) = ([("Authorization", &*token)], r#"{"key":"YQ=="}"#);
+        established
+            .ask_with("POST", "/v3/kv/put", &headers, body)
+            .await
+            .status
+    };
+    assert_eq!(put().await, 200);
+    let mut flood = Vec::new();
+    for _ in 0..count {
+        flood.push(send_from(1, server.address, bytes).await);
+    }
+    any_closed(&mut flood).await;
+    guest
+        .login("root")
+        .await
+        .v2_ok("PUT", "keys/a", "value=1")
+        .await;
+    assert_eq!(put().await, 200);
+    assert!(metric(server.address, DISPLACED).await > 0);
+    assert!(metric(server.address, "quorate_client_memory_used_bytes").await <= BUDGET_BYTES);
+}
+
+#[tokio::test]
+async fn silent_connections_are_evicted() {
+    check_flood(1000, b"").await;
+}
+
+#[tokio::test]
+async fn unfinished_headers_are_evicted() {
+    check_flood(
+        200,
+        &[&b"GET / HTTP/1.1\r\nX: "[..], &[b'x'; 120_000]].concat(),
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn unfinished_http2_headers_are_evicted() {
+    check_flood(100, &grpc_calls("/", 1, 0)).await;
+}
+
+#[tokio::test]
+async fn unfinished_tls_handshakes_are_evicted() {
+    // Records of 15,000 bytes, and a ClientHello of 64,000.
+    let mut record = b"\x16\x03\x01\x3a\x98\x01\x00\xfa\x00".to_vec();
+    record.resize(5 + 15_000, 0);
+    check_flood(200, &record.repeat(4)).await;
+}
+
+#[tokio::test]
+async fn websockets_with_an_unfinished_frame_are_evicted() {
+    check_flood(150, &websocket_frame(120_000, 119_000)).await;
+}
+
+#[tokio::test]
+async fn websockets_with_an_unfinished_request_are_evicted() {
+    check_flood(150, &websocket_frame(120_000, 120_000)).await;
+}
+
+#[tokio::test]
+async fn root_logs_in_despite_logins_without_a_body() {
+    let head = b"POST /v3/auth/authenticate HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n";
+    check_flood(1000, head).await;
+}
+
+#[tokio::test]
+async fn root_logs_in_despite_grpc_logins_without_a_body() {
+    let calls = grpc_calls("/etcdserverpb.Auth/Authenticate", 40, END_HEADERS);
+    check_flood(100, &calls).await;
+}
+
+#[tokio::test]
+async fn a_flood_spares_other_addresses_and_the_watchers_at_its_own() {
+    let scratch = Scratch::new();
+    let server = start(&scratch, "--max-connections=4000");
+    let mut other = send_from(2, server.address, b"GET /version HT").await;
+    let mut watchers = Vec::new();
+    for _ in 0..200 {
+        let mut client = Client::connect(server.address).await;
+        assert_eq!(client.open("/v2/keys/a?wait=true").await.status, 200);
+        watchers.push(client);
+    }
+    let mut flood = Vec::new();
+    for _ in 0..1000 {
+        flood.push(send_from(1, server.address, b"GET /").await);
+    }
+    any_closed(&mut flood).await;
+    other.write_all(b"TP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+    assert_eq!(status_line(&mut other).await, "HTTP/1.1 200");
+    Session::anonymous(server.address)
+        .v2_ok("PUT", "keys/a", "value=seen")
+        .await;
+    for mut watcher in watchers {
+        assert!(watcher.piece().await.unwrap().contains("seen"));
+    }
+}
+
+#[tokio::test]
+async fn root_logs_in_while_watches_without_a_login_hold_every_connection() {
+    let scratch = Scratch::new();
+    let server = start(&scratch, "--max-connections=8");
+    let guest = Session::anonymous(server.address);
+    guest.enable_auth().await;
+    let mut streams = Vec::new();
+    for _ in 0..8 {
+        let client = connect(server.address);
+        streams.push((client.watch().await.expect("a stream"), client));
+    }
+    guest
+        .login("root")
+        .await
+        .v2_ok("PUT", "keys/a", "value=1")
+        .await;
+}
+
+#[tokio::test]
+async fn watches_that_hold_every_connection_yield_only_to_another_address() {
+    let scratch = Scratch::new();
+    let server = start(&scratch, "--max-connections=4");
+    let mut watchers = Vec::new();
+    for _ in 0..4 {
+        let watch = b"GET /v2/keys/a?wait=true HTTP/1.1\r\nHost: x\r\n\r\n";
+        let mut watcher = send_from(1, server.address, watch).await;
+        assert_eq!(status_line(&mut watcher).await, "HTTP/1.1 200");
+        watchers.push(watcher);
+    }
+    assert!(Client::connect(server.address).await.is_closed().await);
+    let request = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
+    let mut other = send_from(2, server.address, request).await;
+    assert_eq!(status_line(&mut other).await, "HTTP/1.1 200");
+    any_closed(&mut watchers[..1]).await;
+}
