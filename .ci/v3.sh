@@ -137,10 +137,17 @@ migrate() {
     return "$status"
 }
 
+# swap ARGUMENT...: runs swap.py with etcd 3.5.
+swap() {
+    cached etcd-sid from_debian sid etcd-server etcd-client
+    timeout 1200 "$v3_tests/swap.py" "$quorate" "$tools/etcd-sid/usr/bin/etcd" "$@"
+}
+
 gate_migration() {
     need_etcd_to_migrate
     isolate
     migrate
+    swap --seeds 2
 }
 
 gate_kubernetes_migration() {
@@ -190,4 +197,5 @@ gate_v3_full() {
         timeout 1800 "$v3_tests/$test.py" "$quorate"
     done
     migrate --seeds 6
+    swap --seeds 20
 }

@@ -80,10 +80,12 @@ pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
 pub use storage::directory::offline::read_stopped;
 pub use storage::directory::restore::{RestoreOptions, is_restored, restore, restore_with};
-pub use storage::directory::{disk_id, is_formatted, is_initialized};
+pub use storage::directory::{bootstrap_token, disk_id, is_formatted, is_initialized};
 pub use storage::local_state::LocalState;
 pub use storage::log_batch::{LogBatch, LogPosition};
 pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
+#[doc(hidden)]
+pub use transport::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};
 pub use util::dns_cache::DnsCache;
 pub use util::log_throttle::LogThrottle;
 pub use util::time_map::{Located, TimeMap};

@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::{BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Options, UsageError};
-use crate::etcd_swap::{self, Swap};
+use crate::etcd_swap;
 use crate::http::{BindError, Listeners, http3};
 use crate::proxy::{self, Proxy, ProxyError};
 use crate::router::{Backend, Router};
@@ -134,7 +134,7 @@ impl Server {
     /// See [`ServeError`]. Nothing has changed then, except that bootstrap may have begun, or even
     /// finished if only generating a certificate failed.
     pub async fn start(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
-        let swap = Swap::find(options)?;
+        let (swap, receipt) = etcd_swap::inspect(options)?;
         let mut options = options.clone();
         if let Some(swap) = &swap {
             options.data_dir = swap.data_dir();
@@ -171,9 +171,10 @@ impl Server {
             serving.secure(&tls, given);
         }
         let mut options = options.clone();
-        if let Some(swap) = swap {
+        if let Some(swap) = swap
+            && swap.prepare(&options).await?
+        {
             // The converted directory names the members.
-            swap.convert(&options).await?;
         } else if let Some(pod) = &pod {
             pod.prepare(&mut options.cluster).await?;
         } else if is_forced_restore {
@@ -200,6 +201,7 @@ impl Server {
             data_dir = %options.data_dir.display(),
             "member started"
         );
+        receipt.store().await;
         // A generated certificate is kept in the data directory, which is locked only from here on.
         let made = client_tls.filter(|tls| tls.pair.is_none());
         if let Some(made) = made.map(load).transpose()? {

@@ -440,9 +440,19 @@ pub fn disk_id(options: &Options) -> Result<DiskId, StartError> {
 /// Returns `false` for an unreadable directory, whose error is reported when it is opened.
 #[must_use]
 pub fn is_initialized(path: &Path) -> bool {
+    bootstrap_state(path).is_some_and(|state| state.born)
+}
+
+/// The token in the bootstrap record at `path`. Once there is one, the other initial members may
+/// have formed the cluster with this directory, even if it is not initialized itself.
+#[must_use]
+pub fn bootstrap_token(path: &Path) -> Option<String> {
+    Some(bootstrap_state(path)?.record?.token)
+}
+
+fn bootstrap_state(path: &Path) -> Option<BootstrapState> {
     let root = Directory::new(path.to_owned(), DiskSpace::default());
-    let body = metadata_file::load(&root, BOOTSTRAP).unwrap_or_default();
-    postcard::from_bytes(&body).is_ok_and(|state: BootstrapState| state.born)
+    postcard::from_bytes(&metadata_file::load(&root, BOOTSTRAP).ok()?).ok()
 }
 
 fn look(path: &Path) -> Result<Contents, StartError> {

@@ -1,6 +1,5 @@
 //! Submits a verified hello to core's roster, and words its refusals. Computes vouchers.
 
-use std::cmp;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -12,6 +11,7 @@ use super::hello::{Hello, Versions};
 use super::network::Network;
 use super::peer::Peer;
 use super::refusal::{Failure, Reason};
+use super::rendezvous;
 use super::roster::{Roster, removal};
 
 impl Network {
@@ -78,6 +78,11 @@ impl Network {
                 return Failure::Lost(format!("{name} is not yet known as a member"));
             }
             Rejection::OtherCluster => return self.cluster_mismatch(hello.cluster),
+            Rejection::OtherToken if rendezvous::status_in(hello).is_some() => {
+                return Failure::Lost(format!(
+                    "{name} is still comparing the copies of etcd's data"
+                ));
+            }
             Rejection::OtherToken => {
                 let message = token_mismatch(name, &hello.token, self.token());
                 return Failure::refused(Reason::Token, message);
@@ -161,33 +166,18 @@ fn wrong_url(found: &str, dialer: &str, wanted: &str) -> String {
 /// Explains that members converted different data with `--import-etcd-data`, if either did.
 fn etcd_data_mismatch(name: &str, theirs: &str, ours: &str) -> Option<String> {
     // Their checksums have the form `etcd:REVISION:V2_INDEX:AUTH_REVISION:HASH`.
-    let counters = |checksum: &str| {
-        let mut numbers = checksum.strip_prefix("etcd:")?.split(':');
-        let mut next = || numbers.next()?.parse::<u64>().ok();
-        Some([next()?, next()?, next()?])
-    };
-    let (theirs, ours) = match (counters(theirs), counters(ours)) {
-        (Some(theirs), Some(ours)) => (theirs, ours),
-        (None, None) => return None,
-        (Some(_), None) | (None, Some(_)) => {
-            return Some(format!(
-                "only one of {name} and this member converted etcd's data: start every member on \
-                 its etcd data directory, with --import-etcd-data"
-            ));
-        }
-    };
-    let verdict = match theirs.cmp(&ours) {
-        cmp::Ordering::Greater => format!("the copy at {name} is newer"),
-        cmp::Ordering::Less => "the copy here is newer".to_owned(),
-        cmp::Ordering::Equal => {
-            "the newer copy logged the higher last_term and last_index".to_owned()
-        }
-    };
-    Some(format!(
-        "etcd's data differs: revision {} at {name}, {} here; {verdict}. Stop quorate, run etcd on \
-         all members until they have caught up, stop them together, and start quorate again",
-        theirs[0], ours[0]
-    ))
+    let revisions = [theirs, ours].map(|it| it.strip_prefix("etcd:")?.split(':').next());
+    match revisions {
+        [Some(theirs), Some(ours)] => Some(format!(
+            "etcd's data differs: revision {theirs} at {name}, {ours} here. Restart all members \
+             with this version of quorate, so that they adopt the newest copy"
+        )),
+        [None, None] => None,
+        [Some(_), None] | [None, Some(_)] => Some(format!(
+            "only one of {name} and this member converted etcd's data: start every member on its \
+             etcd data directory, with --import-etcd-data"
+        )),
+    }
 }
 
 fn token_mismatch(name: &str, theirs: &str, ours: &str) -> String {

@@ -13,9 +13,11 @@ use super::endpoint::transport_config;
 use super::hello::{self, Role};
 use super::link::Link;
 use super::network::Network;
+use super::options::Limits;
 use super::peer::Peer;
 use super::refusal::{CODE_DUPLICATE, Failure, Reason, RemoteName};
 use crate::identity;
+use crate::util::dns_cache::DnsCache;
 
 /// Keeps `peer` connected for as long as it is in the roster.
 pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
@@ -149,6 +151,15 @@ pub(super) async fn resolve<'a>(
     network: &Network,
     url: &'a str,
 ) -> Result<(&'a str, Vec<SocketAddr>), PeerError> {
+    resolve_with(&network.names, &network.limits, url).await
+}
+
+/// Like [`resolve`], without a running transport.
+pub(super) async fn resolve_with<'a>(
+    names: &DnsCache,
+    limits: &Limits,
+    url: &'a str,
+) -> Result<(&'a str, Vec<SocketAddr>), PeerError> {
     let error = |cause: &str| PeerError {
         kind: PeerErrorKind::Dns,
         message: format!("{url}: {cause}"),
@@ -159,13 +170,13 @@ pub(super) async fn resolve<'a>(
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
     };
-    let asking = network.names.addresses(&address);
-    let description = match timeout(network.limits.dial_timeout, asking).await {
+    let asking = names.addresses(&address);
+    let description = match timeout(limits.dial_timeout, asking).await {
         Ok(Ok(found)) => return Ok((host, found)),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "DNS lookup timed out".to_owned(),
     };
-    match network.names.known(&address) {
+    match names.known(&address) {
         known if known.is_empty() => Err(error(&description)),
         known => Ok((host, known)),
     }

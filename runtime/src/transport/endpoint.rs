@@ -24,7 +24,7 @@ use super::link::{
 use super::network::Network;
 use super::options::Limits;
 use super::refusal::{Failure, Reason, RemoteName};
-use super::{join, socket};
+use super::{join, rendezvous, socket};
 use crate::error::StartError;
 
 /// The receive window of a connection until it is authenticated. Large enough for a hello.
@@ -68,7 +68,7 @@ pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
     Arc::new(config)
 }
 
-fn server_config(tls: Arc<QuicServerConfig>, limits: &Limits) -> ServerConfig {
+pub(super) fn server_config(tls: Arc<QuicServerConfig>, limits: &Limits) -> ServerConfig {
     let mut config = ServerConfig::with_crypto(tls);
     config
         .transport_config(transport_config(limits))
@@ -173,6 +173,11 @@ async fn accept(network: &Arc<Network>, incoming: Incoming) -> Result<Option<Arc
     let (connection, hello) = timeout(network.limits.hello_timeout, handshake)
         .await
         .map_err(|_| Failure::refused(Reason::HelloTimeout, "handshake timed out"))??;
+    if rendezvous::status_in(&hello).is_some() {
+        // The peer only wants this member's hello, which closing first could discard.
+        let _ = timeout(HELLO_DELIVERY, connection.closed()).await;
+        return Ok(None);
+    }
     if hello.is_joining() {
         join::respond(network, &connection, hello.founder).await?;
         return Ok(None);

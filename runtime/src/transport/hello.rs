@@ -117,7 +117,7 @@ impl Versions {
         highest: PROTOCOL,
     };
     /// The cluster formats that this program supports.
-    const FORMATS: Self = Self {
+    pub(super) const FORMATS: Self = Self {
         lowest: ClusterFormat::V1.0,
         highest: ClusterFormat::MAX.0,
     };

@@ -22,6 +22,7 @@ mod options;
 mod peer;
 mod queue;
 mod refusal;
+mod rendezvous;
 mod roster;
 mod socket;
 #[cfg(test)]
@@ -53,6 +54,7 @@ use network::Network;
 pub(crate) use options::TransportOptions;
 pub use options::{PeerTls, PeerTlsOptions};
 use refusal::CODE_SHUTDOWN;
+pub use rendezvous::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};
 use tls::Credentials;
 
 /// How long to wait, per endpoint, for peers to receive the connection close.

@@ -21,7 +21,7 @@ from cluster import (
     run,
     run_cases,
 )
-from routes import Follower, ctl, data_dir, etcd_tool, restore, save, start, stop
+from routes import Follower, Only, ctl, data_dir, etcd_tool, restore, save, start, stop
 from workload import ROOT_PASSWORD, USERS, Client, Workload
 
 ROOT = f"--user=root:{ROOT_PASSWORD}"
@@ -143,15 +143,16 @@ def swap_three_members(server, etcd, seed):
         first.command.append(f"--initial-cluster=m0={cluster.peers['m0']}")
         late.stop()
         eventually("a write", lambda: "error" not in client.call("kv/put", key=b64("newer")))
-        # A read is served only by a member that has the write.
-        client.revision()
+        expected = client.dump()
         stop(cluster, signal.SIGKILL)
-        start(cluster, server, "--import-etcd-data", wait=False)
-        late.expect("is newer")
-        first.expect("the copy here is newer")
-        assert not any("cluster bootstrapped" in it.output() for it in cluster.members)
+        start(cluster, server, "--import-etcd-data")
+        assert "adopted the newest copy" in late.output()
+        same(Client(Only(late)).dump(), expected)
         stop(cluster)
 
+        # That was a rehearsal: etcd runs again, and is swapped a second time.
+        for member in cluster.members:
+            shutil.rmtree(data_dir(member) / "quorate")
         start(cluster, etcd)
         client = Client(cluster)
         workload.run(client, 30)
@@ -182,13 +183,6 @@ def swap_three_members(server, etcd, seed):
         equal(Client(cluster).revision(), revision)
         stop(cluster, signal.SIGKILL)
         assert "have diverged" in run(server, *first.command[1:], succeeds=False).stderr
-
-
-class Only:
-    """Directs a client to one member."""
-
-    def __init__(self, member):
-        self.running = lambda: [member]
 
 
 def follow_through_failures(server, etcd, seed):

@@ -58,6 +58,13 @@ def restore(cluster, tool, file, *flags):
         member.command.append(f"--data-dir={directory}")
 
 
+class Only:
+    """Directs a client to one member."""
+
+    def __init__(self, member):
+        self.running = lambda: [member]
+
+
 class Follower(Process):
     def __init__(self, source, target, *flags):
         endpoints = f"--endpoints={target.endpoints}"

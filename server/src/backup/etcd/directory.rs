@@ -15,6 +15,7 @@ use time::OffsetDateTime;
 use super::members::Peer;
 use super::merge::merge;
 use super::replay::{self, Replayed};
+use super::schema;
 use super::snapshot::Snapshot;
 use super::store::Store;
 use super::v2_records::{self, Import};
@@ -56,6 +57,8 @@ pub struct ReadOptions {
     /// Counts v2 TTLs from the minute in which etcd stopped, instead of from now, so that members
     /// that read their directories at different times get the same result.
     pub(crate) pauses_ttls: bool,
+    /// Replaces the current time, to repeat an earlier reading; see [`DataDir::assumed_clock`].
+    pub(crate) clock: Option<i64>,
 }
 
 /// What a data directory holds.
@@ -69,6 +72,10 @@ pub struct DataDir {
     pub(crate) members: Vec<Peer>,
     /// The term and index of the last log entry.
     pub(crate) last_entry: (u64, u64),
+    pub(crate) committed: u64,
+    pub(crate) is_unused_restore: bool,
+    /// The time from which v2 TTLs were counted, if the log did not show when etcd stopped.
+    pub(crate) assumed_clock: Option<i64>,
     pub(crate) revision: i64,
     pub(crate) auth_revision: u64,
 }
@@ -84,7 +91,8 @@ pub fn read_data_dir(
     progress: impl Fn(u64),
 ) -> Result<DataDir, String> {
     let (replayed, mut v3, mut warnings) = replay_files(data_dir, options, progress)?;
-    let mut now = unix_nanos();
+    let mut now = options.clock.unwrap_or_else(unix_nanos);
+    let assumed_clock = (replayed.clock.is_none() && replayed.store.has_deadlines()).then_some(now);
     if options.pauses_ttls {
         now = replayed.clock.unwrap_or(now) / MINUTE_NANOS * MINUTE_NANOS;
     }
@@ -111,6 +119,9 @@ pub fn read_data_dir(
         member_id: replayed.metadata.member_id,
         members: replayed.members,
         last_entry: (replayed.last.term, replayed.last.index),
+        committed: replayed.committed,
+        is_unused_restore: replayed.is_unused_restore,
+        assumed_clock,
         revision,
         auth_revision,
     })
@@ -131,7 +142,7 @@ pub fn read(
         wal_dir: wal_dir.map(Path::to_owned),
         include_uncommitted,
         stores: Stores::V2,
-        pauses_ttls: false,
+        ..ReadOptions::default()
     };
     let (replayed, v3, mut warnings) = replay_files(data_dir, &options, progress)?;
     if let keys @ 1.. = v3.keys.len() {
@@ -222,6 +233,38 @@ fn requires_database(store: &Store) -> bool {
 pub(crate) fn last_transaction(data_dir: &Path) -> Option<u64> {
     let file = File::open(member_directory(data_dir).join("snap/db")).ok()?;
     Some(Database::open(file).ok()?.transaction())
+}
+
+/// The file that every start of etcd changes: the database, or else the last WAL segment.
+pub(crate) fn main_file(data_dir: &Path) -> Option<PathBuf> {
+    let database = Some(data_dir.join("member/snap/db")).filter(|path| path.exists());
+    database.or_else(|| Some(list(&data_dir.join("member/wal"), ".wal").ok()?.pop()?.1))
+}
+
+/// Whether the database comes from a snapshot that quorate wrote.
+pub(crate) fn is_own_snapshot(data_dir: &Path) -> bool {
+    let buckets = || {
+        let file = File::open(data_dir.join("member/snap/db")).ok()?;
+        Database::open(file).ok()?.buckets().ok()
+    };
+    buckets().is_some_and(|all| all.iter().any(|it| it.0 == schema::EXTRAS.as_bytes()))
+}
+
+/// Whether the directory is the result of etcd's restore, on which no cluster has run yet.
+pub(crate) fn is_unused_restore(data_dir: &Path, wal_dir: Option<&Path>) -> bool {
+    let check = || {
+        let member = data_dir.join("member");
+        let segments = list(wal_dir.unwrap_or(&member.join("wal")), ".wal").ok()?;
+        let snapshots = list(&member.join("snap"), ".snap").ok()?;
+        let ([(_, segment)], [(_, snapshot)]) = (&segments[..], &snapshots[..]) else {
+            return None;
+        };
+        let snapshot = Snapshot::decode(&fs::read(snapshot).ok()?).ok()?;
+        let mut log = Log::default();
+        log.read_segment(&fs::read(segment).ok()?).ok()?;
+        Some(log.is_unused_restore(&snapshot.last))
+    };
+    check().unwrap_or(false)
 }
 
 /// Early etcd versions had `snap` at the top level, and users also name `member` itself.

@@ -47,10 +47,22 @@ pub(super) fn entries(
     (0_u64..).map(|key| key.to_be_bytes().to_vec()).zip(chunks)
 }
 
-/// Whether the store is as quorate wrote it.
+/// Whether the store is as quorate wrote it, apart from a restore's `--bump-revision`.
 pub(super) fn are_current(store: &V3Store) -> bool {
-    !store.extras.is_empty()
-        && (store.extras).starts_with(&fingerprint(store.revision, &store.leases, &store.accounts))
+    let matches = |revision| {
+        (store.extras).starts_with(&fingerprint(revision, &store.leases, &store.accounts))
+    };
+    let is_only_bumped = || {
+        let mut reader = Reader::new(store.extras.get(SHA256_OUTPUT_LEN..)?).ok()?;
+        let Record::Revision(saved) = reader.next()?.ok()? else {
+            return None;
+        };
+        // A put would have left a later revision, and a deletion fewer keys.
+        let has_same_keys = reader.header().keys == store.keys.len() as u64
+            && store.keys.values().all(|key| key.mod_revision <= saved);
+        Some(has_same_keys && matches(saved))
+    };
+    !store.extras.is_empty() && (matches(store.revision) || is_only_bumped() == Some(true))
 }
 
 /// The backup in a store whose extras [are current](are_current).
@@ -59,7 +71,14 @@ pub(super) fn restore(store: V3Store) -> Result<Contents, String> {
     let mut bytes = Cursor::new(store.extras);
     bytes.set_position(SHA256_OUTPUT_LEN as u64);
     let reader = Reader::new(bytes).map_err(unusable)?;
-    let header = reader.header();
+    let (mut header, revision) = (reader.header(), store.revision);
+    let mut reader = reader.peekable();
+    if let Some(Ok(Record::Revision(saved))) = reader.peek_mut() {
+        // The v2 index moves as far as `--bump-revision` has moved the revision.
+        let bump = revision.saturating_sub(*saved).max(0);
+        header.index = header.index.saturating_add(bump.cast_unsigned());
+        *saved = revision.max(*saved);
+    }
     if header.keys != store.keys.len() as u64 {
         return Err(MISMATCH.to_owned());
     }

@@ -1,6 +1,6 @@
 //! Replays etcd's membership changes. They take v2 indexes, and name the members of a swap.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 
 use serde::{Deserialize, Serialize};
@@ -103,14 +103,21 @@ pub(super) fn name_in(change: &MemberChange) -> Option<String> {
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) id: u64,
-    /// Empty if the member has never started.
+    /// Empty if the member was added later and has never started.
     pub(crate) name: String,
     pub(crate) urls: Vec<String>,
     pub(crate) is_learner: bool,
+    /// Whether it has published its attributes, which every member does when it starts.
+    pub(crate) has_started: bool,
 }
 
-/// The members. `logged_names` stand in for those that were not published through the v2 store.
-pub(super) fn list(store: &Store, logged_names: &BTreeMap<u64, String>) -> Vec<Peer> {
+/// The members. `logged_names` stand in for those that were not published through the v2 store,
+/// and `started` are the members that published theirs through v3.
+pub(super) fn list(
+    store: &Store,
+    logged_names: &BTreeMap<u64, String>,
+    started: &BTreeSet<u64>,
+) -> Vec<Peer> {
     let published = |id: u64| {
         let node = store.get(format!("/0/members/{id:x}/attributes").as_bytes())?;
         let member: Member = serde_json::from_slice(node.value.as_ref()?).ok()?;
@@ -121,6 +128,7 @@ pub(super) fn list(store: &Store, logged_names: &BTreeMap<u64, String>) -> Vec<P
         name: (published(id).or_else(|| logged_names.get(&id).cloned())).unwrap_or_default(),
         urls: member.peer_urls.unwrap_or_default(),
         is_learner: member.is_learner,
+        has_started: published(id).is_some() || started.contains(&id),
     });
     peers.collect()
 }

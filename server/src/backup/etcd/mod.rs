@@ -28,9 +28,10 @@ mod v3_store;
 mod wal;
 
 pub use accounts::{bcrypt_hash, permission};
-pub(crate) use directory::last_transaction;
 pub use directory::{CONVERTED, DataDir, ReadOptions, Stores, read, read_data_dir};
+pub(crate) use directory::{is_own_snapshot, is_unused_restore, last_transaction, main_file};
 pub use encode::{encode, limitations};
+pub(crate) use members::Peer;
 pub use replay::{replay, replay_v3};
 pub use snapshot::Snapshot;
 pub use snapshot_file::SnapshotFile;

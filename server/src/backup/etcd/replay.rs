@@ -1,6 +1,6 @@
 //! Applies etcd's log to its two stores.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 
 use prost::Message;
@@ -25,6 +25,10 @@ pub(super) struct Replayed {
     pub(super) members: Vec<Peer>,
     /// The last entry in the log.
     pub(super) last: Position,
+    /// The highest index that the member knew to be committed.
+    pub(super) committed: u64,
+    /// Whether the log is as `etcdutl snapshot restore` wrote it.
+    pub(super) is_unused_restore: bool,
     /// The leader's clock when it last expired v2 keys, if any key has a TTL.
     pub(super) clock: Option<i64>,
     pub(super) warnings: Vec<String>,
@@ -68,15 +72,20 @@ pub(super) fn run(
         mut last,
         mut store,
     } = snapshot;
+    let is_unused_restore = log.is_unused_restore(&last);
     let metadata = log.metadata.ok_or("the WAL is empty")?;
     let (applied, is_versioned) = v3
         .as_ref()
         .map_or((0, false), |it| (it.applied, it.is_versioned));
     let (mut names, mut clock, mut uncommitted) = (BTreeMap::new(), None, 0);
     let (start, start_term) = (last.index, last.term);
+    let mut started = BTreeSet::new();
     for entry in log.entries {
         let command = Command::decode(&entry);
         names.extend(command.as_ref().ok().and_then(Command::member_name));
+        if let Ok(Command::Publish(publication)) = &command {
+            started.insert(publication.member_id);
+        }
         if entry.index <= start {
             continue;
         }
@@ -134,10 +143,12 @@ pub(super) fn run(
         ));
     }
     Ok(Replayed {
-        members: members::list(&store, &names),
+        members: members::list(&store, &names, &started),
         store,
         metadata,
         last,
+        committed: log.commit,
+        is_unused_restore,
         clock,
         warnings,
     })

@@ -5,7 +5,7 @@
 
 use prost::Message;
 
-use super::proto::{Entry, Envelope, HardState, Metadata, NORMAL, Record};
+use super::proto::{Entry, Envelope, HardState, Metadata, NORMAL, Position, Record};
 
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
@@ -62,6 +62,12 @@ impl Log {
             ));
         }
         Ok(())
+    }
+
+    /// Whether etcd's restore wrote this log and the snapshot at `snapshot`, and no leader has
+    /// continued it. The restore uses term 1, and the first election begins term 2.
+    pub(super) fn is_unused_restore(&self, snapshot: &Position) -> bool {
+        snapshot.term == 1 && self.entries.iter().all(|entry| entry.term == 1)
     }
 
     fn read_record(&mut self, bytes: &[u8]) -> Result<(), Box<dyn std::error::Error>> {

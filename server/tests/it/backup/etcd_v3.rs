@@ -163,7 +163,8 @@ async fn a_swap_starts_over_after_an_interruption_and_leaves_etcd_alone() {
     let saved = ctl.json("snapshot save --data-dir=etcd saved");
     assert_eq!(saved["revision"], revision + 2);
     let mut after = files(&directory);
-    after.retain(|path, _| !path.starts_with("quorate"));
+    after
+        .retain(|path, _| !path.starts_with("quorate") && !path.starts_with("quorate.etcd-source"));
     assert!(after == before);
 
     // The snapshot is the database of a later run of etcd.

@@ -10,6 +10,7 @@ mod import;
 mod import_v3;
 mod outage;
 mod restore;
+mod swap;
 
 use std::collections::BTreeMap;
 use std::fs;

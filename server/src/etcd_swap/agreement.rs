@@ -1,0 +1,243 @@
+//! Decides with which copy of etcd's data a swapped cluster starts. Does no I/O.
+//!
+//! Each member converts its whole log, including the entries that it does not know to be committed.
+//! It then adopts the copy with the highest last term and index, as a Raft election would.
+//!
+//! No acknowledged write is lost: every majority of etcd's voters includes an initial member, so
+//! the newest of their logs has all committed entries (Raft §5.4.1). A member only ever exchanges
+//! its copy for a newer one, and bootstrap needs all initial members with the same checksum.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::backup::etcd::Peer;
+
+/// Describes the data of one etcd member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct EtcdCopy {
+    pub(super) cluster_id: u64,
+    /// The etcd member that wrote it, and that can send it.
+    pub(super) origin: u64,
+    /// The term and index of the last log entry.
+    pub(super) last_entry: (u64, u64),
+    /// The highest index that the member knew to be committed.
+    pub(super) committed: u64,
+    /// Whether it is a restored snapshot, whose log position says nothing about its data.
+    pub(super) is_unused_restore: bool,
+    /// The time from which v2 TTLs were counted, if it differs from one reading to the next.
+    pub(super) assumed_clock: Option<i64>,
+    pub(super) revision: i64,
+    pub(super) v2_index: u64,
+    pub(super) auth_revision: u64,
+    /// Covers all records, except for password hashes.
+    pub(super) hash: String,
+    /// The size that counts toward the quota.
+    pub(super) live_bytes: u64,
+    pub(super) members: Members,
+}
+
+/// The members of the new cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Members {
+    /// By their ID in etcd.
+    pub(super) initial: BTreeMap<u64, InitialMember>,
+    /// Describes etcd's other members.
+    pub(super) left_out: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct InitialMember {
+    pub(super) name: String,
+    pub(super) urls: Vec<String>,
+}
+
+/// What was found at a member's peer URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Report {
+    Holds(EtcdCopy),
+    /// It has settled on the copy with this checksum. An older release does not reveal which.
+    Bootstrapping(Option<String>),
+    /// It belongs to a running cluster.
+    Initialized,
+}
+
+/// The latest reports, by etcd's member ID. Unreachable members are missing.
+pub(super) type Reports = BTreeMap<u64, Report>;
+
+/// What a member does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// These members have not responded.
+    Await(Vec<u64>),
+    /// These members have yet to adopt the newest copy.
+    AwaitAdoption(Vec<u64>),
+    /// Get this copy from its origin.
+    Adopt(EtcdCopy),
+    Bootstrap,
+    /// The operator must act, because the data of this member cannot be reconciled.
+    Conflict(u64, &'static str),
+    /// The cluster forms without this member.
+    LeftOut,
+    /// This other member is in a running cluster, which has formed without the copy here.
+    TooLate(u64),
+}
+
+impl EtcdCopy {
+    /// Part of the cluster token, so that bootstrap admits only members with the same data.
+    pub(super) fn checksum(&self) -> String {
+        let (revision, index, auth) = (self.revision, self.v2_index, self.auth_revision);
+        format!("etcd:{revision}:{index}:{auth}:{}", self.hash)
+    }
+
+    /// Whether members with these two copies can bootstrap together.
+    pub(super) fn is_equivalent(&self, other: &Self) -> bool {
+        self.cluster_id == other.cluster_id
+            && self.checksum() == other.checksum()
+            && self.members.initial == other.members.initial
+    }
+
+    /// Raft's order of logs. The origin breaks ties, so that all members choose alike.
+    const fn rank(&self) -> ((u64, u64), u64) {
+        (self.last_entry, self.origin)
+    }
+
+    /// Why this cannot be an earlier state of the cluster that wrote `newest`.
+    fn conflict_with(&self, newest: &Self) -> Option<&'static str> {
+        let is_comparable = self.assumed_clock.is_none() && newest.assumed_clock.is_none();
+        if self.cluster_id != newest.cluster_id {
+            Some("they belong to different etcd clusters")
+        } else if self.is_unused_restore != newest.is_unused_restore {
+            Some("only one of them was restored from a snapshot")
+        } else if self.committed > newest.last_entry.1 {
+            Some("the newer log lacks entries that the older one has committed")
+        } else if self.last_entry == newest.last_entry && is_comparable && self.hash != newest.hash
+        {
+            Some("their logs end alike but their data differs, as with two different snapshots")
+        } else {
+            None
+        }
+    }
+}
+
+impl Members {
+    /// Takes etcd's voters. They come from its data, because the `--initial-cluster` of a member
+    /// lists only those that existed when it joined.
+    ///
+    /// Voters that never started are left out, provided that the rest has every committed entry
+    /// and that no second cluster can form: it must be a majority, or one half if the other was
+    /// added later. Otherwise all voters are needed, as after a restore, when none has started.
+    pub(super) fn of(peers: &[Peer]) -> Self {
+        let voters = || peers.iter().filter(|peer| !peer.is_learner);
+        let started = voters().filter(|peer| peer.has_started).count();
+        let were_added = voters().all(|peer| peer.has_started || peer.name.is_empty());
+        let suffice = 2 * started + usize::from(were_added) > voters().count();
+        let (initial, left_out): (Vec<&Peer>, Vec<&Peer>) =
+            (peers.iter()).partition(|peer| !peer.is_learner && (peer.has_started || !suffice));
+        let are_named = initial.iter().all(|peer| {
+            let namesakes = initial.iter().filter(|other| other.name == peer.name);
+            !peer.name.is_empty() && namesakes.count() == 1
+        });
+        let member = |peer: &Peer| {
+            let id = || format!("{:x}", peer.id);
+            let name = if are_named { peer.name.clone() } else { id() };
+            let urls = peer.urls.clone();
+            (peer.id, InitialMember { name, urls })
+        };
+        let describe = |peer: &Peer| {
+            let state = if peer.is_learner {
+                "is a learner"
+            } else {
+                "has never started"
+            };
+            format!("{:x} at {} {state}", peer.id, peer.urls.join(","))
+        };
+        Self {
+            initial: initial.into_iter().map(member).collect(),
+            left_out: left_out.into_iter().map(describe).collect(),
+        }
+    }
+}
+
+/// The members whose reports [`decide`] needs, as far as `reports` reveal them.
+pub(super) fn members_to_query(
+    me: u64,
+    held: &EtcdCopy,
+    reports: &Reports,
+) -> BTreeMap<u64, InitialMember> {
+    let copies = newer_copies(held, reports).into_iter();
+    let members = copies.flat_map(|copy| copy.members.initial.clone());
+    members.filter(|&(id, _)| id != me).collect()
+}
+
+/// The next step of the member that was `me` in etcd, holds `held`, and has no bootstrap record.
+pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
+    let newest = newer_copies(held, reports).pop().unwrap_or(held);
+    let is_initial = |copy: &EtcdCopy| copy.members.initial.contains_key(&me);
+    let others = newest.members.initial.keys().filter(|&&id| id != me);
+    let (mut silent, mut behind, mut conflict) = (Vec::new(), Vec::new(), None);
+    let mut is_settled = false;
+    for &id in others {
+        match reports.get(&id) {
+            None => silent.push(id),
+            // A cluster that includes this directory would have needed its bootstrap record.
+            Some(Report::Initialized) => return Step::TooLate(id),
+            Some(Report::Bootstrapping(checksum)) => {
+                if checksum.as_ref().is_none_or(|it| *it == held.checksum()) {
+                    is_settled = true;
+                } else {
+                    let reason = "that member is already bootstrapping with other data";
+                    conflict = Some(Step::Conflict(id, reason));
+                }
+            }
+            Some(Report::Holds(copy)) => {
+                if let Some(reason) = copy.conflict_with(newest) {
+                    conflict = Some(Step::Conflict(id, reason));
+                } else if !copy.is_equivalent(newest) {
+                    behind.push(id);
+                }
+            }
+        }
+    }
+    let own_conflict = held.conflict_with(newest);
+    if is_settled && is_initial(held) {
+        // That member has seen this copy everywhere, and bootstrap verifies it again.
+        Step::Bootstrap
+    } else if !is_initial(newest) && (behind.is_empty() || newest.origin != me) {
+        Step::LeftOut
+    } else if let Some(reason) = own_conflict {
+        Step::Conflict(newest.origin, reason)
+    } else if let Some(conflict) = conflict {
+        conflict
+    } else if !silent.is_empty() {
+        Step::Await(silent)
+    } else if !held.is_equivalent(newest) {
+        Step::Adopt(newest.clone())
+    } else if !behind.is_empty() {
+        Step::AwaitAdoption(behind)
+    } else {
+        Step::Bootstrap
+    }
+}
+
+/// `held`, then the newest copy among its members, then the newest among the members of that copy,
+/// and so on. A copy that missed a membership change thus leads to the current members.
+fn newer_copies<'a>(held: &'a EtcdCopy, reports: &'a Reports) -> Vec<&'a EtcdCopy> {
+    let successor = |current: &&'a EtcdCopy| {
+        let reported = current
+            .members
+            .initial
+            .keys()
+            .filter_map(|id| match reports.get(id)? {
+                Report::Holds(copy) => Some(copy),
+                Report::Bootstrapping(_) | Report::Initialized => None,
+            });
+        reported
+            .filter(|copy| copy.cluster_id == held.cluster_id && copy.rank() > current.rank())
+            .max_by_key(|copy| copy.rank())
+    };
+    std::iter::successors(Some(held), successor).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,365 @@
+//! Writes the converted directory, from etcd's files or from the copy of another member.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs::{self, File};
+use std::io::{self, BufReader, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quorate_core::store::backup::Record;
+use quorate_runtime::{RestoreOptions, is_formatted, is_initialized};
+use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
+use tracing::{info, warn};
+
+use super::agreement::{EtcdCopy, Members};
+use super::passwords::UNSHARED;
+use super::receipt::{Fingerprint, PROVISIONAL_RECEIPT, RECEIPT, Receipt};
+use crate::backup::etcd::{self, CONVERTED, DataDir, ReadOptions};
+use crate::backup::format::{self, Reader, hex};
+use crate::config::Options;
+
+/// The name of the converted directory until it is complete.
+const STAGING: &str = "quorate.converting";
+/// The name of a converted directory while it is deleted.
+const DISCARDED: &str = "quorate.discarded";
+/// In the converted directory: the last transaction of etcd's database, for older releases.
+pub(super) const TRANSACTION: &str = "etcd-transaction";
+/// In the converted directory: a [`Converted`].
+const DESCRIPTION: &str = "etcd-copy";
+
+/// What the quota counts for a key, directory or lease besides its name and value.
+const OVERHEAD_BYTES: u64 = 128;
+
+/// Describes the converted directory.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Converted {
+    /// This member's ID in etcd.
+    pub(super) member_id: u64,
+    pub(super) copy: EtcdCopy,
+}
+
+/// The exclusive right to change the converted directory.
+#[derive(Clone)]
+pub(super) struct Converter(Arc<Directory>);
+
+struct Directory {
+    path: PathBuf,
+    locked: File,
+    etcd_data: Option<Fingerprint>,
+    options: Options,
+}
+
+impl Converter {
+    pub(super) fn lock(
+        etcd_dir: &Path,
+        etcd_data: Option<Fingerprint>,
+        options: &Options,
+    ) -> Result<Self, String> {
+        let locked = File::open(etcd_dir).map_err(|error| error.to_string())?;
+        let lock = locked.try_lock();
+        lock.map_err(|error| format!("another process may be converting it ({error})"))?;
+        Ok(Self(Arc::new(Directory {
+            path: etcd_dir.to_owned(),
+            locked,
+            etcd_data,
+            options: options.clone(),
+        })))
+    }
+
+    /// The result of an earlier conversion. Older releases did not describe theirs.
+    pub(super) fn load(&self) -> Option<Converted> {
+        let text = fs::read(self.0.path.join(CONVERTED).join(DESCRIPTION)).ok()?;
+        serde_json::from_slice(&text).ok()
+    }
+
+    /// Converts etcd's files.
+    pub(super) async fn convert(&self) -> Result<Converted, String> {
+        self.run(Directory::convert).await
+    }
+
+    /// Replaces the converted directory by `wanted`, which `source` supplies as a backup.
+    pub(super) async fn adopt(
+        &self,
+        wanted: Converted,
+        source: impl Read + Send + 'static,
+    ) -> Result<Converted, String> {
+        self.run(move |directory| directory.adopt(&wanted, source))
+            .await
+    }
+
+    /// Reads etcd's files again, and encodes `copy`, which came from them, as a backup.
+    pub(super) async fn export(
+        &self,
+        copy: &EtcdCopy,
+    ) -> Result<impl Iterator<Item = Vec<u8>> + Send + use<>, String> {
+        let clock = copy.assumed_clock;
+        let source = self.run(move |it| Ok(read(&it.path, &it.options, clock)?));
+        let contents = source.await?.contents;
+        // The receiver notices missing records by their hash.
+        let records = contents.records.map_while(|record| {
+            let logged = record.inspect_err(|error| warn!(error, "cannot read etcd's data"));
+            logged.ok()
+        });
+        Ok(format::encode(contents.header, records))
+    }
+
+    /// Deletes the converted directory.
+    pub(super) async fn discard(&self) -> Result<(), String> {
+        self.run(|directory| Ok(directory.discard()?)).await
+    }
+
+    /// Records that a cluster was formed from etcd's data, so that it is not converted again.
+    pub(super) async fn mark_outdated(&self) -> Result<(), String> {
+        self.run(|it| Ok(Receipt::store(&it.path, RECEIPT, it.etcd_data.clone())?))
+            .await
+    }
+
+    /// Refuses data that would leave no capacity for writes.
+    pub(super) fn check_quota(&self, copy: &EtcdCopy) -> Result<(), String> {
+        self.0.check_quota(copy)
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Directory) -> Result<T, Box<dyn Error>> + Send + 'static,
+    ) -> Result<T, String> {
+        let directory = Arc::clone(&self.0);
+        let work = move || work(&directory).map_err(|error| error.to_string());
+        let outcome = tokio::task::spawn_blocking(work).await;
+        outcome.unwrap_or_else(|error| Err(error.to_string()))
+    }
+}
+
+impl Directory {
+    fn convert(&self) -> Result<Converted, Box<dyn Error>> {
+        let source = read(&self.path, &self.options, None)?;
+        for warning in &source.contents.warnings {
+            warn!("{warning}");
+        }
+        let members = Members::of(&source.members);
+        let mut initial = source.members.iter();
+        let unstarted = initial.find(|peer| {
+            let is_needed = members.initial.contains_key(&peer.id);
+            is_needed && peer.name.is_empty() && !peer.has_started && peer.id != source.member_id
+        });
+        let is_needed = !source.is_unused_restore && !self.options.extended().force_new_cluster;
+        if let Some(peer) = unstarted.filter(|_| is_needed) {
+            return Err(format!(
+                "member {:x} at {} has never started, and the others are too few without it; \
+                 start it in etcd, or pass --force-new-cluster on one member",
+                peer.id,
+                peer.urls.join(",")
+            )
+            .into());
+        }
+        let header = source.contents.header;
+        let converted = Converted {
+            member_id: source.member_id,
+            copy: EtcdCopy {
+                cluster_id: source.cluster_id,
+                origin: source.member_id,
+                last_entry: source.last_entry,
+                committed: source.committed,
+                is_unused_restore: source.is_unused_restore,
+                assumed_clock: source.assumed_clock,
+                revision: source.revision,
+                v2_index: header.index,
+                auth_revision: source.auth_revision,
+                hash: String::new(),
+                live_bytes: 0,
+                members,
+            },
+        };
+        let converted = self.stage(converted, source.contents.records, u64::MAX)?;
+        if let Err(error) = self.check_quota(&converted.copy) {
+            remove(&self.path.join(STAGING))?;
+            return Err(error.into());
+        }
+        self.install(&converted)?;
+        let (revision, (last_term, last_index)) = (source.revision, source.last_entry);
+        info!(
+            keys = header.keys,
+            revision, last_term, last_index, "converted etcd's data"
+        );
+        Ok(converted)
+    }
+
+    fn adopt(&self, wanted: &Converted, source: impl Read) -> Result<Converted, Box<dyn Error>> {
+        let records = Reader::new(BufReader::with_capacity(256 << 10, source))?;
+        let records = records.map(|record| record.map_err(|error| error.to_string()));
+        let received = self.stage(wanted.clone(), records, wanted.copy.live_bytes)?;
+        if received.copy != wanted.copy {
+            remove(&self.path.join(STAGING))?;
+            return Err("the data does not match its checksum".into());
+        }
+        self.install(&received)?;
+        Ok(received)
+    }
+
+    /// Restores `records` into the staging directory, and fills in their hash and size.
+    fn stage(
+        &self,
+        mut converted: Converted,
+        records: impl Iterator<Item = Result<Record, String>>,
+        live_bytes_max: u64,
+    ) -> Result<Converted, Box<dyn Error>> {
+        let mut restore = RestoreOptions::default();
+        // etcd's history is not kept. One step ahead, a watch that has seen every revision can
+        // resume, and all others are told that their revision is compacted.
+        let index = converted.copy.v2_index;
+        (restore.index, restore.new_index) = (index, index.saturating_add(1));
+        restore.token = Some(format!("etcd-{:x}", converted.copy.cluster_id));
+        restore.cluster = Some(self.cluster(&converted)?);
+
+        let staging = self.path.join(STAGING);
+        remove(&staging)?;
+        let digest = RefCell::new(Context::new(&SHA256));
+        // The root directory has no record.
+        let live_bytes = Cell::new(OVERHEAD_BYTES + 1);
+        let records = records.map(|record| {
+            let record = record?;
+            add(&mut digest.borrow_mut(), &record);
+            live_bytes.set(live_bytes.get() + quota_bytes(&record));
+            if live_bytes.get() > live_bytes_max {
+                return Err("the data is larger than announced".to_owned());
+            }
+            Ok(record)
+        });
+        quorate_runtime::restore_with(&staging, restore, records, || {
+            converted.copy.hash = hex(digest.borrow().clone().finish().as_ref());
+            converted.copy.live_bytes = live_bytes.get();
+            converted.copy.checksum()
+        })?;
+        Ok(converted)
+    }
+
+    /// This member's name, and the peer URLs of all members by name.
+    fn cluster(
+        &self,
+        converted: &Converted,
+    ) -> Result<(String, BTreeMap<String, Vec<String>>), Box<dyn Error>> {
+        let (initial, flags) = (&converted.copy.members.initial, &self.options.cluster);
+        let members = initial
+            .values()
+            .map(|it| (it.name.clone(), it.urls.clone()));
+        let mut members = BTreeMap::from_iter(members);
+        let Some(own) = initial.get(&converted.member_id) else {
+            // Only --force-new-cluster starts a member that is left out, and it ignores the others.
+            members.insert(flags.name.clone(), flags.peer_urls.clone());
+            return Ok((flags.name.clone(), members));
+        };
+        if !self.options.extended().force_new_cluster {
+            let source = "etcd's member list".to_owned();
+            flags.founded_by(members.clone(), own.name.clone(), source)?;
+        }
+        Ok((own.name.clone(), members))
+    }
+
+    /// Makes the staging directory the converted one.
+    fn install(&self, converted: &Converted) -> Result<(), Box<dyn Error>> {
+        let (staging, target) = (self.path.join(STAGING), self.path.join(CONVERTED));
+        let transaction = etcd::last_transaction(&self.path).unwrap_or(0);
+        for (name, text) in [
+            (TRANSACTION, transaction.to_string()),
+            (DESCRIPTION, serde_json::to_string(converted)?),
+            (UNSHARED, String::new()),
+        ] {
+            fs::write(staging.join(name), text)?;
+            File::open(staging.join(name))?.sync_all()?;
+        }
+        Receipt::store(&staging, PROVISIONAL_RECEIPT, self.etcd_data.clone())?;
+        // A receipt that is still there is for etcd's earlier data.
+        ignore_missing(fs::remove_file(self.path.join(RECEIPT)))?;
+        self.discard()?;
+        fs::rename(&staging, &target)
+            .map_err(|error| format!("cannot create {}: {error}", target.display()))?;
+        Ok(self.locked.sync_all()?)
+    }
+
+    /// Deletes the converted directory, provided that it has never served.
+    fn discard(&self) -> io::Result<()> {
+        let (converted, discarded) = (self.path.join(CONVERTED), self.path.join(DISCARDED));
+        remove(&discarded)?;
+        if is_formatted(&converted) && !is_initialized(&converted) {
+            fs::rename(&converted, &discarded)?;
+            self.locked.sync_all()?;
+            remove(&discarded)?;
+        }
+        Ok(())
+    }
+
+    fn check_quota(&self, copy: &EtcdCopy) -> Result<(), String> {
+        let (Some(quota), bytes) = (self.options.extended().quota_bytes, copy.live_bytes) else {
+            return Ok(());
+        };
+        let finding = format!(
+            "quorate counts {bytes} bytes of this data toward the quota of {quota}, including \
+             {OVERHEAD_BYTES} for each key; set --quota-backend-bytes={} on every member",
+            bytes
+                .saturating_mul(2)
+                .min(u64::MAX / 2)
+                .next_multiple_of(1 << 20)
+        );
+        if bytes > quota - quota / 100 {
+            return Err(format!("writes would be refused: {finding}"));
+        }
+        if bytes > quota - quota / 5 {
+            warn!("the store is nearly full: {finding}");
+        }
+        Ok(())
+    }
+}
+
+/// Reads etcd's whole log, since etcd may have acknowledged any entry in it.
+pub(super) fn read(
+    etcd_dir: &Path,
+    options: &Options,
+    clock: Option<i64>,
+) -> Result<DataDir, String> {
+    let reading = ReadOptions {
+        wal_dir: options.extended().etcd_data.wal_dir.clone(),
+        include_uncommitted: true,
+        pauses_ttls: true,
+        clock,
+        ..ReadOptions::default()
+    };
+    etcd::read_data_dir(etcd_dir, &reading, |_| {})
+}
+
+/// Adds a record to the hash. Password hashes are left out; see [`super::share_passwords`].
+fn add(digest: &mut Context, record: &Record) {
+    let bytes = if let Record::User(name, user) = record {
+        postcard::to_allocvec(&(name, &user.roles, user.password.is_empty()))
+    } else {
+        postcard::to_allocvec(record)
+    };
+    digest.update(&bytes.expect("plain data encodes"));
+}
+
+/// What a record will count toward the quota.
+fn quota_bytes(record: &Record) -> u64 {
+    let name = if let Record::Kv { kv, .. } = record {
+        kv.key.len()
+    } else if let Some(node) = record.node() {
+        node.path.len()
+    } else if let Record::Lease { id, .. } = record {
+        size_of_val(id)
+    } else {
+        return 0;
+    };
+    (name + record.value().map_or(0, |value| value.len())) as u64 + OVERHEAD_BYTES
+}
+
+fn remove(directory: &Path) -> io::Result<()> {
+    ignore_missing(fs::remove_dir_all(directory))
+}
+
+fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}

@@ -1,0 +1,321 @@
+//! Carries out the [agreement](super::agreement): polls the other members, and transfers copies.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use quorate_runtime::{LogThrottle, PeerPhase, Rendezvous, RendezvousDialer};
+use serde::{Deserialize, Serialize};
+use tokio::task::{AbortHandle, JoinSet};
+use tracing::{error, info, warn};
+
+use super::agreement::{self, EtcdCopy, InitialMember, Report, Reports, Step};
+use super::convert::{Converted, Converter};
+use crate::config::Options;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a member that is left out waits for a newer copy that includes it.
+const LEFT_OUT_TIMEOUT: Duration = Duration::from_secs(10);
+
+const REJOIN: &str = "run `member add` there (after `member remove`, if this member is listed), \
+                      and start this member with --initial-cluster-state existing";
+
+/// How the member goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// It starts on the converted directory.
+    Agreed,
+    /// It joins the running cluster with an empty directory.
+    Join,
+}
+
+/// What a member tells the others.
+#[derive(Serialize, Deserialize)]
+struct Status {
+    holds: Converted,
+    /// The origin and the checksum of the copy that it waits for.
+    wants: Option<(u64, String)>,
+}
+
+struct Exchange<'a> {
+    converter: &'a Converter,
+    rendezvous: Rendezvous,
+    own: Converted,
+    peers: BTreeMap<u64, InitialMember>,
+    reports: Reports,
+    /// Why each member without a report has none.
+    errors: BTreeMap<u64, String>,
+    /// At most one for each member.
+    sending: BTreeMap<u64, AbortHandle>,
+    tasks: JoinSet<()>,
+    throttle: LogThrottle<&'static str>,
+}
+
+/// Returns once all initial members hold the newest copy, or their cluster is found running.
+pub(super) async fn agree(
+    converter: &Converter,
+    own: Converted,
+    options: &Options,
+) -> Result<Outcome, String> {
+    if agreement::decide(own.member_id, &own.copy, &Reports::new()) == Step::Bootstrap {
+        warn_of_left_out(&own.copy);
+        return Ok(Outcome::Agreed);
+    }
+    let cluster = &options.cluster;
+    let addresses = Vec::from_iter(cluster.listen.iter().flat_map(|it| it.addresses.clone()));
+    let (tls, tls_options) = (cluster.tls.clone(), options.extended().peer_tls.clone());
+    let status = encode(&own, None);
+    let rendezvous = Rendezvous::bind(&cluster.name, &addresses, tls, tls_options, status);
+    let mut exchange = Exchange {
+        converter,
+        rendezvous: rendezvous.map_err(|error| error.to_string())?,
+        own,
+        peers: BTreeMap::new(),
+        reports: Reports::new(),
+        errors: BTreeMap::new(),
+        sending: BTreeMap::new(),
+        tasks: JoinSet::new(),
+        throttle: LogThrottle::new(1, LOG_INTERVAL),
+    };
+    let outcome = exchange.run(!cluster.may_format).await;
+    exchange.rendezvous.close().await;
+    outcome
+}
+
+impl Exchange<'_> {
+    async fn run(&mut self, may_join: bool) -> Result<Outcome, String> {
+        let mut needed_at = Instant::now();
+        loop {
+            self.poll().await;
+            let step = agreement::decide(self.own.member_id, &self.own.copy, &self.reports);
+            if step != Step::LeftOut {
+                needed_at = Instant::now();
+            }
+            let mut wanted = None;
+            match step {
+                Step::Bootstrap => {
+                    warn_of_left_out(&self.own.copy);
+                    return Ok(Outcome::Agreed);
+                }
+                Step::Adopt(copy) => wanted = Some(copy),
+                // The members may be restored one after the other.
+                Step::TooLate(id) if self.own.copy.is_unused_restore => {
+                    if self.throttle.allow("late") {
+                        let peer = self.describe(id);
+                        warn!("{peer} still runs another cluster; restore the snapshot there too");
+                    }
+                }
+                Step::TooLate(id) => {
+                    self.converter.discard().await?;
+                    if may_join {
+                        self.converter.mark_outdated().await?;
+                        return Ok(Outcome::Join);
+                    }
+                    let peer = self.describe(id);
+                    return Err(format!("{peer} already runs a quorate cluster; {REJOIN}"));
+                }
+                Step::LeftOut if needed_at.elapsed() >= LEFT_OUT_TIMEOUT => {
+                    return Err(format!(
+                        "this member was removed from etcd's cluster, is a learner or never \
+                         started, so the new cluster forms without it. Once that runs, {REJOIN}. \
+                         If this is the only survivor, pass --force-new-cluster"
+                    ));
+                }
+                Step::LeftOut => {}
+                Step::Await(ids) => self.log_waiting(&ids),
+                Step::AwaitAdoption(ids) => {
+                    if self.throttle.allow("adoption") {
+                        let peers = Vec::from_iter(ids.iter().map(|&id| self.describe(id)));
+                        info!("waiting for {} to adopt the newest copy", peers.join(", "));
+                    }
+                }
+                Step::Conflict(id, reason) => {
+                    if self.throttle.allow("conflict") {
+                        error!(
+                            "etcd's data at {} conflicts with that of another member: {reason}. \
+                             Give all members the directories of one cluster, or restore the same \
+                             snapshot on all, and restart them",
+                            self.describe(id)
+                        );
+                    }
+                }
+            }
+            self.receive(wanted).await?;
+        }
+    }
+
+    /// Replaces the reports, and starts to send this member's copy to those that ask for it.
+    async fn poll(&mut self) {
+        let (me, dialer) = (self.own.member_id, self.rendezvous.dialer());
+        self.peers = agreement::members_to_query(me, &self.own.copy, &self.reports);
+        let queries = self
+            .peers
+            .iter()
+            .map(|(&id, peer)| query(&dialer, id, peer));
+        let responses = join_all(queries).await;
+        (self.reports, self.errors) = Default::default();
+        let offer = Some((me, self.own.copy.checksum()));
+        for (id, response) in Vec::from_iter(self.peers.keys().copied().zip(responses)) {
+            match response {
+                Ok(response) => {
+                    if response.wants == offer {
+                        self.send(id, response.url);
+                    }
+                    self.reports.insert(id, response.report);
+                }
+                Err(error) => drop(self.errors.insert(id, error)),
+            }
+        }
+    }
+
+    fn send(&mut self, id: u64, url: String) {
+        while self.tasks.try_join_next().is_some() {}
+        if self.sending.get(&id).is_some_and(|it| !it.is_finished()) {
+            return;
+        }
+        let (converter, copy) = (self.converter.clone(), self.own.copy.clone());
+        let dialer = self.rendezvous.dialer();
+        let task = self.tasks.spawn(async move {
+            let sending = async {
+                let chunks = converter.export(&copy).await?;
+                let sent = dialer.send(&url, chunks).await;
+                sent.map_err(|error| error.to_string())
+            };
+            if let Err(error) = sending.await {
+                warn!(url, error, "cannot send the newest copy of etcd's data");
+                tokio::time::sleep(LOG_INTERVAL).await;
+            }
+        });
+        self.sending.insert(id, task);
+    }
+
+    /// Pauses until the next poll. Meanwhile asks for `wanted`, and adopts it if it arrives.
+    async fn receive(&mut self, wanted: Option<EtcdCopy>) -> Result<(), String> {
+        self.rendezvous.publish(encode(&self.own, wanted.as_ref()));
+        let transfer = self.rendezvous.receive(POLL_INTERVAL).await;
+        let Some(copy) = wanted else {
+            return Ok(());
+        };
+        let origin = self.describe(copy.origin);
+        let transfer = transfer.filter(|transfer| {
+            let status = serde_json::from_str::<Status>(transfer.status());
+            status.is_ok_and(|status| status.holds.copy == copy)
+        });
+        let Some(transfer) = transfer else {
+            if self.throttle.allow("transfer") {
+                info!("waiting for the newest copy of etcd's data, from {origin}");
+            }
+            return Ok(());
+        };
+        self.converter.check_quota(&copy)?;
+        self.rendezvous.publish(encode(&self.own, None));
+        let member_id = self.own.member_id;
+        let wanted = Converted { member_id, copy };
+        match self.converter.adopt(wanted, transfer).await {
+            Ok(adopted) => {
+                let (last_term, last_index) = adopted.copy.last_entry;
+                info!(
+                    revision = adopted.copy.revision,
+                    own_revision = self.own.copy.revision,
+                    last_term,
+                    last_index,
+                    "adopted the newest copy of etcd's data, from {origin}"
+                );
+                self.own = adopted;
+                self.rendezvous.publish(encode(&self.own, None));
+            }
+            // The sender may have been restarted. Whatever is on disk describes itself.
+            Err(error) => {
+                warn!(error, "cannot adopt the copy from {origin}; retrying");
+                self.own = self.converter.load().ok_or(error)?;
+                tokio::time::sleep(LOG_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn log_waiting(&self, ids: &[u64]) {
+        if !ids.iter().any(|id| self.errors.contains_key(id)) || !self.throttle.allow("wait") {
+            return;
+        }
+        for id in ids {
+            warn!(
+                cause = self.errors.get(id),
+                "waiting for {}, which may have etcd's newest writes. Start quorate there; if it \
+                 is lost, remove it in etcd, or pass --force-new-cluster on one member",
+                self.describe(*id)
+            );
+        }
+    }
+
+    fn describe(&self, id: u64) -> String {
+        match self.peers.get(&id) {
+            Some(peer) => format!("{} ({})", peer.name, peer.urls.join(",")),
+            None => format!("member {id:x}"),
+        }
+    }
+}
+
+struct Response {
+    url: String,
+    report: Report,
+    wants: Option<(u64, String)>,
+}
+
+/// Tries each URL of the member that was `id` in etcd.
+async fn query(
+    dialer: &RendezvousDialer,
+    id: u64,
+    peer: &InitialMember,
+) -> Result<Response, String> {
+    let mut errors = Vec::new();
+    for url in &peer.urls {
+        let phase = dialer.query(url).await.map_err(|error| error.message);
+        match phase.and_then(|phase| decode(id, url, phase)) {
+            Ok(response) => return Ok(response),
+            Err(error) => errors.push(error),
+        }
+    }
+    Err(errors.join("; "))
+}
+
+fn decode(id: u64, url: &str, phase: PeerPhase) -> Result<Response, String> {
+    let (report, wants) = if let PeerPhase::Rendezvous(text) = phase {
+        let Status { holds, wants } = serde_json::from_str(&text)
+            .map_err(|error| format!("{url} runs another version of quorate: {error}"))?;
+        if holds.member_id != id {
+            let found = holds.member_id;
+            return Err(format!(
+                "{url} has the data of etcd's member {found:x} instead of {id:x}; check its \
+                 --data-dir, or restore the same snapshot with the same flags on all members"
+            ));
+        }
+        (Report::Holds(holds.copy), wants)
+    } else if let PeerPhase::Bootstrapping(token) = phase {
+        // A restore appends its checksum to the token.
+        let checksum = token.map(|it| it.rsplit('\0').next().unwrap_or_default().to_owned());
+        (Report::Bootstrapping(checksum), None)
+    } else {
+        (Report::Initialized, None)
+    };
+    let url = url.to_owned();
+    Ok(Response { url, report, wants })
+}
+
+fn encode(own: &Converted, wanted: Option<&EtcdCopy>) -> String {
+    let status = Status {
+        holds: own.clone(),
+        wants: wanted.map(|copy| (copy.origin, copy.checksum())),
+    };
+    serde_json::to_string(&status).expect("plain data encodes")
+}
+
+fn warn_of_left_out(copy: &EtcdCopy) {
+    for member in &copy.members.left_out {
+        warn!(
+            "etcd's member {member}, so the cluster forms without it; `member add` adds it again"
+        );
+    }
+}

@@ -1,0 +1,100 @@
+//! `--import-etcd-data`: converts etcd's data directory at startup.
+//!
+//! The result is a restored data directory in the subdirectory `quorate`, which appears by a rename
+//! once it is complete. etcd's own files are only read.
+//!
+//! | File | Job |
+//! |---|---|
+//! | `startup`, `receipt` | Find etcd's data, and notice when it has changed |
+//! | `convert` | Write the converted directory, from etcd's files or from another member |
+//! | `agreement`, `exchange` | Choose the copy with which the cluster starts; the I/O for that |
+//! | `passwords` | Equalize the password hashes once the cluster runs |
+
+mod agreement;
+mod convert;
+mod exchange;
+mod passwords;
+mod receipt;
+mod startup;
+
+use std::path::PathBuf;
+
+use tracing::{info, warn};
+
+use crate::backup::etcd::CONVERTED;
+use crate::config::{Options, UsageError};
+use convert::Converter;
+use exchange::Outcome;
+pub(crate) use passwords::share_passwords;
+use receipt::Fingerprint;
+pub(crate) use startup::PendingReceipt;
+use startup::Task;
+
+/// A member whose data directory was etcd's.
+pub(crate) struct Swap {
+    etcd_dir: PathBuf,
+    task: Task,
+    etcd_data: Option<Fingerprint>,
+}
+
+/// Finds etcd's directory, if the member runs in its subdirectory. Changes nothing.
+///
+/// # Errors
+/// Starting would ignore etcd's data, or convert it a second time.
+pub(crate) fn inspect(options: &Options) -> Result<(Option<Swap>, PendingReceipt), UsageError> {
+    let (task, receipt) = startup::inspect(options)?;
+    let swap = task.map(|(etcd_dir, task)| Swap {
+        etcd_dir,
+        task,
+        etcd_data: receipt.etcd_data(),
+    });
+    Ok((swap, receipt))
+}
+
+impl Swap {
+    /// The data directory that the member runs in.
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        self.etcd_dir.join(CONVERTED)
+    }
+
+    /// Converts etcd's data and agrees on it with the other members, unless that is done. Returns
+    /// `false` if the member joins a running cluster instead, as its flags say.
+    pub(crate) async fn prepare(self, options: &Options) -> Result<bool, UsageError> {
+        let name = self.etcd_dir.display().to_string();
+        let failed = |error| {
+            UsageError::new(format!(
+                "cannot convert {name}: {error}. etcd's files were not changed"
+            ))
+        };
+        let converter = || Converter::lock(&self.etcd_dir, self.etcd_data.clone(), options);
+        let outcome = match self.task {
+            Task::Open => Outcome::Agreed,
+            Task::Join => Outcome::Join,
+            Task::Convert | Task::Agree => {
+                let converter = converter().map_err(failed)?;
+                let converted = match converter.load().filter(|_| self.task == Task::Agree) {
+                    Some(converted) => converted,
+                    None => {
+                        info!(directory = name, "converting etcd's data");
+                        converter.convert().await.map_err(failed)?
+                    }
+                };
+                if options.extended().force_new_cluster {
+                    Outcome::Agreed
+                } else {
+                    let agreed = exchange::agree(&converter, converted, options).await;
+                    agreed.map_err(failed)?
+                }
+            }
+        };
+        if outcome == Outcome::Join {
+            warn!(
+                directory = name,
+                "etcd's data is outdated, since its cluster has moved to quorate; joining as a \
+                 new member instead of converting it"
+            );
+            options.cluster.check_founders()?;
+        }
+        Ok(outcome == Outcome::Agreed)
+    }
+}

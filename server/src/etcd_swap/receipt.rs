@@ -1,0 +1,153 @@
+//! Records which etcd data a member has seen beside its own, to notice when that is replaced.
+//!
+//! A checksum finds other data. It cannot find the same snapshot restored again, and the file's
+//! time and inode alone would take every copy of the directory for a restore. A receipt therefore
+//! also holds its own time and inode: a copy changes those of both files, a restore only etcd's.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
+
+use crate::backup::etcd;
+use crate::backup::format::hex;
+
+/// The receipt's name in the directory that holds etcd's `member`, once the cluster has formed.
+pub(super) const RECEIPT: &str = "quorate.etcd-source";
+/// Its name in the converted directory until then.
+pub(super) const PROVISIONAL_RECEIPT: &str = "etcd-source";
+
+/// The contents of a receipt file.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Receipt {
+    /// `None` if there was no etcd data.
+    pub(super) etcd: Option<Fingerprint>,
+    written: Stamp,
+    /// Whether the file still has the modification time in `written`.
+    #[serde(skip)]
+    kept_time: bool,
+    /// Whether it is still the same inode.
+    #[serde(skip)]
+    kept_inode: bool,
+}
+
+/// Identifies etcd's database, or its WAL if it has none.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Fingerprint {
+    /// `None` if this user may not read it, as after a restore by root. The other fields then
+    /// describe the directory `member`.
+    sha256: Option<String>,
+    bytes: u64,
+    stamp: Stamp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Stamp {
+    modified: Duration,
+    /// With the creation time, because inode numbers are reused. `None` if that is not available.
+    inode: Option<(u64, Duration)>,
+}
+
+impl Receipt {
+    /// Returns `None` if there is no such file.
+    pub(super) fn load(path: &Path) -> io::Result<Option<Self>> {
+        let text = match fs::read(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            text => text?,
+        };
+        let mut receipt: Self = serde_json::from_slice(&text)?;
+        let stamp = Stamp::of(&fs::metadata(path)?)?;
+        receipt.kept_time = stamp.modified == receipt.written.modified;
+        receipt.kept_inode = stamp.inode.is_some() && stamp.inode == receipt.written.inode;
+        Ok(Some(receipt))
+    }
+
+    /// Durably replaces the receipt `name` in `directory`.
+    pub(super) fn store(directory: &Path, name: &str, etcd: Option<Fingerprint>) -> io::Result<()> {
+        let new = directory.join(format!("{name}.new"));
+        let mut options = File::options();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        let mut file = options.open(&new)?;
+        let written = Stamp::of(&file.metadata()?)?;
+        file.write_all(&serde_json::to_vec(&Self {
+            etcd,
+            written,
+            kept_time: true,
+            kept_inode: true,
+        })?)?;
+        file.set_modified(UNIX_EPOCH + written.modified)?;
+        file.sync_all()?;
+        fs::rename(&new, directory.join(name))?;
+        File::open(directory)?.sync_all()
+    }
+
+    /// Whether `found` is the recorded data, or was copied together with this receipt.
+    pub(super) fn covers(&self, found: &Fingerprint) -> bool {
+        self.etcd.as_ref().is_some_and(|recorded| {
+            let is_rewritten = self.kept_time && recorded.stamp.modified != found.stamp.modified;
+            let is_replaced = self.kept_inode && recorded.stamp.inode != found.stamp.inode;
+            recorded.sha256 == found.sha256 && !is_rewritten && !is_replaced
+        })
+    }
+
+    /// Whether storing it again with `found` would change nothing.
+    pub(super) fn is_current(&self, found: Option<&Fingerprint>) -> bool {
+        found.is_none_or(|found| self.kept_time && self.etcd.as_ref() == Some(found))
+    }
+}
+
+impl Fingerprint {
+    /// Reads etcd's data in `etcd_dir`, unless it is untouched since `receipt`.
+    pub(super) fn take(etcd_dir: &Path, receipt: Option<&Receipt>) -> io::Result<Option<Self>> {
+        let member = etcd_dir.join("member");
+        if fs::read_dir(&member).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied) {
+            return Ok(Some(Self {
+                sha256: None,
+                bytes: 0,
+                stamp: Stamp::of(&fs::metadata(member)?)?,
+            }));
+        }
+        let Some(path) = etcd::main_file(etcd_dir) else {
+            return Ok(None);
+        };
+        let metadata = fs::metadata(&path)?;
+        let (bytes, stamp) = (metadata.len(), Stamp::of(&metadata)?);
+        let known = receipt.and_then(|receipt| receipt.etcd.as_ref());
+        if let Some(known) = known.filter(|it| (it.bytes, it.stamp) == (bytes, stamp)) {
+            return Ok(Some(known.clone()));
+        }
+        let (mut file, mut digest) = (File::open(&path)?, Context::new(&SHA256));
+        let mut buffer = vec![0; 256 << 10];
+        while let count @ 1.. = file.read(&mut buffer)? {
+            digest.update(&buffer[..count]);
+        }
+        Ok(Some(Self {
+            sha256: Some(hex(digest.finish().as_ref())),
+            bytes,
+            stamp,
+        }))
+    }
+
+    pub(super) const fn is_readable(&self) -> bool {
+        self.sha256.is_some()
+    }
+
+    pub(super) fn modified(&self) -> SystemTime {
+        UNIX_EPOCH + self.stamp.modified
+    }
+}
+
+impl Stamp {
+    fn of(metadata: &Metadata) -> io::Result<Self> {
+        let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let created = metadata.created().ok();
+        Ok(Self {
+            modified: unix(metadata.modified()?),
+            inode: created.map(|created| (metadata.ino(), unix(created))),
+        })
+    }
+}

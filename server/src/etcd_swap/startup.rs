@@ -1,0 +1,320 @@
+//! Decides what to do about etcd's data in the data directory.
+//!
+//! Invariants: a member never starts silently beside etcd data that it has not converted, and data
+//! from which a cluster was formed is not converted again.
+
+use std::fmt::Display;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use quorate_runtime::{bootstrap_token, is_formatted, is_initialized, is_restored};
+use tracing::warn;
+
+use super::convert::{self, TRANSACTION};
+use super::receipt::{Fingerprint, PROVISIONAL_RECEIPT, RECEIPT, Receipt};
+use crate::backup::etcd::{self, CONVERTED};
+use crate::config::{Options, UsageError};
+
+/// What remains to be done in etcd's directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Task {
+    Convert,
+    /// Compare the converted copy with those of the other members.
+    Agree,
+    Open,
+    /// Leave etcd's data alone, and join the cluster that was formed from it.
+    Join,
+}
+
+/// How etcd's data relates to what this member knows of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum EtcdData {
+    Absent,
+    Same,
+    /// Also if there is no record of it.
+    Changed,
+}
+
+/// The state of the subdirectory `quorate`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Subdirectory {
+    Absent,
+    /// Converted, and no other member relies on it yet.
+    Converted,
+    /// The other members may have formed the cluster with it.
+    Bootstrapping,
+    Joining,
+    /// It has served, or was restored by `quoratectl`. Either way it is never replaced.
+    Initialized,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Refusal {
+    Diverged,
+    AlreadyConverted,
+}
+
+/// The receipt to write once the member has started.
+#[derive(Default)]
+pub(crate) struct PendingReceipt {
+    /// `None` if the stored receipt is current.
+    directory: Option<PathBuf>,
+    etcd_data: Option<Fingerprint>,
+}
+
+/// Returns etcd's directory and the task there, if the member runs in its subdirectory.
+pub(super) fn inspect(
+    options: &Options,
+) -> Result<(Option<(PathBuf, Task)>, PendingReceipt), UsageError> {
+    let settings = &options.extended().etcd_data;
+    if options.proxy.is_wanted {
+        return Ok((None, PendingReceipt::default()));
+    }
+    if is_formatted(&options.data_dir) {
+        return Ok((None, inspect_own(options)?));
+    }
+    for etcd_dir in [&options.data_dir].into_iter().chain(&settings.default_dir) {
+        if let Some((task, receipt)) = inspect_etcd(etcd_dir, options)? {
+            return Ok((Some((etcd_dir.clone(), task)), receipt));
+        }
+    }
+    let receipt = PendingReceipt {
+        directory: Some(options.data_dir.clone()),
+        etcd_data: None,
+    };
+    Ok((None, receipt))
+}
+
+/// Checks a data directory that holds quorate's files at its top level.
+fn inspect_own(options: &Options) -> Result<PendingReceipt, UsageError> {
+    let (data_dir, settings) = (&options.data_dir, &options.extended().etcd_data);
+    // An unrelated etcd may be running in its default directory, so only a restore counts there.
+    let mut restored = (settings.default_dir.iter())
+        .filter(|it| etcd::is_unused_restore(it, settings.wal_dir.as_deref()));
+    let has_member = |directory: &Path| directory.join("member").exists();
+    let etcd_dir = if has_member(data_dir) {
+        data_dir
+    } else {
+        restored.next().unwrap_or(data_dir)
+    };
+    let path = data_dir.join(RECEIPT);
+    let receipt = match Receipt::load(&path) {
+        Ok(receipt) => receipt,
+        // Without etcd's data there is nothing to compare, and the file is written again.
+        Err(_) if !has_member(etcd_dir) => None,
+        Err(error) => return Err(unreadable(&path, error)),
+    };
+    let found = fingerprint(etcd_dir, receipt.as_ref())?;
+    if let Some(found) = &found {
+        let (member, data_dir_name) = (etcd_dir.join("member"), data_dir.display());
+        let fix = format!(
+            "To keep quorate's data, move {} away. To use etcd's, move quorate's files out of \
+             {data_dir_name} on every member, and start with --import-etcd-data",
+            member.display()
+        );
+        let is_known = match &receipt {
+            Some(receipt) => receipt.covers(found),
+            None => !is_newer(found, data_dir),
+        };
+        if !is_known {
+            return Err(UsageError::new(format!(
+                "{} was restored or used by etcd after quorate's data in {data_dir_name} was \
+                 written, and starting would ignore it. {fix}",
+                member.display()
+            )));
+        }
+        warn!(
+            "ignoring etcd's data in {}, which is older than quorate's. {fix}",
+            member.display()
+        );
+    }
+    Ok(PendingReceipt::new(data_dir, receipt.as_ref(), found))
+}
+
+/// Checks a directory that is or was etcd's. Returns `None` if it is of no use.
+fn inspect_etcd(
+    etcd_dir: &Path,
+    options: &Options,
+) -> Result<Option<(Task, PendingReceipt)>, UsageError> {
+    let settings = &options.extended().etcd_data;
+    let converted = etcd_dir.join(CONVERTED);
+    let subdirectory = Subdirectory::of(&converted);
+    let was_swapped = converted.join(TRANSACTION).exists() || etcd_dir.join(RECEIPT).exists();
+    if !etcd_dir.join("member").is_dir() && (subdirectory == Subdirectory::Absent || !was_swapped) {
+        return Ok(None);
+    }
+    let load = |path: PathBuf| Receipt::load(&path).map_err(|error| unreadable(&path, error));
+    let provisional = load(converted.join(PROVISIONAL_RECEIPT))?;
+    let stored = load(etcd_dir.join(RECEIPT))?;
+    let receipt = provisional.as_ref().or(stored.as_ref());
+    let found = fingerprint(etcd_dir, receipt)?;
+    let etcd_data = match (&found, receipt) {
+        (None, _) => EtcdData::Absent,
+        (Some(found), Some(receipt)) if receipt.covers(found) => EtcdData::Same,
+        (Some(_), Some(_)) => EtcdData::Changed,
+        (Some(found), None) => compare_without_receipt(etcd_dir, found, options),
+    };
+    // quorate's own snapshot is no migration, so it needs no consent.
+    let may_convert = settings.converts
+        || subdirectory != Subdirectory::Initialized
+            && options.cluster.statefulset.is_none()
+            && etcd::is_own_snapshot(etcd_dir)
+            && etcd::is_unused_restore(etcd_dir, settings.wal_dir.as_deref());
+    let may_join = !options.cluster.may_format;
+    let name = etcd_dir.display();
+    match decide(subdirectory, etcd_data, may_convert, may_join) {
+        Ok(task) => {
+            let stored = stored.as_ref().filter(|_| provisional.is_none());
+            Ok(task.map(|task| (task, PendingReceipt::new(etcd_dir, stored, found))))
+        }
+        Err(Refusal::Diverged) => Err(UsageError::new(format!(
+            "etcd has run in {name}, or its subdirectory `member` was restored, since quorate \
+             converted it, so the two have diverged. On every member, move away either `member` \
+             to keep quorate's data, or `{CONVERTED}` to convert etcd's data with \
+             --import-etcd-data"
+        ))),
+        Err(Refusal::AlreadyConverted) => Err(UsageError::new(format!(
+            "a cluster was already formed from etcd's data in {name}, which lacks all later \
+             writes. To replace this member, run `member remove` and `member add`, and start it \
+             with --initial-cluster-state existing. To go back to etcd's data, delete \
+             `{CONVERTED}` and `{RECEIPT}` in that directory on every member"
+        ))),
+    }
+}
+
+/// `None` leaves the directory to the checks for a new member, which refuse etcd's data.
+const fn decide(
+    subdirectory: Subdirectory,
+    etcd_data: EtcdData,
+    may_convert: bool,
+    may_join: bool,
+) -> Result<Option<Task>, Refusal> {
+    use EtcdData::{Absent, Changed, Same};
+    use Subdirectory::{Bootstrapping, Converted, Initialized, Joining};
+
+    Ok(Some(match (subdirectory, etcd_data) {
+        (Initialized, Changed) => return Err(Refusal::Diverged),
+        (Initialized | Bootstrapping, Absent | Same) => Task::Open,
+        (Converted, Absent | Same) => Task::Agree,
+        (Subdirectory::Absent, Same) | (Joining, Absent | Same) if may_join => Task::Join,
+        (Subdirectory::Absent | Joining, Same) => return Err(Refusal::AlreadyConverted),
+        _ if may_convert => Task::Convert,
+        _ => return Ok(None),
+    }))
+}
+
+/// Judges a conversion by a release that recorded only the database's last transaction.
+fn compare_without_receipt(etcd_dir: &Path, found: &Fingerprint, options: &Options) -> EtcdData {
+    let converted = etcd_dir.join(CONVERTED);
+    let path = converted.join(TRANSACTION);
+    let Ok(recorded) = fs::read_to_string(&path) else {
+        return EtcdData::Changed;
+    };
+    if etcd::last_transaction(etcd_dir).is_some_and(|now| now.to_string() != recorded) {
+        return EtcdData::Changed;
+    }
+    // All restored snapshots can have the same transaction number.
+    let wal_dir = options.extended().etcd_data.wal_dir.as_deref();
+    if modified(&path).is_some_and(|at| found.modified() <= at)
+        || found.is_readable() && !etcd::is_unused_restore(etcd_dir, wal_dir)
+    {
+        return EtcdData::Same;
+    }
+    let has_converted_revision = bootstrap_token(&converted).is_some_and(|token| {
+        let source = convert::read(etcd_dir, options, None);
+        source.is_ok_and(|source| token.contains(&format!("\0etcd:{}:", source.revision)))
+    });
+    if is_newer(found, &converted) && !has_converted_revision {
+        return EtcdData::Changed;
+    }
+    warn!(
+        "ignoring etcd's data in {}, which was copied or restored after the conversion. To use it \
+         instead of quorate's, move `{CONVERTED}` away on every member",
+        etcd_dir.join("member").display()
+    );
+    EtcdData::Same
+}
+
+/// Whether etcd's data was written after the log and the bootstrap state in `data_dir`.
+fn is_newer(found: &Fingerprint, data_dir: &Path) -> bool {
+    let entries = [data_dir.to_owned(), data_dir.join("wal")].map(fs::read_dir);
+    let paths = entries.into_iter().flatten().flatten().flatten();
+    let mut files = paths.map(|it| it.path()).filter(|path| path.is_file());
+    files.all(|path| modified(&path).is_none_or(|at| at < found.modified()))
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).ok()?.modified().ok()
+}
+
+fn fingerprint(
+    etcd_dir: &Path,
+    receipt: Option<&Receipt>,
+) -> Result<Option<Fingerprint>, UsageError> {
+    Fingerprint::take(etcd_dir, receipt).map_err(|error| {
+        let member = etcd_dir.join("member");
+        UsageError::new(format!(
+            "cannot read etcd's data in {}: {error}; fix its permissions, or move it away if it \
+             is no longer needed",
+            member.display()
+        ))
+    })
+}
+
+fn unreadable(path: &Path, error: impl Display) -> UsageError {
+    UsageError::new(format!(
+        "cannot read {}: {error}; delete it if etcd's data there has not changed",
+        path.display()
+    ))
+}
+
+impl Subdirectory {
+    fn of(path: &Path) -> Self {
+        if !is_formatted(path) {
+            Self::Absent
+        } else if is_initialized(path) || is_restored(path) && !path.join(TRANSACTION).exists() {
+            Self::Initialized
+        } else if bootstrap_token(path).is_some() {
+            Self::Bootstrapping
+        } else if is_restored(path) {
+            Self::Converted
+        } else {
+            Self::Joining
+        }
+    }
+}
+
+impl PendingReceipt {
+    fn new(directory: &Path, stored: Option<&Receipt>, etcd_data: Option<Fingerprint>) -> Self {
+        let is_current = stored.is_some_and(|it| it.is_current(etcd_data.as_ref()));
+        Self {
+            directory: (!is_current).then(|| directory.to_owned()),
+            etcd_data,
+        }
+    }
+
+    pub(super) fn etcd_data(&self) -> Option<Fingerprint> {
+        self.etcd_data.clone()
+    }
+
+    /// Records etcd's data as seen. A failure, as on a full disk, only makes the next start rely
+    /// on file times, so it does not stop the member.
+    pub(crate) async fn store(self) {
+        let Some(directory) = self.directory else {
+            return;
+        };
+        let path = directory.join(RECEIPT);
+        let storing = tokio::task::spawn_blocking(move || {
+            Receipt::store(&directory, RECEIPT, self.etcd_data)?;
+            match fs::remove_file(directory.join(CONVERTED).join(PROVISIONAL_RECEIPT)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                result => result,
+            }
+        });
+        if let Ok(Err(error)) = storing.await {
+            warn!(%error, "cannot write {}", path.display());
+        }
+    }
+}

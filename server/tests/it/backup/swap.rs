@@ -1,0 +1,168 @@
+//! What a member does about etcd's files in its data directory.
+//!
+//! `tests/v3/swap.py --fixtures` makes the archive with b0e18c17 and etcd 3.5.30. Its other tests
+//! run clusters. In each of these directories, the key `/a` has the directory's name as its value:
+//!
+//! | Directory | Contents |
+//! |---|---|
+//! | `monday`, `tuesday` | etcdutl's restore of quorate's snapshot; the second is bumped |
+//! | `swapped`, `swapped-restore` | Converted from etcd's own data, and from `monday` |
+//! | `beside` | quorate's files, and an older `member` |
+
+use std::fs;
+use std::process::Command;
+
+use super::etcd::copy;
+use super::{Ctl, files, keys, on, put, testdata};
+use crate::support::process::{Process, check_refused};
+use crate::v3::{self, connect};
+
+const SWAP: &str = "--import-etcd-data";
+
+fn fixtures() -> Ctl {
+    let ctl = Ctl::new();
+    let archive = testdata("data-dirs/b0e18c17-etcd.tar.gz");
+    run(&ctl, "tar", &["-xzf", archive.to_str().expect("UTF-8")]);
+    ctl
+}
+
+fn run(ctl: &Ctl, program: &str, arguments: &[&str]) {
+    let mut command = Command::new(program);
+    let status = command.args(arguments).current_dir(ctl.path("")).status();
+    assert!(status.expect("it runs").success());
+}
+
+/// Does what most runbooks do with etcdutl's result.
+fn replace_member(ctl: &Ctl, data_dir: &str, restored: &str) {
+    let member = ctl.path(data_dir).join("member");
+    if member.exists() {
+        fs::remove_dir_all(&member).expect("removed");
+    }
+    copy(&ctl.path(restored).join("member"), member);
+}
+
+/// Starts a member, checks the value of `/a`, and returns the startup log.
+async fn serves(ctl: &Ctl, data_dir: &str, flags: &[&str], value: &str) -> String {
+    let (server, log) = Process::start_with_flags(&ctl.path(data_dir), flags);
+    let found = v3::get(&connect(server.address), "/a").await;
+    assert_eq!(found.expect("the key").value, value, "{data_dir}");
+    log
+}
+
+#[tokio::test]
+async fn a_restore_beside_quorates_files_is_refused_until_one_is_moved_away() {
+    let ctl = fixtures();
+    put(&ctl.serve("data"), &["/a?value=mistake"]);
+    // This restore is older than the member's last write, as if it had been prepared in advance.
+    fs::rename(ctl.path("monday/member"), ctl.path("data/member")).expect("moved");
+    let before = files(&ctl.path("data"));
+    for flags in [&[SWAP][..], &[]] {
+        let advice = ["data/member", "To keep quorate's", "To use etcd's"];
+        check_refused(&ctl.path("data"), flags, &advice);
+    }
+    assert!(files(&ctl.path("data")) == before);
+    fs::rename(ctl.path("data/member"), ctl.path("monday/member")).expect("moved");
+    serves(&ctl, "data", &[], "mistake").await;
+}
+
+#[tokio::test]
+async fn another_restore_or_the_same_one_again_is_noticed_but_a_copy_starts() {
+    let ctl = fixtures();
+    replace_member(&ctl, "data", "monday");
+    put(
+        &Process::start(&ctl.path("data"), &[SWAP]),
+        &["/a?value=new"],
+    );
+    for (flag, name) in [("-a", "archived"), ("-r", "copied")] {
+        run(&ctl, "cp", &[flag, "data", name]);
+        serves(&ctl, name, &[SWAP], "new").await;
+    }
+    for (data_dir, restored) in [
+        ("data", "monday"),
+        ("archived", "tuesday"),
+        ("copied", "monday"),
+    ] {
+        replace_member(&ctl, data_dir, restored);
+        check_refused(&ctl.path(data_dir), &[SWAP], &["`member`", "diverged"]);
+        fs::remove_dir_all(ctl.path(data_dir).join("quorate")).expect("removed");
+        serves(&ctl, data_dir, &[SWAP], restored).await;
+    }
+}
+
+#[tokio::test]
+async fn directories_of_b0e18c17_open_and_notice_a_later_restore() {
+    let ctl = fixtures();
+    // `member` is copied last, so that it looks newer.
+    for name in ["swapped", "swapped-restore"] {
+        let copied = format!("{name}-copy");
+        run(&ctl, "cp", &["-r", name, &copied]);
+        replace_member(&ctl, &copied, name);
+        serves(&ctl, &copied, &[SWAP], name).await;
+    }
+    for name in ["beside", "swapped", "swapped-restore"] {
+        run(&ctl, "cp", &["-a", name, "never-upgraded"]);
+        for _ in 0..2 {
+            let log = serves(&ctl, name, &[], name).await;
+            assert_eq!(log.contains("ignoring etcd's data"), name == "beside");
+        }
+        for data_dir in [name, "never-upgraded"] {
+            replace_member(&ctl, data_dir, "tuesday");
+            check_refused(&ctl.path(data_dir), &[SWAP], &["member", "restored"]);
+        }
+        fs::remove_dir_all(ctl.path("never-upgraded")).expect("removed");
+    }
+}
+
+#[tokio::test]
+async fn only_the_restore_of_quorates_own_snapshot_needs_no_flag() {
+    let ctl = fixtures();
+    for day in ["monday", "tuesday"] {
+        serves(&ctl, day, &[], day).await;
+        // Only quorate's own bucket has this empty v2 directory.
+        let server = ctl.serve(day);
+        assert!(keys(server.address, "GET", &format!("/{day}")).is_done());
+        let revision = v3::put(&connect(server.address), "new", "").await;
+        assert_eq!(revision > 1000, day == "tuesday");
+    }
+    replace_member(&ctl, "of-etcd", "swapped");
+    check_refused(&ctl.path("of-etcd"), &[], &[SWAP]);
+}
+
+#[tokio::test]
+async fn data_that_has_served_is_not_converted_again_or_preferred_to_a_backup() {
+    let ctl = fixtures();
+    let server = Process::start(&ctl.path("swapped"), &[SWAP]);
+    ctl.run(&on(&server, "snapshot save backup"));
+    drop(server);
+    fs::remove_dir_all(ctl.path("swapped/quorate")).expect("removed");
+    let advice = ["already formed", "--initial-cluster-state existing"];
+    check_refused(&ctl.path("swapped"), &[SWAP], &advice);
+
+    ctl.run("snapshot restore backup --data-dir=swapped/quorate");
+    serves(&ctl, "swapped", &[SWAP], "swapped").await;
+
+    fs::remove_dir_all(ctl.path("swapped/quorate")).expect("removed");
+    fs::remove_file(ctl.path("swapped/quorate.etcd-source")).expect("removed");
+    serves(&ctl, "swapped", &[SWAP], "etcd").await;
+}
+
+#[test]
+fn a_swap_beyond_the_quota_is_refused_with_the_size_that_quorate_counts() {
+    let ctl = Ctl::new();
+    let source = testdata("etcd-v3/3.5");
+    let measured = Process::start(&copy(&source, ctl.path("measured")), &[SWAP]);
+    let metrics = crate::support::blocking::ask(measured.address, "GET", "/metrics", "");
+    let metrics = metrics.expect("a response").body;
+    let mut lines = metrics.lines();
+    let bytes = lines.find_map(|it| it.strip_prefix("quorate_live_bytes "));
+    let bytes = bytes.expect("the metric");
+
+    let directory = copy(&source, ctl.path("etcd"));
+    let before = files(&directory);
+    let quota = format!("--quota-backend-bytes={bytes}");
+    let advice = "--quota-backend-bytes=1048576";
+    let counted = format!("counts {bytes} bytes");
+    check_refused(&directory, &[SWAP, &quota], &[&counted, advice]);
+    assert!(files(&directory) == before);
+    Process::start(&directory, &[SWAP, advice]);
+}
