@@ -33,6 +33,9 @@ const DESCRIPTION: &str = "etcd-copy";
 /// What the quota counts for a key, directory or lease besides its name and value.
 const OVERHEAD_BYTES: u64 = 128;
 
+/// The peer URLs of each member, by name.
+type PeerUrls = BTreeMap<String, Vec<String>>;
+
 /// Describes the converted directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Converted {
@@ -237,10 +240,7 @@ impl Directory {
     }
 
     /// This member's name, and the peer URLs of all members by name.
-    fn cluster(
-        &self,
-        converted: &Converted,
-    ) -> Result<(String, BTreeMap<String, Vec<String>>), Box<dyn Error>> {
+    fn cluster(&self, converted: &Converted) -> Result<(String, PeerUrls), Box<dyn Error>> {
         let (initial, flags) = (&converted.copy.members.initial, &self.options.cluster);
         let members = initial
             .values()
