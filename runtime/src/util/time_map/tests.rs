@@ -213,7 +213,7 @@ fn a_time_means_the_only_state_in_which_the_clock_showed_it_or_is_refused() {
         };
         let (mut model, has_steps) = (Model::new(), seed % 3 > 0);
         for _ in 0..30 {
-            let scale = [100, 5000, HOUR][below(3).unsigned_abs() as usize];
+            let scale = [100, 5000, HOUR][usize::try_from(below(3)).expect("an index")];
             model.pass(1 + below(scale));
             let step = (1000 + below(scale)) * (below(2) * 2 - 1) * i64::from(has_steps);
             match below(20) {

@@ -57,6 +57,10 @@ struct Part {
 }
 
 impl Archive {
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the map has no state for the rest"
+    )]
     pub(super) fn entry_at(
         &self,
         catalog: &Catalog,
@@ -221,6 +225,10 @@ impl Log {
         })
     }
 
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "only names can place the rest"
+    )]
     fn describe_miss(
         &self,
         catalog: &Catalog,

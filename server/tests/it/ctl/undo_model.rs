@@ -116,7 +116,7 @@ async fn run(seed: u64) {
         Some(if must_fail { 8 } else { 0 }),
         "{context}"
     );
-    if seed % 4 == 0 {
+    if seed.is_multiple_of(4) {
         let repeated = ctl.json(&format!("{line} --dry-run")).await;
         assert_eq!(repeated["planned"], 0, "{context}");
     }
