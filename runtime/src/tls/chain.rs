@@ -4,6 +4,12 @@
 //! compares the two. webpki's path validation does not fit: it ignores the restrictions on a
 //! trusted CA and the key usage of issuers, and refuses version 1 certificates, URI constraints and
 //! critical policies.
+//!
+//! Anybody can present a chain, so its cost must not depend on what the sender makes up. Names
+//! select the certificates that could lie on a path. Signatures are then verified from the trusted
+//! CAs downward, so that no key is used before a trusted CA has vouched for it.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, Error};
@@ -16,8 +22,16 @@ use super::usage::{self, Role};
 use super::x509::{Signed, alternative_names, display, is_self_issued};
 use super::{constraints, policies};
 
-/// Limits on the work for one handshake. The first also limits the depth of the search.
-const SIGNATURES_MAX: usize = 100;
+#[cfg(test)]
+mod tests;
+
+/// The limit on signatures that fail to verify, besides one for each trusted CA that the chain
+/// names. An honest chain has such failures only where several CAs share a name.
+const MISMATCHES_MAX: usize = 6;
+/// The limit on valid signatures, which only real CAs can supply.
+const SIGNATURES_MAX: usize = 32;
+/// The limit on issuers that are added to a path, which also limits its length.
+const STEPS_MAX: usize = 100;
 const NAME_COMPARISONS_MAX: usize = 250_000;
 
 /// The inputs of a search.
@@ -31,10 +45,23 @@ pub(super) struct Search<'a> {
     pub(super) now: UnixTime,
 }
 
+/// A certificate that may lie on a path, and the positions of the authentic CAs that signed it.
+struct Candidate<'a> {
+    cert: &'a X509Certificate<'a>,
+    is_trusted: bool,
+    signers: Vec<usize>,
+}
+
 struct Progress<'a> {
+    /// The end entity, then the intermediates, then the trusted CAs.
+    candidates: Vec<Candidate<'a>>,
     /// Starts with the end entity. Each certificate is signed by the next.
     path: Vec<&'a X509Certificate<'a>>,
+    /// The verdicts so far, by candidate and key. Renewed CAs share a key.
+    verified: BTreeMap<(usize, &'a [u8]), bool>,
+    mismatches_left: usize,
     signatures_left: usize,
+    steps_left: usize,
     comparisons_left: usize,
     /// Why the first issuer that did sign was refused.
     refusal: Option<Error>,
@@ -42,18 +69,27 @@ struct Progress<'a> {
     mismatch: Option<Error>,
 }
 
+/// The position of the end entity among the candidates.
+const LEAF: usize = 0;
+
 impl<'a> Search<'a> {
     /// Succeeds if any chain is valid. The caller has checked `leaf` itself.
     pub(super) fn run(&self, leaf: &'a X509Certificate<'a>) -> Result<(), Error> {
         let mut progress = Progress {
+            candidates: self.candidates(leaf),
             path: vec![leaf],
+            verified: BTreeMap::new(),
+            mismatches_left: MISMATCHES_MAX + self.anchors.len(),
             signatures_left: SIGNATURES_MAX,
+            steps_left: STEPS_MAX,
             comparisons_left: NAME_COMPARISONS_MAX,
             refusal: None,
             mismatch: None,
         };
-        if self.extend(leaf, &mut progress)? {
-            return Ok(());
+        match self.descend(&mut progress) {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(limit) => return Err(progress.refusal.unwrap_or(limit)),
         }
         if leaf.is_ca() && is_self_issued(leaf) && progress.refusal.is_none() {
             return Err(reject(
@@ -61,28 +97,86 @@ impl<'a> Search<'a> {
                  it to the trusted CA file, or use one that a trusted CA issued",
             ));
         }
-        let cause = progress.refusal.or(progress.mismatch);
+        let unfit = || {
+            let presented = progress
+                .candidates
+                .iter()
+                .skip(1)
+                .filter(|it| !it.is_trusted);
+            let mut causes = presented.map(|it| (it.cert, check_intermediate(it.cert)));
+            causes.find_map(|(ca, checked)| Some(invalid_ca(ca, checked.err()?)))
+        };
+        let cause = progress.refusal.or(progress.mismatch).or_else(unfit);
         Err(cause.unwrap_or_else(|| CertificateError::UnknownIssuer.into()))
     }
 
-    /// Tries each issuer of `child`, the end of the path. An error ends the whole search.
-    fn extend(
-        &self,
-        child: &X509Certificate<'_>,
-        progress: &mut Progress<'a>,
-    ) -> Result<bool, Error> {
-        let signed = Signed::parse(child.as_raw()).ok_or(CertificateError::BadEncoding)?;
-        let anchors = self.anchors.iter().map(|ca| (ca, true));
-        for (ca, is_trusted) in anchors.chain(self.intermediates.iter().map(|ca| (ca, false))) {
-            if ca.subject().as_raw() != child.issuer().as_raw()
-                || progress.path.iter().any(|cert| is_same_entity(cert, ca))
-            {
+    /// The certificates to which issuer names lead from `leaf`, without duplicates.
+    fn candidates(&self, leaf: &'a X509Certificate<'a>) -> Vec<Candidate<'a>> {
+        let mut by_subject = BTreeMap::<_, Vec<_>>::new();
+        for ca in self.intermediates {
+            by_subject
+                .entry(ca.subject().as_raw())
+                .or_default()
+                .push(ca);
+        }
+        let (mut names, mut unvisited) = (BTreeSet::new(), vec![leaf]);
+        while let Some(cert) = unvisited.pop() {
+            let name = cert.issuer().as_raw();
+            names.insert(name);
+            unvisited.extend(by_subject.remove(name).unwrap_or_default());
+        }
+        let anchors = self.anchors.iter();
+        let mut seen: BTreeSet<_> = anchors.clone().map(|ca| ca.as_raw()).collect();
+        let intermediates = self.intermediates.iter();
+        let intermediates = intermediates.filter(|ca| seen.insert(ca.as_raw()));
+        let issuers = (intermediates.map(|ca| (ca, false)))
+            .chain(anchors.map(|ca| (ca, true)))
+            .filter(|(ca, _)| names.contains(ca.subject().as_raw()));
+        let all = [(leaf, false)].into_iter().chain(issuers);
+        all.map(|(cert, is_trusted)| Candidate {
+            cert,
+            is_trusted,
+            signers: Vec::new(),
+        })
+        .collect()
+    }
+
+    /// Verifies signatures from the trusted CAs downward, until they complete a valid chain.
+    fn descend(&self, progress: &mut Progress<'a>) -> Result<bool, Error> {
+        // Pairs of an authentic issuer and a certificate that names it. The last is tried first, so
+        // a chain in the usual order needs no signature but its own.
+        let mut untried = Vec::new();
+        for anchor in (0..progress.candidates.len()).rev() {
+            if progress.candidates[anchor].is_trusted {
+                untried.extend(progress.pairs(anchor));
+            }
+        }
+        while !untried.is_empty() {
+            // A second signer of the same certificate matters only if the first leads nowhere.
+            let is_new = |&(_, child): &(_, usize)| progress.candidates[child].signers.is_empty();
+            let next = untried.iter().rposition(is_new);
+            let (issuer, child) = untried.remove(next.unwrap_or(untried.len() - 1));
+            if !progress.verify(issuer, child)? {
                 continue;
             }
-            progress.signatures_left = (progress.signatures_left.checked_sub(1))
-                .ok_or_else(|| reject("the chain has too many possible issuers"))?;
-            if let Err(error) = signed.verify(ca.public_key().raw) {
-                progress.mismatch.get_or_insert(error);
+            progress.candidates[child].signers.push(issuer);
+            if child != LEAF && progress.candidates[child].signers.len() == 1 {
+                untried.extend(progress.pairs(child));
+            }
+            if self.extend(LEAF, progress)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Tries each known signer of `child`, the end of the path. An error ends the whole search.
+    fn extend(&self, child: usize, progress: &mut Progress<'a>) -> Result<bool, Error> {
+        for issuer in progress.candidates[child].signers.clone() {
+            let candidate = &progress.candidates[issuer];
+            let (ca, is_trusted) = (candidate.cert, candidate.is_trusted);
+            spend(&mut progress.steps_left)?;
+            if progress.path.iter().any(|cert| is_same_entity(cert, ca)) {
                 continue;
             }
             let checked = self.check_issuer(ca, is_trusted, progress.path.len() - 1);
@@ -94,7 +188,7 @@ impl<'a> Search<'a> {
                 Ok(()) if is_trusted => return Ok(true),
                 Ok(()) => {
                     progress.path.push(ca);
-                    if self.extend(ca, progress)? {
+                    if self.extend(issuer, progress)? {
                         return Ok(true);
                     }
                     progress.path.pop();
@@ -111,12 +205,6 @@ impl<'a> Search<'a> {
         is_trusted: bool,
         intermediates: usize,
     ) -> Result<(), String> {
-        if !is_trusted && ca.version() != X509Version::V3 {
-            return Err("is an intermediate, which must be version 3".to_owned());
-        }
-        if !is_trusted && !ca.is_ca() {
-            return Err("is not a CA".to_owned());
-        }
         // A root may share its serial number with a certificate that it has revoked.
         if is_trusted && !is_self_issued(ca) && self.crls.revoke_trusted(ca) {
             return Err("is revoked".to_owned());
@@ -145,6 +233,59 @@ impl<'a> Search<'a> {
                 "the chain has no certificate policy that its CAs' policy constraints allow",
             ))
         }
+    }
+}
+
+impl Progress<'_> {
+    /// `issuer` with each certificate that names it and could be part of a chain.
+    fn pairs(&self, issuer: usize) -> impl Iterator<Item = (usize, usize)> {
+        let name = self.candidates[issuer].cert.subject().as_raw();
+        let children = self.candidates.iter().enumerate().filter(move |(at, it)| {
+            *at != issuer
+                && !it.is_trusted
+                && it.cert.issuer().as_raw() == name
+                && (*at == LEAF || check_intermediate(it.cert).is_ok())
+        });
+        children.map(move |(child, _)| (issuer, child))
+    }
+
+    /// Whether `issuer` signed `child`. An error ends the whole search.
+    fn verify(&mut self, issuer: usize, child: usize) -> Result<bool, Error> {
+        let key = self.candidates[issuer].cert.public_key().raw;
+        if let Some(&is_signed) = self.verified.get(&(child, key)) {
+            spend(&mut self.steps_left)?;
+            return Ok(is_signed);
+        }
+        let signed = Signed::parse(self.candidates[child].cert.as_raw());
+        let signed = signed.ok_or(Error::from(CertificateError::BadEncoding));
+        let result = signed.and_then(|signed| signed.verify(key));
+        let is_signed = result.is_ok();
+        self.verified.insert((child, key), is_signed);
+        match result {
+            Ok(()) => spend(&mut self.signatures_left)?,
+            Err(error) => {
+                self.mismatch.get_or_insert(error);
+                spend(&mut self.mismatches_left)?;
+            }
+        }
+        Ok(is_signed)
+    }
+}
+
+fn spend(left: &mut usize) -> Result<(), Error> {
+    *left =
+        (left.checked_sub(1)).ok_or_else(|| reject("the chain has too many possible issuers"))?;
+    Ok(())
+}
+
+/// Whether a presented certificate may issue others at all.
+fn check_intermediate(ca: &X509Certificate<'_>) -> Result<(), &'static str> {
+    if ca.version() != X509Version::V3 {
+        Err("is an intermediate, which must be version 3")
+    } else if ca.is_ca() {
+        Ok(())
+    } else {
+        Err("is not a CA")
     }
 }
 

@@ -14,6 +14,12 @@ use super::error::reject;
 const BIT_STRING: u8 = 0x03;
 const SEQUENCE: u8 = 0x30;
 
+#[cfg(test)]
+thread_local! {
+    /// The key of each signature that this thread has checked.
+    pub(super) static KEYS_USED: std::cell::RefCell<Vec<Vec<u8>>> = Default::default();
+}
+
 /// Parses a certificate of any version.
 pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     match x509_parser::parse_x509_certificate(der) {
@@ -101,6 +107,8 @@ pub(super) fn is_valid_signature(
     message: &[u8],
     signature: &[u8],
 ) -> bool {
+    #[cfg(test)]
+    KEYS_USED.with_borrow_mut(|keys| keys.push(key.to_vec()));
     RawPublicKeyEntity::try_from(&SubjectPublicKeyInfoDer::from(key)).is_ok_and(|key| {
         algorithms.any(|algorithm| key.verify_signature(algorithm, message, signature).is_ok())
     })

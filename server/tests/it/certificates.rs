@@ -342,7 +342,7 @@ fn the_search_ends_among_cas_that_all_sign_each_other() {
     });
     let trusted = std::fs::read_to_string(path("ca")).expect("a fixture");
     let result = chain_verdict(&chain.collect::<Vec<_>>(), &trusted);
-    assert!(result.contains("too many possible issuers"), "{result}");
+    assert!(result.contains("not itself trusted"), "{result}");
 }
 
 #[test]
