@@ -1,8 +1,8 @@
 //! Certificate revocation lists of version 1 or 2.
 //!
-//! A list belongs to the CA whose key signed it. Names cannot decide that: two CAs may share one,
-//! and tools encode the same name in different ways. A name counts only against a certificate, when
-//! the list's signer is unknown.
+//! A list applies to every issuer of the name that it carries (RFC 5280 §6.3.3), so it still covers
+//! the certificates from before a CA's key was replaced. It also applies to the CA whose key signed
+//! it, whatever the name. Tools encode one name in different ways, so names are normalized.
 //!
 //! As in etcd, a CA without a list has revoked nothing, and a list stays in force after its
 //! `nextUpdate` time.
@@ -73,9 +73,9 @@ impl Crls {
         let (mut has_valid_list, mut has_invalid_list) = (false, false);
         for list in &self.0 {
             let is_listed = list.serials.contains(&cert.serial);
-            let is_claimed = list.signer.is_none() && list.issuer == name;
+            let is_claimed = list.issuer == name;
             let is_valid = match &list.signer {
-                Some(signer) => signer == key,
+                Some(signer) => is_claimed || signer == key,
                 None => (is_listed || is_claimed) && is_signed_by(&list.der, key),
             };
             if is_listed && (is_valid || is_claimed) {
@@ -84,7 +84,7 @@ impl Crls {
             has_valid_list |= is_valid;
             has_invalid_list |= is_claimed && !is_valid;
         }
-        // A list that the issuer did not sign may be missing entries.
+        // A list that neither the issuer nor a trusted CA signed may be missing entries.
         if has_invalid_list && !has_valid_list {
             return Err(reject(
                 "the revocation list for the certificate's CA has an invalid or unsupported \

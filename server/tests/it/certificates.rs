@@ -7,7 +7,7 @@ use quorate_runtime::tls::{PemFile, Verifier, explain, provider, verify_host};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CustomExtension, DnType,
     DnValue, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyIdMethod, KeyPair,
-    KeyUsagePurpose, NameConstraints, RevokedCertParams, date_time_ymd,
+    KeyUsagePurpose, NameConstraints, RevokedCertParams, SigningKey, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier as _;
@@ -18,7 +18,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::auth::{as_root, people};
-use crate::support::caller::Requests;
+use crate::support::authority::Authority;
+use crate::support::caller::{Caller, Requests};
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
@@ -203,7 +204,7 @@ fn any_crl_can_revoke_a_pinned_self_signed_certificate() {
 }
 
 #[test]
-fn a_crl_belongs_to_its_signer_regardless_of_name_encoding() {
+fn a_crl_applies_to_its_signer_and_to_every_issuer_of_its_name() {
     let [own_key, other_key, key] = [(); 3].map(|()| KeyPair::generate().expect("a key"));
     let ca = |name: DnValue| {
         let mut params = CertificateParams::default();
@@ -231,31 +232,74 @@ fn a_crl_belongs_to_its_signer_regardless_of_name_encoding() {
         (printable(), &own_key, 7, &pinned, "revoked"),
         (ca("renamed".into()), &own_key, 7, &own, "revoked"),
         (printable(), &other_key, 8, &own, "replace the CRL"),
-        (printable(), &other_key, 7, &both, "accepted"),
+        (printable(), &other_key, 7, &both, "revoked"),
+        (printable(), &other_key, 8, &both, "accepted"),
+        (ca("other".into()), &other_key, 7, &both, "accepted"),
         (ca("other".into()), &other_key, 7, &own, "accepted"),
     ] {
-        let list = CertificateRevocationListParams {
-            this_update: date_time_ymd(2001, 1, 1),
-            next_update: date_time_ymd(2002, 1, 1),
-            crl_number: 1.into(),
-            issuing_distribution_point: None,
-            revoked_certs: vec![RevokedCertParams {
-                serial_number: serial.into(),
-                revocation_time: date_time_ymd(2001, 1, 1),
-                reason_code: None,
-                invalidity_date: None,
-            }],
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        let list = list
-            .signed_by(&Issuer::new(issuer, signer))
-            .expect("a list");
-        let list = stored(&list.pem().expect("PEM"));
+        let list = stored(&revocation_list(serial, &Issuer::new(issuer, signer)));
         let verifier = Verifier::new(&stored(trusted)).expect("a CA");
         let verifier = verifier.with_crls(Some(&list)).expect("a list");
         let result = verifier.verify_client_cert(leaf.der(), &[], UnixTime::now());
         let result = result.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
         assert!(explain(&result).contains(expected), "{expected}: {result}");
+    }
+}
+
+/// A list in PEM that revokes one serial number.
+fn revocation_list(serial: u64, issuer: &Issuer<'_, impl SigningKey>) -> String {
+    let list = CertificateRevocationListParams {
+        this_update: date_time_ymd(2001, 1, 1),
+        next_update: date_time_ymd(2002, 1, 1),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: vec![RevokedCertParams {
+            serial_number: serial.into(),
+            revocation_time: date_time_ymd(2001, 1, 1),
+            reason_code: None,
+            invalidity_date: None,
+        }],
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    let list = list.signed_by(issuer).expect("a list");
+    list.pem().expect("PEM")
+}
+
+#[tokio::test]
+async fn certificates_stay_revoked_after_their_cas_key_is_replaced() {
+    let [old, new] = ["root"; 2].map(Authority::new);
+    let with_serial = |ca: &Authority, serial: u64| {
+        ca.sign("alice", |params| params.serial_number = Some(serial.into()))
+    };
+    // The new key may also vouch for the old one, which is then an intermediate.
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, "root");
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let bridge = params.signed_by(old.0.key(), &new.0).expect("a CA").pem();
+    for (trusted, intermediates) in [(old.pem() + &new.pem(), ""), (new.pem(), &*bridge)] {
+        let scratch = Scratch::new();
+        let (cert, key) = new.sign("server", |_| {});
+        let files = [
+            ("cert-file", cert),
+            ("key-file", key),
+            ("trusted-ca-file", trusted),
+            ("client-crl-file", revocation_list(7, &new.0)),
+        ];
+        let mut flags = vec![BOTH.to_owned()];
+        for (flag, text) in files {
+            std::fs::write(scratch.join(flag), text).expect("a writable directory");
+            flags.push(format!("--{flag}={}", scratch.join(flag).display()));
+        }
+        let server = Process::start(&scratch.join("data"), &borrowed(&flags));
+        for (ca, serial, is_admitted) in [(&old, 7, false), (&new, 7, false), (&old, 8, true)] {
+            let (cert, key) = with_serial(ca, serial);
+            let caller = Caller::new(&new.pem()).with((cert + intermediates, key));
+            let request = async {
+                let stream = caller.connect(server.address).await.ok()?;
+                Requests::over(stream).await.ok()?.ask("GET", "").await.ok()
+            };
+            assert_eq!(request.await.is_some(), is_admitted, "serial {serial}");
+        }
     }
 }
 
