@@ -168,8 +168,7 @@ struct Closed {
     revision: V3Revision,
     /// `None` if the events are only on disk.
     events: Option<SliceEvents>,
-    /// `None` if the slice was closed before this member started or installed a snapshot.
-    keys: Option<KeyFilter>,
+    keys: KeyFilter,
     /// How many leading rows may be in the tables from when the slice was open.
     stored: usize,
     /// The entry that closed the slice. The first checkpoint that includes it writes the file.
@@ -279,9 +278,9 @@ impl History {
             tracker.add(info.hash);
             history.closed_bytes = history.closed_bytes.saturating_add(info.bytes);
             history.closed.push_back(Closed {
+                keys: KeyFilter::unfilled(info.rows),
                 info,
                 events: None,
-                keys: None,
                 revision: 0,
                 stored: 0,
                 closed_at: Index::ZERO,
@@ -562,7 +561,7 @@ impl History {
             info,
             revision: last.v3_revision(),
             events: Some(open.events.into()),
-            keys: Some(KeyFilter::new(&open.key_hashes)),
+            keys: KeyFilter::new(&open.key_hashes),
             stored: open.stored,
             closed_at: at,
             fresh: true,

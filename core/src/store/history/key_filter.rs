@@ -1,16 +1,27 @@
 //! A Bloom filter of the keys that a slice changes, with which a read of one key skips the others.
 
+use alloc::boxed::Box;
 use alloc::sync::Arc;
-use alloc::vec;
+use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Sixteen bits per row give about one false match in two hundred slices.
 const ROWS_PER_WORD: usize = 4;
 
-/// Each key sets four bits in one word. It is local to a member, and not stored.
+/// Limits the allocation for a number of rows that comes from the disk.
+const WORDS_MAX: usize = 1 << 20;
+
+/// Each key sets four bits in one word. It is local to a member, and not stored: after a restart,
+/// the first read that loads a slice fills its filter, on any thread. Clones share the bits.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct KeyFilter(Arc<[u64]>);
+pub(in crate::store) struct KeyFilter(Arc<Bits>);
+
+#[derive(Debug)]
+struct Bits {
+    words: Box<[AtomicU64]>,
+    is_filled: AtomicBool,
+}
 
 impl KeyFilter {
     pub(in crate::store) fn hash(key: &[u8]) -> u64 {
@@ -18,17 +29,38 @@ impl KeyFilter {
     }
 
     pub(super) fn new(hashes: &[u64]) -> Self {
-        let mut words = vec![0; hashes.len().div_ceil(ROWS_PER_WORD).max(1)];
-        for &hash in hashes {
-            let (word, bits) = position(hash, words.len());
-            words[word] |= bits;
+        let filter = Self::unfilled(hashes.len() as u64);
+        filter.fill(hashes.iter().copied());
+        filter
+    }
+
+    /// A filter for this many rows, which matches every key until it is filled.
+    pub(super) fn unfilled(rows: u64) -> Self {
+        let words = usize::try_from(rows).map_or(WORDS_MAX, |it| it.div_ceil(ROWS_PER_WORD));
+        let words = (0..words.clamp(1, WORDS_MAX)).map(|_| AtomicU64::new(0));
+        Self(Arc::new(Bits {
+            words: words.collect(),
+            is_filled: AtomicBool::new(false),
+        }))
+    }
+
+    /// Adds the hashes of all keys in the slice, unless that has been done.
+    pub(in crate::store) fn fill(&self, hashes: impl Iterator<Item = u64>) {
+        if self.0.is_filled.load(Ordering::Acquire) {
+            return;
         }
-        Self(words.into())
+        for hash in hashes {
+            let (word, bits) = position(hash, self.0.words.len());
+            self.0.words[word].fetch_or(bits, Ordering::Relaxed);
+        }
+        // A reader that sees this also sees every bit, so it cannot skip a slice with its key.
+        self.0.is_filled.store(true, Ordering::Release);
     }
 
     pub(in crate::store) fn may_contain(&self, hash: u64) -> bool {
-        let (word, bits) = position(hash, self.0.len());
-        self.0[word] & bits == bits
+        let (word, bits) = position(hash, self.0.words.len());
+        !self.0.is_filled.load(Ordering::Acquire)
+            || self.0.words[word].load(Ordering::Relaxed) & bits == bits
     }
 }
 

@@ -139,7 +139,7 @@ impl History {
                 let cold = || SegmentRows::Cold(slice.info.clone());
                 segments.push(Segment {
                     last: reached,
-                    keys: slice.keys.clone(),
+                    keys: Some(slice.keys.clone()),
                     rows: slice.events.clone().map_or_else(cold, SegmentRows::Hot),
                 });
             }

@@ -77,7 +77,7 @@ impl Source {
     ) -> Result<Option<Key>, Error> {
         let newest = self.keys.get(name).cloned();
         // Each version names the revision of its event, which holds the version before. Unlike the
-        // filters, this also works after a restart, but it ends where the key was created.
+        // filters, this works at once after a restart, but it ends where the key was created.
         let mut key = newest.clone();
         for _ in 0..VERSIONS_FOLLOWED_MAX {
             let meta = key.as_ref().map(Key::meta);
@@ -131,10 +131,14 @@ impl Segment {
         match &self.rows {
             SegmentRows::Hot(rows) => Ok(rows.clone()),
             // Retention may have deleted the file since the read began.
-            SegmentRows::Cold(info) => load(info.id)
-                .ok()
-                .filter(|rows| info.frames(rows))
-                .ok_or(Error::Compacted),
+            SegmentRows::Cold(info) => {
+                let rows = load(info.id).ok().filter(|rows| info.frames(rows));
+                let rows = rows.ok_or(Error::Compacted)?;
+                if let Some(keys) = &self.keys {
+                    keys.fill(rows.iter().map(|row| KeyFilter::hash(&row.path)));
+                }
+                Ok(rows)
+            }
         }
     }
 }

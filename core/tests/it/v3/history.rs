@@ -18,6 +18,52 @@ fn old_keys_derive_their_revisions_at_activation() {
 }
 
 #[test]
+fn after_a_restart_only_the_first_read_of_an_absent_key_loads_every_slice() {
+    let mut db = Fixture::new();
+    db.v2(Operation::Configure(Settings {
+        slice_bytes: 1024,
+        ..Settings::default()
+    }));
+    db.run(put("gone", "old")).unwrap();
+    let revision = db.store.v3_revision();
+    for number in 0..200 {
+        db.run(put(&format!("k{number}"), "value")).unwrap();
+    }
+    db.run(delete("gone", "")).unwrap();
+    for number in 0..50 {
+        db.run(put(&format!("k{number}"), "other")).unwrap();
+    }
+    db.restart();
+    let read = |key: &str| {
+        let range = Range {
+            revision,
+            ..keys(key, "").into()
+        };
+        let (call, mut loads) = (Request::Kv(Op::Range(range)).into(), 0);
+        let (reply, _) = db.store.read_v3(&call).evaluate(|id| {
+            loads += 1;
+            Ok(db.slices[&id].clone())
+        });
+        let Ok(Reply::Kv(OpResult::Range { kvs, .. })) = reply else {
+            panic!("{reply:?}")
+        };
+        (kvs.len(), loads)
+    };
+    let (found, slices) = read("absent");
+    assert!(
+        found == 0 && slices >= 10,
+        "{found} keys from {slices} slices"
+    );
+    for (key, expected) in [("absent", 0), ("also absent", 0), ("gone", 1)] {
+        let (found, loads) = read(key);
+        assert!(
+            found == expected && loads <= expected + 1,
+            "{key}: {found}, {loads}"
+        );
+    }
+}
+
+#[test]
 fn compaction_keeps_the_deletes_of_its_own_revision() {
     let mut db = Fixture::new();
     db.run(put("a", "1")).unwrap();
