@@ -111,10 +111,14 @@ pub struct ExtendedOptions {
     /// Whether the member steps aside when it cannot keep up: see
     /// [`Node::impairment`](crate::Node::impairment).
     pub steps_aside: bool,
-    /// Whether the event loop runs as a task of the caller's runtime instead of on its own thread.
-    /// On a current-thread runtime, requests and peer messages then cross no thread boundary. That
-    /// runtime must keep running until the member has stopped, and its tasks must not block.
+    /// Whether the event loop and the connections to members run as tasks of the caller's runtime
+    /// instead of on their own threads. On a current-thread runtime, requests and peer messages
+    /// then cross no thread boundary. That runtime must keep running until the member has stopped,
+    /// and a task that blocks it can cause an election.
     pub drive_on_runtime: bool,
+    /// Whether the event loop shares one thread with the connections to members, which is faster on
+    /// few cores. The caller's tasks still cannot delay either.
+    pub drive_on_peer_thread: bool,
     /// The most disk space for the log that is retained while a continuous backup runs, by default
     /// 1 GiB.
     pub backup_log_bytes: Option<u64>,

@@ -14,6 +14,8 @@
 //! Invariants:
 //! - Only the driver touches the replica. Every event reaches it through its inbox. Client
 //!   requests are bounded ([`Options::inbox_max`]); disk completions are never refused.
+//! - The driver and the connections to members run on threads of their own, unless
+//!   [`ExtendedOptions::drive_on_runtime`] is set. The caller's tasks cannot delay them.
 //! - Clients receive only responses that core produced, and core responds only after `Persisted`.
 //! - A failed WAL write or sync is never retried: the member stops ([`Fatal`]).
 //! - A failed checkpoint loses nothing: its changes return to core and the tables are reopened.
@@ -88,4 +90,6 @@ pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
 pub use transport::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};
 pub use util::dns_cache::DnsCache;
 pub use util::log_throttle::LogThrottle;
+#[doc(hidden)]
+pub use util::runtime_thread::RuntimeThread;
 pub use util::time_map::{Located, TimeMap};

@@ -40,6 +40,7 @@ use crate::storage::snapshot_source::Summary;
 use crate::storage::times;
 use crate::transport::Transport;
 use crate::util::clock::Clock;
+use crate::util::runtime_thread::RuntimeThread;
 use crate::workers::Workers;
 use crate::workers::checkpoint::Checkpointer;
 use crate::workers::history::HistoryReader;
@@ -91,9 +92,16 @@ pub(crate) async fn start_in(
     let path = options.data_dir.clone();
     let member = {
         let inbox = Arc::clone(&inbox);
-        let runtime = Handle::current();
+        let peer_thread =
+            (!extended.drive_on_runtime).then(|| RuntimeThread::start("quorate-peers"));
+        let peer_thread = (peer_thread.transpose())
+            .map_err(|e| StartError::io("start a thread for", &path, e))?;
+        let runtime = (peer_thread.as_ref()).map_or_else(Handle::current, |it| it.handle().clone());
         move || {
             let result = live(&options, &extended, space, &inbox, &runtime, started);
+            if let Some(mut thread) = peer_thread {
+                thread.stop();
+            }
             if let Err(fatal) = &result {
                 error!(%fatal, "member is stopping");
             }
@@ -341,7 +349,7 @@ fn run(
             let driver = Driver::new(
                 replica, clock, shared, workers, peers, snapshots, changes, options,
             );
-            let transport = if extended.drive_on_runtime {
+            let transport = if extended.drive_on_runtime || extended.drive_on_peer_thread {
                 run_as_task(driver, runtime)
             } else {
                 driver.run_blocking()

@@ -6,7 +6,7 @@
 //!
 //! | Modules | Job |
 //! |---|---|
-//! | [`server`], [`router`] | Startup and shutdown; the route table |
+//! | [`server`], `probes`, [`router`] | Startup and shutdown; the probe thread; the route table |
 //! | [`proxy`], [`gateway`], [`bootstrap`] | Other modes; discovery of a new cluster |
 //! | `statefulset` | Membership that follows a Kubernetes StatefulSet |
 //! | `load` | The load generator of `quoratectl bench` and the benchmarks |
@@ -52,6 +52,7 @@ pub mod load;
 pub mod net;
 mod parse_work;
 mod peer_probe;
+mod probes;
 #[doc(hidden)]
 pub mod proto;
 pub mod proxy;

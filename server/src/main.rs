@@ -82,7 +82,7 @@ fn serve(mut options: Options, log_level: LogLevel) -> Result<(), ServeError> {
 }
 
 /// Resolves `--worker-threads 0`. With two cores, a member is fastest if it leaves one to its
-/// storage threads.
+/// peer and storage threads.
 fn worker_threads(options: &Options) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     match options.worker_threads {

@@ -12,7 +12,6 @@ use quorate_core::RequestError;
 use quorate_core::store::{Command, Operation, Publish};
 use quorate_core::wal::WalLimits;
 use quorate_runtime::{Fatal, Node, PeerTls, Running, StartError, View};
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tracing::{debug, info, warn};
@@ -21,6 +20,7 @@ use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::{BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Options, UsageError};
 use crate::etcd_swap;
 use crate::http::{BindError, Listeners, http3};
+use crate::probes::Probes;
 use crate::proxy::{self, Proxy, ProxyError};
 use crate::router::{Backend, Router};
 use crate::state::App;
@@ -38,8 +38,7 @@ const ANNOUNCE_PAUSE: Duration = Duration::from_millis(20);
 /// The maximum of that delay.
 const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The connection limit of the metrics listeners, and that of the peer URLs' TCP listeners. Both
-/// are in addition to the limit for clients.
+/// The connection limit of the peer URLs' TCP listeners, in addition to the limit for clients.
 const OTHERS_MAX: usize = 64;
 
 /// How many election timeouts startup waits for a leader. After that, clients are served as far as
@@ -359,17 +358,21 @@ impl Serving {
         } else {
             Vec::new()
         };
-        let metrics = Listeners::bind(&options.listen_metrics)?;
+        let probes = Probes::start()?;
+        let metrics = probes.bind(&options.listen_metrics)?;
         let (stop, stopped) = watch::channel(false);
         let (addresses, metrics_addresses) = (clients.addresses()?, metrics.addresses()?);
         let connections_max = options.connections_max;
-        let (for_all, for_metrics) = (router.clone(), router.for_metrics());
-        let (for_all, for_metrics) = (Arc::new(for_all), Arc::new(for_metrics));
+        let for_all = Arc::new(router.clone());
         let tls = DeferredTls::clone(tls);
         let mut refreshing = JoinSet::new();
         let (peers, for_peers, peer_tls) = peers(options, router, &mut refreshing)?;
+        if !options.proxy.is_wanted {
+            probes.stand_by(&mut clients, &for_all, connections_max, &stopped)?;
+        }
+        let metrics = probes.serve(metrics, router, Arc::clone(&tls), stopped.clone(), GRACE);
         let task = tokio::spawn(async move {
-            let (stopping, ending) = (stopped.clone(), stopped.clone());
+            let (_probes, stopping) = (probes, stopped.clone());
             tokio::join!(
                 clients.serve_within(
                     for_all.budget(),
@@ -379,7 +382,7 @@ impl Serving {
                     stopping,
                     GRACE
                 ),
-                metrics.serve(&for_metrics, &tls, OTHERS_MAX, ending, GRACE),
+                metrics,
                 peers.serve(&for_peers, &peer_tls, OTHERS_MAX, stopped, GRACE)
             );
             for_all.flush_audit_log().await;
@@ -600,8 +603,7 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.reserve_first_indexes = true;
     extended.steps_aside = true;
     extended.backup_log_bytes = Some(options.extended().backup_log_bytes);
-    extended.drive_on_runtime = options.worker_threads == 1
-        && Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
+    extended.drive_on_peer_thread = options.worker_threads == 1;
     extended
 }
 

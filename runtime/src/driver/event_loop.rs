@@ -1,7 +1,7 @@
 //! Runs the driver's rounds, on a dedicated thread or as a tokio task.
 //!
-//! A dedicated thread works in parallel with the threads that serve clients. With few cores, waking
-//! it costs more than that gains, and a task on the thread of clients and peers is faster.
+//! A dedicated thread works in parallel with the peer thread. With few cores, waking it costs more
+//! than that gains, and a task on the peer thread is faster.
 
 use std::future::{Future as _, poll_fn};
 use std::pin::pin;

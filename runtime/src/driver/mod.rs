@@ -13,13 +13,14 @@ mod v3;
 mod watches;
 
 use std::collections::VecDeque;
+use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_core::protocol::PeerMessage;
 use quorate_core::replica::{Input, Output};
 use quorate_core::{Duration, Index, Instant, LogId, NodeId, PeerFault, Replica, RequestError};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tracing::{error, info, warn};
 
 use crate::cluster::Peers;
@@ -28,6 +29,7 @@ use crate::error::Fatal;
 use crate::mailbox::watcher::WatchEnd;
 use crate::mailbox::{Mail, Shared};
 use crate::snapshot::Snapshots;
+use crate::status::diagnostics::Diagnostics;
 use crate::status::traffic::Traffic;
 use crate::status::view::View;
 use crate::storage::snapshot_source::SnapshotSource;
@@ -60,6 +62,9 @@ pub(crate) struct Driver {
     workers: Workers,
     pending: PendingRequests,
     streams: WatchStreams,
+    /// The requests for a report in the current batch of mail.
+    view_requests: Vec<oneshot::Sender<View>>,
+    diagnostics_requests: Vec<oneshot::Sender<Diagnostics>>,
     /// When the checkpoint in flight began, and when to warn next that it is slow.
     checkpoint: Option<(Instant, Instant)>,
     checkpoint_patience: Duration,
@@ -115,6 +120,8 @@ impl Driver {
             clock,
             pending: PendingRequests::new(options.request_timeout),
             streams: WatchStreams::new(Arc::clone(&shared)),
+            view_requests: Vec::new(),
+            diagnostics_requests: Vec::new(),
             shared,
             workers,
             checkpoint: None,
@@ -136,6 +143,7 @@ impl Driver {
         for mail in batch.drain(..) {
             self.take(now, mail)?;
         }
+        self.send_reports(now);
         if self.replica.deadline().is_some_and(|at| at <= now) {
             self.replica.handle_input(now, Input::Deadline);
         }
@@ -161,6 +169,25 @@ impl Driver {
         let took = self.clock.now().since(now);
         self.shared.metrics.round_ended(took, heartbeat_interval);
         self.is_over(now)
+    }
+
+    /// Makes each report once per round, because probes and scrapes need no login and no limit
+    /// applies to their requests.
+    fn send_reports(&mut self, now: Instant) {
+        fn send<T: Clone>(mut requests: Vec<oneshot::Sender<T>>, make: impl FnOnce() -> T) {
+            requests.retain(|reply| !reply.is_closed());
+            if let Some(last) = requests.pop() {
+                let report = make();
+                for reply in requests {
+                    let _ = reply.send(report.clone());
+                }
+                let _ = last.send(report);
+            }
+        }
+        send(mem::take(&mut self.view_requests), || self.view(now));
+        send(mem::take(&mut self.diagnostics_requests), || {
+            self.diagnostics(now)
+        });
     }
 
     /// When to wake up even if no mail arrives.
@@ -220,7 +247,7 @@ impl Driver {
                 Input::Unwatch { watch }
             }
             Mail::View { reply } => {
-                let _ = reply.send(self.view(now));
+                self.view_requests.push(reply);
                 return Ok(());
             }
             Mail::Arrival(arrival) => {
@@ -237,7 +264,7 @@ impl Driver {
                 change,
             },
             Mail::Diagnostics { reply } => {
-                let _ = reply.send(self.diagnostics(now));
+                self.diagnostics_requests.push(reply);
                 return Ok(());
             }
             Mail::Input(input) => {

@@ -8,16 +8,17 @@ use std::time::Duration;
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{
-    Connecting, Endpoint, EndpointConfig, IdleTimeout, Incoming, ServerConfig, TokioRuntime,
+    Endpoint, EndpointConfig, IdleTimeout, Incoming, Runtime, ServerConfig, TokioRuntime,
     TransportConfig, VarInt,
 };
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::debug;
 
 use super::dial::close;
 use super::hello::{self, Hello, Role};
+use super::isolation::{Isolation, Promotion};
 use super::link::{
     Link, RECEIVE_BYTES, SEND_BYTES, STREAM_BYTES, STREAMS_BOTH_WAYS, STREAMS_ONE_WAY,
 };
@@ -79,10 +80,14 @@ pub(super) fn server_config(tls: Arc<QuicServerConfig>, limits: &Limits) -> Serv
     config
 }
 
-fn endpoint(socket: UdpSocket, server: Option<ServerConfig>) -> io::Result<Endpoint> {
+fn endpoint(
+    socket: UdpSocket,
+    server: Option<ServerConfig>,
+    runtime: Arc<dyn Runtime>,
+) -> io::Result<Endpoint> {
     let mut config = EndpointConfig::default();
     config.supported_versions(vec![QUIC_VERSION]);
-    Endpoint::new(config, server, socket, Arc::new(TokioRuntime))
+    Endpoint::new(config, server, socket, runtime)
 }
 
 /// Opens the IPv4 and IPv6 endpoints for dialing; `None` for a family that the system lacks. They
@@ -94,7 +99,7 @@ pub(super) fn dialing() -> [Option<Endpoint>; 2] {
     ];
     any.map(|address| {
         let socket = socket::open(address, false).ok()?;
-        endpoint(socket, None).ok()
+        endpoint(socket, None, Arc::new(TokioRuntime)).ok()
     })
 }
 
@@ -103,17 +108,19 @@ pub(super) fn listening(
     sockets: Vec<UdpSocket>,
     tls: &Arc<QuicServerConfig>,
     limits: &Limits,
+    isolation: &Arc<Isolation>,
 ) -> Result<Vec<Endpoint>, StartError> {
     let listen = |socket: UdpSocket| {
         let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         let address = socket.local_addr().unwrap_or(nowhere);
-        endpoint(socket, Some(server_config(Arc::clone(tls), limits)))
+        let config = server_config(Arc::clone(tls), limits);
+        endpoint(socket, Some(config), isolation.runtime())
             .map_err(|source| StartError::Listen { address, source })
     };
     sockets.into_iter().map(listen).collect()
 }
 
-/// Accepts connections until the transport shuts down.
+/// Accepts connections until the transport shuts down. Runs on the handshake thread.
 pub(super) async fn accept_loop(network: Arc<Network>, endpoint: Endpoint) {
     let mut tasks = JoinSet::new();
     loop {
@@ -122,8 +129,8 @@ pub(super) async fn accept_loop(network: Arc<Network>, endpoint: Endpoint) {
                 let Some(incoming) = incoming else {
                     return;
                 };
-                if let Some((incoming, permit)) = admit(&network, incoming) {
-                    tasks.spawn(serve(Arc::clone(&network), incoming, permit));
+                if let Some(admitted) = admit(&network, incoming) {
+                    tasks.spawn(serve(Arc::clone(&network), admitted));
                 }
             }
             Some(_) = tasks.join_next() => {}
@@ -131,9 +138,17 @@ pub(super) async fn accept_loop(network: Arc<Network>, endpoint: Endpoint) {
     }
 }
 
+/// An unauthenticated connection within the limit.
+struct Admitted {
+    incoming: Incoming,
+    evicted: oneshot::Receiver<()>,
+    /// `None` until an evicted connection has released its permit.
+    permit: Option<OwnedSemaphorePermit>,
+}
+
 /// Limits the number of unauthenticated connections. Above half the limit, a client must first
 /// validate its address with a QUIC retry, so that spoofed packets cannot take the rest.
-fn admit(network: &Network, incoming: Incoming) -> Option<(Incoming, OwnedSemaphorePermit)> {
+fn admit(network: &Network, incoming: Incoming) -> Option<Admitted> {
     let permits = &network.handshakes;
     let is_crowded = permits.available_permits() * 2 < network.limits.handshakes;
     if is_crowded && incoming.may_retry() {
@@ -141,22 +156,50 @@ fn admit(network: &Network, incoming: Incoming) -> Option<(Incoming, OwnedSemaph
         let _ = incoming.retry();
         return None;
     }
-    match Arc::clone(permits).try_acquire_owned() {
-        Ok(permit) => Some((incoming, permit)),
-        Err(_) => {
-            network.count_drop("handshake", "full");
+    let address = incoming.remote_address().ip();
+    let permit = Arc::clone(permits).try_acquire_owned().ok();
+    if permit.is_none() {
+        network.count_drop("handshake", "full");
+        if !network.unproved.evict_for(address) {
             incoming.refuse();
-            None
+            return None;
         }
     }
+    Some(Admitted {
+        incoming,
+        evicted: network.unproved.insert(address),
+        permit,
+    })
 }
 
-async fn serve(network: Arc<Network>, incoming: Incoming, permit: OwnedSemaphorePermit) {
+async fn serve(network: Arc<Network>, admitted: Admitted) {
+    let Admitted {
+        incoming,
+        evicted,
+        permit,
+    } = admitted;
     let about = RemoteName::Address(incoming.remote_address().ip().to_canonical());
-    let result = accept(&network, incoming).await;
-    drop(permit);
+    let accepting = async {
+        let _permit = match permit {
+            Some(permit) => Some(permit),
+            None => Arc::clone(&network.handshakes).acquire_owned().await.ok(),
+        };
+        accept(&network, incoming).await
+    };
+    let result = tokio::select! {
+        result = accepting => result,
+        _ = evicted => return,
+    };
     match result {
-        Ok(Some(link)) => link.run().await,
+        Ok(Some((link, promotion))) if network.may_be_member(&link) => {
+            let promoted = network.isolation.promote(promotion);
+            network.spawn(async move {
+                link.run().await;
+                drop(promoted);
+            });
+        }
+        // Anybody who knows a member's name can get this far.
+        Ok(Some((link, _))) => link.run().await,
         Ok(None) => {}
         Err(failure) => {
             debug!(%about, %failure, "incoming peer connection failed");
@@ -166,13 +209,17 @@ async fn serve(network: Arc<Network>, incoming: Incoming, permit: OwnedSemaphore
 }
 
 /// Authenticates an incoming connection. Returns `None` after serving a join request.
-async fn accept(network: &Arc<Network>, incoming: Incoming) -> Result<Option<Arc<Link>>, Failure> {
+async fn accept(
+    network: &Arc<Network>,
+    incoming: Incoming,
+) -> Result<Option<(Arc<Link>, Promotion)>, Failure> {
     let challenge = network.challenge();
     let own = network.hello(None);
-    let handshake = handshake(network, incoming.accept()?, &own);
-    let (connection, hello) = timeout(network.limits.hello_timeout, handshake)
-        .await
-        .map_err(|_| Failure::refused(Reason::HelloTimeout, "handshake timed out"))??;
+    let handshake = handshake(network, incoming, &own);
+    let (connection, hello, promotion) =
+        timeout(network.limits.hello_timeout, handshake)
+            .await
+            .map_err(|_| Failure::refused(Reason::HelloTimeout, "handshake timed out"))??;
     if rendezvous::status_in(&hello).is_some() {
         // The peer only wants this member's hello, which closing first could discard.
         let _ = timeout(HELLO_DELIVERY, connection.closed()).await;
@@ -193,20 +240,21 @@ async fn accept(network: &Arc<Network>, incoming: Incoming) -> Result<Option<Arc
         }
         close(&connection, failure);
     }
-    result.map(Some)
+    result.map(|link| Some((link, promotion)))
 }
 
 async fn handshake(
     network: &Network,
-    connecting: Connecting,
+    incoming: Incoming,
     own: &Hello,
-) -> Result<(quinn::Connection, Hello), Failure> {
+) -> Result<(quinn::Connection, Hello, Promotion), Failure> {
+    let (connecting, promotion) = network.isolation.accept(incoming).await?;
     let connection = connecting.await?;
     let mut guard = HelloTimeoutGuard(Some(connection.clone()));
     let result = hello::exchange(&connection, Role::Acceptor, own, &network.identity).await;
     guard.0 = None;
     let hello = result.inspect_err(|failure| close(&connection, failure))?;
-    Ok((connection, hello))
+    Ok((connection, hello, promotion))
 }
 
 /// Closes the connection with a reason when the hello timeout cancels the handshake's future.

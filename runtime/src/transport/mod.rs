@@ -7,6 +7,7 @@
 //! - Raft messages pass only between members of one cluster whose disk IDs and keys are known.
 //!   Other peers can only bootstrap or ask to join. The cluster token is no secret: it separates
 //!   clusters that meet by mistake.
+//! - An incoming connection runs on a thread of its own until it has proved to be a member's.
 //! - Nothing waits for a peer: send queues are bounded and drop the newest message, readers apply
 //!   backpressure, and each connection has its own tasks. No received byte can cause a panic.
 
@@ -15,6 +16,7 @@ mod diagnosis;
 mod dial;
 mod endpoint;
 mod hello;
+mod isolation;
 mod join;
 mod link;
 mod network;
@@ -28,6 +30,7 @@ mod socket;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod unproved;
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -47,8 +50,10 @@ use tracing::warn;
 use crate::error::StartError;
 use crate::identity::Identity;
 use crate::metrics::PeerMetrics;
+use crate::util::runtime_thread::RuntimeThread;
 use crate::util::timeline::Timeline;
 pub use diagnosis::{PeerError, PeerErrorKind};
+use isolation::Isolation;
 pub(crate) use join::JoinReply;
 use network::Network;
 pub(crate) use options::TransportOptions;
@@ -163,16 +168,17 @@ fn lane(message: &PeerMessage) -> Lane {
     }
 }
 
-/// A member's peer transport. Dropping it closes its connections without waiting.
+/// A member's peer transport. Dropping it closes its connections without waiting for peers.
 #[derive(Debug)]
 pub(crate) struct Transport {
     network: Arc<Network>,
     endpoints: Vec<Endpoint>,
+    handshake_thread: RuntimeThread,
 }
 
 impl Transport {
-    /// Starts listening and dialing peers. `runtime` must have timers and I/O enabled. Blocks while
-    /// it reads the TLS files.
+    /// Starts listening and dialing peers. `runtime` serves the connections to members, and must
+    /// have timers and I/O enabled. Blocks while it reads the TLS files.
     ///
     /// # Errors
     ///
@@ -201,12 +207,29 @@ impl Transport {
         let credentials = credentials.map_err(|what| StartError::PeerTls { what })?;
         warn_of_open_network(&options);
         let sides = credentials.sides();
+        let handshake_thread = RuntimeThread::start("quorate-accept").map_err(|error| {
+            let what = format!("cannot start a thread for handshakes: {error}");
+            StartError::PeerTls { what }
+        })?;
+        let isolation = Isolation::start(runtime.clone(), handshake_thread.handle().clone());
         let entered = runtime.enter();
-        let endpoints = endpoint::listening(sockets, &sides.server, &options.limits)?;
+        let endpoints = endpoint::listening(sockets, &sides.server, &options.limits, &isolation)?;
         let dialing = endpoint::dialing();
-        let network = Network::start(options, credentials, dialing, identity, receiver, metrics);
+        let network = Network::start(
+            options,
+            credentials,
+            dialing,
+            identity,
+            receiver,
+            metrics,
+            isolation,
+        );
         drop(entered);
-        let transport = Self { network, endpoints };
+        let transport = Self {
+            network,
+            endpoints,
+            handshake_thread,
+        };
         transport.spawn_all();
         Ok(transport)
     }
@@ -309,12 +332,12 @@ impl Transport {
     }
 
     fn spawn_all(&self) {
-        let network = &self.network;
+        let (network, thread) = (&self.network, self.handshake_thread.handle());
         for endpoint in &self.endpoints {
-            network.spawn(endpoint::accept_loop(Arc::clone(network), endpoint.clone()));
+            thread.spawn(endpoint::accept_loop(Arc::clone(network), endpoint.clone()));
         }
         if network.credentials.are_files() {
-            network.spawn(endpoint::reload_tls_loop(
+            thread.spawn(endpoint::reload_tls_loop(
                 Arc::clone(network),
                 self.endpoints.clone(),
             ));
@@ -338,6 +361,8 @@ impl Transport {
 impl Drop for Transport {
     fn drop(&mut self) {
         self.end();
+        // Its connections use the peer thread's timers, so it must stop first.
+        self.handshake_thread.stop();
     }
 }
 

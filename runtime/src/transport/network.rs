@@ -9,7 +9,6 @@ use quinn::{Connection, Endpoint};
 use quorate_core::membership::{self, ClusterFormat, PeerId};
 use quorate_core::protocol::PeerMessage;
 use quorate_core::{BootstrapRecord, Confirmation, MemberIdentity, NodeId};
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tracing::{debug, info};
@@ -17,12 +16,14 @@ use tracing::{debug, info};
 use super::admission::voucher;
 use super::diagnosis::PeerError;
 use super::hello::{Extension, Hello, Versions};
+use super::isolation::Isolation;
 use super::link::{Control, Link};
 use super::options::{Limits, TransportOptions};
 use super::peer::{Peer, Slots};
 use super::refusal::{CODE_DUPLICATE, Failure, Reason, Refusal, RefusalLog, RemoteName};
 use super::roster::Roster;
 use super::tls::Credentials;
+use super::unproved::Unproved;
 use super::{Arrival, Receiver};
 use crate::identity::{self, Identity};
 use crate::metrics::{DropLabel, PeerMetrics};
@@ -39,6 +40,9 @@ pub(super) struct Network {
     pub(super) names: DnsCache,
     /// Limits unauthenticated connections.
     pub(super) handshakes: Arc<Semaphore>,
+    /// The same connections, by address.
+    pub(super) unproved: Unproved,
+    pub(super) isolation: Arc<Isolation>,
     /// Endpoints for outgoing IPv4 and IPv6 connections, where the host has the family.
     pub(super) dialing: [Option<Endpoint>; 2],
     pub(super) me: MemberIdentity,
@@ -54,7 +58,6 @@ pub(super) struct Network {
     initial_token: String,
     roster: Mutex<Roster>,
     challenges: AtomicU64,
-    runtime: Handle,
     /// `None` after shutdown.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
@@ -69,7 +72,7 @@ pub(super) struct Cluster {
 }
 
 impl Network {
-    /// Starts dialing the initial members. Must be called inside a tokio runtime.
+    /// Starts dialing the initial members.
     pub(super) fn start(
         options: TransportOptions,
         credentials: Credentials,
@@ -77,6 +80,7 @@ impl Network {
         identity: Arc<Identity>,
         receiver: Arc<dyn Receiver>,
         metrics: Arc<PeerMetrics>,
+        isolation: Arc<Isolation>,
     ) -> Arc<Self> {
         let (me, token) = (options.me.clone(), options.token.clone());
         let peers_max = membership::Roster::PEERS_MAX;
@@ -86,6 +90,8 @@ impl Network {
         };
         let network = Arc::new(Self {
             handshakes: Arc::new(Semaphore::new(options.limits.handshakes)),
+            unproved: Unproved::default(),
+            isolation,
             limits: options.limits,
             identity,
             receiver,
@@ -104,18 +110,17 @@ impl Network {
             initial_token: options.token,
             roster: Mutex::new(roster),
             challenges: AtomicU64::new(0),
-            runtime: Handle::current(),
             tasks: Mutex::new(Some(JoinSet::new())),
         });
         network.sync_peers(&mut network.roster());
         network
     }
 
-    /// Runs `task` until it finishes or the transport shuts down.
+    /// Runs `task` on the peer thread until it finishes or the transport shuts down.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(tasks) = &mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner) {
             while tasks.try_join_next().is_some() {}
-            tasks.spawn_on(task, &self.runtime);
+            tasks.spawn_on(task, &self.isolation.peer_thread);
         }
     }
 
@@ -213,8 +218,7 @@ impl Network {
             return Err(Failure::Lost("the membership changed".to_owned()));
         }
         self.check_cluster(&roster, hello.cluster)?;
-        // Before bootstrap, any connection with the right name may turn out to be the member's.
-        let may_be_member = self.cluster.get().is_none() || link.node().is_some();
+        let may_be_member = self.may_be_member(&link);
         let mut slots = peer.slots();
         let slot = if may_be_member {
             &mut slots.member
@@ -250,6 +254,11 @@ impl Network {
             debug!(peer = %peer.name, %disk, %address, dialed, "unknown peer connected");
         }
         Ok(link)
+    }
+
+    /// Before bootstrap, any connection with the right name may turn out to be the member's.
+    pub(super) fn may_be_member(&self, link: &Link) -> bool {
+        self.cluster.get().is_none() || link.node().is_some()
     }
 
     /// Reports the hello of a member's connection to the driver.

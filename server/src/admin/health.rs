@@ -52,6 +52,15 @@ pub fn is_probe(path: &str) -> bool {
     probes.iter().any(|probe| path.starts_with(probe))
 }
 
+/// Whether a request target, with its query, is that of a liveness probe.
+pub(crate) fn is_liveness(target: &str) -> bool {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    match path.strip_prefix("/livez") {
+        Some(which) => which.is_empty() || which.starts_with('/'),
+        None => path == "/health" && is_serializable(query),
+    }
+}
+
 /// `GET /health` without parameters.
 pub async fn health(app: &App, method: &Method) -> Reply {
     counted_health(app, method, "").await

@@ -4,10 +4,23 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use http::header::HeaderValue;
+use http::request::Parts;
 use quorate_runtime::CONTENT_TYPE;
 
-use crate::http::reply::{self, Reply};
+use crate::http::budget::Account;
+use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
+
+/// The memory that is set aside for a response before it is encoded.
+const RESPONSE_BYTES: usize = 256 << 10;
+
+/// Like [`serve`], if the client has memory for the response.
+pub(crate) async fn serve_charged(app: &App, head: &Parts) -> Reply {
+    match Account::of(head).map(|account| account.hold(RESPONSE_BYTES)) {
+        Some(Err(exhausted)) => Failure::busy(exhausted.to_string()).reply(),
+        Some(Ok(())) | None => serve(app).await,
+    }
+}
 
 /// Responds to any method with the metrics in Prometheus text format 0.0.4.
 pub async fn serve(app: &App) -> Reply {
@@ -18,7 +31,10 @@ pub async fn serve(app: &App) -> Reply {
     // Process and certificate metrics come from files.
     let text = tokio::task::spawn_blocking(move || {
         process.look();
-        node.metrics().encode()
+        let mut text = node.metrics().encode();
+        // The client is charged for the length until it has read the response.
+        text.shrink_to_fit();
+        text
     });
     let Ok(text) = text.await else {
         return reply::empty(StatusCode::INTERNAL_SERVER_ERROR);

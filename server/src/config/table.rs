@@ -147,7 +147,8 @@ const MEMBER: &[Flag] = &[
          of the cgroup limit or of the RAM, between 64 MiB and 4 GiB."),
     flag(Own, "worker-threads", "COUNT", "0",
         "Number of threads serving clients; 0 means one per core, or 1 on a member with two \
-         cores. With 1, that thread also runs Raft, which saves thread switches."),
+         cores. Raft and probes have their own threads. With 1, Raft shares one with the traffic \
+         between members, which saves thread switches."),
     ignored("wal-dir", "DIR"),
     ignored("snapshot-count", "COUNT"),
     ignored("initial-election-tick-advance", ""),

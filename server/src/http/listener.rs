@@ -162,6 +162,12 @@ impl Listeners {
         Ok(endpoints)
     }
 
+    /// The sockets that accept HTTP without TLS.
+    pub(crate) fn plain_acceptors(&mut self) -> impl Iterator<Item = &mut Acceptor> {
+        let plain = self.0.iter_mut().filter(|bound| bound.http);
+        plain.map(|bound| &mut bound.listener)
+    }
+
     /// The bound TCP addresses.
     ///
     /// # Errors

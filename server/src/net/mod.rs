@@ -2,4 +2,5 @@
 
 pub mod dns;
 pub(crate) mod socket;
+pub(crate) mod standby;
 pub(crate) mod tcp;

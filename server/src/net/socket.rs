@@ -15,6 +15,8 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tracing::debug;
 
+use super::standby::{self, Primary, Standby};
+
 /// The kernel would otherwise queue megabytes of a large response, and the small responses of the
 /// same HTTP/2 connection would wait behind them. This does not limit the data in flight.
 #[cfg(target_os = "linux")]
@@ -24,6 +26,8 @@ const UNSENT_BYTES_MAX: u32 = 128 << 10;
 #[derive(Debug)]
 pub(crate) enum Acceptor {
     Tcp(TcpListener),
+    /// Also takes the connections that another thread has accepted.
+    WithStandby(Primary),
     Unix(UnixListener, PathBuf),
 }
 
@@ -40,27 +44,37 @@ impl Acceptor {
         Ok(Self::Unix(UnixListener::bind(path)?, path.to_owned()))
     }
 
+    /// Lets another thread accept too, if this is a TCP listener.
+    pub(crate) fn add_standby(&mut self) -> io::Result<Option<Standby>> {
+        let Self::Tcp(listener) = self else {
+            return Ok(None);
+        };
+        let (primary, standby) = standby::pair(listener)?;
+        *self = Self::WithStandby(primary);
+        Ok(Some(standby))
+    }
+
     pub(crate) async fn accept(&self) -> io::Result<Stream> {
-        match self {
-            Self::Tcp(listener) => {
-                let (stream, _) = listener.accept().await?;
-                // Nagle's algorithm would delay the events of a watch.
-                if let Err(error) = stream.set_nodelay(true) {
-                    debug!(%error, "cannot set TCP_NODELAY");
-                }
-                #[cfg(target_os = "linux")]
-                if let Err(error) =
-                    socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)
-                {
-                    debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
-                }
-                Ok(stream.into())
+        let stream = match self {
+            Self::Tcp(listener) => listener.accept().await?.0,
+            Self::WithStandby(primary) => primary.accept().await?,
+            Self::Unix(listener, _) => {
+                return Ok(Stream {
+                    socket: Socket::Unix(listener.accept().await?.0),
+                    observer: None,
+                });
             }
-            Self::Unix(listener, _) => Ok(Stream {
-                socket: Socket::Unix(listener.accept().await?.0),
-                observer: None,
-            }),
+        };
+        // Nagle's algorithm would delay the events of a watch.
+        if let Err(error) = stream.set_nodelay(true) {
+            debug!(%error, "cannot set TCP_NODELAY");
         }
+        #[cfg(target_os = "linux")]
+        if let Err(error) = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)
+        {
+            debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
+        }
+        Ok(stream.into())
     }
 }
 

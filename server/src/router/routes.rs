@@ -127,7 +127,7 @@ impl App {
             b"/new" => token::serve(self, head, progress).await,
             b"/version" => version::serve_for(&head.method, version::is_v3_active(&self.node)),
             b"/health" => self.probe(head).await,
-            b"/metrics" => metrics::serve(self).await,
+            b"/metrics" => metrics::serve_charged(self, head).await,
             b"/admin/status" => status::serve(self, head, enabled.v2).await,
             b"/admin/backup" => backup::download(self, head)
                 .await

@@ -37,9 +37,12 @@ use refusal::Refusal;
 /// The time allowed from a client's first byte to the end of its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Places in the scheduler's queue for handshakes that are about to sign. A signature takes
-/// milliseconds, so a burst of clients would otherwise delay Raft heartbeats by seconds.
-static SIGNING_TURNS: Semaphore = Semaphore::const_new(16);
+thread_local! {
+    /// Places in the scheduler's queue for handshakes that are about to sign. A signature takes
+    /// milliseconds, so a burst of new clients would otherwise delay the others by seconds. Each
+    /// thread has its own, so that stalled client threads cannot hold up the probe thread.
+    static SIGNING_TURNS: Arc<Semaphore> = Arc::new(Semaphore::new(16));
+}
 
 /// How long to keep a refused connection open, so that the client can read the alert.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -168,7 +171,7 @@ impl Tls {
         // SNI never carries an IP address, so without it the client expects the local address.
         let asked = begun.client_hello().server_name().map(str::to_owned);
         let asked = asked.unwrap_or_else(|| here.to_string());
-        let turn = SIGNING_TURNS.acquire().await;
+        let turn = SIGNING_TURNS.with(Arc::clone).acquire_owned().await;
         yield_now().await;
         // The signature is made before the next suspension. Slow clients hold no turn.
         drop(turn);

@@ -1,4 +1,4 @@
-//! Runs large requests on separate threads, where they cannot delay heartbeats or other clients.
+//! Runs large requests on separate threads, where they cannot delay other clients.
 //!
 //! Decoding, validating, authorizing, logging and freeing a request all take time in proportion to
 //! its size, so its whole handler runs there.

@@ -15,6 +15,7 @@ mod drop_in;
 mod event_streams;
 mod gateway;
 mod http3;
+mod isolation;
 mod lagging_followers;
 mod lease_outages;
 mod leases;

@@ -443,6 +443,73 @@ async fn a_crowd_of_the_unproved_is_bounded() {
     hello.expect("below the limit, a retry validates the address");
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crowd_from_one_address_gives_way_to_another() {
+    let mut a = Member::new("a");
+    a.expects(&Member::new("b").me());
+    a.limits().handshakes = 4;
+    a.limits().hello_timeout = 2 * TIMEOUT;
+    a.start();
+    let (crowd, mut held) = (RawClient::new(&a), Vec::new());
+    for _ in 0..4 {
+        held.push(crowd.connect(&a).await.expect("the connection is accepted"));
+    }
+    let mut newcomer = RawClient::new(&a);
+    newcomer.endpoint = Endpoint::client(([127, 0, 0, 2], 0).into()).expect("a port");
+    newcomer.greet(&a).await.1.expect("the newcomer is greeted");
+    let oldest = timeout(TIMEOUT, held[0].closed()).await;
+    oldest.expect("the oldest connection is closed");
+    assert!(held[1..].iter().all(|it| it.close_reason().is_none()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_exchange_messages_while_the_handshake_thread_is_blocked() {
+    let (mut members, record) = initialized(["a", "c"]);
+    let [a, c] = &mut members;
+    // Simultaneous dials end with the connection from the lower disk ID, unless that one is late.
+    until(|| {
+        let dialed = [&*a, &*c].map(|member| {
+            let network = &member.transport().network;
+            let link = network.all_peers().first()?.member()?;
+            let is_calm = network.handshakes.available_permits() == network.limits.handshakes;
+            is_calm.then_some(link.dialed)
+        });
+        matches!(dialed, [Some(first), Some(second)] if first != second)
+    })
+    .await;
+    check_connected(a, c, &record).await;
+
+    let mut releases = Vec::new();
+    for member in [&*a, &*c] {
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let (blocked, is_blocked) = tokio::sync::oneshot::channel();
+        let thread = member.transport().handshake_thread.handle();
+        thread.spawn(async move {
+            // The promotion of a connection may be queued behind this task.
+            tokio::task::yield_now().await;
+            blocked.send(()).expect("the test waits");
+            let _ = released.recv();
+        });
+        is_blocked.await.expect("the thread runs");
+        releases.push(release);
+    }
+    let (stranger, address) = (RawClient::new(a), a.address());
+    let config = ClientConfig::new(stranger.client.clone());
+    let connecting = stranger.endpoint.connect_with(config, address, "quorate");
+    let mut connecting = connecting.expect("it may be tried");
+    let noise = UdpSocket::bind("127.0.0.1:0").expect("a port");
+    for _ in 0..20 {
+        (0..20).for_each(|_| drop(noise.send_to(&[0x40; 1200], address)));
+        check_connected(a, c, &record).await;
+    }
+    let early = timeout(Duration::from_millis(100), &mut connecting).await;
+    assert!(early.is_err(), "the handshake ran on another thread");
+    drop(releases);
+    let connected = timeout(TIMEOUT, connecting).await.expect("it ends");
+    connected.expect("the handshake completes");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
     let ([mut a, c], record) = victim().await;

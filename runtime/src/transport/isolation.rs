@@ -1,0 +1,252 @@
+//! Keeps the work that unknown parties cause on the peer port away from the peer thread.
+//!
+//! One UDP socket serves everybody, so the peer thread reads it and routes each datagram to its
+//! connection. All further work on a connection runs on the handshake thread until
+//! [`Isolation::promote`] moves it.
+//!
+//! quinn signs a new handshake while it holds the lock that routing needs. The peer thread must not
+//! block on that lock, so routing pauses during [`Isolation::accept`], for one signature at a time.
+//! Timers, Raft and outgoing messages continue meanwhile.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io::{self, IoSliceMut};
+use std::net::{SocketAddr, UdpSocket};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Instant;
+
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{
+    AsyncTimer, AsyncUdpSocket, Connecting, ConnectionError, Incoming, Runtime, TokioRuntime,
+    UdpPoller,
+};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, oneshot};
+use tokio::task::yield_now;
+use tokio::time::sleep_until;
+
+/// The datagrams from unknown addresses that are routed for each turn of the handshake thread.
+/// Further ones are dropped, because quinn's queue for a connection has no limit.
+const DATAGRAMS_PER_TURN: usize = 128;
+
+type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+thread_local! {
+    /// Set while quinn accepts a connection on this thread. Signals that connection's promotion.
+    static ACCEPTING: Cell<Option<oneshot::Receiver<()>>> = const { Cell::new(None) };
+}
+
+/// The two threads of a transport, and what they share.
+#[derive(Debug)]
+pub(super) struct Isolation {
+    pub(super) peer_thread: Handle,
+    pub(super) handshake_thread: Handle,
+    /// Held by each poll of a listening endpoint, and by each accept.
+    routing: Mutex<()>,
+    /// The endpoints that found `routing` locked.
+    paused: Mutex<Vec<Waker>>,
+    /// The earliest time of the next accept.
+    next_accept: tokio::sync::Mutex<Instant>,
+    filter: Mutex<Filter>,
+    credit_used: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Filter {
+    /// The number of promoted connections from each address.
+    known: BTreeMap<SocketAddr, usize>,
+    /// The datagrams from other addresses in this turn.
+    routed: usize,
+}
+
+/// The means to promote one connection.
+pub(super) struct Promotion(oneshot::Sender<()>, SocketAddr);
+
+/// Exempts a promoted connection's datagrams from the limit, until it is dropped.
+pub(super) struct Promoted(Arc<Isolation>, SocketAddr);
+
+impl Isolation {
+    pub(super) fn start(peer_thread: Handle, handshake_thread: Handle) -> Arc<Self> {
+        let isolation = Arc::new(Self {
+            peer_thread,
+            handshake_thread,
+            routing: Mutex::default(),
+            paused: Mutex::default(),
+            next_accept: tokio::sync::Mutex::new(Instant::now()),
+            filter: Mutex::default(),
+            credit_used: Notify::new(),
+        });
+        let renewal = Arc::clone(&isolation).renew_credit();
+        isolation.handshake_thread.spawn(renewal);
+        isolation
+    }
+
+    /// The runtime for listening endpoints.
+    pub(super) fn runtime(self: &Arc<Self>) -> Arc<dyn Runtime> {
+        Arc::new(ListenerRuntime(Arc::clone(self)))
+    }
+
+    /// Responds to a client's first packet. Must be called on the handshake thread.
+    pub(super) async fn accept(
+        &self,
+        incoming: Incoming,
+    ) -> Result<(Connecting, Promotion), ConnectionError> {
+        let mut next_accept = self.next_accept.lock().await;
+        if *next_accept > Instant::now() {
+            sleep_until((*next_accept).into()).await;
+        }
+        let (promote, promoted) = oneshot::channel();
+        let promotion = Promotion(promote, incoming.remote_address());
+        let (routing, began) = (lock(&self.routing), Instant::now());
+        ACCEPTING.set(Some(promoted));
+        let connecting = incoming.accept();
+        ACCEPTING.set(None);
+        drop(routing);
+        lock(&self.paused).drain(..).for_each(Waker::wake);
+        // Routing then gets at least as much time as it has lost.
+        *next_accept = Instant::now() + began.elapsed();
+        Ok((connecting?, promotion))
+    }
+
+    /// Moves an authenticated member's connection to the peer thread.
+    pub(super) fn promote(self: &Arc<Self>, Promotion(signal, address): Promotion) -> Promoted {
+        *lock(&self.filter).known.entry(address).or_default() += 1;
+        let _ = signal.send(());
+        Promoted(Arc::clone(self), address)
+    }
+
+    async fn renew_credit(self: Arc<Self>) {
+        loop {
+            self.credit_used.notified().await;
+            // The connections that have received those datagrams run first.
+            yield_now().await;
+            lock(&self.filter).routed = 0;
+        }
+    }
+
+    /// Empties the datagrams that exceed the limit for unknown addresses.
+    fn filter(&self, received: &mut [RecvMeta]) {
+        let mut filter = lock(&self.filter);
+        for meta in received {
+            if filter.known.contains_key(&meta.addr) {
+                continue;
+            }
+            if filter.routed >= DATAGRAMS_PER_TURN {
+                meta.len = 0;
+            }
+            // The kernel may have combined several datagrams.
+            filter.routed += meta.len.div_ceil(meta.stride.max(1));
+            self.credit_used.notify_one();
+        }
+    }
+
+    fn poll_endpoint(&self, endpoint: &mut Task, context: &mut Context<'_>) -> Poll<()> {
+        // Holding this excludes the wake-up, which therefore cannot be missed.
+        let mut paused = lock(&self.paused);
+        let _routing = match self.routing.try_lock() {
+            Ok(guard) => guard,
+            Err(TryLockError::Poisoned(error)) => error.into_inner(),
+            Err(TryLockError::WouldBlock) => {
+                paused.push(context.waker().clone());
+                return Poll::Pending;
+            }
+        };
+        drop(paused);
+        endpoint.as_mut().poll(context)
+    }
+}
+
+impl Drop for Promoted {
+    fn drop(&mut self) {
+        lock(&self.0.filter).known.retain(|address, count| {
+            *count -= usize::from(*address == self.1);
+            *count > 0
+        });
+    }
+}
+
+/// Places quinn's tasks on the two threads.
+#[derive(Debug)]
+struct ListenerRuntime(Arc<Isolation>);
+
+impl Runtime for ListenerRuntime {
+    /// A timer must keep working after its connection's promotion.
+    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        let _entered = self.0.peer_thread.enter();
+        TokioRuntime.new_timer(at)
+    }
+
+    /// quinn spawns one task for the endpoint, and one for each connection that it accepts.
+    fn spawn(&self, mut task: Task) {
+        let isolation = Arc::clone(&self.0);
+        let Some(promoted) = ACCEPTING.take() else {
+            let endpoint = poll_fn(move |context| isolation.poll_endpoint(&mut task, context));
+            self.0.peer_thread.spawn(endpoint);
+            return;
+        };
+        self.0.handshake_thread.spawn(async move {
+            tokio::select! {
+                () = &mut task => {}
+                Ok(()) = promoted => drop(isolation.peer_thread.spawn(task)),
+            }
+        });
+    }
+
+    fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        let _entered = self.0.peer_thread.enter();
+        Ok(Arc::new(FilteredSocket {
+            socket: TokioRuntime.wrap_udp_socket(socket)?,
+            isolation: Arc::clone(&self.0),
+        }))
+    }
+}
+
+#[derive(Debug)]
+struct FilteredSocket {
+    socket: Arc<dyn AsyncUdpSocket>,
+    isolation: Arc<Isolation>,
+}
+
+impl AsyncUdpSocket for FilteredSocket {
+    fn poll_recv(
+        &self,
+        context: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let count = ready!(self.socket.poll_recv(context, buffers, meta))?;
+        self.isolation.filter(&mut meta[..count]);
+        Poll::Ready(Ok(count))
+    }
+
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Arc::clone(&self.socket).create_io_poller()
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        self.socket.try_send(transmit)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.socket.max_transmit_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.socket.max_receive_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.socket.may_fragment()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,261 @@
+//! Raft and probes keep running whatever clients do, and the metrics port cannot be exhausted.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, RwLock};
+use std::thread;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, TIMEOUT, free_port};
+use crate::support::harness::TestServer;
+
+const LIVENESS: [&str; 2] = ["/livez", "/health?exclude=NOSPACE&serializable=true"];
+
+/// The size of a member's pool for blocking work.
+const BLOCKING_THREADS: usize = 2;
+
+/// A member in this process, with a runtime for its clients that the test can block.
+struct Member {
+    server: TestServer,
+    clients: Runtime,
+}
+
+impl Member {
+    fn start(position: usize, peers: &[SocketAddr], workers: usize) -> Self {
+        let urls = peers.iter().enumerate();
+        let urls: Vec<_> = urls.map(|(n, at)| format!("m{n}=http://{at}")).collect();
+        let flags = [
+            format!("--name=m{position}"),
+            format!("--initial-cluster={}", urls.join(",")),
+            format!("--listen-peer-urls=http://{}", peers[position]),
+            format!("--initial-advertise-peer-urls=http://{}", peers[position]),
+            format!("--worker-threads={workers}"),
+            "--listen-metrics-urls=http://127.0.0.1:0".to_owned(),
+            "--heartbeat-interval=100".to_owned(),
+            "--election-timeout=1500".to_owned(),
+        ];
+        let clients = Builder::new_multi_thread()
+            .worker_threads(workers)
+            .max_blocking_threads(BLOCKING_THREADS)
+            .enable_all()
+            .build()
+            .expect("threads");
+        let server = clients.block_on(TestServer::start(&flags.each_ref().map(String::as_str)));
+        Self { server, clients }
+    }
+
+    /// This member's term, and whether it leads.
+    async fn role(&self) -> (u64, bool) {
+        let vars = self.server.ask("GET", "/debug/vars", "").await.body;
+        let vars: serde_json::Value = serde_json::from_str(&vars).expect("JSON");
+        let metrics = self.server.ask("GET", "/metrics", "").await.body;
+        let term = vars["quorate"]["raft"]["term"].as_u64().expect("a term");
+        (term, metrics.contains("\netcd_server_is_leader 1\n"))
+    }
+
+    /// Occupies every client thread until `gate` can be read.
+    async fn block(&self, workers: usize, gate: &Arc<RwLock<()>>) {
+        let (blocked, mut count) = mpsc::unbounded_channel();
+        for thread in 0..workers + BLOCKING_THREADS {
+            let (blocked, gate) = (blocked.clone(), Arc::clone(gate));
+            let block = move || {
+                blocked.send(()).expect("the test waits");
+                drop(gate.read());
+            };
+            if thread < workers {
+                self.clients.spawn(async move { block() });
+            } else {
+                self.clients.spawn_blocking(block);
+            }
+            timeout(TIMEOUT, count.recv()).await.expect("a free thread");
+        }
+    }
+}
+
+async fn status(address: SocketAddr, target: &str) -> u16 {
+    let mut client = Client::connect(address).await;
+    client.ask("GET", target, "").await.status
+}
+
+/// Runs outside any runtime, where the members' runtimes may be dropped.
+fn block_the_leader(workers: usize) {
+    let test = Builder::new_current_thread().enable_all().build();
+    let test = test.expect("a runtime");
+    let peers = [(); 3].map(|()| free_port());
+    let starting =
+        [0, 1, 2].map(|position| thread::spawn(move || Member::start(position, &peers, workers)));
+    let members = starting.map(|it| it.join().expect("the member starts"));
+    let roles = || join_all(members.iter().map(Member::role));
+    let (before, leader) = test.block_on(async {
+        let end = Instant::now() + TIMEOUT;
+        loop {
+            let roles = roles().await;
+            if let Some(leader) = roles.iter().position(|it| it.1)
+                && roles.iter().all(|it| it.0 == roles[leader].0)
+            {
+                return (roles, leader);
+            }
+            assert!(Instant::now() < end, "no leader");
+            sleep(Duration::from_millis(20)).await;
+        }
+    });
+    let (leader, follower) = (&members[leader], &members[(leader + 1) % 3]);
+    let metrics = leader.server.metrics.expect("an address");
+
+    let gate = Arc::new(RwLock::new(()));
+    let closed = gate.write().expect("an unused lock");
+    let (mut waiting, mut probed) = test.block_on(async {
+        leader.block(workers, &gate).await;
+        let end = Instant::now() + Duration::from_secs(5);
+        let mut waiting = leader.server.client().await;
+        waiting.send_request("GET", "/version", &[], "").await;
+        let mut probed = leader.server.client().await;
+        assert_eq!(probed.ask("GET", "/livez", "").await.body, "ok");
+        while Instant::now() < end {
+            for probe in LIVENESS {
+                assert_eq!(status(metrics, probe).await, 200, "{probe}");
+                let mut client = leader.server.client().await;
+                let close = [("Connection", "close")];
+                let response = client.ask_with("GET", probe, &close, "").await;
+                assert_eq!(response.status, 200, "{probe} on the client port");
+                assert!(client.is_closed().await);
+            }
+            assert_eq!(status(metrics, "/metrics").await, 200);
+            let written = follower.server.ask("PUT", "/v2/keys/k", "value=v").await;
+            assert!(written.status < 300, "{written:?}");
+        }
+        assert!(waiting.is_quiet().await, "a client thread was running");
+        (waiting, probed)
+    });
+    drop(closed);
+
+    test.block_on(async {
+        assert_eq!(waiting.answer(true).await.status, 200);
+        assert_eq!(probed.ask("GET", "/v2/keys/k", "").await.status, 200);
+        assert_eq!(roles().await, before, "there was an election");
+    });
+    for Member { server, clients } in members {
+        test.block_on(server.stop());
+        drop(clients);
+    }
+}
+
+#[test]
+fn a_leader_with_one_blocked_client_thread_stays_leader_and_live() {
+    block_the_leader(1);
+}
+
+#[test]
+fn a_leader_with_three_blocked_client_threads_stays_leader_and_live() {
+    block_the_leader(3);
+}
+
+/// Starts one member as a process, and returns its metrics address.
+async fn with_metrics_port() -> (Cluster, SocketAddr) {
+    let address = free_port();
+    let flag = format!("--listen-metrics-urls=http://{address}");
+    (Cluster::start(1, &[&flag]).await, address)
+}
+
+#[tokio::test]
+async fn idle_connections_to_the_metrics_port_give_way_to_a_probe() {
+    let (_member, address) = with_metrics_port().await;
+    let mut idle = Vec::new();
+    for number in 0..150 {
+        let mut client = Client::connect(address).await;
+        match number % 3 {
+            0 => {}
+            1 => {
+                client
+                    .send(b"GET /livez HTTP/1.1\r\nHost: unfinished")
+                    .await
+            }
+            _ => assert_eq!(client.ask("GET", "/livez", "").await.status, 200),
+        }
+        idle.push(client);
+    }
+    for probe in LIVENESS {
+        assert_eq!(status(address, probe).await, 200, "{probe}");
+    }
+    assert!(idle[0].is_closed().await, "the oldest is still open");
+    assert_eq!(idle[149].ask("GET", "/livez", "").await.status, 200);
+}
+
+/// Sends HTTP/2 requests for `/metrics` with no window for their responses, whatever the server's
+/// settings say. Returns how many are answered with 200, each of which the server must hold.
+async fn unread_scrapes(stream: &mut TcpStream, requests: u32) -> u32 {
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const END_STREAM_AND_HEADERS: u8 = 5;
+    const STATUS_200: u8 = 0x88;
+
+    let mut out = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    let mut frame = |kind: u8, flags: u8, id: u32, payload: &[u8]| {
+        out.extend([
+            0,
+            0,
+            u8::try_from(payload.len()).expect("short"),
+            kind,
+            flags,
+        ]);
+        out.extend(id.to_be_bytes());
+        out.extend(payload);
+    };
+    // SETTINGS_INITIAL_WINDOW_SIZE is 0.
+    frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
+    for number in 0..requests {
+        let get = b"\x82\x86\x04\x08/metrics\x01\x01a";
+        frame(HEADERS, END_STREAM_AND_HEADERS, 2 * number + 1, get);
+    }
+    stream.write_all(&out).await.expect("the server reads");
+
+    let (mut answered, mut held) = (std::collections::BTreeSet::new(), 0);
+    let mut header = [0; 9];
+    while answered.len() < requests as usize && stream.read_exact(&mut header).await.is_ok() {
+        let [a, b, c, kind, _, id @ ..] = header;
+        let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
+        stream
+            .read_exact(&mut payload)
+            .await
+            .expect("a whole frame");
+        if matches!(kind, HEADERS | RESET) && answered.insert(id) {
+            held += u32::from(kind == HEADERS && payload[0] == STATUS_200);
+        }
+    }
+    held
+}
+
+#[tokio::test]
+async fn unread_metrics_are_bounded_on_the_metrics_port() {
+    let (_member, address) = with_metrics_port().await;
+    let mut stream = TcpStream::connect(address).await.expect("a connection");
+    let held = timeout(TIMEOUT, unread_scrapes(&mut stream, 1000)).await;
+    assert_eq!(held.expect("a response to each request"), 4);
+    for target in ["/livez", "/metrics"] {
+        assert_eq!(status(address, target).await, 200, "{target}");
+    }
+}
+
+#[tokio::test]
+async fn unread_metrics_on_a_client_port_fit_the_budget() {
+    const BUDGET: usize = 16 << 20;
+
+    let member = Cluster::start(1, &[&format!("--client-memory-bytes={BUDGET}")]).await;
+    let length = member.ask(0, "GET", "/metrics", "").await.body.len();
+    let stream = TcpStream::connect(member.addresses()[0]).await;
+    let mut stream = stream.expect("a connection");
+    let held = timeout(TIMEOUT, unread_scrapes(&mut stream, 1000)).await;
+    let held = held.expect("a response to each request") as usize;
+    assert!(
+        held > 0 && held * length < BUDGET,
+        "{held} of {length} bytes"
+    );
+}
