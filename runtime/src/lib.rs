@@ -69,6 +69,7 @@ pub use config::{ExtendedOptions, Options};
 pub use error::{Damage, Fatal, StartError};
 pub use lifecycle::{Running, start, start_with};
 pub use mailbox::LazyRead;
+pub use mailbox::unread::UnreadMeter;
 pub use mailbox::v3::V3Header;
 pub use mailbox::watcher::{Notice, WatchEnd, WatchItem, Watcher};
 pub use metrics::{CONTENT_TYPE, Metrics, encode as encode_metrics};
@@ -89,6 +90,9 @@ pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
 #[doc(hidden)]
 pub use transport::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};
 pub use util::dns_cache::DnsCache;
+pub use util::fair_semaphore::Owner;
+#[doc(hidden)]
+pub use util::fair_semaphore::{FairPermit, FairSemaphore};
 pub use util::log_throttle::LogThrottle;
 #[doc(hidden)]
 pub use util::runtime_thread::RuntimeThread;

@@ -24,6 +24,7 @@ use crate::mailbox::inbox::Inbox;
 use crate::mailbox::recovered_auth::RecoveredAuth;
 use crate::mailbox::space::SpaceState;
 use crate::mailbox::times::SharedTimes;
+use crate::mailbox::unread::Backlogs;
 use crate::mailbox::v3::V3Shared;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::Metrics;
@@ -222,6 +223,7 @@ fn live(
         space: SpaceState::new(extended.quota_bytes),
         v3: V3Shared::new(data_dir.history()),
         times: SharedTimes::new(times::load(&data_dir)),
+        backlogs: Backlogs::default(),
         leader: watch::Sender::new(None),
         impairment: watch::Sender::new(None),
         corruption: watch::Sender::default(),

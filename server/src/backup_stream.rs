@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::store::Snapshot;
-use quorate_runtime::Node;
+use quorate_runtime::{Node, Owner};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -119,6 +119,10 @@ impl<I: Iterator<Item = Vec<u8>> + Send + 'static> ChunkSource for Source<I> {
             self.unsent = self.chunks.next()?.into();
         }
         Some(self.unsent.split_to(self.unsent.len().min(CHUNK_BYTES)))
+    }
+
+    fn owner(&self) -> Owner {
+        Owner::Root
     }
 
     fn snapshot_bytes(&self) -> u64 {

@@ -22,7 +22,9 @@ impl Driver {
                 admitted,
             },
             V3Mail::Cache(view) => Input::CacheView(view),
-            V3Mail::OpenStream(stream, updates) => return self.streams.open_v3(stream, updates),
+            V3Mail::OpenStream(stream, updates, backlog) => {
+                return self.streams.open_v3(stream, updates, backlog);
+            }
             V3Mail::CloseStream(stream) => {
                 self.streams.close_v3(stream);
                 Input::CloseStream { stream }

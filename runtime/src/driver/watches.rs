@@ -4,21 +4,30 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use quorate_core::session::{Outbox, Pacer, StreamLimits};
-use quorate_core::store::v3::Notification;
+use quorate_core::store::v3::{Notification, WatchUpdate};
 use quorate_core::store::{Event, Header};
 use quorate_core::{Instant, V2Index, WatchId};
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{self, error::TrySendError};
 
-use crate::mailbox::watcher::{CREDIT_BYTES, Notice, WatchEnd, WatchItem, Watcher};
+use crate::mailbox::unread::{Backlog, Deliveries};
+use crate::mailbox::v3::Update;
+use crate::mailbox::watcher::{CREDIT_BYTES, Notice, QueuedItem, WatchEnd, WatchItem, Watcher};
 use crate::mailbox::{Shared, Started};
+
+/// A v2 watch's fixed charge covers a queue of about this size.
+const V2_UNRECORDED_BYTES: usize = 8 << 10;
+
+/// A v3 watch's fixed charge covers one batch of this size.
+const V3_UNRECORDED_BYTES: usize = 2 << 10;
 
 /// Open watches and streams by ID. Looked up, never walked.
 pub(crate) struct WatchStreams {
     shared: Arc<Shared>,
+    dispatch: Dispatch,
     open: HashMap<WatchId, Stream>,
     last: WatchId,
     pacer: Pacer<WatchId>,
-    v3: HashMap<u64, (Outbox<Notification>, mpsc::UnboundedSender<Notification>)>,
+    v3: HashMap<u64, (Outbox<Notification>, V3Channel)>,
     v3_pacer: Pacer<u64>,
 }
 
@@ -27,12 +36,25 @@ enum Stream {
     /// Core has not accepted or refused it yet.
     Requested { credit: u32, started: Started },
     /// Core has accepted it. The channel can hold the credit, a progress report and the end.
-    Started(Outbox<WatchItem>, mpsc::Sender<WatchItem>),
+    Started(Outbox<WatchItem>, V2Channel),
+}
+
+type V2Channel = (mpsc::Sender<QueuedItem>, Arc<Backlog>);
+type V3Channel = (mpsc::UnboundedSender<Update>, Arc<Backlog>);
+
+/// Sends items to their readers, and records those that may hold much memory.
+struct Dispatch {
+    shared: Arc<Shared>,
+    deliveries: Deliveries,
 }
 
 impl WatchStreams {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Self {
+            dispatch: Dispatch {
+                shared: Arc::clone(&shared),
+                deliveries: Deliveries::default(),
+            },
             shared,
             open: HashMap::new(),
             last: WatchId::ZERO,
@@ -42,9 +64,14 @@ impl WatchStreams {
         }
     }
 
-    pub(crate) fn open_v3(&mut self, stream: u64, channel: mpsc::UnboundedSender<Notification>) {
+    pub(crate) fn open_v3(
+        &mut self,
+        stream: u64,
+        sender: mpsc::UnboundedSender<Update>,
+        backlog: Arc<Backlog>,
+    ) {
         let outbox = Outbox::new(StreamLimits::default().credit_bytes);
-        self.v3.insert(stream, (outbox, channel));
+        self.v3.insert(stream, (outbox, (sender, backlog)));
     }
 
     pub(crate) fn close_v3(&mut self, stream: u64) {
@@ -54,9 +81,7 @@ impl WatchStreams {
     pub(crate) fn notify_v3(&mut self, now: Instant, notification: Notification) {
         if let Some((outbox, channel)) = self.v3.get_mut(&notification.stream) {
             let due = self.v3_pacer.push_v3(now, outbox, notification);
-            due.into_iter()
-                .flatten()
-                .for_each(|it| _ = channel.send(it));
+            self.dispatch.send_v3(channel, due.into_iter().flatten());
         }
     }
 
@@ -75,10 +100,12 @@ impl WatchStreams {
         };
         let capacity =
             usize::try_from(credit).map_or(usize::MAX, |credit| credit.saturating_add(2));
-        let (channel, receiver) = mpsc::channel(capacity.min(mpsc_max()));
+        let (sender, receiver) = mpsc::channel(capacity.min(mpsc_max()));
+        let backlog = Arc::default();
+        let channel = (sender, Arc::clone(&backlog));
         self.open
             .insert(watch, Stream::Started(Outbox::new(credit), channel));
-        let watcher = Watcher::new(watch, receiver, Arc::clone(&self.shared), credit);
+        let watcher = Watcher::new(watch, receiver, backlog, Arc::clone(&self.shared), credit);
         // If the client is gone, this drops the watcher, which sends `Unwatch` to the driver.
         let _ = started.send(Ok((header, watcher)));
     }
@@ -105,7 +132,8 @@ impl WatchStreams {
                 let _ = started.send(Err(end));
             }
             Some(Stream::Started(mut outbox, channel)) => {
-                send(watch, &channel, outbox.take_with(WatchItem::End(end)));
+                self.dispatch
+                    .send(watch, &channel, outbox.take_with(WatchItem::End(end)));
             }
             None => {}
         }
@@ -115,12 +143,12 @@ impl WatchStreams {
     pub(crate) fn deliver(&mut self, now: Instant) {
         for watch in self.pacer.poll(now).into_iter().flatten() {
             if let Some(Stream::Started(outbox, channel)) = self.open.get_mut(&watch) {
-                send(watch, channel, outbox.take_due());
+                self.dispatch.send(watch, channel, outbox.take_due());
             }
         }
         for stream in self.v3_pacer.poll(now).into_iter().flatten() {
             if let Some((outbox, channel)) = self.v3.get_mut(&stream) {
-                outbox.take_due().for_each(|it| _ = channel.send(it));
+                self.dispatch.send_v3(channel, outbox.take_due());
             }
         }
     }
@@ -135,7 +163,7 @@ impl WatchStreams {
         if let Some(Stream::Started(outbox, channel)) = self.open.get_mut(&watch)
             && let Some(due) = self.pacer.push(watch, outbox, item, credits)
         {
-            send(watch, channel, due);
+            self.dispatch.send(watch, channel, due);
         }
     }
 
@@ -148,10 +176,47 @@ impl WatchStreams {
     }
 }
 
-fn send(watch: WatchId, channel: &mpsc::Sender<WatchItem>, items: impl Iterator<Item = WatchItem>) {
-    for item in items {
-        if let Err(mpsc::error::TrySendError::Full(WatchItem::Event(_))) = channel.try_send(item) {
-            panic!("{watch} got an event beyond its credit");
+impl Dispatch {
+    fn send(
+        &mut self,
+        watch: WatchId,
+        (sender, backlog): &V2Channel,
+        items: impl Iterator<Item = WatchItem>,
+    ) {
+        for item in items {
+            let mut unread = None;
+            if let WatchItem::Event(notice) = &item {
+                let (event, bytes) = (&*notice.event, notice.event.payload_bytes());
+                let queued = sender.max_capacity() - sender.capacity();
+                if bytes.saturating_mul(queued + 1) > V2_UNRECORDED_BYTES {
+                    let backlogs = &self.shared.backlogs;
+                    unread = Some(self.deliveries.add(backlogs, backlog, [event; 2], bytes));
+                }
+            }
+            if let Err(TrySendError::Full((WatchItem::Event(_), _))) =
+                sender.try_send((item, unread))
+            {
+                panic!("{watch} got an event beyond its credit");
+            }
+        }
+    }
+
+    fn send_v3(
+        &mut self,
+        (sender, backlog): &V3Channel,
+        notifications: impl Iterator<Item = Notification>,
+    ) {
+        for notification in notifications {
+            let mut unread = None;
+            // The stream itself accounts for its credit.
+            if let WatchUpdate::Events(batch) = &notification.update
+                && let Some(ends) = batch.overdraft()
+                && batch.credit() as usize > V3_UNRECORDED_BYTES
+            {
+                let (backlogs, bytes) = (&self.shared.backlogs, batch.credit() as usize);
+                unread = Some(self.deliveries.add(backlogs, backlog, ends, bytes));
+            }
+            let _ = sender.send((notification, unread));
         }
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod inbox;
 pub(crate) mod recovered_auth;
 pub(crate) mod space;
 pub(crate) mod times;
+pub(crate) mod unread;
 pub(crate) mod v3;
 pub(crate) mod watcher;
 
@@ -53,6 +54,7 @@ pub(crate) struct Shared {
     pub(crate) space: space::SpaceState,
     pub(crate) v3: v3::V3Shared,
     pub(crate) times: times::SharedTimes,
+    pub(crate) backlogs: unread::Backlogs,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     pub(crate) impairment: watch::Sender<Option<Impairment>>,
     pub(crate) corruption: watch::Sender<Alarm>,

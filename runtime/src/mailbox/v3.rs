@@ -8,14 +8,20 @@ use quorate_core::store::v3::{Call, Notification, Outcome, View, Watch};
 use quorate_core::{Index, RequestError, Term, WatchId};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
+use super::unread::{Backlog, Unread};
 use crate::storage::files::Directory;
 use crate::storage::slice_cache::SliceCache;
+use crate::util::fair_semaphore::FairSemaphore;
 
 /// Concurrent evaluations on blocking threads, without and with history from disk.
 const SCANS_MAX: usize = 8;
 const DISK_SCANS_MAX: usize = 2;
-/// Evaluations that run or wait, each with a snapshot.
-const QUEUED_SCANS_MAX: usize = 4096;
+/// Further ones of either kind, for owners that have none running.
+const SPARE_SCANS: usize = 2;
+/// Concurrent reads of the log for backups, which therefore never wait for a client's read.
+const BACKUP_READS_MAX: usize = 2;
+/// Evaluations that wait, each with a snapshot.
+pub(crate) const QUEUED_SCANS_MAX: usize = 4096;
 /// v3 watches are numbered from here, and v2 watches from 1.
 const FIRST_ID: u64 = 1 << 63;
 
@@ -30,6 +36,9 @@ pub struct V3Header {
 
 pub(crate) type V3Reply = oneshot::Sender<Result<(Term, Outcome), RequestError>>;
 
+/// A notification, and its record if it counts as unread.
+pub(crate) type Update = (Notification, Option<Unread>);
+
 pub(crate) enum V3Mail {
     Call {
         call: Call,
@@ -38,7 +47,7 @@ pub(crate) enum V3Mail {
     },
     Cache(Box<View>),
     /// The channel is bounded by the credit of the stream's watches.
-    OpenStream(u64, mpsc::UnboundedSender<Notification>),
+    OpenStream(u64, mpsc::UnboundedSender<Update>, Arc<Backlog>),
     CloseStream(u64),
     Watch {
         stream: u64,
@@ -66,7 +75,9 @@ pub(crate) struct V3Shared {
     next_id: AtomicU64,
     pub(crate) history: Directory,
     pub(crate) slices: SliceCache,
-    pub(crate) scans: Arc<Semaphore>,
+    pub(crate) scans: FairSemaphore,
+    pub(crate) history_scans: FairSemaphore,
+    /// For backups only.
     pub(crate) disk_scans: Arc<Semaphore>,
     pub(crate) queued_scans: Semaphore,
 }
@@ -79,8 +90,9 @@ impl V3Shared {
             next_id: AtomicU64::new(FIRST_ID),
             history,
             slices: SliceCache::default(),
-            scans: Arc::new(Semaphore::new(SCANS_MAX)),
-            disk_scans: Arc::new(Semaphore::new(DISK_SCANS_MAX)),
+            scans: FairSemaphore::new(SCANS_MAX, SPARE_SCANS),
+            history_scans: FairSemaphore::new(DISK_SCANS_MAX, SPARE_SCANS),
+            disk_scans: Arc::new(Semaphore::new(BACKUP_READS_MAX)),
             queued_scans: Semaphore::new(QUEUED_SCANS_MAX),
         }
     }

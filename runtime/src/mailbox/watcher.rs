@@ -1,9 +1,10 @@
 //! The client's end of a watch: an event stream with credit-based flow control.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use quorate_core::session::Credit;
@@ -11,6 +12,7 @@ use quorate_core::store::{Event, Header};
 use quorate_core::{EndReason, Policy, V2Index, WatchId};
 use tokio::sync::mpsc;
 
+use crate::mailbox::unread::{Backlog, BacklogReader, Unread, UnreadMeter};
 use crate::mailbox::{Mail, Shared};
 
 /// An event uses one credit, plus one for each this many bytes that it carries.
@@ -55,6 +57,9 @@ pub enum WatchItem {
     End(WatchEnd),
 }
 
+/// An item, and its record if it counts as unread.
+pub(crate) type QueuedItem = (WatchItem, Option<Unread>);
+
 /// How a watch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchEnd {
@@ -72,7 +77,8 @@ pub struct WatchEnd {
 #[derive(Debug)]
 pub struct Watcher {
     id: WatchId,
-    events: mpsc::Receiver<WatchItem>,
+    backlog: BacklogReader,
+    events: mpsc::Receiver<QueuedItem>,
     shared: Arc<Shared>,
     credit: Credit,
     /// A progress notification has been requested and has not arrived yet.
@@ -82,13 +88,15 @@ pub struct Watcher {
 impl Watcher {
     pub(crate) fn new(
         id: WatchId,
-        events: mpsc::Receiver<WatchItem>,
+        events: mpsc::Receiver<QueuedItem>,
+        backlog: Arc<Backlog>,
         shared: Arc<Shared>,
         credit: u32,
     ) -> Self {
         assert!(credit > 0, "a watcher that sees nothing");
         Self {
             id,
+            backlog: BacklogReader::new(backlog),
             events,
             shared,
             credit: Credit::new(credit.div_ceil(2)),
@@ -106,18 +114,42 @@ impl Watcher {
 
     /// The next item. `None` after an `End`, or if the member stopped without sending one.
     pub async fn next(&mut self) -> Option<WatchItem> {
-        let item = self.events.recv().await;
-        self.account(item.as_ref());
-        item
+        poll_fn(|context| self.poll_next(context)).await
     }
 
     /// Like [`Watcher::next`], for manual `Stream` and `Body` implementations.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<WatchItem>> {
-        let polled = self.events.poll_recv(context);
-        if let Poll::Ready(item) = &polled {
-            self.account(item.as_ref());
+        self.backlog.current = None;
+        let (item, unread) = ready!(self.events.poll_recv(context)).unzip();
+        self.backlog.current = unread.flatten();
+        self.account(item.as_ref());
+        Poll::Ready(item)
+    }
+
+    /// Has [`Node::report_unread_events`](crate::Node::report_unread_events) tell `meter` how much
+    /// memory the unread events take. The last item counts until the next one is requested.
+    pub fn set_meter(&mut self, meter: UnreadMeter) {
+        self.backlog.set_meter(meter);
+    }
+
+    /// Cancels the watch, but keeps its last item on the meter until `encoded` is dropped.
+    #[must_use]
+    pub fn finish(mut self, encoded: Bytes) -> Bytes {
+        struct Metered<T> {
+            encoded: Bytes,
+            _unread: T,
         }
-        polled
+
+        impl<T> AsRef<[u8]> for Metered<T> {
+            fn as_ref(&self) -> &[u8] {
+                &self.encoded
+            }
+        }
+
+        match self.backlog.detach() {
+            Some(_unread) => Bytes::from_owner(Metered { encoded, _unread }),
+            None => encoded,
+        }
     }
 
     /// Returns credit in batches of half the total, so that a reader that keeps up never stalls and

@@ -13,7 +13,9 @@ use tracing::warn;
 use super::Node;
 use super::v3::V3Error;
 use crate::mailbox::Shared;
+use crate::mailbox::v3::QUEUED_SCANS_MAX;
 use crate::storage::history;
+use crate::util::fair_semaphore::Owner;
 use crate::util::time_map::Located;
 use crate::util::timeline::Dates;
 
@@ -64,18 +66,29 @@ impl Node {
         &self,
         read: impl FnOnce(&History) -> T + Send + 'static,
     ) -> Result<T, V3Error> {
+        self.read_history_for(Owner::Client(None), read).await
+    }
+
+    /// Like [`Node::read_history`], taking turns with the reads of other owners.
+    ///
+    /// # Errors
+    /// As [`Node::v3`] for a read.
+    pub async fn read_history_for<T: Send + 'static>(
+        &self,
+        owner: Owner,
+        read: impl FnOnce(&History) -> T + Send + 'static,
+    ) -> Result<T, V3Error> {
         self.v3_ready().await?;
         self.catch_up().await?;
         let (limits, revision) = (&self.shared.v3, self.v3_header().revision);
-        let _place = limits
-            .queued_scans
-            .try_acquire()
-            .or(Err(RequestError::Busy))?;
+        if limits.history_scans.is_full_for(&owner, QUEUED_SCANS_MAX) {
+            return Err(RequestError::Busy.into());
+        }
         // In a task, so that a caller that is no longer polled cannot keep a slot.
         let (node, mut task) = (self.clone(), tokio::task::JoinSet::new());
         task.spawn(async move {
             let history = node.history_through(revision).await?;
-            let slot = Arc::clone(&node.shared.v3.disk_scans).acquire_owned().await;
+            let slot = node.shared.v3.history_scans.acquire(owner, 1).await;
             let reading = spawn_blocking(move || {
                 let _slot = slot;
                 read(&history)

@@ -14,9 +14,10 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::Node;
-use crate::mailbox::v3::{V3Header, V3Mail};
+use crate::mailbox::v3::{QUEUED_SCANS_MAX, V3Header, V3Mail};
 use crate::mailbox::{Mail, Shared};
 use crate::storage::history;
+use crate::util::fair_semaphore::Owner;
 
 /// How long a request waits for a leader to activate cluster format 3.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,6 +49,20 @@ impl Node {
     /// # Errors
     /// See [`V3Error`]. After `Dropped` or `ResultLost`, a write may have been applied.
     pub async fn v3(&self, call: Call, admitted: Option<Index>) -> Result<V3Response, V3Error> {
+        self.v3_for(|| Owner::Client(None), call, admitted).await
+    }
+
+    /// Like [`Node::v3`]. If the request turns out to be a large read, it takes turns with those of
+    /// other owners.
+    ///
+    /// # Errors
+    /// As [`Node::v3`].
+    pub async fn v3_for(
+        &self,
+        owner: impl FnOnce() -> Owner,
+        call: Call,
+        admitted: Option<Index>,
+    ) -> Result<V3Response, V3Error> {
         if self.v3_header().revision == 0 {
             Box::pin(self.v3_ready()).await?;
         }
@@ -68,7 +83,7 @@ impl Node {
         let reply = match outcome.is_cheap() {
             true => evaluate(&self.shared, outcome, &|| true)?,
             false => {
-                let evaluation = Box::pin(self.evaluate_blocking(outcome, is_write));
+                let evaluation = Box::pin(self.evaluate_blocking(owner(), outcome, is_write));
                 match has_timeout {
                     true => Box::pin(timeout(self.shared.request_timeout, evaluation))
                         .await
@@ -102,24 +117,28 @@ impl Node {
         is_active().then_some(()).ok_or(Error::NotCapable.into())
     }
 
-    async fn evaluate_blocking(&self, outcome: Outcome, is_write: bool) -> Result<Reply, V3Error> {
+    async fn evaluate_blocking(
+        &self,
+        owner: Owner,
+        outcome: Outcome,
+        is_write: bool,
+    ) -> Result<Reply, V3Error> {
         let limits = &self.shared.v3;
-        let place = limits.queued_scans.try_acquire();
-        // A write is already applied, so it cannot be refused.
-        if place.is_err() && !is_write {
-            return Err(RequestError::Busy.into());
-        }
         let slots = if outcome.reads_disk() {
-            &limits.disk_scans
+            &limits.history_scans
         } else {
             &limits.scans
         };
-        let (slots, shared) = (Arc::clone(slots), Arc::clone(&self.shared));
+        // A write is already applied, so it cannot be refused.
+        if !is_write && slots.is_full_for(&owner, QUEUED_SCANS_MAX) {
+            return Err(RequestError::Busy.into());
+        }
+        let (slots, shared) = (slots.clone(), Arc::clone(&self.shared));
         let (mut reply, evaluation) = oneshot::channel();
         // In a task, so that a caller that is no longer polled cannot keep a slot.
         tokio::spawn(async move {
             let slot = tokio::select! {
-                slot = slots.acquire_owned() => slot,
+                slot = slots.acquire(owner, 1) => slot,
                 () = reply.closed() => return,
             };
             spawn_blocking(move || {

@@ -12,14 +12,16 @@ use tokio::sync::mpsc;
 
 use super::Node;
 use crate::mailbox::Mail;
-use crate::mailbox::v3::V3Mail;
+use crate::mailbox::unread::{BacklogReader, UnreadMeter};
+use crate::mailbox::v3::{Update, V3Mail};
 
 /// Connects a machine from [`quorate_core::session`] to the member. Dropping it closes its watches.
 #[derive(Debug)]
 pub struct WatchChannel {
     node: Node,
     stream: u64,
-    updates: mpsc::UnboundedReceiver<Notification>,
+    backlog: BacklogReader,
+    updates: mpsc::UnboundedReceiver<Update>,
 }
 
 /// A set of v3 watches, named by IDs that the caller chooses. Dropping it closes them.
@@ -34,13 +36,20 @@ impl Node {
     #[must_use]
     pub fn watch_channel(&self) -> WatchChannel {
         let (sender, updates) = mpsc::unbounded_channel();
+        let backlog = Arc::default();
         let channel = WatchChannel {
+            backlog: BacklogReader::new(Arc::clone(&backlog)),
             node: self.clone(),
             stream: self.shared.v3.next_id(),
             updates,
         };
-        channel.post(V3Mail::OpenStream(channel.stream, sender));
+        channel.post(V3Mail::OpenStream(channel.stream, sender, backlog));
         channel
+    }
+
+    /// Keeps the meters of all v2 watchers and v3 channels up to date. Never returns. Run it once.
+    pub async fn report_unread_events(&self) {
+        self.shared.backlogs.report().await;
     }
 
     /// Opens a stream without watches. Call [`Node::v3_ready`] first.
@@ -54,19 +63,33 @@ impl Node {
 }
 
 impl WatchChannel {
+    /// Has [`Node::report_unread_events`] tell `meter` how much memory the unread events take
+    /// beyond their watches' credit.
+    pub fn set_meter(&mut self, meter: UnreadMeter) {
+        self.backlog.set_meter(meter);
+    }
+
     /// The next notification; `None` once the member has stopped. Cancel-safe.
     pub async fn recv(&mut self) -> Option<Notification> {
-        self.updates.recv().await
+        poll_fn(|context| self.poll_recv(context)).await
     }
 
     /// As [`WatchChannel::recv`], for hand-written futures.
     pub fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Option<Notification>> {
-        self.updates.poll_recv(context)
+        self.backlog.current = None;
+        self.updates.poll_recv(context).map(|it| self.unpack(it))
     }
 
     /// The next notification, if one is ready.
     pub fn try_recv(&mut self) -> Option<Notification> {
-        self.updates.try_recv().ok()
+        let update = self.updates.try_recv().ok();
+        self.unpack(update)
+    }
+
+    fn unpack(&mut self, update: Option<Update>) -> Option<Notification> {
+        let (notification, unread) = update?;
+        self.backlog.current = unread;
+        Some(notification)
     }
 
     fn post(&self, mail: V3Mail) {
@@ -150,7 +173,7 @@ impl WatchStream {
 
     /// As [`WatchStream::next`], for hand-written streams.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<(i64, WatchUpdate)>> {
-        while let Some(notification) = ready!(self.channel.updates.poll_recv(context)) {
+        while let Some(notification) = ready!(self.channel.poll_recv(context)) {
             if let Some(update) = self.set.receive(&self.channel, notification) {
                 return Poll::Ready(Some(update));
             }

@@ -135,6 +135,10 @@ struct Source {
 }
 
 impl ChunkSource for Source {
+    fn owner(&self) -> quorate_runtime::Owner {
+        quorate_runtime::Owner::Root
+    }
+
     fn length(&self) -> Option<u64> {
         None
     }

@@ -17,6 +17,7 @@ use quorate_core::store::v3::{
 use quorate_runtime::{History, UnknownRevision, V3Error};
 use serde_json::json;
 
+use crate::auth::owner;
 use crate::calendar::write_rfc3339;
 use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};
@@ -43,7 +44,8 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let permit = authorizer.admit_any(Need::Range(&keys)).await?;
     let is_root = permit.user().is_none();
     let account = Account::of(head).cloned();
-    let read = app.node.read_history(move |history| {
+    let owner = owner::of_permit(&permit, None);
+    let read = app.node.read_history_for(owner, move |history| {
         let view = history.view();
         let oldest = match is_root {
             true => view.oldest,
@@ -95,7 +97,7 @@ pub(crate) async fn revision(app: &App, head: &Parts) -> Result<Reply, Failure> 
     })?;
     let at = at.ok_or_else(|| Failure::bad("missing at=, a Unix time in milliseconds"))?;
     let authorizer = app.authorizer(head);
-    authorizer.admit_any(Need::User).await?;
+    let owner = owner::of_permit(&authorizer.admit_any(Need::User).await?, None);
     let At::Time(at) = at else {
         app.node
             .catch_up()
@@ -108,7 +110,9 @@ pub(crate) async fn revision(app: &App, head: &Parts) -> Result<Reply, Failure> 
         let document = json!({ "revision": revision, "timeMs": time_ms });
         return Ok(uncached(reply::json(StatusCode::OK, document.to_string())));
     };
-    let read = app.node.read_history(move |it| it.revision_at(at));
+    let read = app
+        .node
+        .read_history_for(owner, move |it| it.revision_at(at));
     let found = read.await.map_err(unavailable)?;
     authorizer.admit_any(Need::User).await?;
     let (reason, oldest_ms) = match found {

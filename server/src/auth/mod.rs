@@ -6,6 +6,7 @@ pub(crate) mod caller;
 pub(crate) mod driver;
 pub(crate) mod guests;
 pub(crate) mod outage;
+pub(crate) mod owner;
 pub mod passwords;
 pub(crate) mod revocation;
 pub(crate) mod token;

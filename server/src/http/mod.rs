@@ -22,6 +22,7 @@ mod pacing;
 pub mod reply;
 mod slots;
 pub(crate) mod streaming;
+pub(crate) mod unread_events;
 pub(crate) mod websocket;
 
 pub use connection::{Handler, RequestBody};

@@ -15,7 +15,7 @@ use http_body::Frame;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use quorate_runtime::LogThrottle;
+use quorate_runtime::{FairSemaphore, LogThrottle, Owner};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
@@ -60,6 +60,11 @@ pub(crate) trait ChunkSource: Send + 'static {
 
     /// The bytes overwritten or removed in the store since the snapshot was taken.
     fn stale_bytes(&self) -> u64;
+
+    /// The chunks of different owners are encoded in turn.
+    fn owner(&self) -> Owner {
+        Owner::Client(None)
+    }
 }
 
 /// Marks a streamed response, as an extension. An HTTP/1 connection registers here to be closed
@@ -79,7 +84,7 @@ pub(crate) struct Streamer {
     responses: Arc<Semaphore>,
     stale_bytes: Semaphore,
     /// Leaves half of the cores to Raft and other clients.
-    encoders: Semaphore,
+    encoders: FairSemaphore,
     active: Gauge,
     aborted: Counter,
     warnings: LogThrottle,
@@ -92,7 +97,7 @@ impl Streamer {
         Arc::new(Self {
             responses: Arc::new(Semaphore::new(responses)),
             stale_bytes: Semaphore::new(STALE_BYTES_MAX as usize),
-            encoders: Semaphore::new(cores.div_ceil(2)),
+            encoders: FairSemaphore::new(cores.div_ceil(2), 1),
             active: Gauge::default(),
             aborted: Counter::default(),
             warnings: LogThrottle::new(1, Duration::from_secs(10)),
@@ -138,7 +143,15 @@ impl Streamer {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let _turn = self.encoders.acquire().await;
+        self.offload_for(Owner::Client(None), work).await
+    }
+
+    async fn offload_for<T: Send + 'static>(
+        &self,
+        owner: Owner,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let _turn = self.encoders.acquire(owner, 1).await;
         spawn_blocking(work).await.ok()
     }
 
@@ -148,7 +161,9 @@ impl Streamer {
         source: impl ChunkSource,
         permit: impl Send + 'static,
     ) -> Option<Reply> {
-        let (length, source) = self.offload(move || (source.length(), source)).await?;
+        let (length, source) = self
+            .offload_for(source.owner(), move || (source.length(), source))
+            .await?;
         let (sender, receiver) = mpsc::channel(1);
         let (streamer, hook) = (Arc::clone(self), AbortHook::default());
         let mut reply = Reply::new(Body::streamed(Chunks(Some(receiver))));
@@ -197,7 +212,9 @@ impl Streamer {
                 Err(_) => break "write timeout",
             };
             let chunk;
-            (chunk, source) = self.offload(move || (source.next_chunk(), source)).await?;
+            (chunk, source) = self
+                .offload_for(source.owner(), move || (source.next_chunk(), source))
+                .await?;
             let is_end = chunk.is_none();
             slot.send(chunk);
             if is_end {

@@ -115,8 +115,15 @@ async fn start_watch(
     let start = |permit: Permit| async move {
         let guard = WatchGuard::new(access, &permit);
         let access = WatchAccess::new(&app.node, &app.passwords, head, guard);
-        let started =
-            watch::serve_restricted(app, path.clone(), params, &head.headers, permit.kinds()).await;
+        let started = watch::serve_restricted(
+            app,
+            path.clone(),
+            params,
+            &head.headers,
+            permit.kinds(),
+            Account::of(head),
+        )
+        .await;
         started.map(|reply| watch::revocable(reply, access, &head.headers))
     };
     let authorizer = app.authorizer(head);
@@ -327,7 +334,7 @@ async fn get(
     let Body::Found(top) = body else {
         unreachable!("a read returns a node")
     };
-    let mut reply = listing::respond(app, Account::of(head), top, read.listing, header.now).await?;
+    let mut reply = listing::respond(app, head, top, read.listing, header.now).await?;
     headers::position(reply.headers_mut(), header.revision, &header);
     // The age is unknown if this member has not heard from any leader yet.
     if let Some(age) = read.age.filter(|_| local) {

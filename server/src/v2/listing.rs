@@ -1,13 +1,15 @@
 //! The response to a GET, encoded incrementally so that its size does not matter.
 
 use bytes::Bytes;
+use http::request::Parts;
 use http::{StatusCode, header};
 use quorate_core::ClusterTime;
 use quorate_core::store::{Listing, NodeState, Path, Tree};
-use quorate_runtime::Node;
+use quorate_runtime::{Node, Owner};
 
 use super::error::{Code, Error};
 use super::json;
+use crate::auth::owner;
 use crate::calendar::Calendar;
 use crate::http::budget::Account;
 use crate::http::json::string_content;
@@ -26,7 +28,7 @@ const MEASURED_BYTES_MAX: usize = 32 << 20;
 /// Responds with `top` and its children. A document longer than one chunk is streamed.
 pub(super) async fn respond(
     app: &App,
-    account: Option<&Account>,
+    head: &Parts,
     top: Tree,
     listing: Option<Listing>,
     now: ClusterTime,
@@ -40,12 +42,14 @@ pub(super) async fn respond(
     // Start over, so that no buffer is held while waiting for the memory budget.
     drop((encoder, document));
     let source = Source {
+        owner: owner::of_request(&app.node, &app.passwords, head),
         snapshot_bytes: listing.as_ref().map_or(0, |it| it.snapshot().live_bytes()),
         encoder: Encoder::new(top, listing, now),
         calendar: app.calendar.frozen(),
         node: app.node.clone(),
         displaced_at_start: app.node.displaced_bytes(),
     };
+    let account = Account::of(head);
     let busy = || Error::new(Code::Busy, "quorate: too many large responses in progress");
     let reply = app.intake.streamer.respond_charged(source, account).await;
     let mut reply = reply.ok_or_else(busy)?;
@@ -56,6 +60,7 @@ pub(super) async fn respond(
 }
 
 struct Source {
+    owner: Owner,
     encoder: Encoder,
     /// Frozen, so that the measured length stays exact.
     calendar: Calendar,
@@ -90,6 +95,10 @@ impl ChunkSource for Source {
                 .encode(&mut chunk, CHUNK_BYTES - 7 * PIECE_BYTES, &self.calendar);
             chunk.into()
         })
+    }
+
+    fn owner(&self) -> Owner {
+        self.owner.clone()
     }
 
     fn snapshot_bytes(&self) -> u64 {

@@ -20,7 +20,9 @@ use crate::auth::authorize::Denied;
 use crate::auth::revocation::WatchAccess;
 use crate::calendar::Calendar;
 use crate::http::body::{Aborted, Body, EventBody, EventSource};
+use crate::http::budget::Account;
 use crate::http::reply::{self, Reply};
+use crate::http::unread_events;
 use crate::state::App;
 use crate::telemetry::counters::Open;
 
@@ -83,7 +85,7 @@ pub async fn serve(
     params: &Params,
     request_headers: &HeaderMap,
 ) -> Result<Reply, Error> {
-    serve_restricted(app, path, params, request_headers, NodeKinds::ALL).await
+    serve_restricted(app, path, params, request_headers, NodeKinds::ALL, None).await
 }
 
 /// Like [`serve`], for a client that may read only these kinds of node at `path`.
@@ -93,6 +95,7 @@ pub(super) async fn serve_restricted(
     params: &Params,
     request_headers: &HeaderMap,
     kinds: NodeKinds,
+    account: Option<&Account>,
 ) -> Result<Reply, Error> {
     let denied_key = kinds.hidden_key(&path);
     let filter = Filter {
@@ -103,7 +106,7 @@ pub(super) async fn serve_restricted(
     if form == Form::Events {
         // A browser reconnects to its original URL, so `Last-Event-ID` overrides `waitIndex`.
         let since = event_stream::resumed(request_headers)?.or(params.wait_index);
-        return Ok(serve_events(app, filter, since, params.heartbeat, denied_key).await);
+        return Ok(serve_events(app, filter, since, params.heartbeat, denied_key, account).await);
     }
     // Only a server error makes clients try another member.
     if let Some(error) = app.node.impairment().and_then(Impairment::refusal) {
@@ -116,7 +119,7 @@ pub(super) async fn serve_restricted(
         app.node.watch_once(filter, since).await
     };
     let (header, watcher) = standing.map_err(refusal)?;
-    let stream = WatchStream::new(app, watcher, form, params.heartbeat, denied_key);
+    let stream = WatchStream::new(app, watcher, form, params.heartbeat, denied_key, account);
     let reply = begun(app, &header, reply::JSON, stream);
     if request_headers
         .get(headers::EVENTS)
@@ -155,10 +158,12 @@ async fn serve_events(
     since: Option<V2Index>,
     heartbeat: Option<Duration>,
     denied_key: Option<Path>,
+    account: Option<&Account>,
 ) -> Reply {
     let mut reply = match begin_events(app, filter, since).await {
         Ok((header, watcher, first)) => {
-            let mut stream = WatchStream::new(app, watcher, Form::Events, heartbeat, denied_key);
+            let mut stream =
+                WatchStream::new(app, watcher, Form::Events, heartbeat, denied_key, account);
             stream.opening = Some(event_stream::opening(&first));
             begun(app, &header, event_stream::TYPE, stream)
         }
@@ -232,11 +237,15 @@ impl WatchStream {
     /// `heartbeat` is the keepalive interval that the client requested.
     fn new(
         app: &App,
-        watcher: Watcher,
+        mut watcher: Watcher,
         form: Form,
         heartbeat: Option<Duration>,
         denied_key: Option<Path>,
+        account: Option<&Account>,
     ) -> Self {
+        if let Some(account) = account {
+            watcher.set_meter(unread_events::meter(account));
+        }
         Self {
             opening: None,
             watching: Some((watcher, app.counts.watcher())),
@@ -315,10 +324,11 @@ impl EventSource for WatchStream {
                 Ok(denial(self.form == Form::Events)())
             }
             Some(WatchItem::Event(notice)) => {
-                if self.form == Form::Poll {
-                    self.watching = None;
+                let event = self.event(&notice);
+                match self.watching.take_if(|_| self.form == Form::Poll) {
+                    Some((watcher, _)) => Ok(watcher.finish(event)),
+                    None => Ok(event),
                 }
-                Ok(self.event(&notice))
             }
             Some(WatchItem::Progress(next)) => Ok(event_stream::heartbeat(before(next))),
             Some(WatchItem::End(end)) => {

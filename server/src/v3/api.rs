@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::NodeId;
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use quorate_runtime::{FairPermit, FairSemaphore, Owner};
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tonic::Status;
 
@@ -24,10 +25,10 @@ use crate::telemetry::security::SecurityLog;
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The memory for the results of unlimited ranges that are not yet encoded.
-const SCAN_MEBIBYTES_MAX: u32 = 1024;
+const SCAN_MEBIBYTES_MAX: usize = 1024;
 
 /// This many such ranges may always run together, however large the store is.
-const SCANS_MIN: u32 = 16;
+const SCANS_MIN: usize = 16;
 
 /// Snapshots in etcd's format that may be sent at once. Each holds 32 bytes per key.
 const SNAPSHOTS_MAX: usize = 4;
@@ -51,8 +52,8 @@ pub(crate) struct Api {
     pub(super) security_log: Arc<SecurityLog>,
     pub(super) leader: watch::Receiver<Option<NodeId>>,
     pub(super) availability: watch::Sender<Availability>,
-    workers: Arc<Semaphore>,
-    scans: Semaphore,
+    workers: FairSemaphore,
+    scans: FairSemaphore,
     pub(super) snapshots: Arc<Semaphore>,
 }
 
@@ -90,8 +91,8 @@ impl Api {
             security_log,
             leader: app.node.leader_changes(),
             availability: watch::Sender::new(Availability::Serving),
-            workers: Arc::new(Semaphore::new((cores / 2).clamp(2, 4))),
-            scans: Semaphore::new(SCAN_MEBIBYTES_MAX as usize),
+            workers: FairSemaphore::new((cores / 2).clamp(2, 4), 1),
+            scans: FairSemaphore::new(SCAN_MEBIBYTES_MAX, 2 * SCAN_MEBIBYTES_MAX / SCANS_MIN),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             app,
         }
@@ -103,24 +104,22 @@ impl Api {
 
     /// Waits until there is memory for a list of all keys. The list shares the keys and values with
     /// the store, so it takes less than half of the live data.
-    pub(super) async fn reserve_scan(&self) -> Result<SemaphorePermit<'_>, Status> {
-        let mebibytes = u32::try_from((self.app.node.live_bytes() / 2) >> 20).unwrap_or(u32::MAX);
+    pub(super) async fn reserve_scan(&self, owner: Owner) -> FairPermit {
+        let mebibytes = usize::try_from(self.app.node.live_bytes() >> 21).unwrap_or(usize::MAX);
         let permits = mebibytes.min(SCAN_MEBIBYTES_MAX / SCANS_MIN);
-        self.scans
-            .acquire_many(permits)
-            .await
-            .map_err(|_| error::stopped())
+        self.scans.acquire(owner, permits).await
     }
 
     /// Runs work on a large message off the transport threads.
     pub(super) async fn offload<T: Send + 'static>(
         &self,
+        owner: Owner,
         work: impl FnOnce() -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         // A stream whose client stops reading is no longer polled, and must not keep a permit.
-        let (workers, mut task) = (Arc::clone(&self.workers), JoinSet::new());
+        let (workers, mut task) = (self.workers.clone(), JoinSet::new());
         task.spawn(async move {
-            let permit = workers.acquire_owned().await;
+            let permit = workers.acquire(owner, 1).await;
             let worker = spawn_blocking(move || {
                 let _permit = permit;
                 work()

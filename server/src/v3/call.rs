@@ -8,15 +8,16 @@ use http::request::Parts;
 use prost::Message;
 use prost_reflect::MethodDescriptor;
 use quorate_core::session::{Need, Permit};
-use quorate_runtime::{Node, V3Header};
+use quorate_runtime::{Node, Owner, V3Header, WatchChannel};
 use tonic::Status;
 
 use super::api::Api;
 use super::large_response::LargeResponse;
 use super::{error, grpc, json};
 use crate::auth::caller::{AuthError, Caller};
-use crate::http::Connection;
+use crate::auth::owner;
 use crate::http::budget::{Account, Charge};
+use crate::http::{Connection, unread_events};
 use crate::proto as pb;
 use crate::state::App;
 
@@ -102,6 +103,29 @@ impl Call {
         self.caller.renew(self.node(), &self.app().passwords)
     }
 
+    /// The party with which this call shares the threads and memory for large messages.
+    pub(super) fn owner(&self) -> Owner {
+        match self.caller.check(self.node().auth(), Need::User) {
+            Ok(permit) => owner::of_permit(&permit, self.connection.client()),
+            Err(_) => Owner::Client(None),
+        }
+    }
+
+    /// Runs work on a large message off the transport threads, in turn with other owners.
+    pub(super) async fn offload<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        self.api.offload(self.owner(), work).await
+    }
+
+    /// A channel whose unread events are charged to this call.
+    pub(super) fn watch_channel(&self) -> WatchChannel {
+        let mut channel = self.node().watch_channel();
+        channel.set_meter(unread_events::meter(&self.account));
+        channel
+    }
+
     /// Whether the client prefers an error to waiting for a leader.
     pub(super) fn requires_leader(&self) -> bool {
         self.head
@@ -119,7 +143,7 @@ impl Call {
         Box::pin(async move {
             let charge = self.account.wait_for(format.encoding_bytes(length)).await;
             let encode = move || Ok(format.encode(&message)?.with_charge(charge));
-            self.api.offload(encode).await
+            self.offload(encode).await
         })
         .await
     }

@@ -77,7 +77,7 @@ pub(super) async fn observe(
 ) -> Result<Messages<pb::LeaderResponse>, Status> {
     let mut stream = Observation {
         observer: Observer::new(Queue::new(&request.name), StreamLimits::default()),
-        channel: call.node().watch_channel(),
+        channel: call.watch_channel(),
         call,
     };
     // An error of the first read fails the call instead of the stream.

@@ -29,7 +29,7 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
     }
     // Reserve before reading, so that many large reads at once cannot exhaust memory.
     let _reservation = if is_unbounded(&op) {
-        Some(call.api.reserve_scan().await?)
+        Some(call.api.reserve_scan(call.owner()).await)
     } else {
         None
     };
@@ -53,7 +53,7 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
     Box::pin(respond_large(call, result, header, is_write)).await
 }
 
-/// Works on another thread, so that it does not delay other requests and Raft's heartbeats.
+/// Works on another thread, so that it does not delay other requests.
 async fn respond_large(
     call: &Call,
     result: OpResult,
@@ -80,7 +80,7 @@ async fn respond_large(
             encode(format, result, header)?.with_charge(charge),
         ))
     };
-    call.api.offload(respond).await
+    call.offload(respond).await
 }
 
 fn encode(

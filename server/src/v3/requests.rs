@@ -96,7 +96,7 @@ async fn decode(call: &Call, payload: Payload, limit: usize) -> Result<Bytes, St
             Ok(message.into())
         }
     };
-    call.api.offload(work).await
+    call.offload(work).await
 }
 
 /// `None` if the message takes too much work.

@@ -17,7 +17,14 @@ pub(super) async fn run(api: Arc<Api>, serves_v2: bool) {
             warn_about_guests(&api.app.node).await;
         }
     };
-    let work = async { tokio::join!(guests, track_leader(&api), history_monitor::run(&api)) };
+    let work = async {
+        tokio::join!(
+            guests,
+            track_leader(&api),
+            api.app.node.report_unread_events(),
+            history_monitor::run(&api)
+        )
+    };
     tokio::select! {
         () = shutdown => {}
         _ = work => {}

@@ -55,7 +55,7 @@ struct Session {
     counted: usize,
     ticks: Ticks,
     is_requests_turn: bool,
-    /// Covers the watches and their unread events.
+    /// Covers the watches and their credit.
     charge: Charge,
     /// The fragments of one response.
     outbox: VecDeque<Encoded>,
@@ -67,7 +67,7 @@ impl Session {
         Self {
             // A client's half-close does not end its watches.
             requests: requests.chain(stream::pending()).boxed(),
-            channel: call.node().watch_channel(),
+            channel: call.watch_channel(),
             machine: WatchSession::new(StreamLimits::default()),
             counted: 0,
             ticks: Ticks::new(
@@ -238,7 +238,7 @@ impl Session {
         };
         self.outbox = match length <= INLINE_BYTES_MAX {
             true => encode()?,
-            false => Box::pin(self.call.api.offload(encode)).await?,
+            false => Box::pin(self.call.offload(encode)).await?,
         };
         Ok(())
     }

@@ -111,6 +111,14 @@ impl Batch {
         self.credit
     }
 
+    /// The first and the last row, if this batch has used up its watch's credit. It may then be far
+    /// larger than that credit, and a watch has at most one such batch unread.
+    #[must_use]
+    pub fn overdraft(&self) -> Option<[&Event; 2]> {
+        let ends = || Some([&**self.rows().next()?, &**self.rows().next_back()?]);
+        self.exhausts_credit.then(ends).flatten()
+    }
+
     /// Adds the same watch's next batch.
     pub(crate) fn append(&mut self, next: Self) {
         self.credit = self.credit.saturating_add(next.credit);

@@ -4,6 +4,7 @@ mod admin;
 mod auth;
 mod codegen;
 mod compression;
+mod fairness;
 mod flags;
 mod floods;
 mod gateway;

@@ -1,0 +1,202 @@
+//! Measures the events that wait for a watch's reader, so that they can be charged to its client.
+//!
+//! A reader that has stalled is not polled, so it cannot do this itself. The driver records what it
+//! queues, and one task reports the sums. An event that several readers wait for is divided between
+//! them, and one that is read promptly is usually never counted.
+
+use std::collections::{HashMap, VecDeque};
+use std::mem;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use quorate_core::ChangeId;
+use quorate_core::store::Event;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+/// The time between reports while any event is unread.
+const REPORT_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Reporting takes at most this fraction of a thread's time.
+const REPORT_DUTY_DIVISOR: u32 = 20;
+
+/// A huge revision goes to every lagging watch unfiltered. It counts in full only after a delay, so
+/// that it does not disconnect the readers that are merely busy.
+const FRESH_BYTES_MAX: usize = 4 << 20;
+const FRESH_FOR: Duration = Duration::from_secs(5);
+
+/// The number of recent deliveries among which equal ones are recognized.
+const RECENT_MAX: usize = 4096;
+
+/// Receives the size of a reader's unread events. It must not block.
+pub type UnreadMeter = Arc<dyn Fn(usize) + Send + Sync>;
+
+/// The readers of a member that have unread events.
+#[derive(Debug, Default)]
+pub(crate) struct Backlogs {
+    listed: Mutex<Vec<Weak<Backlog>>>,
+    added: Notify,
+}
+
+/// The unread events of one reader.
+#[derive(Debug, Default)]
+pub(crate) struct Backlog(Mutex<BacklogState>);
+
+#[derive(Debug, Default)]
+struct BacklogState {
+    unread: VecDeque<Arc<Delivery>>,
+    /// Weak, so that the driver never runs its destructor.
+    meter: Option<Weak<dyn Fn(usize) + Send + Sync>>,
+    is_listed: bool,
+}
+
+/// Events that one or more backlogs hold.
+#[derive(Debug)]
+struct Delivery {
+    bytes: usize,
+    since: Instant,
+}
+
+/// Accompanies queued events, and counts them until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Unread(Arc<Backlog>, Weak<Delivery>);
+
+/// The reader's end of a backlog.
+pub(crate) struct BacklogReader {
+    backlog: Arc<Backlog>,
+    /// The events taken last. They stay in memory until the reader has sent them and returns.
+    pub(crate) current: Option<Unread>,
+    meter: Option<UnreadMeter>,
+}
+
+/// The driver's record of recent deliveries. Looked up, never walked.
+#[derive(Debug, Default)]
+pub(crate) struct Deliveries(HashMap<DeliveryKey, Weak<Delivery>>);
+
+/// The first and last event, their size, and the address of a value. Each read of a history slice
+/// makes a new copy of its events, which only the address reveals.
+type DeliveryKey = ([ChangeId; 2], usize, usize);
+
+impl Backlogs {
+    /// Reports to the meters. Never returns.
+    pub(crate) async fn report(&self) {
+        let (mut listed, mut pause) = (Vec::<Weak<Backlog>>::new(), REPORT_INTERVAL);
+        loop {
+            if listed.is_empty() {
+                self.added.notified().await;
+            }
+            sleep(pause).await;
+            let now = Instant::now();
+            listed.extend(mem::take(&mut *lock(&self.listed)));
+            listed.retain(|it| it.upgrade().is_some_and(|it| it.report(now)));
+            pause = REPORT_INTERVAL.max(now.elapsed() * REPORT_DUTY_DIVISOR);
+            // A pass that was merely preempted must not delay the next one for long.
+            pause = pause.min(REPORT_INTERVAL * REPORT_DUTY_DIVISOR);
+        }
+    }
+}
+
+impl Backlog {
+    /// Returns whether any event is unread.
+    fn report(&self, now: Instant) -> bool {
+        let mut state = lock(&self.0);
+        let shares = state.unread.iter().map(|delivery| {
+            let is_fresh = now.saturating_duration_since(delivery.since) < FRESH_FOR;
+            let bytes_max = if is_fresh {
+                FRESH_BYTES_MAX
+            } else {
+                usize::MAX
+            };
+            delivery.bytes.min(bytes_max) / Arc::strong_count(delivery)
+        });
+        let bytes: usize = shares.sum();
+        state.is_listed = !state.unread.is_empty();
+        let (is_listed, meter) = (state.is_listed, state.meter.clone());
+        drop(state);
+        if let Some(meter) = meter.and_then(|it| it.upgrade()) {
+            meter(bytes);
+        }
+        is_listed
+    }
+}
+
+impl Drop for Unread {
+    fn drop(&mut self) {
+        let unread = &mut lock(&self.0.0).unread;
+        // It is the first, unless the reader is gone.
+        let is_own = |it: &Arc<Delivery>| Arc::as_ptr(it) == self.1.as_ptr();
+        if let Some(position) = unread.iter().position(is_own) {
+            unread.remove(position);
+        }
+    }
+}
+
+impl BacklogReader {
+    pub(crate) const fn new(backlog: Arc<Backlog>) -> Self {
+        Self {
+            backlog,
+            current: None,
+            meter: None,
+        }
+    }
+
+    pub(crate) fn set_meter(&mut self, meter: UnreadMeter) {
+        lock(&self.backlog.0).meter = Some(Arc::downgrade(&meter));
+        self.meter = Some(meter);
+    }
+
+    /// Keeps the current events counted for as long as the result lives.
+    pub(crate) fn detach(&mut self) -> Option<(Unread, UnreadMeter)> {
+        self.current.take().zip(self.meter.clone())
+    }
+}
+
+impl std::fmt::Debug for BacklogReader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BacklogReader").finish_non_exhaustive()
+    }
+}
+
+impl Deliveries {
+    /// Adds the events from `first` through `last`, which take `bytes`, to a backlog.
+    pub(crate) fn add(
+        &mut self,
+        backlogs: &Backlogs,
+        backlog: &Arc<Backlog>,
+        [first, last]: [&Event; 2],
+        bytes: usize,
+    ) -> Unread {
+        if self.0.len() >= RECENT_MAX {
+            self.0.clear();
+        }
+        let nodes = [Some(&first.node), first.previous.as_ref()];
+        let value = nodes.into_iter().flatten().find_map(|it| it.value.as_ref());
+        let address = value.map_or(0, |value| value.as_ptr().addr());
+        let known = self.0.entry(([first.id, last.id], bytes, address));
+        let known = known.or_default();
+        let delivery = known.upgrade().unwrap_or_else(|| {
+            let since = Instant::now();
+            let delivery = Arc::new(Delivery { bytes, since });
+            *known = Arc::downgrade(&delivery);
+            delivery
+        });
+        let mut state = lock(&backlog.0);
+        state.unread.push_back(delivery);
+        if !mem::replace(&mut state.is_listed, true) {
+            let mut listed = lock(&backlogs.listed);
+            // Without a task that reports, nothing else would remove closed readers.
+            if listed.len() == listed.capacity() {
+                listed.retain(|it| it.strong_count() > 0);
+                let open = listed.len();
+                listed.reserve(open);
+            }
+            listed.push(Arc::downgrade(backlog));
+            backlogs.added.notify_one();
+        }
+        Unread(Arc::clone(backlog), known.clone())
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
