@@ -10,6 +10,7 @@ pub(crate) mod owner;
 pub mod passwords;
 pub(crate) mod revocation;
 pub(crate) mod token;
+pub(crate) mod void_grants;
 
 /// The most roles of a user, and the most patterns or grants of a role.
 pub(crate) const LIST_MAX: usize = 4096;

@@ -7,6 +7,7 @@ use tokio::time::timeout;
 use super::api::{Api, Availability};
 use super::history_monitor;
 use crate::auth::guests::warn_about_guests;
+use crate::auth::void_grants::remove_void_grants;
 
 pub(super) async fn run(api: Arc<Api>, serves_v2: bool) {
     let mut changes = api.app.node.member_changes();
@@ -20,6 +21,7 @@ pub(super) async fn run(api: Arc<Api>, serves_v2: bool) {
     let work = async {
         tokio::join!(
             guests,
+            remove_void_grants(&api.app.node),
             track_leader(&api),
             api.app.node.report_unread_events(),
             history_monitor::run(&api)

@@ -102,6 +102,13 @@ impl Accounts {
         Arc::<Auth>::default().edited(&edits)
     }
 
+    /// The roles that have a permission for which [`grant`] yields nothing.
+    pub(super) fn roles_with_void_permissions(&self) -> Vec<&str> {
+        let is_affected = |role: &&Role| role.permissions.iter().any(|it| grant(it).is_none());
+        let roles = self.roles.values().filter(is_affected);
+        roles.map(|role| &*role.name).collect()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         !self.is_enabled && self.users.is_empty() && self.roles.is_empty()
     }
@@ -133,16 +140,13 @@ pub fn permission(grant: &Grant) -> Option<pb::Permission> {
     })
 }
 
-/// As in etcd, a permission of an unknown type allows nothing.
-fn grant(permission: &pb::Permission) -> Option<Grant> {
+/// What etcd allows for a permission. That is nothing if its type is unknown, or if it starts at the
+/// empty key, which etcd's permission check sorts after all others.
+#[must_use]
+pub fn grant(permission: &pb::Permission) -> Option<Grant> {
     let kind = Type::try_from(permission.perm_type).ok()?;
     let (key, end) = (&permission.key, &permission.range_end);
-    Some(Grant::new(
-        key,
-        end,
-        kind != Type::Write,
-        kind != Type::Read,
-    ))
+    (!key.is_empty()).then(|| Grant::new(key, end, kind != Type::Write, kind != Type::Read))
 }
 
 /// Hashes a password as etcd does by default.

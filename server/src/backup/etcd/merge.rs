@@ -91,6 +91,12 @@ fn choose_auth(
         return Ok(v2);
     }
     let auth = v3.accounts.to_quorate();
+    if let roles @ [_, ..] = &*v3.accounts.roles_with_void_permissions() {
+        warnings.push(format!(
+            "left out permissions of the roles {roles:?} that allow nothing in etcd, because they \
+             start at the empty key or have an unknown type"
+        ));
+    }
     if v2_is_enabled {
         check_v2_stays_closed(v2_nodes, &auth)?;
     }

@@ -27,7 +27,7 @@ mod v3_auth;
 mod v3_store;
 mod wal;
 
-pub use accounts::{bcrypt_hash, permission};
+pub use accounts::{bcrypt_hash, grant, permission};
 pub use directory::{CONVERTED, DataDir, ReadOptions, Stores, read, read_data_dir};
 pub(crate) use directory::{is_own_snapshot, is_unused_restore, last_transaction, main_file};
 pub use encode::{encode, limitations};

@@ -83,13 +83,11 @@ pub(in crate::v3) async fn grant(
         let new = to_grant(request.perm.as_ref())?;
         find(auth, &request.name)?;
         let mut grants = auth.grants(&request.name).to_vec();
-        match grants
-            .iter_mut()
-            .find(|old| old.has_range(&new.key, &new.range_end))
-        {
-            Some(old) => *old = new,
-            None => grants.push(new),
-        }
+        // A role that came from etcd can list a range several times.
+        let is_replaced = |old: &Grant| old.has_range(&new.key, &new.range_end);
+        let position = grants.iter().position(is_replaced).unwrap_or(grants.len());
+        grants.retain(|old| !is_replaced(old));
+        grants.insert(position, new);
         let sizes = grants
             .iter()
             .map(|grant| grant.key.len() + grant.range_end.len());
@@ -108,14 +106,14 @@ pub(in crate::v3) async fn revoke(
     let header = change(call, &|auth| {
         let role = find(auth, &request.role)?;
         let mut grants = auth.grants(&request.role).to_vec();
-        let Some(position) = grants.iter().position(is_named) else {
+        if !grants.iter().any(is_named) {
             return Err(precondition(if role.to_grants().iter().any(is_named) {
                 "permission is a v2 pattern; revoke it through v2, or delete the role"
             } else {
                 "permission is not granted to the role"
             }));
-        };
-        grants.remove(position);
+        }
+        grants.retain(|grant| !is_named(grant));
         Ok(vec![AuthEdit::Grants(request.role.clone(), grants)])
     })
     .await?;
