@@ -176,7 +176,11 @@ fn replay_files(
     let snapshot = newest_snapshot(&member.join("snap"), &mut warnings, &progress)?;
     let v3 = load_v3(&member.join("snap"), snapshot.last.index);
     let (mut v3, reads_v3) = match (v3, options.stores) {
-        (v3, Stores::V2) => (v3.unwrap_or_default(), false),
+        (v3, Stores::V2) => {
+            let unknown = "the v3 database is unreadable, so it is unknown what --only leaves out";
+            warnings.extend(v3.is_err().then(|| unknown.to_owned()));
+            (v3.unwrap_or_default(), false)
+        }
         (v3, Stores::Both | Stores::V3) => (v3?, true),
     };
     progress(v3.totals.bytes);

@@ -52,6 +52,13 @@ impl Conversion {
         for warning in &contents.warnings {
             errln!("Warning: {warning}");
         }
+        // The other store may be unreadable, or hold its keys only in the WAL.
+        if let Some(store) = self.only.as_ref().filter(|_| contents.header.keys == 0) {
+            return Err(in_file(data_dir)(format!(
+                "the {store} store has no keys, so no key would be imported; leave out --only, and \
+                 if that fails, import another member's directory"
+            )));
+        }
 
         let mut file = match dry_run {
             true => AtomicFile::create(&std::env::temp_dir().join("quorate-dry-run"))?,

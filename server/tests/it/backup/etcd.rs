@@ -20,7 +20,7 @@ fn copy_fixture(name: &str, to: PathBuf) -> PathBuf {
     copy(&testdata("etcd").join(name), to)
 }
 
-pub(super) fn copy(from: &Path, to: PathBuf) -> PathBuf {
+pub(crate) fn copy(from: &Path, to: PathBuf) -> PathBuf {
     for (path, bytes) in files(from) {
         fs::create_dir_all(to.join(&path).parent().expect("a parent")).expect("created");
         fs::write(to.join(path), bytes).expect("written");
@@ -166,6 +166,22 @@ fn a_missing_database_is_refused_if_v3_was_used() {
     assert!(!ctl.path("etcd.backup").exists());
     // Without a snapshot, the WAL holds every write.
     ctl.run("import --from-data-dir=complete");
+}
+
+#[test]
+fn only_v2_does_not_turn_an_unreadable_v3_store_into_an_empty_backup() {
+    let ctl = Ctl::new();
+    let database = copy(&testdata("etcd-v3/3.5"), ctl.path("v3")).join("member/snap/db");
+    let intact = fs::read(&database).expect("the fixture");
+    for damaged in [&intact[..16_384], &[0xff; 32_768], &[]] {
+        fs::write(&database, damaged).expect("written");
+        ctl.fails("import --from-data-dir=v3 --only=v2", "no key would be");
+        assert!(!ctl.path("etcd.backup").exists());
+    }
+    let database = copy_fixture("stopped", ctl.path("both")).join("member/snap/db");
+    fs::write(database, [0xff; 32_768]).expect("written");
+    let (_, warnings) = ctl.run("import --from-data-dir=both --only=v2");
+    assert!(warnings.contains("v3 database is unreadable"), "{warnings}");
 }
 
 #[test]
