@@ -51,7 +51,7 @@ enum Kind {
     Plain,
     /// No member could serve the request.
     Unavailable,
-    /// The server does not serve v2, and the command has done nothing yet.
+    /// The line must run as a v3 command, and has done nothing yet.
     NeedsV3,
     /// An error document of the keys API.
     Keys {

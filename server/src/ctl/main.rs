@@ -16,6 +16,7 @@ mod event;
 mod export;
 mod file_kind;
 mod go_flags;
+mod guests;
 mod health;
 mod help;
 mod history;
@@ -174,7 +175,11 @@ impl Command {
             Self::Member(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::User(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::Role(command) => command.run(options).await.map_err(Error::unprefixed),
-            Self::Auth(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::Auth(command) => {
+                let is_etcdctl = program_name() == "etcdctl";
+                let outcome = command.run(options, is_etcdctl).await;
+                outcome.map_err(Error::unprefixed)
+            }
             Self::MoveLeader(command) => command.run(options).await,
             Self::Snapshot(command) => command.run(options).await,
             Self::Purge(command) => command.run(options).await,

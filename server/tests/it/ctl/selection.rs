@@ -170,3 +170,43 @@ async fn a_lock_has_one_holder_while_only_some_members_serve_v2() {
     holder.line().await;
     assert_eq!(with_v2.ok("ls /_locks/job").await.lines().count(), 1);
 }
+
+#[tokio::test]
+async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
+    let narrow = ["role add guest", "role grant guest --read --path /v2*"];
+    let both = ["put /v3 secret", "set /v2 public"];
+    for (program, before, selection, admits_guests) in [
+        ("etcdctl", &both[..1], "", false),
+        ("etcdctl", &both, "", false),
+        ("quoratectl", &both, "", false),
+        // The keys come later.
+        ("etcdctl", &[], "", false),
+        ("etcdctl", &both, " --api v2", true),
+        ("etcdctl", &both[1..], "", true),
+        ("etcdctl", &[both, narrow].concat(), "", true),
+        ("quoratectl", &[], "", true),
+    ] {
+        let cluster = Cluster::start(1, &[]).await;
+        let ctl = Ctl::new(&cluster.addresses());
+        let enable = format!("auth enable{selection}");
+        for line in before.iter().chain(&["user add root:pw", &enable]) {
+            Running::start(ctl.command(line).arg0(program))
+                .exits(0)
+                .await;
+        }
+        let response = cluster.ask(0, "GET", "/v2/keys/v2", "").await;
+        let case = format!("{program} {before:?} {enable}");
+        assert_eq!(response.status != 401, admits_guests, "{case}");
+        ctl.ok("-u root:pw put /later secret").await;
+    }
+}
+
+#[tokio::test]
+async fn auth_enable_asks_for_the_api_if_only_v2_can_run_the_line() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    ctl.ok("put /v3 secret").await;
+    ctl.ok("user add root:pw").await;
+    ctl.fails("--json auth enable", 1, "--api v3").await;
+    assert!(ctl.ok("auth status").await.contains("false"));
+}
