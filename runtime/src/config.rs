@@ -97,6 +97,9 @@ pub struct ExtendedOptions {
     pub join: bool,
     /// `--force-new-cluster`: keep the data, but become the only member of a new cluster.
     pub force_new_cluster: bool,
+    /// `--bump-revision`: how far forcing a new cluster raises the index and the revision. By
+    /// default, they move beyond any that the old cluster can have issued.
+    pub bump_revision: Option<u64>,
     /// `--cluster-format`: the highest cluster format to offer, by default the latest. It has no
     /// effect once a higher one is active.
     pub cluster_format: Option<ClusterFormat>,

@@ -62,7 +62,7 @@ pub(crate) fn enter(
         let me = context
             .configured_self()
             .unwrap_or_else(|_| enrollment.me.clone());
-        force_new::force_new_cluster(data_dir, enrollment, me, options)?;
+        force_new::force_new_cluster(data_dir, enrollment, me, options, extended.bump_revision)?;
     }
     force_new::record_flag(data_dir, extended.force_new_cluster)?;
     let enrollment = data_dir.enrollment(&context.identity)?;

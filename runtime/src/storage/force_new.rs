@@ -14,6 +14,7 @@
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use quorate_core::store::Store;
 use quorate_core::{BootstrapRecord, BootstrapState, LogId, MemberIdentity};
 use tracing::{info, warn};
 
@@ -66,6 +67,7 @@ pub(crate) fn force_new_cluster(
     enrollment: Enrollment,
     me: MemberIdentity,
     options: &Options,
+    bump: Option<u64>,
 ) -> Result<(), StartError> {
     let forced = data_dir.path().join(FORCED);
     if forced.exists() && !is_pending(data_dir) {
@@ -85,7 +87,7 @@ pub(crate) fn force_new_cluster(
             info!("--force-new-cluster: this is already the only member, so it keeps its IDs");
             if !is_empty {
                 // The directory may be an older copy.
-                advance(&mut state, last_write);
+                advance(&mut state, last_write, bump);
                 checkpoint(data_dir, state)?;
             }
             return Ok(());
@@ -107,7 +109,7 @@ pub(crate) fn force_new_cluster(
     }
     let record: BootstrapRecord = data_dir.load(FORCE_NEW)?;
     let cluster = format!("{:x}", record.cluster_id());
-    advance(&mut state, last_write);
+    advance(&mut state, last_write, bump);
     state.opening.store.detach_from_cluster();
     let applied = checkpoint(data_dir, state)?;
     data_dir.set_bootstrap(&BootstrapState {
@@ -130,18 +132,33 @@ fn new_record(me: MemberIdentity) -> BootstrapRecord {
 }
 
 /// Applies the whole log and skips the indexes of lost writes. After a crash it skips more.
-fn advance(state: &mut RecoveredState, last_write: SystemTime) {
+fn advance(state: &mut RecoveredState, last_write: SystemTime, bump: Option<u64>) {
     let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let store = &mut state.opening.store;
     store.replay_log(&state.opening.entries);
     let from = store.revision();
-    store.skip_lost_writes(unix(last_write), unix(SystemTime::now()));
+    let had_32_bits = fits_32_bits(store);
+    match bump {
+        Some(bump) => store.advance_restored(from.0.saturating_add(bump)),
+        None => store.skip_lost_writes(unix(last_write), unix(SystemTime::now())),
+    }
     info!(
         %from,
         index = %store.revision(),
         revision = store.v3_revision(),
         "moved the index and the revision ahead; clients that resume a watch must read again"
     );
+    if had_32_bits && !fits_32_bits(store) {
+        warn!(
+            "the revision now needs more than 32 bits; if a client cannot handle that, force a \
+             copy of the directory from before this start, with --bump-revision N, where N \
+             exceeds the number of lost writes"
+        );
+    }
+}
+
+fn fits_32_bits(store: &Store) -> bool {
+    i32::try_from(store.revision().0).is_ok() && i32::try_from(store.v3_revision()).is_ok()
 }
 
 /// Saves the store in the tables, then empties the log.

@@ -1,11 +1,15 @@
 //! Prevents starting with an empty store while the data is in another directory.
 //!
 //! That can happen when quorate replaces etcd: etcd ignores flags and variables when it has a
-//! configuration file, and its default directory is `NAME.etcd`.
+//! configuration file, its default directory is `NAME.etcd`, and its image has another working
+//! directory.
 
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{self, Path, PathBuf};
 
 use quorate_runtime::is_formatted;
+use tracing::warn;
 
 use super::UsageError;
 use super::flags::{Flags, Layer};
@@ -19,28 +23,79 @@ pub(super) struct Bypassed {
     /// Overriding on the command line is how several members share one file, so quorate's data in
     /// the directory is then no sign of a mistake.
     is_deliberate: bool,
+    /// Whether it is in `--etcd-working-dir`, where an unreadable directory counts as holding data.
+    is_in_volume: bool,
 }
 
 /// Where to look for etcd's data, and whether to convert it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EtcdData {
     pub(crate) converts: bool,
-    /// etcd's default directory, unless `--data-dir` is given.
+    /// The directory that etcd would have used, if that is not the data directory.
     pub(crate) default_dir: Option<PathBuf>,
     pub(crate) wal_dir: Option<PathBuf>,
 }
 
 impl EtcdData {
-    pub(super) fn new(flags: &Flags) -> Self {
-        let default_dir = || format!("{}.etcd", flags.text("name")).into();
-        Self {
+    pub(super) fn new(flags: &Flags, warnings: &mut Vec<String>) -> Self {
+        let mut data = Self {
             converts: flags.is_on("import-etcd-data"),
-            default_dir: (!flags.is_given("data-dir")).then(default_dir),
+            default_dir: default_dir(flags),
             wal_dir: flags
                 .path("wal-dir")
                 .filter(|it| !it.as_os_str().is_empty()),
+        };
+        let Some(working_dir) = working_dir(flags) else {
+            return data;
+        };
+        let (there, own) = (working_dir.join(etcd_path(flags)), flags.path("data-dir"));
+        let is_used = |path: &Path| {
+            // A swap leaves this subdirectory, and the operator may have deleted etcd's files.
+            holds_etcd_data(path) || is_formatted(path) || path.join("quorate").is_dir()
+        };
+        if !is_used(&there) {
+            return data;
         }
+        if let Some(used) = own.iter().chain(&data.default_dir).find(|it| is_used(it)) {
+            warnings.push(format!(
+                "using the data in {}, and not that in {}, where etcd keeps it; set --data-dir to \
+                 an absolute path to choose",
+                used.display(),
+                there.display()
+            ));
+        } else {
+            data.wal_dir = data.wal_dir.map(|path| working_dir.join(path));
+            data.default_dir = Some(there);
+        }
+        data
     }
+}
+
+/// `--data-dir`, unless it is only the default of an image or a service unit.
+fn chosen_dir(flags: &Flags) -> Option<PathBuf> {
+    let is_default = flags.in_layer("data-dir", Layer::Default).is_some()
+        && flags.overridden("data-dir").next().is_none();
+    flags.path("data-dir").filter(|_| !is_default)
+}
+
+/// The data directory that etcd would use with these flags.
+fn etcd_path(flags: &Flags) -> PathBuf {
+    chosen_dir(flags).unwrap_or_else(|| format!("{}.etcd", flags.text("name")).into())
+}
+
+/// etcd's default directory, if it would use that.
+fn default_dir(flags: &Flags) -> Option<PathBuf> {
+    chosen_dir(flags).is_none().then(|| etcd_path(flags))
+}
+
+/// etcd's working directory, if it exists, and etcd would keep its data there but quorate not.
+fn working_dir(flags: &Flags) -> Option<PathBuf> {
+    let working_dir = flags.path("etcd-working-dir")?;
+    let own = flags
+        .path("data-dir")
+        .and_then(|it| path::absolute(it).ok());
+    let is_inside = own.is_some_and(|own| own.starts_with(&working_dir));
+    (working_dir.is_dir() && etcd_path(flags).is_relative() && !is_inside).then_some(working_dir)
 }
 
 /// Lists the directories that etcd, or a different precedence, would have chosen.
@@ -52,6 +107,7 @@ pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
             path,
             reason,
             is_deliberate,
+            is_in_volume: false,
         });
     };
     for setting in flags.overridden("data-dir") {
@@ -81,6 +137,15 @@ pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
             .unwrap_or("default");
         add(format!("{name}.etcd").into(), default(), "data-dir");
     }
+    let working_dir = working_dir(flags);
+    let places = working_dir.iter().map(|it| it.join(etcd_path(flags)));
+    let places = places.chain(working_dir.clone()).chain(default_dir(flags));
+    found.extend(places.map(|path| Bypassed {
+        is_in_volume: working_dir.as_ref().is_some_and(|it| path.starts_with(it)),
+        path,
+        reason: "where etcd keeps it".to_owned(),
+        is_deliberate: false,
+    }));
     found
 }
 
@@ -94,6 +159,7 @@ pub(super) fn check(data_dir: &Path, bypassed: &[Bypassed]) -> Result<(), UsageE
         path,
         reason,
         is_deliberate,
+        is_in_volume,
     } in bypassed
     {
         let (owner, fix) = if holds_etcd_data(path) {
@@ -103,6 +169,8 @@ pub(super) fn check(data_dir: &Path, bypassed: &[Bypassed]) -> Result<(), UsageE
             )
         } else if is_formatted(path) && !is_deliberate {
             ("quorate", "make it the data directory")
+        } else if *is_in_volume && is_unreadable(path) {
+            ("unreadable", "run as the user that owns it")
         } else {
             continue;
         };
@@ -114,7 +182,19 @@ pub(super) fn check(data_dir: &Path, bypassed: &[Bypassed]) -> Result<(), UsageE
             path.display()
         )));
     }
+    if let Some(Bypassed { path, .. }) = bypassed.iter().find(|it| it.is_in_volume) {
+        warn!(
+            "the data directory {} is outside the volume that etcd would use; to keep the data \
+             there, set --data-dir to {}",
+            data_dir.display(),
+            path.display()
+        );
+    }
     Ok(())
+}
+
+fn is_unreadable(path: &Path) -> bool {
+    fs::read_dir(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
 
 /// Early etcd versions had `snap` at the top level instead of below `member`.

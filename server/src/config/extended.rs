@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 
 use quorate_core::membership::ClusterFormat;
+use quorate_core::store::backup::INDEX_MAX;
 use quorate_runtime::PeerTlsOptions;
 use rustls::SupportedProtocolVersion;
 
@@ -14,12 +15,16 @@ use super::flags::Flags;
 use super::v3::{Http2Options, V3Options};
 use super::{HashCheckOptions, LogOptions, UsageError, memory, tls, values};
 
+/// Leaves the store enough indexes to continue with.
+const BUMP_MAX: u64 = INDEX_MAX / 2;
+
 /// Further validated settings; see [`Options::extended`](super::Options::extended).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Extended {
     /// Whether this member keeps its data but becomes the only member of a new cluster.
     pub force_new_cluster: bool,
+    pub(crate) bump_revision: Option<u64>,
     /// The highest cluster format that this member offers.
     pub cluster_format: ClusterFormat,
     /// Further restrictions and certificates for peer TLS.
@@ -61,11 +66,14 @@ impl Extended {
             force_new_cluster: flags.is_on("force-new-cluster")
                 || flags.is_given("force-new-cluster-on")
                     && flags.text("force-new-cluster-on") == flags.text("name"),
+            bump_revision: (flags.is_given("bump-revision"))
+                .then(|| flags.number("bump-revision", values::count, 0..=BUMP_MAX))
+                .transpose()?,
             cluster_format,
             peer_tls: tls::peer_options(flags)?,
             tls_versions: tls::versions(flags)?,
             bypassed: data_dir::bypassed(flags),
-            etcd_data: EtcdData::new(flags),
+            etcd_data: EtcdData::new(flags, warnings),
             quota_bytes: flags.read("quota-backend-bytes", values::quota)?,
             client_memory_bytes: flags.read("client-memory-bytes", memory::client_bytes)?,
             enable_v2: flags.is_on("enable-v2"),

@@ -187,12 +187,18 @@ const CLUSTERING: &[Flag] = &[
     flag(Own, "force-new-cluster-on", "NAME", "",
         "Set --force-new-cluster only on the member with this name, for members that share their \
          flags."),
+    flag(Own, "bump-revision", "N", "",
+        "How far --force-new-cluster raises the revision and the v2 index. Choose more than the \
+         number of lost writes [beyond any that was issued, which needs more than 32 bits]."),
     flag(Own, "statefulset", "", "false",
         "Keep the members equal to the pods of the Kubernetes StatefulSet that runs this process. \
          --name must be the pod's name."),
     flag(Own, "import-etcd-data", "", "false",
         "If the data directory is etcd's, convert it into its subdirectory quorate, and form a \
          cluster of etcd's members. etcd's files are not changed."),
+    flag(Own, "etcd-working-dir", "DIR", "",
+        "The working directory that etcd had, if it differs. Unless --data-dir is absolute, \
+         etcd's data is also looked for there."),
     flag(Own, "cluster-format", "1|2|3|4", "4",
         "Highest cluster format to activate; v3 needs 3, and only a purge activates 4. A lower \
          one keeps a rollback to an earlier release possible."),

@@ -14,6 +14,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
+use crate::backup::etcd::copy;
+use crate::backup::testdata;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::harness::{SMALL, Scratch, TestServer};
@@ -80,6 +82,39 @@ fn an_empty_store_is_not_served_in_place_of_etcds_data() {
             2,
             "nothing is created"
         );
+    }
+}
+
+#[test]
+fn an_image_finds_the_data_in_the_working_directory_of_etcd() {
+    for (flag, data) in [
+        ("", "volume/default.etcd"),
+        ("--name=b", "volume/b.etcd"),
+        ("--data-dir=relative", "volume/relative"),
+        ("", "default.etcd"),
+    ] {
+        let scratch = Scratch::new();
+        let [own, volume] = ["data", "volume"].map(|it| scratch.join(it).display().to_string());
+        let image = [
+            ("QUORATE_DEFAULT_DATA_DIR", &*own),
+            ("QUORATE_DEFAULT_ETCD_WORKING_DIR", &volume),
+        ];
+        copy(&testdata("etcd-v3/3.5"), scratch.join(data));
+        let error = try_start(&scratch, &[flag], &image).expect_err(data);
+        assert!(
+            error.contains(&format!("{data} holds etcd data")),
+            "{error}"
+        );
+        for flags in [["--import-etcd-data", flag], [flag, ""]] {
+            assert_eq!(try_start(&scratch, &flags, &image), Ok(()));
+            assert!(scratch.join(data).join("quorate").is_dir());
+            assert!(!scratch.join("data").exists() && !scratch.join("relative").exists());
+        }
+        // The image's own directory is used if it is chosen, and from then on.
+        let chosen = format!("--data-dir={own}");
+        assert_eq!(try_start(&scratch, &[&chosen], &image), Ok(()));
+        fs::remove_dir_all(scratch.join(data).join("quorate")).expect("removed");
+        assert_eq!(try_start(&scratch, &[], &image), Ok(()));
     }
 }
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use clap::{Args, value_parser};
+use clap::Args;
 use quorate::backup::archive::Point;
 use quorate::backup::format::Contents;
 use quorate::config::{self, Invocation};
-use quorate_core::store::backup::safe_index;
+use quorate_core::store::backup::{Record, safe_index};
 use quorate_runtime::RestoreOptions;
 use serde_json::json;
 
@@ -56,7 +56,7 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
     /// Raise the index by exactly this much [default: beyond any index issued since the backup]
-    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N")]
     bump_revision: Option<u64>,
     /// Accepted for compatibility; a restored cluster never has older history
     #[arg(long)]
@@ -111,10 +111,17 @@ impl Restore {
         restore.checksum = checksum;
         let records =
             output::count_progress("Restoring", Some(header.keys)).wrap_iter(contents.records);
+        let mut highest = header.index;
+        let records = records.inspect(|record| {
+            if let Ok(Record::Revision(revision)) = record {
+                highest = highest.max(revision.unsigned_abs());
+            }
+        });
         let owner = Owner::before_restore(&data_dir)?;
         quorate_runtime::restore(&data_dir, restore, records)
             .map_err(|error| Error::new(format!("cannot restore {}: {error}", source.display())))?;
         owner.map(Owner::take_over).transpose()?;
+        warn_beyond_32_bits(highest, index - header.index);
 
         let (keys, data_dir) = (header.keys, data_dir.to_string_lossy());
         if options.is_json() {
@@ -179,5 +186,17 @@ impl Restore {
         }
         cluster.check_founders().map_err(Error::new)?;
         Ok(Some(cluster.members))
+    }
+}
+
+/// `from` is the higher of the backup's index and revision.
+fn warn_beyond_32_bits(from: u64, bump: u64) {
+    let to = from.saturating_add(bump);
+    if i32::try_from(from).is_ok() && i32::try_from(to).is_err() {
+        errln!(
+            "Warning: the revision jumps to about {to}, which needs more than 32 bits. If a client \
+             cannot handle that, restore again before any member starts, with --bump-revision N, \
+             where N exceeds the number of writes since the backup"
+        );
     }
 }

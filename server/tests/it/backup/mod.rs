@@ -2,14 +2,16 @@
 
 mod access;
 mod continuous;
-mod etcd;
+pub(crate) mod etcd;
 mod etcd_v3;
 mod follow;
 mod format;
 mod import;
 mod import_v3;
 mod outage;
+mod permissions;
 mod restore;
+mod revision_jump;
 mod swap;
 
 use std::collections::BTreeMap;
@@ -104,7 +106,7 @@ async fn status_as(server: &Process, credentials: &str, target: &str) -> u16 {
         .status
 }
 
-fn testdata(name: &str) -> PathBuf {
+pub(crate) fn testdata(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("testdata")
         .join(name)
