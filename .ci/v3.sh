@@ -150,6 +150,28 @@ gate_migration() {
     swap --seeds 2
 }
 
+# with_old_and_new_etcd TEST ARGUMENT...: runs a test with etcd 3.4 and 3.5 at once.
+with_old_and_new_etcd() {
+    local test=(timeout 1800 "$v3_tests/$1.py" "$quorate") older status=0
+    "${test[@]}" "$tools/etcd-3.4/usr/bin/etcd" "${@:2}" &
+    older=$!
+    "${test[@]}" "$tools/etcd-sid/usr/bin/etcd" "${@:2}" || status=$?
+    wait "$older"
+    return "$status"
+}
+
+gate_follow() {
+    need_etcd_to_migrate
+    isolate
+    with_old_and_new_etcd follow
+}
+
+gate_permissions() {
+    need_etcd_to_migrate
+    isolate
+    with_old_and_new_etcd permissions
+}
+
 gate_kubernetes_migration() {
     local PATH=$PATH
     need_etcd_3_5
@@ -198,4 +220,5 @@ gate_v3_full() {
     done
     migrate --seeds 6
     swap --seeds 20
+    with_old_and_new_etcd permissions --seeds 20
 }

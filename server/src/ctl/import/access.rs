@@ -54,6 +54,11 @@ impl AccessCheck {
         }))
     }
 
+    /// Replaces the source's rules with newer ones.
+    pub(super) fn set_source(&mut self, source: Policy) {
+        self.source = source;
+    }
+
     /// Compares only what clients without credentials may do.
     pub(super) fn without_users(self) -> Self {
         Self {

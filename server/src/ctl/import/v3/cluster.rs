@@ -1,11 +1,13 @@
 //! A gRPC connection to the source or the target of an import, with login and failover.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::Stream;
 use prost::Message;
-use quorate::client::{Backoff, GrpcClient};
+use quorate::client::{Backoff, GrpcClient, GrpcSettings};
 use quorate::proto as pb;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -22,6 +24,10 @@ const PAGE_KEYS: i64 = 1000;
 /// The shortest time limit of one attempt, because a page can be large.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
+/// A frozen member is left after these two. etcd closes a connection that pings within 5 s.
+const PING_INTERVAL: Duration = Duration::from_secs(6);
+const PING_TIMEOUT: Duration = Duration::from_secs(6);
+
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 
 pub(super) struct Cluster {
@@ -32,6 +38,12 @@ pub(super) struct Cluster {
     credentials: Vec<(String, String)>,
     options: Options,
     session: Mutex<Session>,
+    /// Each call in progress holds a clone.
+    calls: Rc<()>,
+    /// The last response, or the start of the calls in progress if that is later.
+    heard_at: Cell<Instant>,
+    /// Whether a refusal of the credentials counts as an outage.
+    waits_for_access: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -48,9 +60,11 @@ impl Cluster {
             .trust()
             .map_err(|error| Error::new(format!("{role}: {error}")))?;
         let urls = options.endpoint_urls().await?;
+        let mut settings = GrpcSettings::default();
+        (settings.ping_interval, settings.ping_timeout) = (PING_INTERVAL, PING_TIMEOUT);
         let endpoints = urls
             .iter()
-            .map(|url| GrpcClient::new(url, &trust).map_err(Error::new));
+            .map(|url| GrpcClient::with_settings(url, &trust, settings).map_err(Error::new));
         let prompt = format!("Password for the {role}: ");
         let username = options.username.as_ref();
         let credentials = username.map(|user| options.user_and_password(user, &prompt));
@@ -64,12 +78,32 @@ impl Cluster {
             credentials: Vec::from_iter(credentials),
             options,
             session: Mutex::default(),
+            calls: Rc::default(),
+            heard_at: Cell::new(Instant::now()),
+            waits_for_access: Cell::new(false),
         })
     }
 
     /// The options for an HTTP client of the same endpoints, which does not prompt again.
     pub(super) const fn options(&self) -> &Options {
         &self.options
+    }
+
+    pub(super) fn label(&self) -> &str {
+        &self.label
+    }
+
+    /// How long calls have been waiting without any response.
+    pub(super) fn silence(&self) -> Duration {
+        match Rc::strong_count(&self.calls) {
+            1 => Duration::ZERO,
+            _ => self.heard_at.get().elapsed(),
+        }
+    }
+
+    /// Makes later refusals of the credentials transient: users and roles can change at any time.
+    pub(super) fn wait_for_access(&self) {
+        self.waits_for_access.set(true);
     }
 
     /// The cluster's ID and current revision.
@@ -125,12 +159,21 @@ impl Cluster {
     ) -> std::result::Result<R, Status> {
         let limit = self.options.total_timeout;
         let (mut backoff, mut deadline, mut failures) = (Backoff::default(), None, 0);
+        let (_call, mut may_log_in) = (self.begin_call(), !self.credentials.is_empty());
         loop {
             let number = self.session.lock().await.number;
             let attempt = async { self.client().await?.unary(path, request.clone()).await };
             let status = match timeout(limit.max(ATTEMPT_TIMEOUT_MIN), attempt).await {
                 Ok(Err(status)) if is_temporary(&status) => status,
-                Ok(result) => return result,
+                // Authentication may have been enabled since the session began.
+                Ok(Err(status)) if needs_login(&status) && std::mem::take(&mut may_log_in) => {
+                    self.end_session(number).await;
+                    continue;
+                }
+                Ok(result) => {
+                    self.heard_at.set(Instant::now());
+                    return result;
+                }
                 Err(_) => Status::unavailable("timed out; raise --total-timeout"),
             };
             failures += 1;
@@ -139,24 +182,22 @@ impl Cluster {
                 return Err(status);
             }
             backoff.wait().await;
-            // Concurrent calls fail together, and must move on by only one endpoint.
-            let mut session = self.session.lock().await;
-            if session.number == number {
-                *session = Session {
-                    number: number + 1,
-                    client: None,
-                };
-            }
+            self.end_session(number).await;
         }
     }
 
-    /// Opens a stream at the current endpoint, without retrying.
+    /// Opens a stream at the current endpoint, without retrying. A member that loses its leader
+    /// ends it.
     pub(super) async fn stream<R: Message + Default + 'static>(
         &self,
         path: &'static str,
         requests: impl Stream<Item = impl Message + 'static> + Send + 'static,
     ) -> std::result::Result<Streaming<R>, Status> {
-        let open = async { self.client().await?.streaming(path, requests).await };
+        let _call = self.begin_call();
+        let open = async {
+            let client = self.client().await?.with_metadata("hasleader", "true")?;
+            client.streaming(path, requests).await
+        };
         let opened = timeout(ATTEMPT_TIMEOUT_MIN, open).await;
         opened.unwrap_or_else(|_| Err(Status::unavailable("timed out")))
     }
@@ -177,6 +218,21 @@ impl Cluster {
     pub(super) async fn fail_over(&self) {
         let mut session = self.session.lock().await;
         (session.number, session.client) = (session.number + 1, None);
+    }
+
+    /// Concurrent calls fail together, and must move on by only one endpoint.
+    async fn end_session(&self, number: usize) {
+        let mut session = self.session.lock().await;
+        if session.number == number {
+            (session.number, session.client) = (number + 1, None);
+        }
+    }
+
+    fn begin_call(&self) -> Rc<()> {
+        if Rc::strong_count(&self.calls) == 1 {
+            self.heard_at.set(Instant::now());
+        }
+        Rc::clone(&self.calls)
     }
 
     async fn client(&self) -> std::result::Result<GrpcClient, Status> {
@@ -203,7 +259,12 @@ impl Cluster {
 
     pub(super) fn explain(&self, status: &Status) -> Error {
         let message = output::printable(status.message());
+        let is_locked_out = self.waits_for_access.get() && is_refusal(status);
         let advice = match message.trim_start_matches("etcdserver: ") {
+            _ if is_locked_out => {
+                "; its authentication has changed. Give this import access there, or start it \
+                 again with root as --from-username"
+            }
             "user name is empty" | "permission denied" => {
                 "; --from-username must be able to read the source, and --username must be root \
                  in the target"
@@ -220,7 +281,7 @@ impl Cluster {
             _ => "",
         };
         let message = format!("{}: {message}{advice}", self.label);
-        if is_temporary(status) {
+        if is_temporary(status) || is_locked_out {
             Error::unavailable(message)
         } else {
             Error::new(message)
@@ -228,8 +289,23 @@ impl Cluster {
     }
 }
 
+/// Whether the call lacked a token that allows it.
+fn needs_login(status: &Status) -> bool {
+    const REFUSALS: [&str; 3] = [
+        "user name is empty",
+        "permission denied",
+        "invalid auth token",
+    ];
+    REFUSALS.iter().any(|text| status.message().ends_with(text))
+}
+
+/// Whether the cluster does not accept the credentials, or their absence.
+fn is_refusal(status: &Status) -> bool {
+    needs_login(status) || status.message().ends_with("invalid user ID or password")
+}
+
 /// Whether a pause, another member or a new token may help.
-fn is_temporary(status: &Status) -> bool {
+pub(super) fn is_temporary(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unauthenticated)
         || matches!(
             status.message(),

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use quorate::backup::etcd::grant;
 use quorate::proto as pb;
-use quorate::proto::permission::Type;
-use quorate_core::store::{Auth, AuthEdit, Grant, Role};
+use quorate_core::store::{Auth, AuthEdit, Role};
 use tonic::Code;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, is_temporary};
 use crate::error::Result;
 use crate::policy::{Policy, user_edit, user_name};
 
@@ -39,15 +39,21 @@ pub(super) async fn is_enabled(source: &Cluster) -> Result<bool> {
     match status.await {
         Ok(pb::AuthStatusResponse { enabled, .. }) => Ok(enabled),
         Err(status) if status.code() == Code::PermissionDenied => Ok(true),
-        // etcd before 3.5 tells only through its refusal of a login.
-        Err(status) if status.code() == Code::Unimplemented => {
-            let request = pb::AuthenticateRequest::default();
-            let login: std::result::Result<pb::AuthenticateResponse, _> = source
-                .retry("/etcdserverpb.Auth/Authenticate", request)
-                .await;
-            Ok(!login.is_err_and(|it| it.message().ends_with("authentication is not enabled")))
-        }
+        // etcd before 3.5 lacks this call.
+        Err(status) if status.code() == Code::Unimplemented => checks_logins(source).await,
         Err(status) => Err(source.explain(&status)),
+    }
+}
+
+/// Like [`is_enabled`], by attempting a login, which adds no entry to etcd's log.
+pub(super) async fn checks_logins(source: &Cluster) -> Result<bool> {
+    let request = pb::AuthenticateRequest::default();
+    let login = source.retry("/etcdserverpb.Auth/Authenticate", request);
+    match login.await {
+        Ok(pb::AuthenticateResponse { .. }) => Ok(true),
+        Err(status) if status.message().ends_with("authentication is not enabled") => Ok(false),
+        Err(status) if is_temporary(&status) => Err(source.explain(&status)),
+        Err(_) => Ok(true),
     }
 }
 
@@ -68,10 +74,7 @@ async fn read_users(source: &Cluster, users: Vec<String>) -> Result<Vec<AuthEdit
             Err(status) if status.message().ends_with("role name not found") => continue,
             Err(status) => return Err(source.explain(&status)),
         };
-        let grants = permissions.iter().map(|it| {
-            let (read, write) = (it.perm_type() != Type::Write, it.perm_type() != Type::Read);
-            Grant::new(&it.key, &it.range_end, read, write)
-        });
+        let grants = permissions.iter().filter_map(grant);
         edits.push(AuthEdit::Role(role.clone(), Some(Role::default())));
         edits.push(AuthEdit::Grants(role, grants.collect()));
     }

@@ -1,6 +1,6 @@
 //! Writes the source's keys to the target, and tracks what the target holds without keeping values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Bound;
 
@@ -10,15 +10,18 @@ use prost::Message as _;
 use quorate::proto as pb;
 use quorate::proto::event::EventType;
 use quorate_core::store::v3::KEY_BYTES_MAX;
+use tokio::time::Instant;
 
+use super::guard::Guard;
 use super::target_leases::TargetLeases;
+use super::undone::Undone;
+use super::users::Occasion;
 use crate::error::{Error, Result};
 use crate::import::FOLLOW_HEADROOM;
-use crate::import::access::AccessCheck;
-use crate::import::v3::CONCURRENCY;
 use crate::import::v3::cluster::{Cluster, RANGE, prefix_range};
 use crate::import::v3::plan::{BATCH_BYTES, name_keys};
-use crate::output;
+use crate::import::v3::{CONCURRENCY, leases};
+use crate::output::{self, errln};
 
 /// The keys that are listed at once, without values. Large, because etcd counts all remaining keys
 /// for each page.
@@ -42,6 +45,17 @@ struct Copied {
     is_confirmed: bool,
 }
 
+/// What the target's revision tells about its writers since the last audit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Writers {
+    /// Only this process has written, if the target has this revision.
+    Alone(i64),
+    /// The revision has moved by other steps, and no changed key has been found yet.
+    Unexplained,
+    /// Another client has written, or a write of this process has an unknown outcome.
+    Unknown,
+}
+
 pub(super) struct Mirror<'a> {
     source: &'a Cluster,
     target: &'a Cluster,
@@ -49,25 +63,32 @@ pub(super) struct Mirror<'a> {
     prefix: &'a [u8],
     keys: BTreeMap<Box<[u8]>, Copied>,
     hasher: RandomState,
-    /// The target's revision if this process is its only writer.
-    expected: i64,
+    guard: Guard<'a>,
+    writers: Writers,
+    /// A key with a higher revision was not copied, but written by another client.
+    foreign_above: i64,
+    /// The keys that a failed write may have deleted.
+    uncertain: BTreeSet<Bytes>,
+    pub(super) undone: Undone,
     /// All changes up to this revision of the source are copied.
     pub(super) revision: i64,
     /// Whether the target may differ from `keys`, or has not been read back.
     pub(super) needs_audit: bool,
     /// Whether `keys` may differ from the source at `revision`.
     pub(super) needs_resync: bool,
-    /// The number of changes that were sent to the target.
-    pub(super) written: usize,
-    pub(super) access: Option<AccessCheck>,
+    /// When a change was last noticed that was not the end of a lease.
+    pub(super) changed_at: Instant,
 }
 
 impl<'a> Mirror<'a> {
+    /// If it `replaces` the target's keys, those are not reported as another client's.
     pub(super) fn new(
         source: &'a Cluster,
         target: &'a Cluster,
         leases: &'a TargetLeases<'a>,
         prefix: &'a [u8],
+        guard: Guard<'a>,
+        replaces: bool,
     ) -> Self {
         Self {
             source,
@@ -76,12 +97,15 @@ impl<'a> Mirror<'a> {
             prefix,
             keys: BTreeMap::new(),
             hasher: RandomState::new(),
-            expected: 0,
+            guard,
+            writers: Writers::Unknown,
+            foreign_above: if replaces { i64::MAX } else { 0 },
+            uncertain: BTreeSet::new(),
+            undone: Undone::default(),
             revision: 0,
             needs_audit: true,
             needs_resync: true,
-            written: 0,
-            access: None,
+            changed_at: Instant::now(),
         }
     }
 
@@ -93,10 +117,10 @@ impl<'a> Mirror<'a> {
         !self.needs_audit && !self.needs_resync
     }
 
-    /// Fails if the target exposes a key that was already copied.
-    pub(super) fn check_access(&self) -> Result<()> {
-        let keys = || self.keys.keys().map(|key| &**key);
-        self.access.iter().try_for_each(|it| it.check(keys()))
+    /// Catches up with the source's rules. Fails if the target exposes a key that was copied.
+    pub(super) async fn sync_access(&mut self, occasion: Occasion) -> Result<()> {
+        let keys = self.keys.keys().map(|key| &**key);
+        self.guard.sync(occasion, keys).await
     }
 
     pub(super) async fn sync_leases(&self) -> Result<()> {
@@ -112,8 +136,22 @@ impl<'a> Mirror<'a> {
 
     /// Notices other writers, and keys that an expired lease has deleted.
     pub(super) async fn check_target(&mut self) -> Result<()> {
-        self.needs_audit |= self.target.header(self.prefix).await?.revision != self.expected;
+        let revision = self.target.header(self.prefix).await?.revision;
+        self.expect_revision(revision);
         Ok(())
+    }
+
+    fn expect_revision(&mut self, revision: i64) {
+        if matches!(self.writers, Writers::Alone(expected) if expected != revision) {
+            (self.writers, self.needs_audit) = (Writers::Unexplained, true);
+        }
+    }
+
+    /// Accounts for a write of this process that has raised the target's revision.
+    const fn count_revisions(&mut self, count: i64) {
+        if let Writers::Alone(expected) = &mut self.writers {
+            *expected += count;
+        }
     }
 
     /// Runs the comparisons that are needed, and returns whether the source was listed again.
@@ -136,6 +174,9 @@ impl<'a> Mirror<'a> {
         let mut changes = Changes::new();
         for event in events {
             let is_put = event.r#type() == EventType::Put;
+            if is_put {
+                self.changed_at = Instant::now();
+            }
             let kv = event.kv.unwrap_or_default();
             changes.insert(kv.key.clone(), is_put.then_some(kv));
         }
@@ -145,14 +186,8 @@ impl<'a> Mirror<'a> {
             !copy.is_some_and(|copy| copy.is_confirmed && copy.mod_revision > revision)
         });
         self.write(&changes).await?;
-        let reads = stream::iter(&changes).map(async |(key, wanted)| -> Result<bool> {
-            let request = pb::RangeRequest {
-                key: key.clone(),
-                ..Default::default()
-            };
-            let found: pb::RangeResponse = self.target.call(RANGE, request).await?;
-            Ok(found.kvs.first() == wanted.as_ref())
-        });
+        let reads = stream::iter(&changes)
+            .map(async |(key, wanted)| -> Result<bool> { Ok(self.read(key).await? == *wanted) });
         let matches = reads.buffer_unordered(CONCURRENCY).try_all(async |it| it);
         self.needs_audit |= !matches.await?;
         self.revision = revision;
@@ -164,16 +199,34 @@ impl<'a> Mirror<'a> {
         // The target stays far ahead of the source. Its revision then changes only by known steps,
         // and clients that move to it are told that their revisions are compacted.
         let ahead = self.source.header(self.prefix).await?.revision + FOLLOW_HEADROOM.cast_signed();
+        self.check_target().await?;
+        let writers = std::mem::replace(&mut self.writers, Writers::Unknown);
         self.import(ahead, Vec::new()).await?;
         self.leases.audit().await?;
-        let (mut found, mut confirmed) = (BTreeMap::new(), 0);
+        let (mut found, mut confirmed, mut foreign) = (BTreeMap::new(), 0, Vec::new());
         let visit = |kv: pb::KeyValue| {
             let (mut copy, known) = (self.copy_of(&kv), self.keys.get(&*kv.key));
             copy.is_confirmed = known.is_some_and(|it| it.is_confirmed && it.hash == copy.hash);
             confirmed += usize::from(copy.is_confirmed);
             found.insert(Box::from(&*kv.key), copy);
+            foreign.extend(self.is_foreign(&kv).then_some(kv));
         };
-        self.expected = self.target.scan("Verifying", self.prefix, visit).await?;
+        let revision = self.target.scan("Verifying", self.prefix, visit).await?;
+        self.undone.save(&foreign)?;
+        let is_lost = |key: &&[u8]| !found.contains_key(*key) && !self.uncertain.contains(*key);
+        if let Some(names) = name_keys(self.keys.keys().map(|key| &**key).filter(is_lost)) {
+            errln!(
+                "Warning: another client or the end of a lease has deleted keys in the cluster: \
+                 {names}. Copying them again"
+            );
+        } else if writers == Writers::Unexplained && foreign.is_empty() && self.prefix.is_empty() {
+            errln!(
+                "Warning: the cluster's revision has moved unexpectedly. If another client wrote \
+                 to it, that write has since been replaced or deleted"
+            );
+        }
+        self.uncertain.clear();
+        (self.writers, self.foreign_above) = (Writers::Alone(revision), ahead);
         self.needs_resync |= confirmed != found.len() || confirmed != self.keys.len();
         (self.keys, self.needs_audit) = (found, false);
         Ok(())
@@ -248,10 +301,18 @@ impl<'a> Mirror<'a> {
     }
 
     async fn write(&mut self, changes: &Changes) -> Result<()> {
-        self.written += changes.len();
+        if changes.is_empty() {
+            return Ok(());
+        }
+        if self.are_from_clients(changes).await? {
+            self.changed_at = Instant::now();
+        }
         let written = self.try_write(changes).await;
-        // The target may have applied any part.
-        self.needs_audit |= written.is_err();
+        if written.is_err() {
+            // The target may have applied any part.
+            (self.writers, self.needs_audit) = (Writers::Unknown, true);
+            self.uncertain.extend(changes.keys().cloned());
+        }
         written
     }
 
@@ -263,10 +324,15 @@ impl<'a> Mirror<'a> {
                 "keys are limited to {KEY_BYTES_MAX} bytes; delete these in the source: {names}"
             )));
         }
-        self.access.iter().try_for_each(|it| it.check(keys()))?;
+        if puts().next().is_some() {
+            self.sync_access(Occasion::Write).await?;
+            self.guard.check(keys())?;
+        }
         self.leases
             .ensure(puts().map(|kv| kv.lease).collect())
             .await?;
+
+        self.save_foreign(changes).await?;
 
         let deleted = || changes.iter().filter(|(_, kv)| kv.is_none()).map(|it| it.0);
         let deletes = stream::iter(deleted()).map(|key| {
@@ -282,7 +348,8 @@ impl<'a> Mirror<'a> {
             .try_collect::<()>()
             .await?;
         for key in deleted() {
-            self.expected += i64::from(self.keys.remove(&**key).is_some());
+            let existed = self.keys.remove(&**key).is_some();
+            self.count_revisions(existed.into());
         }
 
         let mut rest = puts().peekable();
@@ -294,13 +361,54 @@ impl<'a> Mirror<'a> {
             }
             let newest = batch.iter().map(|kv| kv.mod_revision).max();
             let revision = self.import(newest.unwrap_or(0), batch.clone()).await?;
-            self.needs_audit |= revision != self.expected + IMPORT_STEP;
-            self.expected = revision;
+            self.count_revisions(IMPORT_STEP);
+            self.expect_revision(revision);
             for kv in batch {
                 self.keys.insert(Box::from(&*kv.key), self.copy_of(&kv));
             }
         }
         Ok(())
+    }
+
+    /// Whether the changes are more than the deletion of keys whose leases have ended.
+    async fn are_from_clients(&self, changes: &Changes) -> Result<bool> {
+        let copies = changes.keys().filter_map(|key| self.keys.get(&**key));
+        let ids: BTreeSet<i64> = copies.map(|copy| copy.lease).collect();
+        Ok(changes.values().any(Option::is_some)
+            || ids.contains(&0)
+            || leases::any_is_running(self.source, &ids).await?)
+    }
+
+    /// Saves the writes of other clients that the changes would replace before an audit sees them.
+    async fn save_foreign(&mut self, changes: &Changes) -> Result<()> {
+        self.check_target().await?;
+        if matches!(self.writers, Writers::Alone(_)) {
+            return Ok(());
+        }
+        let reads = stream::iter(changes.keys()).map(|key| self.read(key));
+        let foreign = (reads.buffer_unordered(CONCURRENCY))
+            .try_filter_map(async |kv| Ok(kv.filter(|kv| self.is_foreign(kv))));
+        let foreign: Vec<_> = foreign.try_collect().await?;
+        if !foreign.is_empty() {
+            self.writers = Writers::Unknown;
+        }
+        self.undone.save(&foreign)
+    }
+
+    /// Whether this state of a key in the target comes from another client, and is not yet saved.
+    fn is_foreign(&self, kv: &pb::KeyValue) -> bool {
+        let known = self.keys.get(&*kv.key);
+        kv.mod_revision > self.foreign_above
+            && known.is_none_or(|known| known.hash != self.copy_of(kv).hash)
+    }
+
+    async fn read(&self, key: &Bytes) -> Result<Option<pb::KeyValue>> {
+        let request = pb::RangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        };
+        let mut found: pb::RangeResponse = self.target.call(RANGE, request).await?;
+        Ok(found.kvs.pop())
     }
 
     /// Returns the target's new revision.

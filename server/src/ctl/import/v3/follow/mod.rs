@@ -6,39 +6,47 @@
 //! - An *audit* reads the target, to learn what it really holds.
 //! - A *resync* lists the source, and writes what differs.
 
+mod guard;
 mod mirror;
 mod source_watch;
 mod target_leases;
+mod undone;
 mod users;
 
+use std::convert::Infallible;
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use quorate::proto as pb;
+use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::cluster::{Cluster, RANGE, prefix_range};
-use super::{Migration, leases, plan, policy};
-use crate::client::Client;
+use super::{Migration, leases, plan};
 use crate::error::{Error, Result};
-use crate::import::access::{AccessCheck, unchanged};
+use crate::import::access::unchanged;
 use crate::output::{self, errln, outln};
-use crate::policy::Policy;
 use crate::signals::Signals;
+use guard::Guard;
 use mirror::Mirror;
 use source_watch::{SourceWatch, Update};
 use target_leases::TargetLeases;
-use users::Users;
+use users::{Occasion, Users};
 
 /// How often leases and users are compared, and the lag is shown.
 const TICK: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a cutover waits for the next event before it lists the source instead.
-const EVENT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the source must be unchanged before a cutover. Slower writers are not detected.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long no client may have written before a cutover. Slower writers are not detected.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
-/// A cutover starts over if the source changes meanwhile, as when a lease expires.
+/// A cutover starts over if a client writes meanwhile, or a member fails.
 const CUTOVER_ATTEMPTS: usize = 5;
+/// After this time, a cutover gives up on a cluster that is unavailable.
+const CUTOVER_OUTAGE_MAX: Duration = Duration::from_secs(20);
+
+const RESUME: &str = "--overwrite --prune --prefix TEXT, where '' stands for everything";
 
 pub(super) async fn run(
     flags: &Migration<'_>,
@@ -48,114 +56,79 @@ pub(super) async fn run(
 ) -> Result<()> {
     let copies_users = flags.prefix.is_empty() && !flags.skip_users;
     let can_log_in = copies_users && target.inherit_credentials(&source);
+    let users = copies_users.then(|| Users::new(&source, &target, can_log_in));
+    let guard = Guard::new(&source, &target, users, flags.allow_wider_access).await;
+    let guard = guard.map_err(unchanged)?;
+    let is_used = check_contents(flags, &source, &target, &guard).await?;
+    // This comes first because it fails unless the target is quorate and the user is root.
+    plan::store(&target, 0, Vec::new()).await?;
+
     let leases = TargetLeases::new(&source, &target, flags.prefix);
     let mut follower = Follower {
-        flags,
+        prefix: flags.prefix,
         source: &source,
         target: &target,
         source_id: source.header(flags.prefix).await?.cluster_id,
-        mirror: Mirror::new(&source, &target, &leases, flags.prefix),
-        users: copies_users.then(|| Users::new(&source, &target, can_log_in)),
+        mirror: Mirror::new(&source, &target, &leases, flags.prefix, guard, is_used),
         watch: None,
-        changed_at: Instant::now(),
     };
-    follower.start().await?;
-    let revision = tokio::select! {
-        revision = follower.follow() => revision?,
+    let outcome = tokio::select! {
+        outcome = follower.run() => outcome,
         never = leases.keep_alive() => match never {},
     };
-    if let Some(users) = &follower.users {
-        users.warn_of_old_passwords();
-    }
-    let (keys, leases) = (follower.mirror.len(), leases.len());
+    follower.mirror.undone.summarize();
+    let (keys, leases, revision) = (follower.mirror.len(), leases.len(), outcome?);
     if is_json {
-        output::json(&json!({ "keys": keys, "leases": leases, "revision": revision }));
+        let undone = follower.mirror.undone.count();
+        output::json(
+            &json!({ "keys": keys, "leases": leases, "revision": revision, "undone": undone }),
+        );
     } else {
         outln!("Imported and verified {keys} keys and {leases} leases at revision {revision}");
     }
     Ok(())
 }
 
+/// Returns whether the target holds anything, and fails unless that may be replaced.
+async fn check_contents(
+    flags: &Migration<'_>,
+    source: &Cluster,
+    target: &Cluster,
+    guard: &Guard<'_>,
+) -> Result<bool> {
+    let has_keys = async |cluster: &Cluster| -> Result<bool> {
+        let response: pb::RangeResponse = cluster.call(RANGE, count(flags.prefix, 0)).await?;
+        Ok(response.count > 0)
+    };
+    let is_used = guard.replaces_users().await?
+        || has_keys(target).await?
+        || flags.prefix.is_empty() && !leases::list(target).await?.is_empty();
+    if is_used && !(flags.overwrite && flags.prune) {
+        return Err(unchanged(Error::new(format!(
+            "the cluster already has keys, leases or users, and --follow replaces them with the \
+             source's; to do so, or to resume, pass {RESUME}"
+        ))));
+    }
+    if is_used && !has_keys(source).await? {
+        return Err(unchanged(Error::new(
+            "the source has no v3 keys with this prefix, so --prune would delete all of them",
+        )));
+    }
+    Ok(is_used)
+}
+
 struct Follower<'a> {
-    flags: &'a Migration<'a>,
+    prefix: &'a [u8],
     source: &'a Cluster,
     target: &'a Cluster,
     source_id: u64,
     mirror: Mirror<'a>,
-    /// `None` if users and roles are not copied.
-    users: Option<Users<'a>>,
     watch: Option<SourceWatch>,
-    /// When a change in the source was last noticed.
-    changed_at: Instant,
 }
 
 impl Follower<'_> {
-    /// Makes the checks that precede the first write.
-    async fn start(&mut self) -> Result<()> {
-        let flags = self.flags;
-        if let Some(users) = &self.users
-            && !users.can_copy().await.map_err(unchanged)?
-        {
-            errln!("Note: only the cluster has authentication, so it keeps its users and roles");
-            self.users = None;
-        }
-        let has_users = match &self.users {
-            Some(users) => users.exist_in_target().await?,
-            None => false,
-        };
-        let is_used = has_users
-            || count(self.target, flags.prefix).await?.1 > 0
-            || flags.prefix.is_empty() && !leases::list(self.target).await?.is_empty();
-        if is_used && !(flags.overwrite && flags.prune) {
-            return Err(unchanged(Error::new(
-                "the cluster already has keys, leases or users, and --follow replaces them with \
-                 the source's; to do so, or to resume, pass --overwrite --prune --prefix TEXT, \
-                 where '' stands for everything",
-            )));
-        }
-        if is_used && count(self.source, flags.prefix).await?.1 == 0 {
-            return Err(unchanged(Error::new(
-                "the source has no v3 keys with this prefix, so --prune would delete all of them",
-            )));
-        }
-        self.check_access().await.map_err(unchanged)?;
-        // This comes first because it fails unless the target is quorate and the user is root.
-        plan::store(self.target, 0, Vec::new()).await
-    }
-
-    /// Makes sure that the target protects the keys as well as the source does.
-    async fn check_access(&mut self) -> Result<()> {
-        if self.flags.allow_wider_access || self.mirror.access.is_some() {
-            return Ok(());
-        }
-        if self.users.is_none() {
-            let rules = policy::read(self.source).await?;
-            if rules.restricts() {
-                let client = Client::connect(self.target.options()).await?;
-                self.mirror.access = AccessCheck::new(rules, &client).await?;
-                self.mirror.check_access()?;
-            }
-            return Ok(());
-        }
-        // Both sides get the same users, so only the demand for a certificate can differ.
-        let needs_certificate = async |cluster: &Cluster| -> Result<bool> {
-            let policy = Policy::new(&[]).with_transport(cluster.options()).await?;
-            Ok(policy.needs_certificate)
-        };
-        if !policy::is_enabled(self.source).await?
-            && needs_certificate(self.source).await?
-            && !needs_certificate(self.target).await?
-        {
-            return Err(Error::new(
-                "the import would widen access: the source requires client certificates. First \
-                 require client certificates here too; or pass --allow-wider-access",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Follows the source until a signal arrives, and returns the revision of the cutover.
-    async fn follow(&mut self) -> Result<i64> {
+    /// Copies and follows the source, and returns the revision of the cutover.
+    async fn run(&mut self) -> Result<i64> {
         while !self
             .catch_up()
             .await
@@ -163,16 +136,51 @@ impl Follower<'_> {
         {
             sleep(RETRY_PAUSE).await;
         }
+        self.source.wait_for_access();
+        let clusters = [self.source, self.target];
+        tokio::select! {
+            revision = self.follow_and_cut_over() => revision,
+            never = report_silence(clusters) => match never {},
+        }
+    }
+
+    async fn follow_and_cut_over(&mut self) -> Result<i64> {
         let mut signals = Signals::new()?;
-        errln!(
-            "Following changes. To cut over, wait for lag 0, stop the writers, and press Ctrl-C"
-        );
+        loop {
+            errln!(
+                "Following changes. To cut over, wait for lag 0, stop the writers, and press Ctrl-C"
+            );
+            let signal = self.follow(&mut signals).await?;
+            let outcome = tokio::select! {
+                outcome = self.cut_over() => outcome,
+                _ = signals.recv() => Err(Error::new("interrupted; the copy is not verified")),
+            };
+            // An operator can try again, but a script waits for the exit status.
+            let is_attended =
+                signal == Signal::INT && io::stdin().is_terminal() && io::stderr().is_terminal();
+            match outcome {
+                Err(error) if error.is_transient() && is_attended => {
+                    errln!("Warning: no cutover: {error}. To give up, press Ctrl-C twice");
+                }
+                Err(error) if error.is_transient() => {
+                    return Err(Error::new(format!(
+                        "the copy is not verified: {error}. To resume, run the import again with \
+                         {RESUME}"
+                    )));
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Follows the source until a signal arrives.
+    async fn follow(&mut self, signals: &mut Signals) -> Result<Signal> {
         let (mut tick, mut seen) = (Instant::now(), self.mirror.revision);
         loop {
             // Only waiting is interrupted. A write that was dropped could still be applied later.
             let outcome = tokio::select! {
                 biased;
-                _ = signals.recv() => break,
+                signal = signals.recv() => return Ok(signal),
                 () = sleep_until(tick) => {
                     let began = Instant::now();
                     let before = std::mem::replace(&mut seen, self.mirror.revision);
@@ -192,26 +200,16 @@ impl Follower<'_> {
                 tick = tick.min(Instant::now() + RETRY_PAUSE);
             }
         }
-        tokio::select! {
-            revision = self.cut_over() => revision,
-            _ = signals.recv() => Err(Error::new("interrupted; the copy is not verified")),
-        }
     }
 
     /// Repairs whatever is known to differ. Returns whether the target has been read back since.
     async fn catch_up(&mut self) -> Result<bool> {
-        if let Some(users) = &mut self.users {
-            users.sync().await?;
-        }
-        let (revision, written) = (self.mirror.revision, self.mirror.written);
+        self.mirror.sync_access(Occasion::Tick).await?;
+        let revision = self.mirror.revision;
         let repaired = self.mirror.repair().await;
-        // Under a prefix, the revision also counts the changes to other keys.
-        let has_changed = match self.flags.prefix {
-            [] => self.mirror.revision != revision,
-            _ => self.mirror.written != written,
-        };
-        if has_changed {
-            self.changed_at = Instant::now();
+        // A listing misses a key that came and went. Under a prefix, the revision proves nothing.
+        if self.prefix.is_empty() && self.mirror.revision != revision {
+            self.mirror.changed_at = Instant::now();
         }
         if repaired? {
             self.watch = None;
@@ -221,17 +219,17 @@ impl Follower<'_> {
 
     /// `seen` is the revision that had been copied at the previous tick.
     async fn tick(&mut self, seen: i64) -> Result<()> {
-        let latest = self.source_revision().await?;
-        if self.users.is_none() {
-            self.check_access().await?;
-        }
+        let (mut latest, began) = (self.source_revision().await?, Instant::now());
         self.mirror.check_target().await?;
         self.catch_up().await?;
         self.mirror.sync_leases().await?;
+        if began.elapsed() > TICK {
+            latest = self.source_revision().await?;
+        }
         let (copied, lag) = (self.mirror.revision, (latest - self.mirror.revision).max(0));
         errln!("Copied revision {copied}; lag {lag} revisions");
         // A member that is cut off keeps a watch open without events.
-        if lag > 0 && copied == seen && self.flags.prefix.is_empty() {
+        if lag > 0 && copied == seen && self.prefix.is_empty() {
             self.watch = None;
         }
         let watch = self.open_watch().await?;
@@ -242,19 +240,14 @@ impl Follower<'_> {
     async fn open_watch(&mut self) -> Result<&mut SourceWatch> {
         let watch = match self.watch.take() {
             Some(watch) => watch,
-            None => SourceWatch::open(self.source, self.flags.prefix, self.mirror.revision).await?,
+            None => SourceWatch::open(self.source, self.prefix, self.mirror.revision).await?,
         };
         Ok(self.watch.insert(watch))
     }
 
     async fn apply(&mut self, update: Update) -> Result<()> {
         match update {
-            Update::Events(events, revision) => {
-                if !events.is_empty() {
-                    self.changed_at = Instant::now();
-                }
-                return self.mirror.apply(events, revision).await;
-            }
+            Update::Events(events, revision) => return self.mirror.apply(events, revision).await,
             Update::Gap => {
                 errln!("Note: the source no longer has all changes; comparing all keys instead");
                 self.mirror.needs_resync = true;
@@ -271,7 +264,7 @@ impl Follower<'_> {
     }
 
     async fn source_revision(&self) -> Result<i64> {
-        let header = self.source.header(self.flags.prefix).await?;
+        let header = self.source.header(self.prefix).await?;
         if header.cluster_id != self.source_id || header.revision < self.mirror.revision {
             return Err(Error::new(
                 "the source was replaced or restored; import again with --overwrite --prune",
@@ -280,78 +273,114 @@ impl Follower<'_> {
         Ok(header.revision)
     }
 
+    /// Fails with a transient error if a later cutover may succeed.
     async fn cut_over(&mut self) -> Result<i64> {
-        let mut last = Error::new("the source is still being written to; stop its writers");
+        let (began, mut has_rules) = (Instant::now(), false);
+        let mut last = None;
         for _ in 0..CUTOVER_ATTEMPTS {
-            match self.try_cut_over().await {
+            let attempt = async {
+                if !has_rules {
+                    self.mirror.sync_access(Occasion::Cutover).await?;
+                    has_rules = true;
+                }
+                self.try_cut_over().await
+            };
+            match attempt.await {
                 Ok(Some(revision)) => return Ok(revision),
-                Ok(None) => {}
-                Err(error) if error.is_transient() => (last, self.watch) = (error, None),
-                Err(error) => return Err(error),
+                Ok(None) => last = None,
+                Err(error) if error.is_transient() && began.elapsed() < CUTOVER_OUTAGE_MAX => {
+                    (last, self.watch) = (Some(error), None);
+                }
+                Err(error) => {
+                    self.watch = None;
+                    return Err(error);
+                }
             }
         }
-        Err(Error::new(format!(
-            "the copy is not verified: {last}. To resume, run the import again with --overwrite \
-             --prune --prefix TEXT, where '' stands for everything"
-        )))
+        let busy = "the source or the cluster is still being written to; stop the writers";
+        Err(last.unwrap_or_else(|| Error::unavailable(busy)))
     }
 
-    /// Returns the source's revision if both sides are equal, and the writers appear to be stopped.
+    /// Returns a revision of the source if both sides are equal at it, and the writers appear to be
+    /// stopped. Leases may keep ending, since their owners are among those writers.
     async fn try_cut_over(&mut self) -> Result<Option<i64>> {
         let deadline = Instant::now() + QUIET_PERIOD;
-        while self.changed_at < deadline {
-            let quiet_at = self.changed_at + QUIET_PERIOD;
-            let Ok(update) = timeout_at(quiet_at, next(&mut self.watch)).await else {
-                break;
-            };
-            self.apply(update).await?;
+        while self.mirror.changed_at < deadline && self.mirror.changed_at.elapsed() < QUIET_PERIOD {
+            let quiet_at = self.mirror.changed_at + QUIET_PERIOD;
+            if let Ok(update) = timeout_at(quiet_at, next(&mut self.watch)).await {
+                self.apply(update).await?;
+            }
         }
         // The watch may be closed or late, so only the verification proves that nothing changed.
         let began = Instant::now();
-        let revision = match self.flags.prefix {
+        let is_equal = match self.prefix {
             [] => self.verify_everything().await?,
             _ => self.verify_prefix().await?,
         };
-        Ok(revision.filter(|_| self.changed_at + QUIET_PERIOD <= began))
+        let is_quiet = self.mirror.changed_at + QUIET_PERIOD <= began;
+        Ok((is_equal && is_quiet).then_some(self.mirror.revision))
     }
 
-    /// Returns the source's revision if both sides are proven equal at it.
+    /// Whether both sides are proven equal at the copied revision.
     ///
     /// The audit has read back the keys of the last resync, and each later write was read back. The
     /// events are complete because their revisions have no gap, and the target's revision shows
     /// that it had no other writer. Equal counts confirm both.
-    async fn verify_everything(&mut self) -> Result<Option<i64>> {
-        let revision = self.source_revision().await?;
+    async fn verify_everything(&mut self) -> Result<bool> {
+        self.apply_until(self.source_revision().await?).await?;
+        self.mirror.check_target().await?;
+        self.catch_up().await?;
+        self.mirror.verify_leases().await?;
+        self.apply_until(self.source_revision().await?).await?;
+
+        let source = self.source.retry(RANGE, count(b"", self.mirror.revision));
+        let source: pb::RangeResponse = match source.await {
+            Err(status) if status.message().ends_with("has been compacted") => return Ok(false),
+            response => response.map_err(|status| self.source.explain(&status))?,
+        };
+        let target: pb::RangeResponse = self.target.call(RANGE, count(b"", 0)).await?;
+        let copied = self.mirror.len().try_into();
+        self.mirror.needs_resync |= Ok(source.count) != copied;
+        self.mirror.needs_audit |= Ok(target.count) != copied;
+        // Only the events tell whether the later revisions are writes.
+        self.apply_until(source.header.unwrap_or_default().revision)
+            .await?;
+        self.mirror.check_target().await?;
+        Ok(self.mirror.is_settled())
+    }
+
+    /// Applies the events up to at least `revision`, or else requests a resync.
+    async fn apply_until(&mut self, revision: i64) -> Result<()> {
         while self.mirror.revision < revision && !self.mirror.needs_resync {
             match timeout(EVENT_TIMEOUT, self.open_watch().await?.next()).await {
                 Ok(update) => self.apply(update).await?,
                 Err(_) => self.mirror.needs_resync = true,
             }
         }
-        self.mirror.check_target().await?;
-        self.catch_up().await?;
-        self.mirror.verify_leases().await?;
-        self.mirror.check_target().await?;
-        let (source, target) = tokio::try_join!(count(self.source, b""), count(self.target, b""))?;
-        if source.0 != self.mirror.revision {
-            return Ok(None);
-        }
-        self.mirror.needs_resync |= source.1 != self.mirror.len();
-        self.mirror.needs_audit |= target.1 != self.mirror.len();
-        Ok(self.mirror.is_settled().then_some(source.0))
+        Ok(())
     }
 
-    /// Returns the source's revision if a comparison of both sides finds nothing to write.
+    /// Compares all keys of both sides. Any difference but an ended lease counts as a change.
     ///
     /// Revisions prove nothing under a prefix: other keys may keep changing, and the progress
     /// notifications of older versions of etcd can overtake events.
-    async fn verify_prefix(&mut self) -> Result<Option<i64>> {
+    async fn verify_prefix(&mut self) -> Result<bool> {
         self.source_revision().await?;
         self.mirror.sync_leases().await?;
-        let written = self.mirror.written;
         (self.mirror.needs_audit, self.mirror.needs_resync) = (true, true);
-        let is_equal = self.catch_up().await? && self.mirror.written == written;
-        Ok(is_equal.then_some(self.mirror.revision))
+        self.catch_up().await
+    }
+}
+
+/// Warns while a cluster does not respond, so that the last lag is not taken for the current one.
+async fn report_silence(clusters: [&Cluster; 2]) -> Infallible {
+    loop {
+        sleep(TICK / 2).await;
+        if let Some(cluster) = clusters.iter().find(|it| it.silence() >= TICK) {
+            let (label, seconds) = (cluster.label(), cluster.silence().as_secs());
+            errln!("Warning: {label}: no response for {seconds} s; lag unknown");
+            sleep(TICK / 2).await;
+        }
     }
 }
 
@@ -368,17 +397,15 @@ fn retry(error: Error) -> Result<()> {
     if !error.is_transient() {
         return Err(error);
     }
-    errln!("Warning: {error}; retrying");
+    errln!("Warning: {error}; lag unknown, retrying");
     Ok(())
 }
 
-/// A cluster's revision, and the number of its keys with this prefix.
-async fn count(cluster: &Cluster, prefix: &[u8]) -> Result<(i64, usize)> {
-    let request = pb::RangeRequest {
+/// Requests the number of keys with this prefix at a revision, or now if that is 0.
+fn count(prefix: &[u8], revision: i64) -> pb::RangeRequest {
+    pb::RangeRequest {
         count_only: true,
+        revision,
         ..prefix_range(prefix)
-    };
-    let response: pb::RangeResponse = cluster.call(RANGE, request).await?;
-    let revision = response.header.unwrap_or_default().revision;
-    Ok((revision, response.count.try_into().unwrap_or(0)))
+    }
 }

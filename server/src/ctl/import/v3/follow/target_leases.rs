@@ -14,6 +14,7 @@ use crate::import::v3::CONCURRENCY;
 use crate::import::v3::cluster::Cluster;
 use crate::import::v3::leases::{self, Leases};
 use crate::import::v3::plan::name_keys;
+use crate::output::errln;
 
 /// For a lease that ended in the source before it could be read. The deletion of its keys follows.
 const ENDED_TTL: i64 = 60;
@@ -100,6 +101,10 @@ impl<'a> TargetLeases<'a> {
         }
         ids.retain(|id| !wanted.contains_key(id) && !used.contains(id));
         self.check_keys(ids.iter()).await?;
+        let foreign = ids.iter().filter(|id| !self.held.borrow().contains_key(id));
+        if let Some(names) = name_keys(foreign.map(|id| format!("{id:016x}"))) {
+            errln!("Warning: revoking leases that the cluster has and the source lacks: {names}");
+        }
         self.held.borrow_mut().retain(|id, _| !ids.contains(id));
         leases::revoke(self.target, &ids).await?;
         wanted.retain(|id, ttl| self.held.borrow().get(id).is_none_or(|it| it.ttl != *ttl));

@@ -1,10 +1,10 @@
 //! Copies the source's users and roles. Only its Snapshot call reveals the password hashes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,7 +12,7 @@ use futures_util::stream;
 use prost::Message;
 use quorate::backup::etcd::permission;
 use quorate::proto as pb;
-use quorate_core::store::{Auth, User};
+use quorate_core::store::{Auth, Grant, User};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::Code;
@@ -49,6 +49,15 @@ async fn call<R: Message + Default + 'static>(
     })
 }
 
+/// Why the source's rules are read, which decides how much that may cost.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// Keys are about to be written. They must not arrive before the rules that protect them.
+    Write,
+    Tick,
+    Cutover,
+}
+
 pub(super) struct Users<'a> {
     source: &'a Cluster,
     target: &'a Cluster,
@@ -58,19 +67,19 @@ pub(super) struct Users<'a> {
     copied: Option<Vec<u8>>,
     /// Whether the version changes with each password, which it does not with etcd 3.4.
     detects_passwords: bool,
-    /// When the copied hashes were requested, if the source has authentication.
-    hashes_read_at: Option<Instant>,
+    /// The source's users and roles at that version.
+    auth: Arc<Auth>,
 }
 
 impl<'a> Users<'a> {
-    pub(super) const fn new(source: &'a Cluster, target: &'a Cluster, can_log_in: bool) -> Self {
+    pub(super) fn new(source: &'a Cluster, target: &'a Cluster, can_log_in: bool) -> Self {
         Self {
             source,
             target,
             can_log_in,
             copied: None,
             detects_passwords: true,
-            hashes_read_at: None,
+            auth: Arc::default(),
         }
     }
 
@@ -103,36 +112,38 @@ impl<'a> Users<'a> {
     }
 
     /// Copies the users and roles if they have changed.
-    pub(super) async fn sync(&mut self) -> Result<()> {
+    pub(super) async fn sync(&mut self, occasion: Occasion) -> Result<()> {
+        if occasion == Occasion::Write {
+            // With etcd 3.4, the version takes a request for each user and role.
+            let is_due = if self.auth.is_enabled() {
+                self.detects_passwords
+            } else {
+                policy::checks_logins(self.source).await?
+            };
+            if !is_due {
+                return Ok(());
+            }
+        }
         let version = self.version().await?;
-        if self.copied.as_ref() == Some(&version) {
+        let may_miss_passwords =
+            occasion == Occasion::Cutover && self.auth.is_enabled() && !self.detects_passwords;
+        if self.copied.as_ref() == Some(&version) && !may_miss_passwords {
             return Ok(());
         }
-        let began = Instant::now();
         let (users, roles) = names(self.source).await?;
         let auth = match users.is_empty() && roles.is_empty() {
             true => Arc::default(),
             false => self.download().await?,
         };
+        // A write that fails may leave any part of it in the target.
+        let is_equal = self.copied.take().is_some() && auth == self.auth;
         if !auth.is_enabled() && policy::is_enabled(self.target).await? {
             errln!("Warning: the source has turned authentication off; the cluster keeps it on");
-        } else {
+        } else if !is_equal {
             self.write(&auth).await?;
         }
-        self.copied = Some(version);
-        self.hashes_read_at = auth.is_enabled().then_some(began);
+        (self.copied, self.auth) = (Some(version), auth);
         Ok(())
-    }
-
-    /// Warns if a password may have changed in the source without being copied.
-    pub(super) fn warn_of_old_passwords(&self) {
-        if let Some(read_at) = self.hashes_read_at.filter(|_| !self.detects_passwords) {
-            let age = read_at.elapsed().as_secs();
-            errln!(
-                "Warning: etcd 3.4 does not report password changes, and the passwords were copied \
-                 {age} s ago; if any has changed since, set it again in the cluster"
-            );
-        }
     }
 
     /// Changes with the source's users and roles. With etcd 3.4, it misses new passwords.
@@ -211,13 +222,7 @@ impl<'a> Users<'a> {
                 let request = pb::AuthRoleAddRequest { name: name.clone() };
                 let _: pb::AuthRoleAddResponse = auth_call!(target, "RoleAdd", request);
             }
-            // etcd 3.4 accepts ranges that start at the empty key, or contain no key.
-            let grants = auth.grants(name).iter().filter(|grant| !grant.is_empty());
-            for mut permission in grants.filter_map(permission) {
-                if permission.key.is_empty() && permission.range_end.is_empty() {
-                    continue;
-                }
-                permission.key = permission.key.max(b"\0"[..].into());
+            for permission in distinct(auth.grants(name)).iter().filter_map(permission) {
                 let request = pb::AuthRoleGrantPermissionRequest {
                     name: name.clone(),
                     perm: Some(permission),
@@ -309,6 +314,21 @@ impl<'a> Users<'a> {
         let _: pb::AuthUserDeleteResponse = auth_call!(self.target, "UserDelete", request);
         Ok(())
     }
+}
+
+/// One grant for each range that contains keys. etcd can list a range twice, and a second grant of
+/// it would replace the first.
+fn distinct(grants: &[Grant]) -> Vec<Grant> {
+    let mut merged = BTreeMap::new();
+    for grant in grants
+        .iter()
+        .filter(|it| !it.key.is_empty() && !it.is_empty())
+    {
+        let entry = merged.entry((&grant.key, &grant.range_end));
+        let kept = entry.or_insert_with(|| grant.clone());
+        (kept.read, kept.write) = (kept.read || grant.read, kept.write || grant.write);
+    }
+    merged.into_values().collect()
 }
 
 /// The names of a cluster's users, and of its roles.

@@ -1,0 +1,107 @@
+//! Keeps the target from allowing a client more than the source does: by copying the users and
+//! roles, or else by comparing the rules of both sides for each key.
+
+use super::users::{Occasion, Users};
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::import::access::AccessCheck;
+use crate::import::v3::cluster::Cluster;
+use crate::import::v3::policy;
+use crate::output::errln;
+use crate::policy::Policy;
+
+pub(super) struct Guard<'a> {
+    source: &'a Cluster,
+    target: &'a Cluster,
+    /// `None` if users and roles are not copied.
+    users: Option<Users<'a>>,
+    allows_wider_access: bool,
+    /// `None` while users are copied, or the source restricts nothing.
+    access: Option<AccessCheck>,
+}
+
+impl<'a> Guard<'a> {
+    /// Fails if the target cannot protect the keys. Changes nothing.
+    pub(super) async fn new(
+        source: &'a Cluster,
+        target: &'a Cluster,
+        mut users: Option<Users<'a>>,
+        allows_wider_access: bool,
+    ) -> Result<Self> {
+        if let Some(copied) = &users
+            && !copied.can_copy().await?
+        {
+            errln!("Note: only the cluster has authentication, so it keeps its users and roles");
+            users = None;
+        }
+        // If both sides get the same users, only the demand for a certificate can differ.
+        let needs_certificate = async |cluster: &Cluster| -> Result<bool> {
+            let policy = Policy::new(&[]).with_transport(cluster.options()).await?;
+            Ok(policy.needs_certificate)
+        };
+        if users.is_some()
+            && !allows_wider_access
+            && !policy::is_enabled(source).await?
+            && needs_certificate(source).await?
+            && !needs_certificate(target).await?
+        {
+            return Err(Error::new(
+                "the import would widen access: the source requires client certificates. First \
+                 require client certificates here too; or pass --allow-wider-access",
+            ));
+        }
+        let mut guard = Self {
+            source,
+            target,
+            users,
+            allows_wider_access,
+            access: None,
+        };
+        if guard.users.is_none() {
+            guard.sync(Occasion::Tick, []).await?;
+        }
+        Ok(guard)
+    }
+
+    /// Whether the target has users or roles that the source's would replace.
+    pub(super) async fn replaces_users(&self) -> Result<bool> {
+        match &self.users {
+            Some(users) => users.exist_in_target().await,
+            None => Ok(false),
+        }
+    }
+
+    /// Catches up with the source's rules. Fails if they now deny what the target allows for one of
+    /// the `copied` keys.
+    pub(super) async fn sync<'k>(
+        &mut self,
+        occasion: Occasion,
+        copied: impl IntoIterator<Item = &'k [u8]>,
+    ) -> Result<()> {
+        if let Some(users) = &mut self.users {
+            return users.sync(occasion).await;
+        }
+        let is_due = match occasion {
+            _ if self.allows_wider_access => false,
+            Occasion::Write => self.access.is_none() && policy::checks_logins(self.source).await?,
+            Occasion::Tick => self.access.is_none(),
+            Occasion::Cutover => true,
+        };
+        if !is_due {
+            return Ok(());
+        }
+        let rules = policy::read(self.source).await?;
+        if let Some(access) = &mut self.access {
+            access.set_source(rules);
+        } else if rules.restricts() {
+            let client = Client::connect(self.target.options()).await?;
+            self.access = AccessCheck::new(rules, &client).await?;
+        }
+        self.check(copied)
+    }
+
+    /// Fails if the target would expose one of the keys.
+    pub(super) fn check<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> Result<()> {
+        self.access.as_ref().map_or(Ok(()), |it| it.check(keys))
+    }
+}
