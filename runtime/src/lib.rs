@@ -81,6 +81,7 @@ pub use node::{Node, WatchError};
 pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
+pub use storage::backup_ages::BackupKind;
 pub use storage::directory::offline::read_stopped;
 pub use storage::directory::restore::{RestoreOptions, is_restored, restore, restore_with};
 pub use storage::directory::{bootstrap_token, disk_id, is_formatted, is_initialized};

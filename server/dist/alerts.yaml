@@ -298,6 +298,39 @@ groups:
             It cannot reach the destination or a quorum, or lacks the root role. Its log has the
             cause.
 
+      - alert: QuorateBackupNotRestorable
+        expr: time() - quorate_backup_restorable_timestamp_seconds > 300
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The continuous backup {{ $labels.instance }} cannot restore the latest state"
+          description: >-
+            Changes are not being stored, or an object is missing, damaged or encrypted to another
+            key, and no full backup has repaired that yet. The backup's log has the cause.
+
+      - alert: QuorateBackupChangedCluster
+        expr: >-
+          max_over_time(quorate_backup_last_cluster_change_timestamp_seconds[1h]) > time() - 3600
+          and max_over_time(quorate_backup_last_cluster_change_timestamp_seconds[1h]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "The continuous backup {{ $labels.instance }} has moved to another cluster"
+          description: >-
+            Most of its endpoints serve a new cluster ID, which is expected after a restore or a
+            forced recovery. Otherwise correct --endpoints, since the old cluster has no backup now.
+
+      - alert: QuorateBackupForeignEndpoint
+        expr: quorate_backup_foreign_endpoints > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "An endpoint of the backup {{ $labels.instance }} serves another cluster"
+          description: >-
+            The backup ignores it, and its log names it. Correct --endpoints.
+
       - alert: QuorateBackupGap
         expr: >-
           quorate_backup_last_gap_timestamp_seconds > time() - 3600
@@ -307,9 +340,9 @@ groups:
         annotations:
           summary: "The continuous backup {{ $labels.instance }} has a gap"
           description: >-
-            An outage outlasted the log that the members retain, or a purge removed it.
-            `quoratectl backup list` shows what can be restored. After an outage, consider raising
-            --backup-log-bytes.
+            An outage outlasted the log that the members retain, a purge removed it, or a new
+            cluster was forced. `quoratectl backup list` shows what can be restored. After an
+            outage, consider raising --backup-log-bytes.
 
       - alert: QuorateFullBackupsFail
         expr: increase(quorate_backup_full_failures_total[10m]) > 0

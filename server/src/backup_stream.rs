@@ -1,11 +1,11 @@
 //! Encodes a backup while it is sent, for `/admin/backup` and the v3 Snapshot call.
 
 use std::iter;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_core::store::Snapshot;
-use quorate_runtime::{Node, Owner};
+use quorate_runtime::{BackupKind, Node, Owner};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -85,6 +85,7 @@ async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
         snapshot_bytes: snapshot.live_bytes(),
         chunks: encode(header, snapshot),
         unsent: Bytes::new(),
+        taken: (Instant::now(), age.unwrap_or_default()),
     };
     let reply = app.intake.streamer.respond_charged(source, account).await?;
     let Header { index, keys, .. } = header;
@@ -104,6 +105,8 @@ struct Source<I> {
     chunks: I,
     /// The rest of a chunk that a large value made too long.
     unsent: Bytes,
+    /// When the snapshot was taken, and how old its state was then.
+    taken: (Instant, Duration),
     node: Node,
     snapshot_bytes: u64,
     displaced_at_start: u64,
@@ -116,7 +119,13 @@ impl<I: Iterator<Item = Vec<u8>> + Send + 'static> ChunkSource for Source<I> {
 
     fn next_chunk(&mut self) -> Option<Bytes> {
         if self.unsent.is_empty() {
-            self.unsent = self.chunks.next()?.into();
+            let Some(chunk) = self.chunks.next() else {
+                let (taken_at, age) = self.taken;
+                let age = age.saturating_add(taken_at.elapsed());
+                self.node.set_backup_age(BackupKind::Snapshot, Some(age));
+                return None;
+            };
+            self.unsent = chunk.into();
         }
         Some(self.unsent.split_to(self.unsent.len().min(CHUNK_BYTES)))
     }

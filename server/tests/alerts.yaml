@@ -436,6 +436,32 @@ tests:
           - labels: '{alertname="QuorateBackupDown"}'
             value: 1
 
+  - name: a backup is not restorable, has changed its cluster and has a foreign endpoint
+    input_series:
+      - series: 'quorate_backup_restorable_timestamp_seconds{instance="bad"}'
+        values: 0+60x10 0x40
+      - series: 'quorate_backup_restorable_timestamp_seconds{instance="good"}'
+        values: 0+60x50
+      # The process restarts after the change.
+      - series: 'quorate_backup_last_cluster_change_timestamp_seconds{instance="bad"}'
+        values: 0 60x5 0x45
+      - series: 'quorate_backup_last_cluster_change_timestamp_seconds{instance="good"}'
+        values: 0x50
+      - series: 'quorate_backup_foreign_endpoints{instance="bad"}'
+        values: 1x50
+      - series: 'quorate_backup_foreign_endpoints{instance="good"}'
+        values: 0 1 0x49
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 45m
+        exp_samples:
+          - labels: '{alertname="QuorateBackupNotRestorable", instance="bad"}'
+            value: 1
+          - labels: '{alertname="QuorateBackupChangedCluster", instance="bad"}'
+            value: 1
+          - labels: '{alertname="QuorateBackupForeignEndpoint", instance="bad"}'
+            value: 1
+
   - name: a backup lags, has a gap and takes no full backups
     input_series:
       - series: 'quorate_backup_lag_seconds{instance="bad"}'

@@ -11,6 +11,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use super::Node;
+use crate::storage::backup_ages::BackupKind;
 use crate::storage::log_batch::{LogBatch, LogPosition};
 use crate::util::timeline::Timeline;
 
@@ -45,6 +46,17 @@ impl Node {
         let shared = Arc::clone(&self.shared);
         let remaining = spawn_blocking(move || shared.backup_log.remaining());
         remaining.await.unwrap_or_default()
+    }
+
+    /// Records the age of the newest backup of one kind, or that there is none, for the metrics.
+    pub fn set_backup_age(&self, kind: BackupKind, age: Option<Duration>) {
+        self.shared.backup_log.ages.set(kind, age);
+    }
+
+    /// The current age of the backup that was last recorded.
+    #[must_use]
+    pub fn backup_age(&self, kind: BackupKind) -> Option<Duration> {
+        self.shared.backup_log.ages.get(kind)
     }
 
     /// A few MiB of the committed entries that follow `after`.

@@ -22,6 +22,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tracing::{info, warn};
 
+use super::backup_ages::BackupAges;
 use super::files::{DiskSpace, OWNER_ONLY, make_directory, sync_directory};
 use super::log_batch::{Frame, LogBatch, LogPosition};
 use crate::metrics::gauge;
@@ -56,6 +57,7 @@ pub(crate) struct BackupLog {
     space: DiskSpace,
     disk_bytes: Gauge,
     warnings: LogThrottle,
+    pub(crate) ages: BackupAges,
 }
 
 #[derive(Debug)]
@@ -109,6 +111,7 @@ impl BackupLog {
             space,
             disk_bytes: Gauge::default(),
             warnings: LogThrottle::new(1, Duration::from_secs(60)),
+            ages: BackupAges::default(),
         }
     }
 
@@ -118,6 +121,7 @@ impl BackupLog {
             "Size of the log that is retained for a continuous backup",
             self.disk_bytes.clone(),
         );
+        registry.register_collector(Box::new(self.ages.clone()));
     }
 
     /// Whether the driver is to queue the entries that it applies.

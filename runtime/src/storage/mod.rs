@@ -1,5 +1,6 @@
 //! The data directory and the files in it. Everything here blocks on disk I/O.
 
+pub(crate) mod backup_ages;
 pub(crate) mod backup_log;
 pub(crate) mod directory;
 pub(crate) mod enrollment;

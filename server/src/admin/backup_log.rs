@@ -2,13 +2,15 @@
 
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::RequestError;
-use quorate_runtime::Node;
+use quorate_runtime::{BackupKind, Node};
+use serde_json::json;
 use tokio::sync::Semaphore;
 use tracing::info;
 
@@ -68,22 +70,37 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
 }
 
 /// `/admin/log`. `PUT` turns the retention on, and `GET` reports how long it stays on.
+/// `PUT` with `restorable-age=SECONDS` only records the state of the backup.
 /// `GET` with `after=POSITION` returns the entries that follow.
 pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
     if !matches!(head.method, Method::GET | Method::PUT) {
         return Ok(reply::not_allowed("GET, PUT"));
     }
     app.admit_root(head).await?;
-    let mut query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
-    if head.method == Method::PUT {
+    let parameter = |wanted: &str| {
+        let mut query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+        query.find_map(|(name, value)| (name == wanted).then(|| value.into_owned()))
+    };
+    if head.method == Method::PUT
+        && let Some(age) = parameter(protocol::RESTORABLE_AGE)
+    {
+        let seconds = (age != "none").then(|| age.parse()).transpose();
+        let invalid = |_| Failure::bad(format!("{age:?} is neither a number of seconds nor none"));
+        let age = seconds.map_err(invalid)?.map(Duration::from_secs);
+        app.node.set_backup_age(BackupKind::Continuous, age);
+    } else if head.method == Method::PUT {
         let retained = app.node.retain_backup_log().await;
         retained.map_err(|error| Failure::busy(format!("cannot retain the log: {error}")))?;
-    } else if let Some((_, after)) = query.find(|(name, _)| name == "after") {
+    } else if let Some(after) = parameter("after") {
         return entries(app, head, &after).await;
     }
     let seconds = app.node.backup_log_remaining().await.as_secs();
-    let document = format!("{{\"remainingSeconds\":{seconds}}}\n");
-    Ok(reply::json(StatusCode::OK, document))
+    let age = app
+        .node
+        .backup_age(BackupKind::Continuous)
+        .map(|it| it.as_secs());
+    let document = json!({"remainingSeconds": seconds, "restorableAgeSeconds": age});
+    Ok(reply::json(StatusCode::OK, format!("{document}\n")))
 }
 
 /// Applied entries are committed, so a member without a quorum serves them too. It only cannot

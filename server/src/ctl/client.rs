@@ -49,8 +49,8 @@ impl Member {
 }
 
 #[derive(Deserialize)]
-struct MemberList {
-    members: Vec<Member>,
+pub(crate) struct MemberList {
+    pub(crate) members: Vec<Member>,
 }
 
 #[derive(Clone)]
@@ -267,20 +267,12 @@ impl Client {
         self.read(self.begin_at(url, request).await?).await
     }
 
-    /// Like [`Client::open`], for one endpoint and one attempt.
-    pub(crate) async fn open_at(
+    /// Like [`Client::send_to`], but leaves the body unread.
+    pub(crate) async fn begin_at(
         &self,
         url: &str,
         request: Request,
     ) -> Result<http::Response<ResponseBody>> {
-        let response = self.begin_at(url, request).await?;
-        if !response.status().is_success() {
-            return Err(self.read(response).await?.error());
-        }
-        Ok(response)
-    }
-
-    async fn begin_at(&self, url: &str, request: Request) -> Result<http::Response<ResponseBody>> {
         if self.options.debug {
             errln!("cURL Command: {}", request.curl(url));
         }
@@ -366,7 +358,7 @@ impl Client {
     }
 
     /// Reads a body. A large listing may take any time as long as data keeps arriving.
-    async fn read(&self, response: http::Response<ResponseBody>) -> Result<Response> {
+    pub(crate) async fn read(&self, response: http::Response<ResponseBody>) -> Result<Response> {
         let (head, mut incoming) = response.into_parts();
         let mut body = Vec::new();
         loop {

@@ -61,7 +61,7 @@ pub(crate) async fn connect(
 ///
 /// # Panics
 /// Outside a tokio runtime.
-pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     if !address.ip().is_unspecified() {
         return bind(address, false);
     }

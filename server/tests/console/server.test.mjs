@@ -40,6 +40,16 @@ scenario('follows a leader change and the loss of quorum', async ({ page, member
   await assertValue(other, '/key', 'draft');
 }, { size: 3, flags: SLOW_ELECTIONS });
 
+scenario('shows whether a backup exists', async ({ db, ui }) => {
+  await ui.open('cluster');
+  await ui.sees('None', ui.region('Backup'));
+  await (await fetch(`${db.url}/admin/backup`)).arrayBuffer();
+  await ui.sees('Snapshot', ui.region('Backup'));
+  await fetch(`${db.url}/admin/log?restorable-age=7200`, { method: 'PUT' });
+  await ui.sees('Continuous', ui.region('Backup'));
+  await ui.sees('The newest backup is 2h 0m old.');
+});
+
 scenario('shows members, traffic and keys without the v2 API', async ({ page, db, ui }) => {
   await ui.open('cluster');
   const { members: [{ ID }] } = await db.v3('cluster/member/list');

@@ -171,8 +171,8 @@ class Pod:
 
     def provide(self, volume):
         group = self.spec["securityContext"]["fsGroup"]
-        if claim := volume.get("persistentVolumeClaim"):
-            directory = self.kubernetes.volume(claim["claimName"])
+        if (claim := volume.get("persistentVolumeClaim")) or "emptyDir" in volume:
+            directory = self.kubernetes.volume(claim["claimName"]) if claim else new_directory()
             os.chown(directory, 0, group)
             directory.chmod(0o2770)
             return directory

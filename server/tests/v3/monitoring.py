@@ -79,6 +79,7 @@ class Job:
         peers = {f"m{n}": f"{scheme}://127.0.0.1:{free_port()}" for n in range(3)}
         urls = [f"{scheme}://127.0.0.1:{free_port()}" for _ in peers]
         self.etcdctl = ["etcdctl", "--endpoints=" + ",".join(urls), "--command-timeout=60s"]
+        self.endpoint = f"--endpoints={urls[0]}"
         if is_secure:
             issue(self.files, "ca", 365)
             issue(self.files, "root", 365, "ca")
@@ -104,6 +105,7 @@ class Job:
         else:
             watch = f"{self.members[0].url}/v2/keys/idle?wait=true"
             stack.enter_context(urllib.request.urlopen(watch, timeout=TIMEOUT))
+        run("etcdctl", self.endpoint, *self.etcdctl[2:], "snapshot", "save", self.files / "saved")
         stack.enter_context(Process(*self.etcdctl, "watch", "--prefix", "load/"))
 
     def load(self, stop):

@@ -78,6 +78,7 @@ spec:
             capabilities:
               drop: [ALL]
           volumeMounts:
+            - {name: tmp, mountPath: /tmp}
             {{- if $backup.claimName }}
             - {name: data, mountPath: /data}
             {{- end }}
@@ -85,6 +86,9 @@ spec:
             - {name: client-tls, mountPath: /tls/client, readOnly: true}
             {{- end }}
       volumes:
+        # Holds one compressed full backup while it is uploaded.
+        - name: tmp
+          emptyDir: {}
         {{- with $backup.claimName }}
         - name: data
           persistentVolumeClaim: {claimName: {{ quote . }}}

@@ -99,7 +99,7 @@ impl Archive {
             }
             _ => match (log.idle_state(catalog, time_ms), log.problem.take()) {
                 (Some(target), _) => return Ok(target),
-                (None, Some(error @ Error::Other(_))) => return Err(error),
+                (None, Some(error @ (Error::Other(_) | Error::NoKey(_)))) => return Err(error),
                 (None, problem) => {
                     let reason = log.describe_miss(catalog, &located, time_ms);
                     problem.map_or_else(|| reason.clone(), |it| format!("{it}; {reason}"))
@@ -273,7 +273,8 @@ impl Log {
 
 /// Damage and a missing key leave the other objects usable, unlike a failure of the store.
 fn is_about_one_object(error: &Error) -> bool {
-    matches!(error, Error::Damaged { .. }) || error.to_string().contains("--identity")
+    matches!(error, Error::Damaged { .. } | Error::NoKey(_))
+        || error.to_string().contains("--identity")
 }
 
 fn logs_with_entries(catalog: &Catalog) -> impl Iterator<Item = &Object> {

@@ -10,8 +10,8 @@ use object_store::path::Path;
 use super::object::path;
 use super::{Archive, Error, Object, Timeline, other};
 
-/// A temporary file of this age belongs to a process that was killed.
-const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+/// A temporary file that was not written for this long belongs to a process that was killed.
+const ABANDONED_AFTER: Duration = Duration::from_secs(600);
 
 /// The objects of one timeline.
 #[derive(Clone, Debug)]
@@ -43,6 +43,17 @@ pub struct Gap {
     pub next: Object,
 }
 
+/// What a deletion must leave.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Retention {
+    /// Every point from this Unix time on stays restorable.
+    pub(super) since_ms: u64,
+    /// The current Unix time, according to the clock that is furthest ahead.
+    pub(super) now_ms: u64,
+    /// The full backup on which a restore of the latest state relies.
+    pub(super) keep: Option<Object>,
+}
+
 impl Gap {
     /// The text for an operator.
     #[must_use]
@@ -54,8 +65,8 @@ impl Gap {
 }
 
 impl Catalog {
-    fn new(timeline: Timeline, mut objects: Vec<Object>) -> Self {
-        objects.sort_by_key(|it| (it.index(), it.mark.time_ms, it.after));
+    pub(super) fn new(timeline: Timeline, mut objects: Vec<Object>) -> Self {
+        objects.sort_by_key(Object::order);
         Self { timeline, objects }
     }
 
@@ -97,14 +108,22 @@ impl Catalog {
         Some(Gap { before, next })
     }
 
-    /// The newest full backup that is no newer than `time_ms`, and the objects that it makes
-    /// unnecessary for restoring any later point. Full backups come first, so that an interrupted
-    /// deletion leaves none without its log.
-    fn expired(&self, time_ms: u64) -> Option<(Object, Vec<Object>)> {
-        let base = *self
+    /// The newest full backup from which every point that `retention` keeps can be restored.
+    pub(super) fn oldest_needed(&self, retention: Retention) -> Option<Object> {
+        let is_allowed =
+            |it: &&Object| retention.keep.is_none_or(|keep| it.order() <= keep.order());
+        // A date in the future comes from a wrong clock, and must not stop all deletions.
+        let dated = self
             .fulls()
-            .take_while(|it| it.mark.time_ms <= time_ms)
-            .last()?;
+            .filter(|it| it.mark.time_ms <= retention.now_ms);
+        let expired = dated.take_while(|it| it.mark.time_ms <= retention.since_ms);
+        expired.filter(is_allowed).last().copied()
+    }
+
+    /// [`Self::oldest_needed`], and the objects that it makes unnecessary. Full backups come first,
+    /// so that an interrupted deletion leaves none without its log.
+    fn expired(&self, retention: Retention) -> Option<(Object, Vec<Object>)> {
+        let base = self.oldest_needed(retention)?;
         let earlier = self.objects.iter().take_while(|it| **it != base);
         let mut expired: Vec<Object> = earlier.copied().collect();
         expired.sort_by_key(|object| !object.is_full());
@@ -181,28 +200,20 @@ impl Archive {
         Ok(Catalog::new(timeline, self.list(timeline, "full", 0)?))
     }
 
-    /// The states from which a writer can continue, oldest first. The newest full backup may be
-    /// ahead of the log, so the search starts at the one before it.
-    ///
-    /// # Errors
-    /// The store fails.
-    pub fn ends(&self, timeline: Timeline) -> Result<Vec<Object>, Error> {
+    /// Lists all full backups, and the log from the entry at `since`. The default is the full
+    /// backup before the newest one, which may be ahead of the log.
+    pub(super) fn recent(&self, timeline: Timeline, since: Option<u64>) -> Result<Catalog, Error> {
         let mut objects = self.full_backups(timeline)?.objects;
-        objects.drain(..objects.len().saturating_sub(2));
-        if let Some(first) = objects.first().map(Object::index) {
-            objects.extend(self.list(timeline, "log", first)?);
-        }
-        let spans = Catalog::new(timeline, objects).spans();
-        Ok(spans.iter().map(|span| span.last).collect())
+        let default = objects.iter().rev().take(2).next_back().map(Object::index);
+        objects.extend(self.list(timeline, "log", since.or(default).unwrap_or(0))?);
+        Ok(Catalog::new(timeline, objects))
     }
 
-    /// Deletes what no restore to `time_ms` or later needs, and returns the number of objects.
-    ///
-    /// # Errors
-    /// The store fails, or the full backup that would become the oldest is damaged.
-    pub fn prune(&self, timeline: Timeline, time_ms: u64) -> Result<usize, Error> {
+    /// Deletes what `retention` does not need, and returns the number of objects. Fails if the full
+    /// backup that would become the oldest is damaged.
+    pub(super) fn prune(&self, timeline: Timeline, retention: Retention) -> Result<usize, Error> {
         self.remove_abandoned_files(timeline);
-        let expired = self.catalog(timeline)?.expired(time_ms);
+        let expired = self.catalog(timeline)?.expired(retention);
         let Some((base, expired)) = expired.filter(|(_, expired)| !expired.is_empty()) else {
             return Ok(0);
         };
@@ -227,7 +238,9 @@ impl Archive {
         let offset = Path::from(format!("{prefix}/{index:020}"));
         let listing = async {
             let found = self.store.list_with_offset(Some(&prefix), &offset);
-            let parse = |it: object_store::ObjectMeta| Object::parse(it.location.as_ref(), it.size);
+            let parse = |it: object_store::ObjectMeta| {
+                Some(Object::parse(it.location.as_ref(), it.size)?.with_tag(it.e_tag.as_deref()))
+            };
             let objects = found.try_filter_map(|it| future::ok(parse(it)));
             objects.try_collect().await
         };
@@ -264,8 +277,17 @@ mod tests {
             mark: Mark::parse(&format!("{index}-1-0-0-0-{index}")).unwrap(),
             is_encrypted: false,
             bytes: 0,
+            version: 0,
         });
         Catalog::new(timeline, objects.collect())
+    }
+
+    const fn retention(since_ms: u64) -> Retention {
+        Retention {
+            since_ms,
+            now_ms: 100,
+            keep: None,
+        }
     }
 
     fn spans(catalog: &Catalog) -> Vec<(u64, u64)> {
@@ -286,12 +308,28 @@ mod tests {
     }
 
     #[test]
+    fn retention_skips_a_date_in_the_future_and_stops_at_the_verified_backup() {
+        let mut catalog = catalog(&[(None, 1), (None, 2), (None, 3), (None, 4)]);
+        catalog.objects[1].mark.time_ms = 5000;
+        let oldest = |retention| catalog.oldest_needed(retention).unwrap().index();
+        assert_eq!(oldest(retention(50)), 4);
+        let keep = Some(catalog.objects[2]);
+        assert_eq!(
+            oldest(Retention {
+                keep,
+                ..retention(50)
+            }),
+            3
+        );
+    }
+
+    #[test]
     fn retention_keeps_every_point_after_the_limit() {
         let logs = (1..30).step_by(3).map(|after| (Some(after), after + 3));
         let all: Vec<_> = logs.chain([(None, 1), (None, 11), (None, 22)]).collect();
         for limit in 1..35 {
             let mut catalog = catalog(&all);
-            let (base, expired) = catalog.expired(limit).unwrap();
+            let (base, expired) = catalog.expired(retention(limit)).unwrap();
             for object in expired {
                 catalog.objects.retain(|it| *it != object);
                 assert!(matches!(spans(&catalog)[..], [(first, 31)] if first <= limit));

@@ -15,6 +15,7 @@
 mod by_time;
 mod catalog;
 pub mod image;
+mod keys;
 mod name;
 mod neighbor;
 mod object;
@@ -22,6 +23,8 @@ mod point;
 pub mod protocol;
 mod replay;
 mod s3;
+mod upload;
+pub mod writer;
 
 use std::fmt;
 use std::io::{self, Write};
@@ -32,7 +35,7 @@ use std::time::UNIX_EPOCH;
 use object_store::ObjectStore;
 use object_store::local::LocalFileSystem;
 use tokio::runtime::Handle;
-use tokio::task::spawn_blocking;
+use tokio::task::{block_in_place, spawn_blocking};
 
 pub use catalog::{Catalog, Gap, Span};
 pub use name::{Mark, Object, Timeline};
@@ -80,6 +83,9 @@ pub enum Error {
         /// A description of the fault.
         reason: String,
     },
+    /// An object is encrypted to other keys.
+    #[error("cannot decrypt {0}: no matching key; check --identity")]
+    NoKey(String),
     /// The archive does not hold the requested point.
     #[error("{0}")]
     Unreachable(String),
@@ -106,8 +112,8 @@ pub struct Archive {
     store: Arc<dyn ObjectStore>,
     /// Set if the store is a directory.
     directory: Option<PathBuf>,
-    recipients: Arc<[Box<dyn age::Recipient + Send + Sync>]>,
-    identities: Arc<[Box<dyn age::Identity + Send + Sync>]>,
+    recipients: Option<Arc<keys::Recipients>>,
+    identities: Arc<[keys::Identity]>,
     runtime: Handle,
 }
 
@@ -126,8 +132,8 @@ impl Archive {
     /// # Panics
     /// Outside a tokio runtime.
     pub fn open(location: &Location) -> Result<Self, Error> {
-        let recipients = parse_recipients(&location.recipients)?.into();
-        let identities = location.identity_file.as_deref().map(read_identities);
+        let recipients = keys::Recipients::parse(&location.recipients)?.map(Arc::new);
+        let identities = location.identity_file.as_deref().map(keys::read_identities);
         let identities = identities.transpose()?.unwrap_or_default().into();
         let url = &location.url;
         let (store, directory): (Arc<dyn ObjectStore>, _) = match url.split_once("://") {
@@ -171,13 +177,16 @@ impl Archive {
 ///
 /// # Errors
 /// See [`Error`].
+///
+/// # Panics
+/// On a runtime with a single thread.
 pub async fn state_at(
     location: &Location,
     timeline: Option<String>,
     point: Point,
     mut output: impl Write + Send + 'static,
 ) -> Result<Restored, Error> {
-    let write = move |archive: &Archive| {
+    let mut write = move |archive: &Archive| {
         let catalog = archive.catalog(archive.select_timeline(timeline.as_deref())?)?;
         let (restored, snapshot) = archive.restore(&catalog, point)?;
         for chunk in super::format::encode(restored.header, snapshot.into_backup()) {
@@ -186,7 +195,10 @@ pub async fn state_at(
         output.flush()?;
         Ok(restored)
     };
-    Archive::open(location)?.run(write).await
+    // The allocator reuses the store's memory only for the thread that had it, and a restore goes
+    // on to load the same state again.
+    let archive = Archive::open(location)?;
+    block_in_place(|| write(&archive))
 }
 
 /// The current Unix time in milliseconds.
@@ -218,36 +230,4 @@ fn create_directory(path: &Path) -> io::Result<()> {
     std::fs::create_dir_all(path)?;
     let mut parents = path.ancestors().skip(1).take(missing);
     parents.try_for_each(|parent| std::fs::File::open(parent)?.sync_all())
-}
-
-#[allow(deprecated, reason = "most existing keys are classic ones")]
-fn parse_recipients(texts: &[String]) -> Result<Vec<Box<dyn age::Recipient + Send + Sync>>, Error> {
-    let mut recipients: Vec<Box<dyn age::Recipient + Send + Sync>> = Vec::new();
-    for text in texts.iter().map(|text| text.trim()) {
-        if let Ok(classic) = text.parse::<age::x25519::Recipient>() {
-            recipients.push(Box::new(classic));
-        } else if let Ok(post_quantum) = text.parse::<age::pq::Recipient>() {
-            recipients.push(Box::new(post_quantum));
-        } else {
-            // The text is not repeated, because it may be a private key.
-            return Err(other(
-                "a recipient is not an age public key, which starts with age1",
-            ));
-        }
-    }
-    if !recipients.is_empty() {
-        // The two kinds cannot be mixed.
-        age::Encryptor::with_recipients(recipients.iter().map(|it| &**it as _)).map_err(other)?;
-    }
-    Ok(recipients)
-}
-
-fn read_identities(path: &Path) -> Result<Vec<Box<dyn age::Identity + Send + Sync>>, Error> {
-    let failed = |error: &dyn fmt::Display| other(format!("{}: {error}", path.display()));
-    let text = std::fs::read(path).map_err(|error| failed(&error))?;
-    let file = age::IdentityFile::from_buffer(&text[..]).map_err(|error| failed(&error))?;
-    match file.into_identities().map_err(|error| failed(&error))? {
-        identities if identities.is_empty() => Err(failed(&"no age private key found")),
-        identities => Ok(identities),
-    }
 }

@@ -1,6 +1,7 @@
 //! The names of objects, which say what each one holds.
 
 use std::fmt;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use quorate_core::store::Store;
 use quorate_runtime::LogPosition;
@@ -106,6 +107,8 @@ pub struct Object {
     pub is_encrypted: bool,
     /// Its stored size.
     pub bytes: u64,
+    /// Changes when it is overwritten.
+    pub(super) version: u64,
 }
 
 impl Object {
@@ -127,6 +130,19 @@ impl Object {
         (self.after.unwrap_or(self.index())..=self.index()).contains(&index)
     }
 
+    /// Sorts by last entry, then by time.
+    pub(super) const fn order(&self) -> (u64, u64, Option<u64>) {
+        (self.index(), self.mark.time_ms, self.after)
+    }
+
+    /// Sets the version from the store's entity tag.
+    pub(super) fn with_tag(self, tag: Option<&str>) -> Self {
+        let mut hasher = DefaultHasher::new();
+        tag.map(|it| it.trim_matches('"')).hash(&mut hasher);
+        let version = hasher.finish();
+        Self { version, ..self }
+    }
+
     /// `None` for a file that is not part of the archive.
     pub(super) fn parse(path: &str, bytes: u64) -> Option<Self> {
         let (timeline, rest) = path.split_once('/')?;
@@ -144,6 +160,7 @@ impl Object {
             mark: Mark::parse(mark)?,
             is_encrypted: extension.starts_with("age"),
             bytes,
+            version: 0,
         };
         (object.to_string() == path).then_some(object)
     }

@@ -2,22 +2,20 @@
 
 use std::collections::VecDeque;
 use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::{fmt, iter, mem};
+use std::{fmt, iter};
 
 use bytes::{Buf as _, Bytes};
+use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStoreExt as _};
 use quorate_core::store::Store;
 use quorate_runtime::LogBatch;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
+use super::upload::{PART_BYTES, Upload};
 use super::{Archive, Error, Mark, Object, Timeline, image, other};
 
 const MAGIC: &[u8; 16] = b"quorate archive\0";
 const VERSION: u32 = 1;
-
-/// The size of the parts in which a large object is written and read.
-const PART_BYTES: usize = 8 << 20;
 
 /// How many log objects are requested ahead of the one being read.
 const READ_AHEAD: usize = 16;
@@ -63,21 +61,15 @@ impl Archive {
         mark: Mark,
         fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<Object, Error> {
-        let mut object = Object {
+        let object = Object {
             timeline,
             after,
             mark,
-            is_encrypted: !self.recipients.is_empty(),
+            is_encrypted: self.recipients.is_some(),
             bytes: 0,
+            version: 0,
         };
-        let mut upload = Upload {
-            archive: self,
-            path: path(&object),
-            digest: digest(&object),
-            bytes: 0,
-            buffer: Vec::new(),
-            parts: None,
-        };
+        let mut upload = Upload::new(self, path(&object), digest(&object));
         upload.write_all(MAGIC)?;
         upload.write_all(&VERSION.to_le_bytes())?;
         let compress = |output: &mut dyn Write| {
@@ -90,11 +82,8 @@ impl Archive {
                 .finish()
                 .map(drop)
         };
-        if object.is_encrypted {
-            let recipients = self
-                .recipients
-                .iter()
-                .map(|it| &**it as &dyn age::Recipient);
+        if let Some(recipients) = &self.recipients {
+            let recipients = iter::once(&**recipients as &dyn age::Recipient);
             let encryptor = age::Encryptor::with_recipients(recipients).map_err(other)?;
             let mut encrypted = encryptor.wrap_output(&mut upload)?;
             compress(&mut encrypted)?;
@@ -102,8 +91,8 @@ impl Archive {
         } else {
             compress(&mut upload)?;
         }
-        object.bytes = upload.finish()?;
-        Ok(object)
+        let (bytes, stored) = upload.finish()?;
+        Ok(Object { bytes, ..object }.with_tag(stored.e_tag.as_deref()))
     }
 
     /// Whether the keys for reading `object` may be present.
@@ -115,6 +104,29 @@ impl Archive {
     /// Verifies the checksum, which needs no key.
     pub(super) fn check(&self, object: &Object, start: Bytes) -> Result<(), Error> {
         self.download(object, start, |_| Ok(()))
+    }
+
+    /// Why a holder of the current keys cannot rely on `object`, if there is a reason.
+    pub(super) fn defect(&self, object: &Object, start: Bytes) -> Result<Option<String>, Error> {
+        if object.is_encrypted != self.recipients.is_some() {
+            return Ok(Some(format!("{object} is not encrypted like new objects")));
+        }
+        let header = self.recipients.as_ref().map(|it| it.header_start());
+        let header = header.unwrap_or_default();
+        let expected = [&MAGIC[..], &VERSION.to_le_bytes(), header.as_bytes()].concat();
+        let result = self.download(object, start, |input| {
+            let mut found = vec![0; expected.len()];
+            if input.read_exact(&mut found).is_ok() && found == expected {
+                return Ok(());
+            }
+            Err(Error::NoKey(object.to_string()))
+        });
+        match result {
+            Ok(()) => Ok(None),
+            Err(Error::NoKey(name)) => Ok(Some(format!("{name} may be encrypted to other keys"))),
+            Err(error @ Error::Damaged { .. }) => Ok(Some(error.to_string())),
+            Err(error) => Err(error),
+        }
     }
 
     pub(super) fn read_full(&self, object: &Object) -> Result<Store, Error> {
@@ -178,6 +190,9 @@ impl Archive {
                 let identities = self.identities.iter().map(|it| &**it as &dyn age::Identity);
                 let opened = age::Decryptor::new(input).and_then(|it| it.decrypt(identities));
                 Box::new(opened.map_err(|error| {
+                    if matches!(error, age::DecryptError::NoMatchingKeys) {
+                        return Error::NoKey(object.to_string());
+                    }
                     other(format!(
                         "cannot decrypt {object}: {error}; check --identity"
                     ))
@@ -208,6 +223,10 @@ impl Archive {
         let length = object.bytes.saturating_sub(SHA256_OUTPUT_LEN as u64);
         let mut contents = (&mut download).take(length);
         let result = consume(&mut contents);
+        // Trying the keys on many large objects must not download them all.
+        if matches!(result, Err(Error::NoKey(_))) && object.bytes > PART_BYTES as u64 {
+            return download.failure.map_or(result, |error| Err(error.into()));
+        }
         let rest = io::copy(&mut contents, &mut io::sink());
         let (expected, mut stored) = (download.digest.clone().finish(), [0; SHA256_OUTPUT_LEN]);
         let is_complete = rest.and_then(|_| download.read_exact(&mut stored)).is_ok();
@@ -238,72 +257,6 @@ fn digest(object: &Object) -> Context {
     let mut digest = Context::new(&SHA256);
     digest.update(object.to_string().as_bytes());
     digest
-}
-
-/// An object that appears only when it is finished.
-struct Upload<'a> {
-    archive: &'a Archive,
-    path: Path,
-    digest: Context,
-    bytes: u64,
-    buffer: Vec<u8>,
-    /// Set once the object has outgrown one part.
-    parts: Option<Box<dyn MultipartUpload>>,
-}
-
-impl Upload<'_> {
-    /// Sends the buffer as one part.
-    fn send_part(&mut self) -> Result<(), Error> {
-        let (archive, part) = (self.archive, mem::take(&mut self.buffer));
-        Ok(archive.runtime.block_on(async {
-            let parts = match self.parts.take() {
-                Some(parts) => parts,
-                None => archive.store.put_multipart(&self.path).await?,
-            };
-            self.parts.insert(parts).put_part(part.into()).await
-        })?)
-    }
-
-    /// Appends the checksum, and returns the size once the object is durable.
-    fn finish(mut self) -> Result<u64, Error> {
-        self.write_all(self.digest.clone().finish().as_ref())?;
-        let (archive, rest) = (self.archive, mem::take(&mut self.buffer));
-        archive.runtime.block_on(async {
-            let Some(parts) = &mut self.parts else {
-                return archive.store.put(&self.path, rest.into()).await;
-            };
-            parts.put_part(rest.into()).await?;
-            parts.complete().await
-        })?;
-        self.parts = None;
-        Ok(self.bytes)
-    }
-}
-
-impl Write for Upload<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // Some stores need parts of equal size, and a last one that is no larger.
-        if self.buffer.len() >= PART_BYTES {
-            self.send_part().map_err(io::Error::other)?;
-        }
-        let bytes = &bytes[..bytes.len().min(PART_BYTES - self.buffer.len())];
-        self.buffer.extend_from_slice(bytes);
-        self.digest.update(bytes);
-        self.bytes += bytes.len() as u64;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl Drop for Upload<'_> {
-    fn drop(&mut self) {
-        if let Some(parts) = &mut self.parts {
-            let _ = self.archive.runtime.block_on(parts.abort());
-        }
-    }
 }
 
 /// Reads an object in parts, and hashes what it returns.

@@ -121,7 +121,7 @@ impl Archive {
         };
         for base in catalog.fulls().rev().filter(is_base) {
             let mut replay = match self.start(base, point) {
-                Err(error @ Error::Damaged { .. }) => {
+                Err(error @ (Error::Damaged { .. } | Error::NoKey(_))) => {
                     warnings.push(error.to_string());
                     continue;
                 }
@@ -279,7 +279,7 @@ impl Replay {
                 Ok(Ok(true)) => return Ok(()),
                 Ok(Ok(false)) => (self.reached, is_end_damaged) = (*object, false),
                 Ok(Err(reason)) => return Err(self.stopped(damaged(object, reason))),
-                Err(error @ Error::Damaged { .. }) => {
+                Err(error @ (Error::Damaged { .. } | Error::NoKey(_))) => {
                     warnings.push(error.to_string());
                     is_end_damaged |= object.index() > self.reached.index();
                 }

@@ -24,8 +24,12 @@ use crate::http::client::{self, Hosts, causes};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For a request and its whole response. Objects are written and read in parts of a few MiB.
+/// For a response to begin, and for each further piece of it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A request also gets the time to send its body at this rate, which is 128 kbit/s.
+const BYTES_PER_SECOND_MIN: u64 = 16_000;
+
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Opens `BUCKET/PREFIX` with the settings in the `AWS_*` variables.
@@ -123,17 +127,19 @@ impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let failed = |kind, text| HttpError::new(kind, io::Error::other::<String>(text));
         let (head, body) = request.into_parts();
-        let request = Request::from_parts(head, Full::new(body.collect().await?.to_bytes()));
-        let exchange = async {
-            let response = self.0.request(request).await;
-            let response = response.map_err(|it| failed(HttpErrorKind::Request, causes(&it)))?;
-            let (head, body) = response.into_parts();
-            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-            let body = body.map_err(|it| failed(HttpErrorKind::Interrupted, causes(&*it)))?;
-            Ok(Response::from_parts(head, body.to_bytes().into()))
-        };
+        let body = body.collect().await?.to_bytes();
+        let limit = REQUEST_TIMEOUT + Duration::from_secs(body.len() as u64 / BYTES_PER_SECOND_MIN);
         let late = |elapsed| HttpError::new(HttpErrorKind::Timeout, elapsed);
-        timeout(REQUEST_TIMEOUT, exchange).await.map_err(late)?
+        let response = self.0.request(Request::from_parts(head, Full::new(body)));
+        let response = timeout(limit, response).await.map_err(late)?;
+        let response = response.map_err(|it| failed(HttpErrorKind::Request, causes(&it)))?;
+        let (head, body) = response.into_parts();
+        let (mut body, mut bytes) = (Limited::new(body, RESPONSE_BYTES_MAX), Vec::new());
+        while let Some(frame) = timeout(REQUEST_TIMEOUT, body.frame()).await.map_err(late)? {
+            let frame = frame.map_err(|it| failed(HttpErrorKind::Interrupted, causes(&*it)))?;
+            bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+        }
+        Ok(Response::from_parts(head, bytes.into()))
     }
 }
 

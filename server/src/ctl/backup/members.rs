@@ -1,246 +1,116 @@
-//! The requests of `backup run` to the members, and the choice between them.
+//! The HTTP requests of `backup run` and `backup full` to a member.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::join_all;
-use http::{HeaderMap, Method, StatusCode};
-use quorate::backup::archive::Mark;
-use quorate::backup::archive::protocol::{self, APPLIED, CLUSTER_ID, CURRENT_AT, DATED_AT, MARK};
-use quorate_runtime::{LogBatch, LogPosition};
+use http::{Method, StatusCode};
+use quorate::backup::archive::protocol::{self, Image, LogResponse, Probe, RESTORABLE_AGE};
+use quorate::backup::archive::{self, writer};
+use quorate_runtime::LogPosition;
 use serde_json::Value;
 use tracing::debug;
 
-use crate::client::{Client, Request, Response};
+use crate::client::{Client, MemberList, Request};
 use crate::error::{Error, Result};
 use crate::snapshot::download::Download;
 
 /// A member is asked again once its retention has less than this left, which is after an hour.
 const RENEW_BELOW: Duration = Duration::from_secs(23 * 3600);
 
+/// A member is told the age of the backup again once its own figure is off by this many seconds.
+const AGE_ERROR_MAX: u64 = 30;
+
 /// How long a member may take to copy its store.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The changes that follow a state.
-pub(super) struct Page {
-    /// Encoded batches; empty if nothing has changed.
-    pub(super) frames: Bytes,
-    /// The state after them, and until when it was current by the clock that dates the entries.
-    pub(super) mark: Mark,
-    /// Whether the member has further entries.
-    pub(super) has_more: bool,
-    /// If set, no write that was acknowledged before this time is missing.
-    pub(super) current_at: Option<u64>,
-}
+pub(super) struct Members(pub(super) Client);
 
-/// The members' response to a request for the entries after a state.
-pub(super) enum Next {
-    Page(Page),
-    /// No member that responded has them any more. The error is that of another member.
-    Missing(Option<Error>),
-    /// The cluster's log does not contain that state.
-    Diverged,
-    /// The endpoints now belong to another cluster.
-    OtherCluster,
-}
+impl writer::Members for Members {
+    async fn probe(&self, url: &str) -> std::result::Result<Probe, archive::Error> {
+        let mut response = self.0.send_to(url, Request::get("/admin/members")).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            response = self.0.send_to(url, Request::get("/v2/members")).await?;
+        }
+        let members = response.json::<MemberList>()?.members;
+        let urls = members.into_iter().flat_map(|member| member.client_urls);
+        let urls = urls.filter(|url| !self.0.options().no_sync && !self.0.is_downgrade(url));
+        Probe::new(&response.headers, urls.collect())
+    }
 
-pub(super) struct Image {
-    pub(super) cluster_id: u64,
-    pub(super) mark: Mark,
-    pub(super) download: Download,
-}
+    async fn announce(&self, url: &str, restorable_age: Option<Duration>) {
+        if let Err(error) = self
+            .update(url, restorable_age.map(|it| it.as_secs()))
+            .await
+        {
+            debug!(url, %error, "cannot ask a member to retain its log");
+        }
+    }
 
-pub(super) struct Members {
-    client: Client,
-    /// The member that served last comes first.
-    urls: Mutex<Vec<String>>,
+    async fn fetch(
+        &self,
+        url: &str,
+        after: LogPosition,
+    ) -> std::result::Result<LogResponse, archive::Error> {
+        let request = Request::get("/admin/log").query("after", protocol::position_text(after));
+        let response = self.0.send_to(url, request).await?;
+        match response.status {
+            StatusCode::OK => LogResponse::new(&response.headers, Some(response.body)),
+            StatusCode::GONE => LogResponse::new(&response.headers, None),
+            status => Err(explain(status, response.error()).into()),
+        }
+    }
+
+    async fn open_image(&self, url: &str) -> std::result::Result<Image, archive::Error> {
+        let request = Request::get("/admin/backup/image").timeout(IMAGE_TIMEOUT);
+        let response = self.0.begin_at(url, request).await?;
+        if response.status() != StatusCode::OK {
+            let response = self.0.read(response).await?;
+            return Err(explain(response.status, response.error()).into());
+        }
+        let (head, body) = response.into_parts();
+        Image::new(&head.headers, Download::new(body))
+    }
 }
 
 impl Members {
-    pub(super) fn new(client: Client) -> Self {
-        let urls = Mutex::new(client.seeds().to_vec());
-        Self { client, urls }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<String>> {
-        self.urls.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn urls(&self) -> Vec<String> {
-        self.lock().clone()
-    }
-
-    fn prefer(&self, url: &str) {
-        self.lock().sort_by_key(|other| other != url);
-    }
-
-    /// Learns the current members, and makes sure that each one retains its log.
-    pub(super) async fn refresh(&self) {
-        if !self.client.options().no_sync
-            && self.client.sync().await.is_ok()
-            && let Ok(members) = self.client.members().await
-        {
-            let mut current = self.client.seeds().to_vec();
-            let advertised = members.into_iter().flat_map(|member| member.client_urls);
-            current.extend(advertised.filter(|url| !self.client.is_downgrade(url)));
-            let mut urls = self.lock();
-            urls.retain(|url| current.contains(url));
-            for url in current {
-                if !urls.contains(&url) {
-                    urls.push(url);
-                }
-            }
+    /// Sends only what has changed, because each `PUT` is synced to disk or audited.
+    async fn update(&self, url: &str, age: Option<u64>) -> Result<()> {
+        let status = self.0.send_to(url, Request::get("/admin/log")).await?;
+        let status: Value = status.json()?;
+        let put = || Request::new(Method::PUT, "/admin/log");
+        if status["remainingSeconds"].as_u64() < Some(RENEW_BELOW.as_secs()) {
+            self.0.send_to(url, put()).await?.success()?;
         }
-        let urls = self.urls();
-        let results = join_all(urls.iter().map(|url| self.retain(url))).await;
-        for (url, result) in urls.iter().zip(results) {
-            if let Err(error) = result {
-                debug!(url, %error, "cannot ask a member to retain its log");
-            }
-        }
-    }
-
-    async fn retain(&self, url: &str) -> Result<()> {
-        let status = self.client.send_to(url, Request::get("/admin/log")).await?;
-        if status.json::<Value>()?["remainingSeconds"].as_u64() < Some(RENEW_BELOW.as_secs()) {
-            let request = Request::new(Method::PUT, "/admin/log");
-            self.client.send_to(url, request).await?.success()?;
+        let is_outdated = match status.get("restorableAgeSeconds").map(Value::as_u64) {
+            // An older member.
+            None => false,
+            Some(known) => match known.zip(age) {
+                Some((known, age)) => known.abs_diff(age) > AGE_ERROR_MAX,
+                None => known != age,
+            },
+        };
+        if is_outdated {
+            let age = age.map_or_else(|| "none".to_owned(), |it| it.to_string());
+            let request = put().query(RESTORABLE_AGE, age);
+            self.0.send_to(url, request).await?.success()?;
         }
         Ok(())
     }
+}
 
-    /// The ID of the cluster, preferably according to a member with a quorum.
-    pub(super) async fn cluster_id(&self) -> Result<u64> {
-        let (mut found, mut errors) = (None, Vec::new());
-        for url in self.urls() {
-            match self.request(&url, LogPosition::new(u64::MAX, 0, 0)).await {
-                Ok((id, response)) if response.headers.contains_key(CURRENT_AT) => {
-                    self.prefer(&url);
-                    return Ok(id);
-                }
-                Ok((id, _)) => found = Some(id),
-                Err(error) => errors.push(format!("{url}: {error}")),
-            }
+fn explain(status: StatusCode, error: Error) -> Error {
+    match status {
+        StatusCode::NOT_FOUND => Error::new(
+            "the server does not support continuous backup; it must be a current quorate",
+        ),
+        StatusCode::UNAUTHORIZED => {
+            Error::new(format!("{error}; --username must have the root role"))
         }
-        found.ok_or_else(|| Error::new(errors.join("; ")))
-    }
-
-    /// Starts the download of a full backup.
-    pub(super) async fn image(&self) -> Result<Image> {
-        let mut errors = Vec::new();
-        for url in self.urls() {
-            let request = Request::get("/admin/backup/image").timeout(IMAGE_TIMEOUT);
-            let image = self
-                .client
-                .open_at(&url, request)
-                .await
-                .and_then(|response| {
-                    Ok(Image {
-                        cluster_id: cluster_id(response.headers())?,
-                        mark: header(response.headers(), MARK, Mark::parse)?,
-                        download: Download::new(response.into_body()),
-                    })
-                });
-            match image {
-                Ok(image) => return Ok(image),
-                Err(error) => errors.push(format!("{url}: {error}")),
-            }
-        }
-        Err(Error::new(errors.join("; ")))
-    }
-
-    /// Asks one member after another for the entries after `stored`. Only a member with a quorum
-    /// can show that a new full backup is needed.
-    pub(super) async fn next(&self, cluster_id: u64, stored: Mark) -> Result<Next> {
-        let (mut is_missing, mut errors) = (false, Vec::new());
-        for url in self.urls() {
-            let response = self.request(&url, stored.position).await;
-            let next = response.and_then(|(id, response)| {
-                let has_quorum = response.headers.contains_key(CURRENT_AT);
-                let next = match id == cluster_id {
-                    true => interpret(response, stored)?,
-                    false => Next::OtherCluster,
-                };
-                let has_news = matches!(&next, Next::Page(page) if !page.frames.is_empty());
-                let next = (has_quorum || has_news).then_some(next);
-                next.ok_or_else(|| Error::new("the member has no quorum"))
-            });
-            match next {
-                Ok(Next::Missing(_)) => is_missing = true,
-                Ok(next) => {
-                    self.prefer(&url);
-                    return Ok(next);
-                }
-                Err(error) => errors.push(format!("{url}: {error}")),
-            }
-        }
-        let error = Error::new(errors.join("; "));
-        match is_missing {
-            true => Ok(Next::Missing((!errors.is_empty()).then_some(error))),
-            false => Err(error),
-        }
-    }
-
-    async fn request(&self, url: &str, after: LogPosition) -> Result<(u64, Response)> {
-        let request = Request::get("/admin/log").query("after", protocol::position_text(after));
-        let response = self.client.send_to(url, request).await?;
-        match response.status {
-            StatusCode::OK | StatusCode::GONE => Ok((cluster_id(&response.headers)?, response)),
-            StatusCode::NOT_FOUND => Err(Error::new(
-                "the server does not support continuous backup; it must be a current quorate",
-            )),
-            StatusCode::UNAUTHORIZED => Err(Error::new(format!(
-                "{}; --username must have the root role",
-                response.error()
-            ))),
-            _ => Err(response.error()),
-        }
+        _ => error,
     }
 }
 
-/// Checks that the batches in a response continue `stored`.
-fn interpret(response: Response, stored: Mark) -> Result<Next> {
-    if response.status == StatusCode::GONE {
-        return Ok(Next::Missing(None));
+impl From<Error> for archive::Error {
+    fn from(error: Error) -> Self {
+        Self::Other(error.to_string())
     }
-    let applied = header(&response.headers, APPLIED, protocol::parse_position)?;
-    let (mut mark, mut frames) = (stored, &response.body[..]);
-    while let Some(mut batch) = LogBatch::read(&mut frames)? {
-        if !batch.skip_to(mark.position) {
-            if mark == stored && batch.after.index == stored.position.index {
-                return Ok(Next::Diverged);
-            }
-            return Err(Error::new("the member's retained log lacks entries"));
-        }
-        (mark.position, mark.revision) = (batch.last(), batch.revision);
-        mark.v2_index = batch.v2_index;
-        mark.time_ms = batch.entries.last().map_or(mark.time_ms, |&(time, _)| time);
-    }
-    if response.body.is_empty() && applied != stored.position {
-        return Ok(Next::Diverged);
-    }
-    let has_more = mark.position.index < applied.index;
-    let current_at = header(&response.headers, CURRENT_AT, |it| it.parse().ok());
-    // A follower's own clock may be ahead, and would then promise changes that are not stored.
-    let dated_at = header(&response.headers, DATED_AT, |it| it.parse().ok()).ok();
-    let dated_at = dated_at.or(current_at.as_ref().ok().copied());
-    mark.time_ms = mark
-        .time_ms
-        .max(dated_at.filter(|_| !has_more).unwrap_or(0));
-    Ok(Next::Page(Page {
-        frames: response.body,
-        mark,
-        has_more,
-        current_at: current_at.ok().filter(|_| !has_more),
-    }))
-}
-
-fn cluster_id(headers: &HeaderMap) -> Result<u64> {
-    header(headers, CLUSTER_ID, |it| u64::from_str_radix(it, 16).ok())
-}
-
-fn header<T>(headers: &HeaderMap, name: &str, parse: impl Fn(&str) -> Option<T>) -> Result<T> {
-    let value = headers.get(name).and_then(|it| parse(it.to_str().ok()?));
-    value.ok_or_else(|| Error::new(format!("the response lacks a valid {name} header")))
 }

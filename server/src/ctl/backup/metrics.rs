@@ -1,8 +1,7 @@
 //! The metrics of `backup run`, and the listener that serves them.
 
 use std::convert::Infallible;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,10 +11,10 @@ use http_body_util::Full;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::{Metric, Registry};
-use quorate::backup::archive::{Mark, now_ms};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use quorate::backup::archive::writer::{Clock, Moment, Status};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -23,76 +22,115 @@ use tokio::time::{sleep, timeout};
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Seconds = Gauge<f64, AtomicU64>;
-
 pub(super) struct Metrics {
-    registry: Registry,
-    started: f64,
-    lag: Seconds,
-    last_success: Seconds,
-    last_full: Seconds,
-    revision: Gauge,
-    pub(super) written_bytes: Counter,
-    pub(super) failures: Counter,
-    pub(super) full_failures: Counter,
-    last_gap: Seconds,
+    clock: Clock,
+    started: Moment,
+    status: Mutex<Status>,
 }
 
 impl Metrics {
-    pub(super) fn new() -> Self {
-        fn add<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
-            let metric = M::default();
-            registry.register(format!("quorate_backup_{name}"), help, metric.clone());
-            metric
-        }
-        let mut registry = Registry::default();
-        let it = &mut registry;
+    pub(super) fn new(clock: Clock) -> Self {
         Self {
-            started: seconds(now_ms()),
-            lag: add(
-                it,
-                "lag_seconds",
-                "Time since the last success, or else the start",
+            clock,
+            started: clock.now(),
+            status: Mutex::default(),
+        }
+    }
+
+    pub(super) fn update(&self, status: Status) {
+        *self.status() = status;
+    }
+
+    fn status(&self) -> MutexGuard<'_, Status> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn registry(&self) -> Registry {
+        let (status, now) = (*self.status(), self.clock.now());
+        // Until this process has reached the cluster, the archive's end is all that is known.
+        let archived = status.latest.map(|mark| seconds(mark.time_ms));
+        let archived = archived.filter(|&time| time <= seconds(self.started.unix_ms));
+        let time = |moment: Option<Moment>| {
+            let time = moment.map(|it| seconds(now.unix_ms) - it.age(now).as_secs_f64());
+            time.or(archived).unwrap_or(0.0)
+        };
+        let lag = match (status.stored, archived) {
+            (None, Some(time)) => (seconds(now.unix_ms) - time).max(0.0),
+            (stored, _) => stored.unwrap_or(self.started).age(now).as_secs_f64(),
+        };
+        let event = |moment: Option<Moment>| moment.map_or(0.0, |it| seconds(it.unix_ms));
+        let gauges = [
+            (
+                "restorable_timestamp_seconds",
+                "A check has found that every write before this time can be restored",
+                time(status.restorable),
             ),
-            last_success: add(
-                it,
+            (
                 "last_success_timestamp_seconds",
                 "Every write that was acknowledged before this time is stored",
+                time(status.stored),
             ),
-            last_full: add(
-                it,
+            (
+                "lag_seconds",
+                "Time since the last success, or else the start",
+                lag,
+            ),
+            (
                 "last_full_timestamp_seconds",
                 "Time of the newest full backup",
+                status.last_full.map_or(0.0, |mark| seconds(mark.time_ms)),
             ),
-            revision: add(it, "revision", "The last v3 revision that is stored"),
-            written_bytes: add(it, "written_bytes", "Size of the objects written"),
-            failures: add(it, "failures", "Failed attempts to store changes"),
-            full_failures: add(
-                it,
-                "full_failures",
-                "Failed periodic full backups and deletions",
-            ),
-            last_gap: add(
-                it,
+            (
                 "last_gap_timestamp_seconds",
                 "When this process last left a gap",
+                event(status.last_gap),
             ),
-            registry,
+            (
+                "last_cluster_change_timestamp_seconds",
+                "When this process last moved to another cluster",
+                event(status.last_cluster_change),
+            ),
+        ];
+        let numbers = [
+            (
+                "revision",
+                "The last v3 revision that is stored",
+                status.revision,
+            ),
+            (
+                "foreign_endpoints",
+                "Endpoints that serve another cluster",
+                status.foreign_endpoints.try_into().unwrap_or(i64::MAX),
+            ),
+        ];
+        let counters = [
+            (
+                "written_bytes",
+                "Size of the objects written",
+                status.written_bytes,
+            ),
+            (
+                "failures",
+                "Failed attempts to store changes, and failed checks",
+                status.failures,
+            ),
+            (
+                "full_failures",
+                "Failed full backups and deletions",
+                status.full_failures,
+            ),
+        ];
+        let mut registry = Registry::with_prefix("quorate_backup");
+        for (name, help, value) in gauges {
+            registry.register(name, help, ConstGauge::new(value));
         }
-    }
-
-    /// Records that the state `mark` is stored, which was still current at `time_ms`.
-    pub(super) fn stored(&self, mark: &Mark, time_ms: u64) {
-        self.revision.set(mark.revision);
-        self.last_success.set(seconds(time_ms));
-    }
-
-    pub(super) fn set_last_full(&self, mark: &Mark) {
-        self.last_full.set(seconds(mark.time_ms));
-    }
-
-    pub(super) fn record_gap(&self) {
-        self.last_gap.set(seconds(now_ms()));
+        for (name, help, value) in numbers {
+            registry.register(name, help, ConstGauge::new(value));
+        }
+        for (name, help, value) in counters {
+            registry.register(name, help, ConstCounter::new(value));
+        }
+        registry
     }
 
     fn respond(&self, path: &str) -> Response<Full<Bytes>> {
@@ -101,12 +139,9 @@ impl Metrics {
             *response.status_mut() = StatusCode::NOT_FOUND;
             return response;
         }
-        let since = Some(self.last_success.get()).filter(|&time| time > 0.0);
-        let lag = seconds(now_ms()) - since.unwrap_or(self.started);
-        self.lag.set(lag.max(0.0));
         let kind = HeaderValue::from_static(quorate_runtime::CONTENT_TYPE);
         response.headers_mut().insert(CONTENT_TYPE, kind);
-        *response.body_mut() = quorate_runtime::encode_metrics(&self.registry).into();
+        *response.body_mut() = quorate_runtime::encode_metrics(&self.registry()).into();
         response
     }
 

@@ -1,4 +1,4 @@
-//! `backup run`, `list`, `verify`, `extract` and `keygen`: the continuous backup.
+//! `backup run`, `full`, `list`, `verify`, `extract` and `keygen`: the continuous backup.
 
 mod list;
 pub(crate) mod location;
@@ -37,6 +37,8 @@ pub(crate) struct Backup {
 enum Command {
     /// Write full backups and every change to a directory or an S3 bucket, until stopped
     Run(run::Run),
+    /// Add a full backup to a continuous backup now
+    Full(run::Destination),
     /// Show which revisions and times can be restored
     List(Source),
     /// Read and replay every object, and show what can be restored
@@ -69,6 +71,7 @@ impl Backup {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         match self.command {
             Some(Command::Run(run)) => run.run(options).await,
+            Some(Command::Full(destination)) => destination.take_full(options).await,
             Some(Command::List(source)) => list::run(&source, false, options).await,
             Some(Command::Verify(source)) => list::run(&source, true, options).await,
             Some(Command::Extract { file, source, at }) => {

@@ -1,5 +1,6 @@
 //! `doctor`: looks for common problems, and names the cause and the fix of each. It only reads.
 
+mod backup;
 mod cluster;
 mod finding;
 mod resources;
@@ -61,6 +62,7 @@ impl Doctor {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
+        let mut backups = backup::Backups::default();
         for (member, status) in survey.running() {
             let name = member.label();
             findings.extend(resources::disk(name, status, self.min_free_disk));
@@ -70,6 +72,7 @@ impl Doctor {
             match metrics.and_then(Response::success) {
                 Ok(metrics) => {
                     let metrics = String::from_utf8_lossy(&metrics.body);
+                    backups.add(&metrics);
                     findings.extend(resources::fsync(name, &metrics));
                     findings.extend(resources::quota(name, &metrics));
                     findings.extend(resources::certificates(name, &metrics, now.as_secs()));
@@ -81,6 +84,7 @@ impl Doctor {
                 )),
             }
         }
+        findings.extend(backups.finding());
         findings
     }
 }

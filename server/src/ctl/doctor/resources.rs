@@ -93,7 +93,7 @@ pub(super) fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> 
 }
 
 /// The integer samples of a Prometheus metric, each with the value of its first label.
-fn samples<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+pub(super) fn samples<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
     metrics.lines().filter_map(move |line| {
         let rest = line
             .strip_prefix(name)

@@ -29,9 +29,18 @@ pub(crate) struct Runner {
 impl Runner {
     /// Backs up `cluster`. Paths in `flags` are relative to the cluster's scratch directory.
     pub(crate) fn start(cluster: &Cluster, flags: &str) -> Self {
+        Self::start_with(
+            Command::new(env!("CARGO_BIN_EXE_quoratectl")),
+            cluster,
+            flags,
+        )
+    }
+
+    /// Like [`Self::start`], for a command that runs quoratectl with the arguments that it gets.
+    pub(crate) fn start_with(mut command: Command, cluster: &Cluster, flags: &str) -> Self {
         let metrics = free_port();
         let log = cluster.path(&format!("backup-{}.log", metrics.port()));
-        let child = Command::new(env!("CARGO_BIN_EXE_quoratectl"))
+        let child = command
             .env_clear()
             .envs(CREDENTIALS)
             .current_dir(cluster.path(""))
@@ -90,8 +99,29 @@ impl Runner {
         self.until(text, || self.log().contains(text).then_some(()));
     }
 
+    /// Waits until it exits by itself, and returns the exit code.
+    pub(crate) fn ended(&mut self) -> Option<i32> {
+        let deadline = Instant::now() + crate::support::cluster::TIMEOUT;
+        loop {
+            if let Some(status) = self.child.try_wait().expect("a status") {
+                return status.code();
+            }
+            assert!(
+                Instant::now() < deadline,
+                "it keeps running\n{}",
+                self.log()
+            );
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
     /// Sends SIGTERM, and returns the exit code.
     pub(crate) fn stop(mut self) -> Option<i32> {
+        self.terminate()
+    }
+
+    /// Like [`Self::stop`], but keeps the log readable.
+    pub(crate) fn terminate(&mut self) -> Option<i32> {
         let id = self.child.id().to_string();
         let sent = Command::new("kill").args(["-TERM", &id]).status();
         assert!(sent.expect("kill").success());

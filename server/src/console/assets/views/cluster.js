@@ -1,9 +1,9 @@
 // The Cluster view: summary, warnings, charts and members.
 
 import { badge, emptyState, h, notice, patch } from '../lib/dom.js';
-import { number, size } from '../lib/format.js';
+import { duration, number, size } from '../lib/format.js';
 import { chart } from './chart.js';
-import { peerState, warnings } from './warnings.js';
+import { newestBackup, peerState, warnings } from './warnings.js';
 
 /** @import { Monitor, Snapshot } from '../api/cluster.js' */
 
@@ -56,6 +56,7 @@ function summary({ leader, members, metrics, status }) {
   };
   const quota = metrics.value('etcd_server_quota_backend_bytes') ?? 0;
   const leaderName = members.find(member => member.id === leader)?.name ?? leader ?? 'None';
+  const backup = newestBackup(metrics);
   return h('div', 'tiles',
     tile('Leader', leaderName, `Term ${metric('quorate_term')}`),
     tile('Keys', metric('etcd_debugging_mvcc_keys_total'),
@@ -63,7 +64,10 @@ function summary({ leader, members, metrics, status }) {
     tile('Live data', metric('quorate_live_bytes', size),
       quota > 0 ? `of a quota of ${size(quota)}` : 'No quota'),
     tile('Free disk space', metric('quorate_disk_free_bytes', size),
-      status ? `This member uses ${size(status.dataBytes)}` : 'On this member'));
+      status ? `This member uses ${size(status.dataBytes)}` : 'On this member'),
+    backup
+      ? tile('Backup', `${duration(backup.age)} old`, backup.kind)
+      : tile('Backup', 'None', 'Known to this member'));
 }
 
 /** @param {Snapshot} snapshot @param {import('../api/types.js').Member} member */

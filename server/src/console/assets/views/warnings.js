@@ -9,6 +9,19 @@ import { histogram, quantile } from '../lib/metrics.js';
 const LAG_MAX = 5000;
 const FSYNC_SECONDS_MAX = 0.064;
 const CERTIFICATE_SECONDS_MIN = 30 * 86400;
+const BACKUPS = [
+  { kind: 'Continuous', ageMax: 300, fix: 'Check the log of quoratectl backup run.' },
+  { kind: 'Snapshot', ageMax: 25 * 3600, fix: 'Another member may have sent a newer one.' },
+];
+
+/** A continuous backup counts before a snapshot. @param {Snapshot['metrics']} metrics */
+export function newestBackup(metrics) {
+  for (const backup of BACKUPS) {
+    const age = metrics.value('quorate_backup_age_seconds', { kind: backup.kind.toLowerCase() });
+    if (age !== undefined) return { ...backup, age };
+  }
+  return undefined;
+}
 
 /** @param {Snapshot} snapshot @param {import('../api/types.js').Member} member */
 export function peerState({ id: self, leader, metrics }, { id, name: peer = '' }) {
@@ -39,6 +52,10 @@ export function* warnings(snapshot) {
   if (status?.authEnabled && status.guestWrite.length + status.guestRead.length) {
     const verb = status.guestWrite.length ? 'write' : 'read';
     yield [`v2 clients can ${verb} keys without signing in.`, 'Review the guest role.'];
+  }
+  const backup = newestBackup(snapshot.metrics);
+  if (backup && backup.age > backup.ageMax) {
+    yield [`The newest backup is ${duration(backup.age)} old.`, backup.fix];
   }
   yield* resourceWarnings(snapshot);
 }

@@ -2,7 +2,9 @@
 
 mod damage;
 mod faults;
+mod health;
 mod operation;
+mod resources;
 mod stores;
 
 use std::collections::BTreeMap;
@@ -27,15 +29,19 @@ const SHORT_LOG: &[&str] = &["--checkpoint-bytes=8KiB", "--log-retention-bytes=8
 
 /// Runs quoratectl in the cluster's scratch directory.
 fn ctl(cluster: &Cluster, line: &str) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_quoratectl"))
+    command(cluster, line).output().expect("quoratectl runs")
+}
+
+fn command(cluster: &Cluster, line: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
+    command
         .env_clear()
         .envs(CREDENTIALS)
         .current_dir(cluster.path(""))
         .arg(format!("--endpoints={}", cluster.addresses()[0]))
         .arg("--total-timeout=60s")
-        .args(line.split(' '))
-        .output()
-        .expect("quoratectl runs")
+        .args(line.split(' '));
+    command
 }
 
 fn text(output: &Output) -> String {

@@ -1,0 +1,67 @@
+//! How old the cluster's backups are, as far as this member has seen. It is not kept on disk.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::MetricType;
+
+use crate::metrics::gauge;
+
+/// A way to back up a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BackupKind {
+    /// A continuous backup, which reports its newest restorable state to every member.
+    Continuous,
+    /// A backup file that this member has sent.
+    Snapshot,
+}
+
+/// For each kind, when it was recorded and its age then.
+type Records = [Option<(Instant, Duration)>; 2];
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BackupAges(Arc<Mutex<Records>>);
+
+impl BackupAges {
+    pub(crate) fn set(&self, kind: BackupKind, age: Option<Duration>) {
+        self.lock()[kind as usize] = age.map(|age| (Instant::now(), age));
+    }
+
+    pub(crate) fn get(&self, kind: BackupKind) -> Option<Duration> {
+        let (recorded, age) = self.lock()[kind as usize]?;
+        Some(age.saturating_add(recorded.elapsed()))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Records> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Collector for BackupAges {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let kinds = [
+            ("continuous", BackupKind::Continuous),
+            ("snapshot", BackupKind::Snapshot),
+        ];
+        let ages = kinds.map(|(name, kind)| Some((name, self.get(kind)?)));
+        if ages.iter().all(Option::is_none) {
+            return Ok(());
+        }
+        let mut metric = encoder.encode_descriptor(
+            "quorate_backup_age_seconds",
+            "Age of the newest backup of each kind that this member knows of",
+            None,
+            MetricType::Gauge,
+        )?;
+        for (name, age) in ages.into_iter().flatten() {
+            metric
+                .encode_family(&[("kind", name)])?
+                .encode_gauge(&gauge(age.as_secs()))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,78 @@
+//! Runs the writer against a model, with seeded faults: foreign endpoints, clock steps, forced,
+//! restored and rolled-back clusters, changed keys, kills, and a slow, full or lossy store.
+//!
+//! The machine, the archive's format and the restore are those of production. The rule is that
+//! whenever the writer reports health or success, a restore equals the model.
+//!
+//! `QUORATE_DRILL_SEEDS=0..1000` selects the seeds, and `QUORATE_DRILL_TRACE=1` prints each step.
+
+mod checker;
+mod cluster;
+mod faults;
+mod store;
+mod world;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use world::World;
+
+/// How often each kind of event and check occurred.
+type Counts = BTreeMap<&'static str, u64>;
+
+/// A drill in which one of these never occurs proves too little.
+const EXPECTED: &[&str] = &[
+    "health checked",
+    "success checked",
+    "failed exit",
+    "plain text refused",
+    "restore by revision",
+    "restore by time",
+    "ambiguous time",
+    "cluster change",
+    "new timeline",
+    "gap",
+    "deletion",
+    "object lost",
+];
+
+fn seeds() -> Range<u64> {
+    let Ok(text) = std::env::var("QUORATE_DRILL_SEEDS") else {
+        return 0..40;
+    };
+    let (start, end) = text.split_once("..").expect("a range such as 0..1000");
+    start.parse().expect("a number")..end.parse().expect("a number")
+}
+
+#[test]
+fn whenever_the_backup_reports_health_the_restore_equals_the_model() {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.worker_threads(1).build().expect("a runtime");
+    let (mut counts, mut failures) = (Counts::new(), Vec::new());
+    for seed in seeds() {
+        let mut world = World::new(seed, runtime.handle());
+        if let Err(violation) = world.run() {
+            failures.push(format!("seed {seed} at {:?}: {violation}", world.now));
+        }
+        for (name, count) in world.counts {
+            *counts.entry(name).or_default() += count;
+        }
+    }
+    let (failed, total) = (failures.len(), seeds().count());
+    assert!(
+        failed == 0,
+        "{failed} of {total} seeds failed:\n{}",
+        failures.join("\n")
+    );
+    for name in EXPECTED.iter().filter(|_| total >= 40) {
+        assert!(counts.contains_key(name), "no {name} in {counts:?}");
+    }
+    trace(format_args!("{total} seeds passed: {counts:?}"), true);
+}
+
+#[expect(clippy::print_stderr, reason = "the test harness captures it")]
+fn trace(line: std::fmt::Arguments<'_>, is_wanted: bool) {
+    if is_wanted {
+        eprintln!("{line}");
+    }
+}

@@ -1,0 +1,78 @@
+//! Keeps an archive up to date: the decisions of `backup run` and `backup full`.
+//!
+//! [`machine::Machine`] makes them without a clock, a socket or a file. [`run`] connects it to the
+//! members and the store, and `drill` connects it to a model with seeded faults.
+//!
+//! | Module | Decides |
+//! |---|---|
+//! | `machine` | Which cluster and timeline to write, and when to exit |
+//! | `endpoints` | Which cluster the endpoints serve, and which member to ask |
+//! | `session` | For one timeline: when to take a full backup, to check and to delete |
+//! | `log` | Whether a member's entries continue the stored ones |
+//! | `chain` | Whether the listed objects lead to the latest state |
+//!
+//! Invariants:
+//! - If [`Status::restorable`] is set, a listing after that moment showed a full backup and an
+//!   unbroken log, readable with the current keys, with every write acknowledged before it.
+//! - The writer moves to another cluster only if a majority of the configured endpoints serve it.
+//! - It keeps no state outside the archive, so it may be killed at any time.
+
+mod action;
+mod chain;
+#[cfg(test)]
+mod drill;
+mod driver;
+mod endpoints;
+mod log;
+mod machine;
+mod report;
+mod session;
+
+use std::time::Duration;
+
+pub use driver::{Clock, Members, run};
+pub use report::Status;
+
+/// The writer's configuration.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Settings {
+    /// The client URLs that the user gave.
+    pub endpoints: Vec<String>,
+    /// The time between two writes of changes.
+    pub interval: Duration,
+    /// The time between two full backups.
+    pub full_interval: Duration,
+    /// How far back every point stays restorable. Zero deletes nothing.
+    pub retention: Duration,
+    /// Whether to take one full backup and exit.
+    pub is_once: bool,
+}
+
+impl Settings {
+    /// The pause after this many failures in a row. It doubles from at most a second.
+    fn pause(&self, failures: u32, limit: Duration) -> Duration {
+        let first = self.interval.min(Duration::from_secs(1));
+        limit.min(first * (1 << failures.saturating_sub(1).min(16)))
+    }
+}
+
+/// A moment, by two clocks of the writer's machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Moment {
+    /// The monotonic time since the start. All timers use it.
+    pub elapsed: Duration,
+    /// The Unix time in milliseconds, which may step.
+    pub unix_ms: u64,
+}
+
+impl Moment {
+    /// The time from this moment until `now`. The clock that shows more counts, so that neither a
+    /// step back nor a suspended machine makes a backup look recent.
+    #[must_use]
+    pub fn age(self, now: Self) -> Duration {
+        let by_wall_clock = Duration::from_millis(now.unix_ms.saturating_sub(self.unix_ms));
+        by_wall_clock.max(now.elapsed.saturating_sub(self.elapsed))
+    }
+}

@@ -1,0 +1,143 @@
+//! A full or slow destination, the memory of a restore, and the metrics listener.
+
+use std::fs;
+use std::io::{self, Read};
+use std::net::{Ipv6Addr, SocketAddr};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use quorate::backup::archive::{Archive, Location, Mark, Timeline};
+use quorate_core::rng::Rng;
+
+use super::{command, extract, objects, put, send, succeeds};
+use crate::backup::files;
+use crate::support::backup::Runner;
+use crate::support::blocking;
+use crate::support::cluster::{Cluster, free_port};
+use crate::support::harness::Scratch;
+
+#[tokio::test]
+async fn a_shorter_retention_frees_a_destination_that_refuses_writes() {
+    let cluster = Cluster::start(1, &[]).await;
+    let runner = Runner::start(&cluster, "--to archive --full-interval=100ms");
+    while objects(&cluster, "full").len() < 3 {
+        put(&cluster.addresses(), "key", "stored");
+        runner.catch_up();
+    }
+    drop(runner);
+    put(&cluster.addresses(), "key", "waiting");
+
+    // No file may grow, as on a full disk.
+    let mut limited = Command::new("/bin/sh");
+    let script = "trap '' XFSZ; ulimit -f 0; exec \"$0\" \"$@\"";
+    limited.args(["-c", script, env!("CARGO_BIN_EXE_quoratectl")]);
+    let runner = Runner::start_with(limited, &cluster, "--to archive --retention=1ms");
+    let is_freed = || (objects(&cluster, "full").len() == 1).then_some(());
+    runner.until("old objects are deleted", is_freed);
+    runner.until("a failure", || {
+        (runner.metric("failures_total") > 0.0).then_some(())
+    });
+    assert_eq!(
+        extract(&cluster, "--from archive --at latest")["key"],
+        "stored"
+    );
+}
+
+/// Calls a function when it is read, and holds no data.
+struct Hook<F>(F);
+
+impl<F: FnMut()> Read for Hook<F> {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        self.0();
+        Ok(0)
+    }
+}
+
+/// The speed of the destination then cannot stall the member that sends it.
+#[tokio::test]
+async fn a_full_backup_is_downloaded_before_its_upload_begins() {
+    let (scratch, mut rng) = (Scratch::new(), Rng::new(1));
+    let noise = (0..10 << 17).flat_map(|_| rng.next_u64().to_le_bytes());
+    let mut row = [
+        &1_u32.to_le_bytes()[..],
+        b"k",
+        &(10_u32 << 20).to_le_bytes(),
+    ]
+    .concat();
+    row.extend(noise);
+    let directory = scratch.join("archive");
+    let mut location = Location::new(directory.to_string_lossy());
+    location.creates = true;
+    let check = Hook(move || assert!(files(&directory).is_empty(), "the upload has begun"));
+    let image = io::Cursor::new(row).chain(check).chain(&[0; 8][..]);
+    let archive = Archive::open(&location).unwrap();
+    let write = |it: &Archive| it.write_full(Timeline::new(1, 1), Mark::default(), image);
+    let object = archive.run(write).await.unwrap();
+    let stored = fs::read(scratch.join("archive").join(object.to_string())).unwrap();
+    let contents = zstd::decode_all(&stored[20..stored.len() - 32]).unwrap();
+    assert_eq!(contents.len(), 9 + (10 << 20) + 8);
+}
+
+/// The peak of a command's resident memory, in KiB.
+fn peak_kib(cluster: &Cluster, line: &str) -> u64 {
+    let mut child = command(cluster, line)
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    let mut peak = 0;
+    while child.try_wait().unwrap().is_none() {
+        let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+        let kib = line.map(|it| it.trim_end_matches("kB").trim().parse().unwrap());
+        peak = peak.max(kib.unwrap_or(0));
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    assert!(child.wait().unwrap().success(), "{line}");
+    peak
+}
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn a_restore_holds_the_state_in_memory_only_once() {
+    const KEYS: u64 = 800;
+    const VALUE_KIB: u64 = 60;
+    let cluster = Cluster::start(1, &[]).await;
+    let body = format!(
+        "value={}",
+        "x".repeat(usize::try_from(VALUE_KIB << 10).unwrap())
+    );
+    for key in 0..KEYS {
+        assert!(
+            send(
+                &cluster.addresses(),
+                "PUT",
+                &format!("/v2/keys/{key}"),
+                &body
+            )
+            .is_done()
+        );
+    }
+    Runner::start(&cluster, "--to archive").catch_up();
+    succeeds(&cluster, "backup extract file --from archive --at latest");
+    let from_file = peak_kib(&cluster, "snapshot restore file --data-dir a");
+    let from_archive = peak_kib(
+        &cluster,
+        "snapshot restore --from archive --at latest --data-dir b",
+    );
+    assert!(
+        from_archive < from_file + KEYS * VALUE_KIB / 2,
+        "{from_archive} and {from_file} KiB"
+    );
+}
+
+#[tokio::test]
+async fn metrics_on_a_wildcard_address_are_served_over_ipv6_too() {
+    let (cluster, ipv4) = (Cluster::start(1, &[]).await, free_port());
+    let flags = format!("--to archive --listen-metrics=0.0.0.0:{}", ipv4.port());
+    let runner = Runner::start(&cluster, &flags);
+    runner.says("serving metrics");
+    for address in [ipv4, SocketAddr::from((Ipv6Addr::LOCALHOST, ipv4.port()))] {
+        let response = blocking::ask(address, "GET", "/metrics", "").expect("a listener");
+        assert!(response.body.contains("quorate_backup_lag_seconds"));
+    }
+}
