@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::Result;
 use crate::clients::{
-    Watches, check_latency, fill, grant_lease, key, put, put_each, range, tally, txn, watch,
+    Watches, check_latency, fill, grant_lease, key, nest, put, put_each, range, tally, txn, watch,
 };
 use crate::rig::{Measured, Rig};
 
@@ -70,10 +70,6 @@ fn range_comparisons() -> pb::TxnRequest {
         ..Default::default()
     };
     nest(nest(comparisons, 24), 24)
-}
-
-fn nest(inner: pb::TxnRequest, copies: usize) -> pb::TxnRequest {
-    txn(repeat_n(Request::RequestTxn(inner), copies))
 }
 
 /// A nested transaction compares `size` keys thousands of times, and writes.
@@ -168,7 +164,6 @@ pub(crate) async fn idle_streams(rig: &mut Rig, size: usize) -> Result<Measured>
     let case = async {
         let opening = stream::iter(clients.iter().cycle().take(size)).map(GrpcClient::watch);
         let streams: Vec<_> = opening.buffer_unordered(64).collect().await;
-        rig.login("root").await?.put(put("r", 1)).await?;
         Ok((tally(&streams), streams))
     };
     rig.measure(case).await

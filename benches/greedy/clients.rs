@@ -1,6 +1,7 @@
 //! Requests and loads that several cases share.
 
 use std::collections::BTreeMap;
+use std::iter::repeat_n;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -52,6 +53,10 @@ pub(crate) fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest
         success: requests.into_iter().map(op).collect(),
         ..Default::default()
     }
+}
+
+pub(crate) fn nest(inner: pb::TxnRequest, copies: usize) -> pb::TxnRequest {
+    txn(repeat_n(Request::RequestTxn(inner), copies))
 }
 
 pub(crate) async fn add_role(client: &GrpcClient, name: &str) -> Result<(), Status> {

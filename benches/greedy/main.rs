@@ -1,15 +1,19 @@
 //! Greedy clients: can one of them stall, depose or exhaust a member?
 //!
-//! `cargo bench -p quorate-benches --bench greedy [-- --only TEXT --percent N --program PATH]`
+//! `cargo bench -p quorate-benches --bench greedy [-- --only TEXT --mutual-tls --program PATH]`
 //!
 //! Runs each case on three new members, beside a well-behaved client. Exits non-zero if a case
 //! misses a target; see docs/benchmarks.md.
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
+mod anonymous;
 mod bounded;
+mod certificates;
 mod clients;
+mod port;
 mod rig;
 mod scaling;
+mod users;
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -19,7 +23,8 @@ use std::time::Duration;
 use clap::Parser;
 use futures_util::future::LocalBoxFuture;
 use quorate_benches::server::quorate_binary;
-use rig::{Measured, Rig};
+use rig::{Measured, Rig, Setup};
+use rustix::process::{Resource, getrlimit, setrlimit};
 
 type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
@@ -37,9 +42,12 @@ struct Arguments {
     /// The server binary. The default is `BENCH_QUORATE`, or else a release build.
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
-    /// The members' memory budget.
-    #[arg(long, default_value_t = 256)]
-    budget_mib: u64,
+    /// The members' memory budget. The default depends on the case.
+    #[arg(long)]
+    budget_mib: Option<u64>,
+    /// Makes every client connect with TLS and a certificate that names no user.
+    #[arg(long)]
+    mutual_tls: bool,
     /// Passed by `cargo bench`.
     #[arg(long, hide = true)]
     bench: bool,
@@ -50,15 +58,20 @@ struct Case {
     size: usize,
     /// The highest cost, relative to that at a tenth of the size, if the case is run at both.
     ratio_max: Option<f64>,
+    setup: Setup,
     run: fn(&mut Rig, usize) -> LocalBoxFuture<'_, Result<Measured>>,
 }
 
 macro_rules! case {
     ($name:literal, $size:literal, $ratio_max:expr, $run:path) => {
+        case!($name, $size, $ratio_max, $run, Setup::DEFAULT)
+    };
+    ($name:literal, $size:literal, $ratio_max:expr, $run:path, $setup:expr) => {
         Case {
             name: $name,
             size: $size,
             ratio_max: $ratio_max,
+            setup: $setup,
             run: |rig, size| Box::pin($run(rig, size)),
         }
     };
@@ -66,6 +79,24 @@ macro_rules! case {
 
 const LINEAR: Option<f64> = Some(15.0);
 const CONSTANT: Option<f64> = Some(2.0);
+
+const SMALL: Setup = Setup {
+    budget_mib: 64,
+    ..Setup::DEFAULT
+};
+const TLS: Setup = Setup {
+    has_mutual_tls: true,
+    ..SMALL
+};
+const AUDITED: Setup = Setup {
+    has_audit_log: true,
+    ..SMALL
+};
+/// Keeps the log and history small, so that the growth of memory is that of the clients.
+const SHORT_HISTORY: Setup = Setup {
+    flags: &["--history-bytes=8MiB", "--log-retention-bytes=8MiB"],
+    ..Setup::DEFAULT
+};
 
 #[rustfmt::skip]
 const CASES: &[Case] = &[
@@ -82,6 +113,19 @@ const CASES: &[Case] = &[
     case!("unread-ranges", 200, None, bounded::unread_ranges),
     case!("alternating-txn", 50_000, None, bounded::alternating_txn),
     case!("shared-connection", 50_000, None, bounded::shared_connection),
+    case!("certificate-chains", 99, None, anonymous::certificate_chains, TLS),
+    case!("gzip-watches", 16, None, anonymous::gzip_watches, SMALL),
+    case!("split-json", 132_000, None, anonymous::split_json, SMALL),
+    case!("idle-metrics", 1_000, None, anonymous::idle_metrics, SMALL),
+    case!("unread-metrics", 6_000, None, anonymous::unread_metrics, SMALL),
+    case!("empty-logins", 4_000, None, anonymous::empty_logins, SMALL),
+    case!("websockets", 2_000, None, anonymous::websockets, SMALL),
+    case!("unfinished-headers", 3_000, None, anonymous::unfinished_headers, SMALL),
+    case!("audited-puts", 300, None, anonymous::audited_puts, AUDITED),
+    case!("audited-txn", 1_400_000, None, users::audited_txn, AUDITED),
+    case!("pinned-events", 500, None, users::pinned_events, SHORT_HISTORY),
+    case!("large-reads", 256, None, users::large_reads),
+    case!("absent-key", 200_000, None, users::absent_key),
     case!("old-revision", 200_000, CONSTANT, scaling::old_revision),
     case!("unrelated-watches", 50_000, CONSTANT, scaling::unrelated_watches),
     case!("watched-delete", 10_000, LINEAR, scaling::watched_delete),
@@ -102,10 +146,10 @@ async fn main() -> Result<ExitCode> {
     if cases.is_empty() {
         return Err("--only matches no case".into());
     }
-    let budget = arguments.budget_mib;
-    println!(
-        "| Case | Size | Elections | Slowest put | Memory added, of {budget} MiB | CPU | Outcome |"
-    );
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files)?;
+    println!("| Case | Size | Elections | Slowest put | Memory added | CPU | Outcome |");
     println!("|---|---|---|---|---|---|---|");
     let (mut misses, mut ratios) = (Vec::new(), Vec::new());
     for case in cases {
@@ -114,9 +158,15 @@ async fn main() -> Result<ExitCode> {
             Some(_) => vec![small, 10 * small],
             None => vec![(case.size * arguments.percent / 100).max(1)],
         };
+        let budget = arguments.budget_mib.unwrap_or(case.setup.budget_mib);
+        let setup = Setup {
+            budget_mib: budget,
+            has_mutual_tls: arguments.mutual_tls || case.setup.has_mutual_tls,
+            ..case.setup
+        };
         let mut costs = Vec::new();
         for &size in &sizes {
-            let run = async { (case.run)(&mut Rig::start(&program, budget)?, size).await };
+            let run = async { (case.run)(&mut Rig::start(&program, setup)?, size).await };
             let result = tokio::time::timeout(CASE_TIMEOUT, run).await;
             match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(measured) => {

@@ -1,8 +1,7 @@
 //! Three members, a well-behaved client, and the measurements around one case.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -10,15 +9,17 @@ use std::{fmt, fs, io, thread};
 
 use futures_util::future::try_join_all;
 use quorate::client::GrpcClient;
-use quorate::config::Trust;
 use quorate::proto as pb;
-use quorate_benches::cluster::Cluster;
-use quorate_benches::server::memory;
+use quorate_benches::cluster::{Cluster, Site};
+use quorate_benches::server::{free_address, memory};
+use tempfile::TempDir;
 use tokio::time::sleep;
 use tonic::Status;
 
 use crate::Result;
+use crate::certificates::Certificates;
 use crate::clients::{add_role, put};
+use crate::port::Port;
 
 const PASSWORD: &str = "secret";
 const PUT_INTERVAL: Duration = Duration::from_millis(10);
@@ -29,10 +30,36 @@ const AFTERMATH: Duration = Duration::from_secs(2);
 /// The users besides root, and the first letters of the keys that they may use.
 const USERS: [(&str, &[u8]); 2] = [("greedy", b"ac"), ("polite", b"p")];
 
+/// The members' settings for one case.
+#[derive(Clone, Copy)]
+pub(crate) struct Setup {
+    pub(crate) budget_mib: u64,
+    pub(crate) has_mutual_tls: bool,
+    pub(crate) has_audit_log: bool,
+    pub(crate) flags: &'static [&'static str],
+}
+
+impl Setup {
+    pub(crate) const DEFAULT: Self = Self {
+        budget_mib: 256,
+        has_mutual_tls: false,
+        has_audit_log: false,
+        flags: &[],
+    };
+}
+
 pub(crate) struct Rig {
     cluster: Cluster,
     leader: usize,
+    /// The client port of each member.
+    pub(crate) ports: Vec<Port>,
+    /// The leader's metrics port.
+    pub(crate) metrics_port: Port,
+    pub(crate) certificates: Option<Certificates>,
+    budget_mib: u64,
     has_auth: bool,
+    /// Holds the certificates and the audit logs.
+    files: TempDir,
 }
 
 pub(crate) struct Measured {
@@ -40,6 +67,7 @@ pub(crate) struct Measured {
     pub(crate) slowest_put: Duration,
     /// The largest growth of a member's resident memory.
     pub(crate) added_mib: u64,
+    budget_mib: u64,
     /// Of all members together.
     pub(crate) cpu: Duration,
     pub(crate) outcome: String,
@@ -55,21 +83,75 @@ impl Drop for Running {
 }
 
 impl Rig {
-    pub(crate) fn start(program: &Path, budget_mib: u64) -> Result<Self> {
-        let budget = format!("--client-memory-bytes={budget_mib}MiB");
-        let cluster = Cluster::of_size(3, program, "greedy", &[&budget])?;
+    pub(crate) fn start(program: &Path, setup: Setup) -> Result<Self> {
+        let files = tempfile::tempdir()?;
+        let certificates = setup
+            .has_mutual_tls
+            .then(|| Certificates::new(files.path()));
+        let certificates = certificates.transpose()?;
+        let (mut flags, mut tls_addresses, mut metrics_ports) = (vec![], vec![], vec![]);
+        for member in 0..3 {
+            let (tls, metrics) = (free_address()?, free_address()?);
+            let mut own = vec![
+                format!("--client-memory-bytes={}MiB", setup.budget_mib),
+                format!("--listen-metrics-urls=http://{metrics}"),
+            ];
+            own.extend(setup.flags.iter().map(|&flag| flag.to_owned()));
+            if let Some(certificates) = &certificates {
+                own.push(format!("--listen-client-urls=https://{tls}"));
+                own.extend(certificates.server_flags());
+            }
+            if setup.has_audit_log {
+                let file = audit_log(files.path(), member);
+                own.push(format!("--audit-log-file={}", file.display()));
+            }
+            flags.push(own);
+            tls_addresses.push(tls);
+            metrics_ports.push(Port::plain(metrics));
+        }
+        let cluster = Cluster::with_member_flags(&Site::LOOPBACK, program, "greedy", flags)?;
+        let ports = match &certificates {
+            Some(certificates) => {
+                let port = |address| Port::tls(address, certificates.client());
+                tls_addresses.into_iter().map(port).collect::<Result<_>>()?
+            }
+            None => cluster.addresses().into_iter().map(Port::plain).collect(),
+        };
         let address = cluster.leader()?.address;
         let leader = cluster.members.iter().position(|it| it.address == address);
+        let leader = leader.ok_or("no leader")?;
         Ok(Self {
-            leader: leader.ok_or("no leader")?,
             cluster,
+            leader,
+            ports,
+            metrics_port: metrics_ports.swap_remove(leader),
+            certificates,
+            budget_mib: setup.budget_mib,
             has_auth: false,
+            files,
         })
+    }
+
+    /// The leader's client port.
+    pub(crate) fn port(&self) -> &Port {
+        &self.ports[self.leader]
     }
 
     /// A new connection to the leader, without a login.
     pub(crate) fn connect(&self) -> GrpcClient {
-        connect(self.cluster.members[self.leader].address)
+        self.port().grpc()
+    }
+
+    /// The size of the leader's audit log.
+    pub(crate) fn audit_log_bytes(&self) -> io::Result<u64> {
+        Ok(fs::metadata(audit_log(self.files.path(), self.leader))?.len())
+    }
+
+    /// A new connection to the follower that [`Rig::restart_follower`] restarts.
+    pub(crate) async fn login_at_follower(&self, user: &str) -> Result<GrpcClient> {
+        let mut client = self.ports[(self.leader + 1) % 3].grpc();
+        client.authenticate(user, PASSWORD).await?;
+        Ok(client)
     }
 
     /// A new connection to the leader.
@@ -132,7 +214,7 @@ impl Rig {
         &self,
         case: impl Future<Output = Result<(String, T)>>,
     ) -> Result<Measured> {
-        let (addresses, has_auth) = (self.cluster.addresses(), self.has_auth);
+        let (ports, has_auth) = (self.ports.clone(), self.has_auth);
         let processes: Vec<_> = self.cluster.members.iter().map(|it| it.process()).collect();
         let running = Running(Arc::new(AtomicBool::new(true)));
         let is_running = Arc::clone(&running.0);
@@ -141,9 +223,9 @@ impl Rig {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            let puts = addresses
+            let puts = ports
                 .iter()
-                .map(|&it| put_regularly(it, has_auth, &is_running));
+                .map(|it| put_regularly(it, has_auth, &is_running));
             runtime
                 .block_on(try_join_all(puts))
                 .map_err(io::Error::other)
@@ -159,6 +241,11 @@ impl Rig {
             Duration::from_nanos(nanos.saturating_sub(*cpu_before.get(&thread).unwrap_or(&0)))
         };
         let cpu = thread_times(&processes)?.into_iter().map(spent).sum();
+        if has_auth {
+            let root = self.login("root").await;
+            let root = root.map_err(|error| format!("root cannot log in: {error}"))?;
+            root.put(put("r", 1)).await?;
+        }
         sleep(AFTERMATH).await;
         drop(running);
         let slowest = polite
@@ -168,6 +255,7 @@ impl Rig {
             elections: self.term()? - term,
             slowest_put: slowest.into_iter().max().unwrap_or_default(),
             added_mib: sampler.join().map_err(|_| "the sampler panicked")?? >> 20,
+            budget_mib: self.budget_mib,
             cpu,
             outcome,
         })
@@ -189,27 +277,28 @@ impl fmt::Display for Measured {
             elections,
             slowest_put,
             added_mib,
+            budget_mib,
             cpu,
             outcome,
         } = self;
         write!(
             f,
-            "{elections} | {slowest_put:.0?} | {added_mib} MiB | {cpu:.1?} | {outcome}"
+            "{elections} | {slowest_put:.0?} | {added_mib} of {budget_mib} MiB | {cpu:.1?} | {outcome}"
         )
     }
 }
 
-fn connect(address: SocketAddr) -> GrpcClient {
-    GrpcClient::new(&format!("http://{address}"), &Trust::default()).expect("a valid URL")
+fn audit_log(directory: &Path, member: usize) -> PathBuf {
+    directory.join(format!("audit-{member}.log"))
 }
 
 /// Returns the duration of the slowest put.
 async fn put_regularly(
-    address: SocketAddr,
+    port: &Port,
     has_auth: bool,
     is_running: &AtomicBool,
 ) -> Result<Duration, Status> {
-    let (mut client, mut slowest) = (connect(address), Duration::ZERO);
+    let (mut client, mut slowest) = (port.grpc(), Duration::ZERO);
     if has_auth {
         client.authenticate("polite", PASSWORD).await?;
     }

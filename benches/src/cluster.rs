@@ -132,8 +132,22 @@ impl Cluster {
         name: &str,
         flags: &[&str],
     ) -> io::Result<Self> {
+        let flags = Vec::from_iter(flags.iter().map(|&flag| flag.to_owned()));
+        Self::with_member_flags(site, program, name, vec![flags; size])
+    }
+
+    /// As [`Self::at_site`], with one list of flags for each member.
+    ///
+    /// # Errors
+    /// If the members are not healthy within 30 seconds.
+    pub fn with_member_flags(
+        site: &Site,
+        program: &Path,
+        name: &str,
+        flags: Vec<Vec<String>>,
+    ) -> io::Result<Self> {
         let mut peers = Vec::new();
-        for name in NAMES.into_iter().take(size) {
+        for name in NAMES.into_iter().take(flags.len()) {
             peers.push((name, free_address()?.port()));
         }
         let url = |port| format!("http://{}:{port}", site.advertised);
@@ -143,14 +157,14 @@ impl Cluster {
             .collect();
         let all = all.join(",");
         let mut members = Vec::new();
-        for &(member, port) in &peers {
+        for ((member, port), flags) in peers.into_iter().zip(flags) {
             let mut arguments = vec![
                 format!("--name={member}"),
                 format!("--listen-peer-urls=http://{}:{port}", site.listening),
                 format!("--initial-advertise-peer-urls={}", url(port)),
                 format!("--initial-cluster={all}"),
             ];
-            arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
+            arguments.extend(flags);
             let name = format!("{name}-{member}");
             let program = site.wrap(program, &mut arguments);
             members.push(Server::begin(program, &name, arguments)?);

@@ -76,7 +76,11 @@ impl Server {
             std::env::temp_dir().join(format!("quorate-bench-{}-{name}", std::process::id()));
         fs::create_dir_all(&directory)?;
         arguments.push(format!("--data-dir={}", directory.join("data").display()));
-        arguments.push(format!("--listen-client-urls=http://{address}"));
+        let (flag, url) = ("--listen-client-urls=", format!("http://{address}"));
+        match arguments.iter_mut().find(|it| it.starts_with(flag)) {
+            Some(urls) => *urls += &format!(",{url}"),
+            None => arguments.push(format!("{flag}{url}")),
+        }
         arguments.push(format!("--advertise-client-urls=http://{address}"));
         let child = spawn(&program, &arguments, &directory)?;
         Ok(Self {
@@ -286,7 +290,10 @@ pub(crate) fn etcd_binary() -> Option<PathBuf> {
 
 /// A loopback address that is free for TCP and UDP. Ports are used in turn and lie below the
 /// ephemeral range, so that neither another member nor a client takes one before its server starts.
-pub(crate) fn free_address() -> io::Result<SocketAddr> {
+///
+/// # Errors
+/// If all ports are taken.
+pub fn free_address() -> io::Result<SocketAddr> {
     const PORTS: u32 = 16_000;
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let found = (0..PORTS).find_map(|_| {
