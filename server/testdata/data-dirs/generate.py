@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """Writes data directory fixtures with a released quorate binary.
 
-usage: generate.py PROGRAM RELEASE
+usage: generate.py PROGRAM RELEASE [--purge]
 
 Creates RELEASE-stopped.tar.gz (after SIGTERM) and RELEASE-killed.tar.gz (after SIGKILL) next to
 this script. Each holds `data/`, and `responses.json` with requests and that release's responses.
-server/tests/it/released_data.rs replays them against the current server.
+server/tests/it/released_data.rs replays them against the current server. With --purge, the
+cluster starts with a purge, which activates cluster format 4.
 """
 
 import base64
@@ -112,7 +113,7 @@ def populate(port: int, name: str) -> list[Exchange]:
     ]
 
 
-def observe(port: int, last_index: int) -> Iterator[Exchange]:
+def observe(port: int, first_index: int, last_index: int) -> Iterator[Exchange]:
     """Reads back the keys, the permissions and all of history."""
     yield must(port, "GET /v2/keys/?recursive=true")
     for table in ["enable", "users", "roles"]:
@@ -120,15 +121,20 @@ def observe(port: int, last_index: int) -> Iterator[Exchange]:
     for name in ["first", "second"]:
         for user in ["first", "second", ""]:
             yield send(port, f"GET /v2/keys/{name}/_hidden", user=user)
-    for index in range(1, last_index + 1):
+    for index in range(first_index, last_index + 1):
         yield must(port, f"GET /v2/keys/?wait=true&recursive=true&waitIndex={index}")
 
 
-def generate(program: str, archive: Path, stop: signal.Signals) -> None:
+def generate(program: str, archive: Path, stop: signal.Signals, purges: bool) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         data, responses = Path(scratch, "data"), Path(scratch, "responses.json")
         # The first run ends in a checkpoint. If the second is killed, it is only in the log.
         with member(program, data, signal.SIGTERM) as port:
+            first_index = 1
+            if purges:
+                purged = must(port, "PUT /v2/keys/_purged?value=purged")
+                first_index = purged["response"]["node"]["modifiedIndex"] + 1
+                must(port, "POST /admin/purge", '{"revision":"now"}')
             must(port, "PUT /v2/auth/users/root", '{"user":"root","password":"secret"}')
             must(port, "PUT /v2/auth/enable")
             revoke = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
@@ -137,7 +143,7 @@ def generate(program: str, archive: Path, stop: signal.Signals) -> None:
         with member(program, data, stop) as port:
             exchanges += populate(port, "second")
             last = must(port, "PUT /v2/keys/last?value=last")
-            exchanges += observe(port, last["response"]["node"]["modifiedIndex"])
+            exchanges += observe(port, first_index, last["response"]["node"]["modifiedIndex"])
             must(port, "PUT /v2/keys/_expiring?value=soon&ttl=2")
         responses.write_text(json.dumps(exchanges, indent=1))
         with tarfile.open(archive, "w:gz") as tar:
@@ -146,11 +152,12 @@ def generate(program: str, archive: Path, stop: signal.Signals) -> None:
 
 
 def main() -> None:
-    if len(sys.argv) != 3:
+    if len(sys.argv) < 3 or sys.argv[3:] not in ([], ["--purge"]):
         sys.exit(__doc__)
-    program, release = sys.argv[1:]
+    program, release, *flags = sys.argv[1:]
     for name, stop in [("stopped", signal.SIGTERM), ("killed", signal.SIGKILL)]:
-        generate(program, Path(__file__).with_name(f"{release}-{name}.tar.gz"), stop)
+        archive = Path(__file__).with_name(f"{release}-{name}.tar.gz")
+        generate(program, archive, stop, purges=bool(flags))
 
 
 if __name__ == "__main__":

@@ -22,15 +22,25 @@ const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];
 
 #[tokio::test]
 async fn opens_a_cleanly_stopped_db3e498_directory() {
-    check("db3e498-stopped.tar.gz").await;
+    check("db3e498-stopped.tar.gz", "3").await;
 }
 
 #[tokio::test]
 async fn opens_a_killed_db3e498_directory() {
-    check("db3e498-killed.tar.gz").await;
+    check("db3e498-killed.tar.gz", "3").await;
 }
 
-async fn check(archive: &str) {
+#[tokio::test]
+async fn opens_a_cleanly_stopped_b0e18c17_directory_after_a_purge() {
+    check("b0e18c17-stopped.tar.gz", "4").await;
+}
+
+#[tokio::test]
+async fn opens_a_killed_b0e18c17_directory_after_a_purge() {
+    check("b0e18c17-killed.tar.gz", "4").await;
+}
+
+async fn check(archive: &str, cluster_format: &str) {
     let scratch = Scratch::new();
     let archives = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/data-dirs");
     let mut tar = Command::new("tar");
@@ -67,14 +77,17 @@ async fn check(archive: &str) {
             .await
             .expect("a stored TTL expires");
         let members = client.ask("GET", "/v2/members", "").await;
-        assert_eq!(members.header("X-Quorate-Cluster-Format"), Some("3"));
-        check_v3(server.address, &mut client).await;
+        assert_eq!(
+            members.header("X-Quorate-Cluster-Format"),
+            Some(cluster_format)
+        );
+        check_v3(server.address, &mut client, archive.starts_with("db3e498")).await;
         server.end(signal);
     }
 }
 
 /// v3 shows the same keys and values, and enforces the stored roles.
-async fn check_v3(address: SocketAddr, v2: &mut Client) {
+async fn check_v3(address: SocketAddr, v2: &mut Client, was_written_without_v3: bool) {
     let mut client = v3::connect(address);
     client
         .authenticate("root", "secret")
@@ -89,7 +102,9 @@ async fn check_v3(address: SocketAddr, v2: &mut Client) {
             let response = v2.ask_with("GET", &target, &ROOT, "").await;
             let node = &serde_json::from_str::<Value>(&response.body).expect("JSON")["node"];
             assert_eq!(kv.value, node["value"].as_str().expect("a value"));
-            assert_eq!(node["modifiedIndex"], kv.mod_revision - 1);
+            if was_written_without_v3 {
+                assert_eq!(node["modifiedIndex"], kv.mod_revision - 1);
+            }
             assert_eq!(kv.lease, 0);
         }
     }
