@@ -70,6 +70,7 @@ gate_kubernetes() {
 gate_kubernetes_runbook() {
     local PATH=$PATH
     need_kube_apiserver
+    isolate
     timeout 600 "$v3_tests/kubernetes_runbook.py" "$quorate" --trials 2 --together 2
 }
 

@@ -213,10 +213,15 @@ fn start_audited(scratch: &Scratch, path: &Path, flags: &[&str]) -> Process {
 }
 
 fn records(path: &Path, action: &str) -> Vec<Value> {
-    let (text, field) = (std::fs::read_to_string(path).unwrap(), json!(action));
+    let (text, field) = (
+        std::fs::read_to_string(path).expect("the audit log"),
+        json!(action),
+    );
     let start = format!("{{\"action\":{field},");
     let lines = text.lines().filter(|line| line.starts_with(&start));
-    lines.map(|it| serde_json::from_str(it).unwrap()).collect()
+    lines
+        .map(|it| serde_json::from_str(it).expect("a JSON record"))
+        .collect()
 }
 
 /// A byte that takes five in a record.
