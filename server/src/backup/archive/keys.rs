@@ -86,10 +86,31 @@ fn parse_recipient(text: &str) -> Result<Recipient, Error> {
 
 pub(super) fn read_identities(path: &Path) -> Result<Vec<Identity>, Error> {
     let failed = |error: &dyn fmt::Display| other(format!("{}: {error}", path.display()));
-    let text = std::fs::read(path).map_err(|error| failed(&error))?;
-    let file = age::IdentityFile::from_buffer(&text[..]).map_err(|error| failed(&error))?;
+    let text = std::fs::read_to_string(path).map_err(|error| failed(&error))?;
+    // A pasted key may have an indent or a trailing space, and an editor may add a byte order mark.
+    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let text = Vec::from_iter(lines).join("\n");
+    let file = age::IdentityFile::from_buffer(text.as_bytes()).map_err(|error| failed(&error))?;
     match file.into_identities().map_err(|error| failed(&error))? {
         identities if identities.is_empty() => Err(failed(&"no age private key found")),
         identities => Ok(identities),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use age::secrecy::ExposeSecret as _;
+
+    use super::*;
+
+    #[test]
+    #[allow(deprecated, reason = "most existing keys are classic ones")]
+    fn a_pasted_private_key_is_read() {
+        let key = age::x25519::Identity::generate().to_string();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (before, after) in [("", " "), ("  ", "\r\n"), ("\u{feff}", "\n")] {
+            std::fs::write(&file, format!("{before}{}{after}", key.expose_secret())).unwrap();
+            assert_eq!(read_identities(file.path()).unwrap().len(), 1);
+        }
     }
 }
