@@ -199,7 +199,11 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
             }
         }
     }
-    let own_conflict = held.conflict_with(newest);
+    let own_conflict = held.conflict_with(newest).or_else(|| {
+        let reason = "most members lack entries that it has committed, so it may be from before a \
+                      restore";
+        is_abandoned(newest, (me, held), reports).then_some(reason)
+    });
     if is_settled && is_initial(held) {
         // That member has seen this copy everywhere, and bootstrap verifies it again.
         Step::Bootstrap
@@ -218,6 +222,20 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
     } else {
         Step::Bootstrap
     }
+}
+
+/// Whether most members of `newest` lack entries that it holds as committed, which cannot be in one
+/// history. A restore of etcd starts the log again and keeps all IDs, so a disk that missed it can
+/// look newer than the data that the cluster has since acknowledged.
+fn is_abandoned(newest: &EtcdCopy, (me, held): (u64, &EtcdCopy), reports: &Reports) -> bool {
+    let copy_at = |id| match reports.get(&id) {
+        _ if id == me => Some(held),
+        Some(Report::Holds(copy)) => Some(copy),
+        Some(Report::Bootstrapping(_) | Report::Initialized) | None => None,
+    };
+    let copies = newest.members.initial.keys().filter_map(|&id| copy_at(id));
+    let lacking = copies.filter(|copy| copy.last_entry.1 < newest.committed);
+    2 * lacking.count() > newest.members.initial.len()
 }
 
 /// `held`, then the newest copy among its members, then the newest among the members of that copy,

@@ -44,6 +44,28 @@ fn a_swap_that_succeeds_has_every_acknowledged_write() {
 }
 
 #[test]
+fn a_copy_from_before_a_restore_is_not_adopted() {
+    let peers = [peer(0, "a", true), peer(1, "b", true), peer(2, "c", true)];
+    let copy = |origin, last_entry: (u64, u64)| EtcdCopy {
+        origin,
+        last_entry,
+        committed: last_entry.1,
+        hash: format!("{last_entry:?}"),
+        members: Members::of(&peers),
+        ..EtcdCopy::default()
+    };
+    for abandoned in [(2, 12), (7, 900)] {
+        let copies = [copy(0, (2, 9)), copy(1, (2, 9)), copy(2, abandoned)];
+        let holds = |copy: &EtcdCopy| (copy.origin, Report::Holds(copy.clone()));
+        for own in &copies {
+            let others = copies.iter().filter(|it| it.origin != own.origin);
+            let step = decide(own.origin, own, &others.map(holds).collect());
+            assert!(matches!(step, Step::Conflict(2, _)), "{step:?}");
+        }
+    }
+}
+
+#[test]
 fn unrelated_copies_are_a_conflict_at_both_members() {
     let peers = [peer(0, "a", true), peer(1, "b", true)];
     let copy = |origin, edit: fn(&mut EtcdCopy)| {
