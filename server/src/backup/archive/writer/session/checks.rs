@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tracing::info;
 
+use super::retention_clock::RetentionClock;
 use super::{Context, End, Session};
 use crate::backup::archive::catalog::Retention;
 use crate::backup::archive::writer::Moment;
@@ -17,6 +18,9 @@ const LIST_INTERVALS: u32 = 5;
 
 /// It also waits this many times as long as the previous one took, to limit the cost.
 const LIST_REST_FACTOR: u32 = 20;
+
+/// How long a step of the clock must last before it expires objects, unless the retention is less.
+const CLOCK_STEP_DELAY: Duration = Duration::from_secs(3600);
 
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -36,6 +40,7 @@ pub(super) struct Checks {
     /// When the last listing began, even if it failed.
     attempted_at: Option<Duration>,
     pub(super) prune_at: Duration,
+    clock: RetentionClock,
     /// The oldest needed and the newest full backup at the last deletion, and its time.
     pruned: Option<([Option<Mark>; 2], Duration)>,
 }
@@ -225,12 +230,13 @@ impl Session {
     /// Depends on no write, so that it can free a full store.
     pub(super) fn prune(&mut self, context: &Context<'_>) -> Option<Action> {
         let (now, checks) = (context.now, &mut self.checks);
+        let period = context.settings.retention;
+        let own_ms = checks.clock.read(now, CLOCK_STEP_DELAY.min(period));
         let keep = match checks.verdict {
             Verdict::Unknown => return None,
             Verdict::Intact(base) => Some(base),
             Verdict::Broken => None,
         };
-        let period = context.settings.retention;
         if period.is_zero() || context.stop_at.is_some() || now.elapsed < checks.prune_at {
             return None;
         }
@@ -240,7 +246,7 @@ impl Session {
         let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
         let retention = Retention {
             // One wrong clock must not be enough to delete the backup.
-            since_ms: now.unix_ms.min(member_ms).saturating_sub(period_ms),
+            since_ms: own_ms.min(member_ms).saturating_sub(period_ms),
             now_ms: now.unix_ms.max(member_ms),
             keep,
         };

@@ -3,6 +3,7 @@
 mod changes;
 mod checks;
 mod full;
+mod retention_clock;
 
 use std::time::Duration;
 
