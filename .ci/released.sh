@@ -26,6 +26,7 @@ unpack_release() {
 old_cargo() {
     CARGO_BUILD_BUILD_DIR=$PWD/target cargo "$@" --locked \
         --manifest-path "$scratch/old/Cargo.toml" --target-dir "$scratch/old/target" \
+        --config 'profile.dev.package."*".debug=false' \
         --config profile.dev.package.quorate-core.opt-level=0 \
         --config profile.dev.package.quorate-core.codegen-units=64
 }

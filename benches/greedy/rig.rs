@@ -281,10 +281,8 @@ impl fmt::Display for Measured {
             cpu,
             outcome,
         } = self;
-        write!(
-            f,
-            "{elections} | {slowest_put:.0?} | {added_mib} of {budget_mib} MiB | {cpu:.1?} | {outcome}"
-        )
+        write!(f, "{elections} | {slowest_put:.0?} | ")?;
+        write!(f, "{added_mib} of {budget_mib} MiB | {cpu:.1?} | {outcome}")
     }
 }
 

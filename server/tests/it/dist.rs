@@ -107,24 +107,26 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
     }
     cluster.leader().await;
     post(cluster.addresses()[0], "kv/range", &[], json!({})).await;
+    let backup = Runner::start(&cluster, "--to archive");
     let mut members = Vec::new();
     for position in 0..3 {
         cluster.ask(position, "GET", "/v2/keys/missing", "").await;
-        // The round-trip time is sampled only once a second.
+        // The round-trip time is sampled only once a second, and the backup has to report first.
         let scrape = || async {
             let answer = cluster.ask(position, "GET", "/metrics", "").await;
             let metrics = Exposition::parse(&answer.body);
             let round_trip = metrics.labels("etcd_network_peer_round_trip_time_seconds_count");
-            round_trip.is_some().then_some(metrics)
+            let age = metrics.labels("quorate_backup_age_seconds");
+            (round_trip.is_some() && age.is_some()).then_some(metrics)
         };
         members.push(
             cluster
-                .until("the round-trip time is measured", scrape)
+                .until("the round-trip time and the backup are known", scrape)
                 .await,
         );
     }
 
-    members.push(Runner::start(&cluster, "--to archive").scrape());
+    members.push(backup.scrape());
 
     let dashboard: Value = serde_json::from_str(&read("dashboard.json")).expect("JSON");
     let rules: Value = serde_norway::from_str(&read("alerts.yaml")).expect("YAML");

@@ -83,16 +83,29 @@ fn peak_kib(cluster: &Cluster, line: &str) -> u64 {
     let mut child = command(cluster, line)
         .stdout(Stdio::null())
         .spawn()
-        .unwrap();
+        .expect("the process can be observed");
     let mut peak = 0;
-    while child.try_wait().unwrap().is_none() {
-        let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
+    while child
+        .try_wait()
+        .expect("the process can be observed")
+        .is_none()
+    {
+        let status = fs::read_to_string(format!("/proc/{}/status", child.id()))
+            .expect("the process can be observed");
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let kib = line.map(|it| it.trim_end_matches("kB").trim().parse().unwrap());
+        let kib = line.map(|it| {
+            it.trim_end_matches("kB")
+                .trim()
+                .parse()
+                .expect("the process can be observed")
+        });
         peak = peak.max(kib.unwrap_or(0));
         std::thread::sleep(Duration::from_millis(2));
     }
-    assert!(child.wait().unwrap().success(), "{line}");
+    assert!(
+        child.wait().expect("the process can be observed").success(),
+        "{line}"
+    );
     peak
 }
 
