@@ -74,6 +74,9 @@ impl Backup {
             Some(Command::Full(destination)) => destination.take_full(options).await,
             Some(Command::List(source)) => list::run(&source, false, options).await,
             Some(Command::Verify(source)) => list::run(&source, true, options).await,
+            Some(Command::Extract { file, .. }) if file.as_os_str() == "-" => Err(Error::new(
+                "extract cannot write to standard output; name a file",
+            )),
             Some(Command::Extract { file, source, at }) => {
                 let output = AtomicFile::create(&file)?;
                 let handle = output.temporary.reopen()?;

@@ -52,6 +52,12 @@ impl Conversion {
         for warning in &contents.warnings {
             errln!("Warning: {warning}");
         }
+        if quorate_runtime::is_formatted(&data_dir.join(etcd::CONVERTED)) {
+            errln!(
+                "Warning: quorate has run on this directory, and etcd's files lack its writes; to \
+                 save those, use `quoratectl snapshot save --data-dir`"
+            );
+        }
         // The other store may be unreadable, or hold its keys only in the WAL.
         if let Some(store) = self.only.as_ref().filter(|_| contents.header.keys == 0) {
             return Err(in_file(data_dir)(format!(
