@@ -9,10 +9,16 @@ gate_format() {
 }
 
 gate_mutants_apply() {
-    local patch
-    for patch in sim/mutants/*.patch; do
+    local patch patches=(sim/mutants/*.patch)
+    ((${#patches[@]} <= 40)) || fail "sim/mutants has ${#patches[@]} patches; keep at most 40"
+    for patch in "${patches[@]}"; do
         git apply --check "$patch" || fail "$patch no longer applies; update it"
     done
+}
+
+# Not a default gate: it builds the simulator again, and sweeps once for each mutant.
+gate_mutants() {
+    sim/mutants/run
 }
 
 # Scripts that were in the first release are exempt.
