@@ -18,6 +18,7 @@ use quorate_runtime::{History, UnknownRevision, V3Error};
 use serde_json::json;
 
 use crate::auth::owner;
+use crate::backup::archive::protocol::CLUSTER_ID;
 use crate::calendar::write_rfc3339;
 use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};
@@ -82,7 +83,10 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
         Need::Range(&keys)
     };
     authorizer.admit_any(need).await?;
-    reply.map(uncached)
+    let mut reply = uncached(reply?);
+    let cluster_id = app.cluster_id.clone();
+    reply.headers_mut().insert(CLUSTER_ID, cluster_id);
+    Ok(reply)
 }
 
 /// `GET /admin/revision`.

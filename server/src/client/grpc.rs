@@ -1,8 +1,12 @@
 //! A gRPC client for one endpoint of the v3 API. It does not retry or fail over.
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::future::{Either, Ready, ready};
 use futures_util::stream::{self, Stream};
 use http::Uri;
 use http::uri::PathAndQuery;
@@ -18,6 +22,7 @@ use tonic::client::Grpc;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
+use tower_service::Service;
 
 use super::unverified::AnyServer;
 use crate::config::Trust;
@@ -36,6 +41,9 @@ pub struct GrpcSettings {
     pub ping_timeout: Duration,
     /// Whether to accept any server certificate.
     pub skips_verification: bool,
+    /// Whether to replace a closed connection, which may reach another process at that address.
+    /// Otherwise later calls fail with [`GrpcClient::CLOSED`].
+    pub reconnects: bool,
 }
 
 impl Default for GrpcSettings {
@@ -45,6 +53,7 @@ impl Default for GrpcSettings {
             ping_interval: Duration::from_secs(30),
             ping_timeout: Duration::from_secs(20),
             skips_verification: false,
+            reconnects: true,
         }
     }
 }
@@ -52,8 +61,35 @@ impl Default for GrpcSettings {
 /// A v3 client. Clones share one connection, which is opened on demand.
 #[derive(Clone, Debug)]
 pub struct GrpcClient {
-    grpc: Grpc<Client<HttpsConnector<HttpConnector<Hosts>>, tonic::body::Body>>,
+    grpc: Grpc<Client<Dialer, tonic::body::Body>>,
     metadata: MetadataMap,
+}
+
+#[derive(Clone, Debug)]
+struct Dialer {
+    inner: Inner,
+    reconnects: bool,
+    has_dialed: Arc<AtomicBool>,
+}
+
+type Inner = HttpsConnector<HttpConnector<Hosts>>;
+
+impl Service<Uri> for Dialer {
+    type Response = <Inner as Service<Uri>>::Response;
+    type Error = <Inner as Service<Uri>>::Error;
+    type Future =
+        Either<<Inner as Service<Uri>>::Future, Ready<Result<Self::Response, Self::Error>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        if self.has_dialed.swap(true, Ordering::Relaxed) && !self.reconnects {
+            return Either::Right(ready(Err(io::Error::other(GrpcClient::CLOSED).into())));
+        }
+        Either::Left(self.inner.call(uri))
+    }
 }
 
 macro_rules! unary_methods {
@@ -66,6 +102,9 @@ macro_rules! unary_methods {
 }
 
 impl GrpcClient {
+    /// Part of the error of a call that was not sent; see [`GrpcSettings::reconnects`].
+    pub const CLOSED: &str = "the connection has closed";
+
     /// Creates a client for an `http` or `https` URL.
     ///
     /// # Errors
@@ -114,7 +153,11 @@ impl GrpcClient {
             .http2_only(true)
             .http2_keep_alive_interval(settings.ping_interval)
             .http2_keep_alive_timeout(settings.ping_timeout)
-            .build(https);
+            .build(Dialer {
+                inner: https,
+                reconnects: settings.reconnects,
+                has_dialed: Arc::default(),
+            });
         Ok(Self {
             grpc: Grpc::with_origin(client, origin).max_decoding_message_size(usize::MAX),
             metadata: MetadataMap::new(),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method, StatusCode};
 use http_body_util::BodyExt as _;
@@ -13,6 +14,7 @@ use quorate::client::{
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::cluster_pin::{ClusterPin, PIN_TIMEOUT};
 use crate::error::{Error, Result, exit, tls_advice};
 use crate::event::{Event, has_replaced_bytes};
 use crate::options::{Options, V3Fallback};
@@ -21,6 +23,30 @@ pub(crate) use crate::request::{Request, Response};
 
 /// Frequent heartbeats let a watch leave a frozen member within seconds.
 const WATCH_HEARTBEAT: Duration = Duration::from_secs(1);
+
+/// Returns options whose clients all stay on one cluster. Fails if the given endpoints already
+/// serve two.
+pub(crate) async fn pin_cluster(options: &Options) -> Result<Options> {
+    let pin = ClusterPin::default();
+    let has_several = options
+        .endpoints
+        .as_ref()
+        .is_some_and(|it| it.contains(','));
+    // The command itself reports bad options and unreachable endpoints.
+    if has_several && let Ok(client) = Client::new(&options.anonymous()).await {
+        // etcd has only the first route, and quorate without v2 only the second.
+        let requests = client.seeds.iter().flat_map(|url| {
+            let request = |path| timeout(PIN_TIMEOUT, client.begin_at(url, Request::get(path)));
+            ["/v2/members", "/admin/members"].map(request)
+        });
+        for response in join_all(requests).await.into_iter().flatten().flatten() {
+            pin.check_response(response.headers())?;
+        }
+    }
+    let mut options = options.clone();
+    options.pin = Some(pin);
+    Ok(options)
+}
 
 /// An entry of `/v2/members`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -332,6 +358,9 @@ impl Client {
             let Ok(result) = timeout_at(deadline, self.failover.send(request)).await else {
                 return last;
             };
+            if let (Some(pin), Ok(response)) = (&self.options.pin, &result) {
+                pin.check_response(response.headers())?;
+            }
             let may_retry = match &result {
                 Ok(response) => {
                     is_temporary(response.status()) && self.failover.is_repeatable(request)

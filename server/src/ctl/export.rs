@@ -12,7 +12,7 @@ use quorate_core::store::{AuthEdit, Path, Value};
 use tonic::Code;
 
 use crate::atomic_file::{AtomicFile, in_file};
-use crate::client::Client;
+use crate::client::{Client, pin_cluster};
 use crate::error::{Error, Result};
 use crate::options::{Options, Selection};
 use crate::output::{self, errln, printable_bytes};
@@ -42,6 +42,7 @@ struct Contents {
 
 impl Export {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        let options = &pin_cluster(options).await?;
         let contents = match options.selection {
             Selection::V3ByFlag => None,
             Selection::None | Selection::V2 | Selection::V3ByVariable => self.read(options).await?,

@@ -9,6 +9,7 @@ mod auth;
 mod backup;
 mod bench;
 mod client;
+mod cluster_pin;
 mod dev;
 mod doctor;
 mod error;

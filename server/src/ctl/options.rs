@@ -16,6 +16,7 @@ use quorate::config::Trust;
 use quorate::net::dns::Dns;
 use serde::Serialize;
 
+use crate::cluster_pin::ClusterPin;
 use crate::error::{Error, Result};
 use crate::output::{self, errln, outln};
 
@@ -143,6 +144,9 @@ pub(crate) struct Options {
     pub(crate) v3_fallback: Option<V3Fallback>,
     #[arg(skip)]
     pub(crate) grpc: GrpcSettings,
+    /// Set by commands whose requests must all reach one cluster.
+    #[arg(skip)]
+    pub(crate) pin: Option<ClusterPin>,
 }
 
 impl Options {

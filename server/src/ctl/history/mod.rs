@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::client::Client;
+use crate::client::{Client, pin_cluster};
 use crate::error::Result;
 use crate::options::Options;
 use crate::output::{self, errln, outln, printable_bytes};
@@ -44,6 +44,7 @@ pub(crate) struct History {
 impl History {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         self.keys.check()?;
+        let options = &pin_cluster(options).await?;
         let client = Client::connect(options).await?;
         let resolver = Resolver::new(&client, &self.keys, [self.since, self.until]).await?;
         // Set only if the revision at `--since` is unknown.

@@ -36,7 +36,7 @@ pub(super) struct Mirror<'a> {
     pub(super) target: &'a Target,
     /// What the target holds of the source.
     pub(super) copied: Tree,
-    /// The source's index at the last listing of each root.
+    /// The source's index at the last listing or event of each root.
     pub(super) indexes: Vec<u64>,
     /// False with `--allow-wider-access`.
     pub(super) checks_access: bool,
@@ -72,6 +72,14 @@ impl Mirror<'_> {
     }
 
     async fn reconcile(&mut self, (nodes, indexes): (Tree, Vec<u64>)) -> Result<()> {
+        // A source that has lost its data keeps its cluster ID. The copy may be all that is left.
+        let (index, reached) = (indexes.iter().max(), self.indexes.iter().max());
+        if index < reached {
+            return Err(Error::new(
+                "the source's index has fallen, so it was emptied or restored; the cluster keeps \
+                 the keys that were copied before",
+            ));
+        }
         self.read_rules().await?;
         if let Some(access) = &self.access {
             access.check(values(&nodes))?;
@@ -123,7 +131,10 @@ impl Mirror<'_> {
                 }
                 Some((root, event)) = events.recv() => match event {
                     Ok(event) => {
-                        progress.set_position(event.node.modified_index);
+                        let index = event.node.modified_index;
+                        progress.set_position(index);
+                        let roots = self.source.roots.iter().zip(&mut self.indexes);
+                        roots.filter(|it| *it.0 == root).for_each(|it| *it.1 = index);
                         self.apply(&root, event).await?
                     }
                     Err(error) if error.code() == Some(INDEX_CLEARED) => false,

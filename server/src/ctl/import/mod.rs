@@ -25,7 +25,7 @@ use serde_json::json;
 use target::{Target, name_some};
 
 use crate::atomic_file::in_file;
-use crate::client::Client;
+use crate::client::{Client, pin_cluster};
 use crate::error::{Error, Result};
 use crate::file_kind;
 use crate::options::{Options, Selection};
@@ -81,6 +81,7 @@ pub(crate) struct Import {
 
 impl Import {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        let options = &pin_cluster(options).await?;
         if let Some(urls) = &self.from_v3 {
             let migration = v3::Migration {
                 prefix: self.prefix().unwrap_or_default(),
@@ -92,7 +93,7 @@ impl Import {
                 skip_users: self.remote.skip_users,
             };
             return migration
-                .run(&self.remote.options(urls, options), options)
+                .run(&self.remote.options(urls, options).await?, options)
                 .await;
         }
         match (&self.file, &self.from, &self.from_data_dir) {

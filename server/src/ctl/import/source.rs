@@ -11,7 +11,7 @@ use quorate_core::store::{Path, hidden};
 
 use super::access::AccessCheck;
 use super::plan::Clock;
-use crate::client::{Client, Request};
+use crate::client::{Client, Request, pin_cluster};
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::policy::Policy;
@@ -52,13 +52,13 @@ pub(super) struct Source {
 
 impl SourceOptions {
     /// The global options, with the source's endpoints and credentials.
-    pub(super) fn options(&self, urls: &str, options: &Options) -> Options {
+    pub(super) async fn options(&self, urls: &str, options: &Options) -> Result<Options> {
         let mut options = options.for_cluster(urls);
         options.username.clone_from(&self.from_username);
         options.ca_file.clone_from(&self.from_ca_file);
         options.cert_file.clone_from(&self.from_cert_file);
         options.key_file.clone_from(&self.from_key_file);
-        options
+        pin_cluster(&options).await
     }
 
     pub(super) async fn connect(
@@ -68,7 +68,7 @@ impl SourceOptions {
         options: &Options,
     ) -> Result<Source> {
         let mut source = Source {
-            client: Client::connect(&self.options(urls, options)).await?,
+            client: Client::connect(&self.options(urls, options).await?).await?,
             roots: Vec::new(),
         };
         let mut paths = [vec![prefix], self.hidden.clone()].concat();

@@ -20,7 +20,7 @@ use quorate::client::parse_duration;
 
 use crate::atomic_file::in_file;
 use crate::backup::location::ReadOptions;
-use crate::client::Client;
+use crate::client::{Client, pin_cluster};
 use crate::error::{Error, Result, exit};
 use crate::history::filter::KeyFilter;
 use crate::history::point::{Point, format_time, now_ms};
@@ -78,6 +78,7 @@ impl Undo {
         if let (Some(_), Some(time)) = (&self.from, self.to.and_then(|it| it.time(now_ms()))) {
             self.to = Some(Point::Time(time));
         }
+        let options = &pin_cluster(options).await?;
         let client = v3_client::Client::new(options).await?;
         let client = client.with_attempt_timeout(options.timeout);
         let mut report = Report {

@@ -30,6 +30,7 @@ pub(crate) use rpc::{Rpc, operation, range_results};
 pub(crate) use scan::Scan;
 pub(crate) use watch::Watch;
 
+use crate::cluster_pin::ClusterPin;
 use crate::error::{Error, tls_advice};
 use crate::options::Options;
 use crate::output::errln;
@@ -56,6 +57,7 @@ pub(crate) struct Client {
     attempt_timeout: Duration,
     retries: bool,
     debug: bool,
+    pin: Option<ClusterPin>,
     state: Arc<Mutex<State>>,
 }
 
@@ -81,6 +83,7 @@ impl Client {
     pub(crate) async fn new(options: &Options) -> Result<Self, Error> {
         let mut settings = options.grpc;
         settings.connect_timeout = options.timeout;
+        settings.reconnects = options.pin.is_none();
         Ok(Self {
             urls: options.endpoint_urls().await?.into(),
             trust: options.trust()?,
@@ -90,6 +93,7 @@ impl Client {
             attempt_timeout: options.total_timeout,
             retries: true,
             debug: options.debug,
+            pin: options.pin.clone(),
             state: Arc::default(),
         })
     }
@@ -247,6 +251,9 @@ impl Client {
                 Err(status) if status.message().ends_with("authentication is not enabled") => {}
                 Err(status) => return Err(status),
             }
+        }
+        if let Some(pin) = &self.pin {
+            pin.check_connection(&grpc).await?;
         }
         state.count += 1;
         let session = Session {

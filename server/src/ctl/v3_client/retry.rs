@@ -1,5 +1,6 @@
 //! Classifies the errors of v3 calls by whether a retry can help, and whether it is safe.
 
+use quorate::client::GrpcClient;
 use tonic::{Code, Status};
 
 use crate::error::{Error, exit};
@@ -22,7 +23,8 @@ pub(super) fn had_no_effect(status: &Status) -> bool {
 
 /// Like [`had_no_effect`], for the text of an error or the reason of a canceled watch.
 pub(super) fn is_temporary_refusal(text: &str) -> bool {
-    const REFUSALS: [&str; 6] = [
+    const REFUSALS: [&str; 7] = [
+        GrpcClient::CLOSED,
         "etcdserver: no leader",
         "etcdserver: too many requests",
         "etcdserver: invalid auth token",

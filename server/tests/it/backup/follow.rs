@@ -1,7 +1,8 @@
 //! `import --from-v3 --follow`, with quorate as the source. tests/v3/migration.py uses etcd.
 
 use std::io::{BufRead as _, BufReader, Lines};
-use std::process::{Child, ChildStderr, Stdio};
+use std::path::Path;
+use std::process::{Child, ChildStderr, Command, Stdio};
 
 use quorate::client::GrpcClient;
 use quorate::proto as pb;
@@ -10,6 +11,7 @@ use serde_json::json;
 
 use super::import_v3::{contents, grant};
 use super::{Ctl, on};
+use crate::support::cluster::Cluster;
 use crate::support::process::Process;
 use crate::v3::{b64, bytes, connect, get, post, put, put_request};
 
@@ -102,6 +104,76 @@ async fn the_cutover_includes_late_changes_and_undoes_other_writers() {
     assert!(found.0 > expected.0 + 1);
     let leases = to.lease_leases(pb::LeaseLeasesRequest {}).await;
     assert_eq!(leases.expect("a list").leases, [pb::LeaseStatus { id: 2 }]);
+}
+
+/// Copies the data directory of a lone member, which is stopped meanwhile.
+async fn copy_data(cluster: &mut Cluster, copy: &Path) {
+    assert_eq!(cluster.stop(0).await, Some(0));
+    let paths = [cluster.data_dir(0), copy];
+    let copied = Command::new("cp").arg("-a").args(paths).status();
+    assert!(copied.expect("cp runs").success());
+    cluster.run(0);
+    cluster.leader().await;
+}
+
+/// Kills a lone member, and starts it again from the `copy` of its data directory.
+async fn replace_data(cluster: &mut Cluster, copy: &Path) {
+    cluster.kill(0);
+    std::fs::remove_dir_all(cluster.data_dir(0)).expect("removed");
+    std::fs::rename(copy, cluster.data_dir(0)).expect("renamed");
+    cluster.run(0);
+    cluster.leader().await;
+}
+
+#[tokio::test]
+async fn a_source_that_went_back_to_an_older_copy_is_compared_again() {
+    let (ctl, mut source) = (Ctl::new(), Cluster::start(1, &[]).await);
+    let (target, address) = (ctl.serve("target"), source.addresses()[0]);
+    put(&connect(address), "a", "first").await;
+    let older = ctl.path("older");
+    copy_data(&mut source, &older).await;
+    let line = on(&target, &format!("import --from-v3={address} --follow"));
+    let mut follower = Follower::start(&ctl, &line);
+    let revision = put(&connect(address), "a", "lost").await;
+    follower.says(&format!("Copied revision {revision}; lag 0"));
+
+    let signal = |signal| kill_process(Pid::from_child(&follower.0), signal).expect("a signal");
+    signal(Signal::STOP);
+    replace_data(&mut source, &older).await;
+    assert_eq!(put(&connect(address), "a", "new").await, revision);
+    signal(Signal::CONT);
+    follower.cut_over();
+    let found = get(&connect(target.address), "a").await.expect("the key");
+    assert_eq!(found.value, "new");
+}
+
+#[tokio::test]
+async fn an_import_refuses_endpoints_of_two_clusters() {
+    let ctl = Ctl::new();
+    let servers = ["source", "target", "other"].map(|name| ctl.serve(name));
+    let [source, target, other] = servers.each_ref().map(|it| it.address);
+    let line = format!("--endpoints={target},{other} import --from-v3={source} --follow");
+    ctl.fails(&line, "two clusters");
+    for flag in ["--from", "--from-v3"] {
+        let line = format!("--endpoints={target} import {flag}={other},{source}");
+        ctl.fails(&line, "two clusters");
+    }
+}
+
+#[tokio::test]
+async fn a_v2_source_that_went_back_to_an_empty_copy_does_not_empty_ours() {
+    let (ctl, mut source) = (Ctl::new(), Cluster::start(1, &[]).await);
+    let (target, address) = (ctl.serve("target"), source.addresses()[0]);
+    let older = ctl.path("older");
+    copy_data(&mut source, &older).await;
+    put(&connect(address), "/a", "only copy").await;
+    let line = on(&target, &format!("import --from={address} --follow"));
+    let mut follower = Follower::start(&ctl, &line);
+    replace_data(&mut source, &older).await;
+    kill_process(Pid::from_child(&follower.0), Signal::INT).expect("a signal");
+    follower.says("emptied or restored");
+    assert!(!follower.0.wait().expect("it ends").success());
+    assert!(get(&connect(target.address), "/a").await.is_some());
 }
 
 #[tokio::test]

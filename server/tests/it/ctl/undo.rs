@@ -69,6 +69,27 @@ fn assert_shows(finished: &Finished, text: &str) {
 }
 
 #[tokio::test]
+async fn an_undo_never_moves_to_another_cluster() {
+    let mut own = Cluster::start(1, &[]).await;
+    let mut other = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&[own.addresses(), other.addresses()].concat());
+    let before = put(&connect(own.addresses()[0]), "/app/a", "v").await;
+    Ctl::new(&own.addresses()).ok("--api v3 del /app/a").await;
+    let undo = format!("undo /app/ --to {before}");
+    ctl.fails(&format!("{undo} -y"), 1, "two clusters").await;
+
+    other.kill(0);
+    let mut running = preview(&ctl, &undo).await;
+    own.kill(0);
+    other.run(0);
+    other.leader().await;
+    respond(&mut running, "y\n").await;
+    let finished = running.exits(4).await;
+    assert!(finished.stderr.contains("two clusters"), "{finished:?}");
+    assert_eq!(get(&connect(other.addresses()[0]), "/app/a").await, None);
+}
+
+#[tokio::test]
 async fn a_prefix_returns_to_a_compacted_revision_or_time_without_v2() {
     let server = TestServer::start(&["--enable-v2=false"]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use prost::Message;
 use quorate::client::{Backoff, GrpcClient, GrpcSettings};
+use quorate::config::Trust;
 use quorate::proto as pb;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -33,7 +34,8 @@ pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(super) struct Cluster {
     /// Names the cluster in messages.
     label: String,
-    endpoints: Vec<GrpcClient>,
+    endpoints: Vec<String>,
+    trust: Trust,
     /// Users and passwords, which are tried in order.
     credentials: Vec<(String, String)>,
     options: Options,
@@ -42,6 +44,8 @@ pub(super) struct Cluster {
     calls: Rc<()>,
     /// The last response, or the start of the calls in progress if that is later.
     heard_at: Cell<Instant>,
+    /// How often a member or its connection has failed.
+    outages: Cell<u64>,
     /// Whether a refusal of the credentials counts as an outage.
     waits_for_access: Cell<bool>,
 }
@@ -60,11 +64,13 @@ impl Cluster {
             .trust()
             .map_err(|error| Error::new(format!("{role}: {error}")))?;
         let urls = options.endpoint_urls().await?;
-        let mut settings = GrpcSettings::default();
-        (settings.ping_interval, settings.ping_timeout) = (PING_INTERVAL, PING_TIMEOUT);
-        let endpoints = urls
+        let clients = urls
             .iter()
-            .map(|url| GrpcClient::with_settings(url, &trust, settings).map_err(Error::new));
+            .map(|url| new_client(url, &trust).map_err(Error::new));
+        let clients = clients.collect::<Result<Vec<_>>>()?;
+        if let (Some(pin), [_, _, ..]) = (&options.pin, &clients[..]) {
+            pin.check_endpoints(&clients).await?;
+        }
         let prompt = format!("Password for the {role}: ");
         let username = options.username.as_ref();
         let credentials = username.map(|user| options.user_and_password(user, &prompt));
@@ -74,12 +80,14 @@ impl Cluster {
         options.username = (credentials.as_ref()).map(|(user, secret)| format!("{user}:{secret}"));
         Ok(Self {
             label: format!("{role} {}", urls.join(",")),
-            endpoints: endpoints.collect::<Result<_>>()?,
+            endpoints: urls,
+            trust,
             credentials: Vec::from_iter(credentials),
             options,
             session: Mutex::default(),
             calls: Rc::default(),
             heard_at: Cell::new(Instant::now()),
+            outages: Cell::new(0),
             waits_for_access: Cell::new(false),
         })
     }
@@ -99,6 +107,11 @@ impl Cluster {
             1 => Duration::ZERO,
             _ => self.heard_at.get().elapsed(),
         }
+    }
+
+    /// A count that rises whenever the cluster may have been stopped and restored unnoticed.
+    pub(super) const fn outages(&self) -> u64 {
+        self.outages.get()
     }
 
     /// Makes later refusals of the credentials transient: users and roles can change at any time.
@@ -177,6 +190,9 @@ impl Cluster {
                 Err(_) => Status::unavailable("timed out; raise --total-timeout"),
             };
             failures += 1;
+            if status.code() == Code::Unavailable {
+                self.outages.update(|count| count + 1);
+            }
             let deadline = *deadline.get_or_insert(Instant::now() + limit);
             if failures >= self.endpoints.len() && Instant::now() >= deadline {
                 return Err(status);
@@ -216,6 +232,7 @@ impl Cluster {
 
     /// Continues at the next endpoint.
     pub(super) async fn fail_over(&self) {
+        self.outages.update(|count| count + 1);
         let mut session = self.session.lock().await;
         (session.number, session.client) = (session.number + 1, None);
     }
@@ -240,7 +257,8 @@ impl Cluster {
         if let Some(client) = &session.client {
             return Ok(client.clone());
         }
-        let mut client = self.endpoints[session.number % self.endpoints.len()].clone();
+        let url = &self.endpoints[session.number % self.endpoints.len()];
+        let mut client = new_client(url, &self.trust).map_err(Status::invalid_argument)?;
         let mut login = Ok(());
         for (user, password) in &self.credentials {
             login = match client.authenticate(user, password).await {
@@ -254,6 +272,9 @@ impl Cluster {
             }
         }
         login?;
+        if let Some(pin) = &self.options.pin {
+            pin.check_connection(&client).await?;
+        }
         Ok(session.client.insert(client).clone())
     }
 
@@ -287,6 +308,14 @@ impl Cluster {
             Error::new(message)
         }
     }
+}
+
+/// A client with one connection, so that every new one passes the check of the cluster's ID.
+fn new_client(url: &str, trust: &Trust) -> std::result::Result<GrpcClient, String> {
+    let mut settings = GrpcSettings::default();
+    (settings.ping_interval, settings.ping_timeout) = (PING_INTERVAL, PING_TIMEOUT);
+    settings.reconnects = false;
+    GrpcClient::with_settings(url, trust, settings)
 }
 
 /// Whether the call lacked a token that allows it.

@@ -69,6 +69,8 @@ pub(super) struct Mirror<'a> {
     foreign_above: i64,
     /// The keys that a failed write may have deleted.
     uncertain: BTreeSet<Bytes>,
+    /// [`Cluster::outages`] of the source when its values were last distrusted.
+    source_outages: u64,
     pub(super) undone: Undone,
     /// All changes up to this revision of the source are copied.
     pub(super) revision: i64,
@@ -101,6 +103,7 @@ impl<'a> Mirror<'a> {
             writers: Writers::Unknown,
             foreign_above: if replaces { i64::MAX } else { 0 },
             uncertain: BTreeSet::new(),
+            source_outages: source.outages(),
             undone: Undone::default(),
             revision: 0,
             needs_audit: true,
@@ -114,7 +117,7 @@ impl<'a> Mirror<'a> {
     }
 
     pub(super) const fn is_settled(&self) -> bool {
-        !self.needs_audit && !self.needs_resync
+        !self.needs_audit && !self.needs_resync && self.source_outages == self.source.outages()
     }
 
     /// Catches up with the source's rules. Fails if the target exposes a key that was copied.
@@ -158,6 +161,14 @@ impl<'a> Mirror<'a> {
     pub(super) async fn repair(&mut self) -> Result<bool> {
         if self.needs_audit {
             self.audit().await?;
+        }
+        // A source that was restored from a snapshot keeps its cluster ID, and uses its revisions
+        // again for other changes. After an outage, only the values themselves prove equality.
+        if self.source_outages != self.source.outages() {
+            (self.source_outages, self.needs_resync) = (self.source.outages(), true);
+            for copy in self.keys.values_mut() {
+                copy.is_confirmed = false;
+            }
         }
         let resyncs = self.needs_resync;
         if resyncs {
