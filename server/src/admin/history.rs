@@ -246,7 +246,7 @@ fn write_event(out: &mut Vec<u8>, history: &History, event: &HistoryEvent, has_v
         out,
         r#"{{"type":"{}","revision":"{}","timeMs":{},"kv":"#,
         if change.is_delete { "DELETE" } else { "PUT" },
-        change.kv.mod_revision,
+        event.revision,
         json!(history.time_ms(event.at)),
     );
     write_kv(out, &change.kv, has_values);

@@ -60,7 +60,8 @@ pub struct HistoryQuery {
     /// Whether values count toward the size.
     pub has_values: bool,
     /// Instead of the keys' changes, list those by which a v2 directory among or above the keys
-    /// gained or lost a TTL. Such a change has the revision that was current after it.
+    /// gained or lost a TTL, or a v2 refresh gave one of the keys a TTL. Such a change has the
+    /// revision that was current after it.
     pub lists_directories: bool,
 }
 
@@ -82,6 +83,8 @@ pub struct HistoryPage {
 pub struct HistoryEvent {
     /// The change as a watch reports it.
     pub change: WatchEvent,
+    /// The revision after the change.
+    pub revision: V3Revision,
     /// The cluster time of its log entry.
     pub at: ClusterTime,
     /// Whether a TTL or a lease expired.
@@ -145,9 +148,12 @@ impl HistoryQuery {
             return row.effect() != Effect::None && self.keys.contains(&row.path);
         }
         let had_ttl = row.previous.as_ref().is_some_and(|it| it.lease.is_some());
+        if row.node.value.is_some() {
+            let gains_ttl = !had_ttl && row.node.lease.is_some();
+            return gains_ttl && row.effect() == Effect::None && self.keys.contains(&row.path);
+        }
         let below = self.keys.key.strip_prefix(&row.path[..]);
-        row.node.value.is_none()
-            && had_ttl != row.node.lease.is_some()
+        had_ttl != row.node.lease.is_some()
             && (self.keys.contains(&row.path) || below.is_some_and(|it| it.starts_with(b"/")))
     }
 }
@@ -289,6 +295,7 @@ impl HistoryEvent {
         }
         Some(Self {
             change,
+            revision: row.v3_revision(),
             at: row.at,
             is_expiry: row.action == Action::Expire,
             deadline: deadline(Some(&row.node), tag.lease),

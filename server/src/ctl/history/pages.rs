@@ -64,6 +64,8 @@ pub(crate) struct KeyValue {
     #[serde(deserialize_with = "number")]
     pub(crate) create_revision: i64,
     #[serde(deserialize_with = "number")]
+    pub(crate) mod_revision: i64,
+    #[serde(deserialize_with = "number")]
     pub(crate) lease: i64,
 }
 
@@ -89,7 +91,7 @@ pub(crate) struct Pages<'a> {
     /// The last revision to read. The first page lowers it to the current one.
     pub(crate) to: i64,
     pub(crate) has_values: bool,
-    /// Whether to list the TTLs of directories instead. An older member clears it, and ends them.
+    /// Whether to list the changes of v2 TTLs instead. An older member clears it, and ends them.
     pub(crate) lists_directories: bool,
     /// The cluster's revision at the last page.
     pub(crate) current: Option<i64>,

@@ -3,6 +3,7 @@
 //! It keeps no state of its own. Keys that already match are left out of the plan, so running it
 //! again finishes an interrupted undo.
 
+mod directories;
 mod kubernetes;
 mod plan;
 mod report;
@@ -30,8 +31,9 @@ use crate::output::{self, errln, outln};
 use crate::snapshot::input::Input;
 use crate::v3_client;
 use kubernetes::Controllers;
-use plan::{Differences, Expired, Step};
+use plan::{Expired, Step};
 use report::{Report, keys};
+use sources::Comparison;
 use write::Outcome;
 
 /// The most keys of each kind that are listed before the question.
@@ -85,11 +87,12 @@ impl Undo {
             is_json: options.is_json(),
             ..Report::default()
         };
-        let (differences, source) = match (&self.from, self.to) {
+        let (comparison, source) = match (&self.from, self.to) {
             (Some(from), _) => self.compare_backup(&client, from, &mut report).await?,
             (None, Some(to)) => self.compare_history(options, to, &mut report).await?,
             (None, None) => return Err(Error::new("pass --to or --from")),
         };
+        let (differences, expiring) = (comparison.differences, comparison.expiring);
         let leases = write::live_leases(&client, &differences).await?;
         let steps = plan::steps(
             differences,
@@ -134,6 +137,15 @@ impl Undo {
             );
             return Err(Error::new(message).with_exit(exit::INCOMPLETE));
         }
+        if !self.dry_run {
+            let mut problems = directories::ending_keys(&client, &expiring).await?;
+            if matches!(controllers, Controllers::Irrelevant) {
+                problems.extend(directories::hiding_keys(options, &client, &writes).await?);
+            }
+            if !problems.is_empty() {
+                return Err(Error::new(problems.join("\n")).with_exit(exit::INCOMPLETE));
+            }
+        }
         match report.conflicts + report.refused {
             count @ 1.. if !self.dry_run => Err(Error::new(format!(
                 "{} not restored: {} changed meanwhile, and the server refused {}",
@@ -152,7 +164,7 @@ impl Undo {
         options: &Options,
         to: Point,
         report: &mut Report,
-    ) -> Result<(Differences, String)> {
+    ) -> Result<(Comparison, String)> {
         let client = Client::connect(options).await?;
         let resolver = Resolver::new(&client, &self.keys, [Some(to), self.until]).await?;
         let resolve = async |flag, point| {
@@ -176,8 +188,8 @@ impl Undo {
                 "--until (revision {until}) is before --to (revision {revision}); swap them"
             )));
         }
-        let read = sources::read_history(&client, &self.keys, revision, until);
-        let (differences, current) = read.await?;
+        let comparison = sources::read_history(&client, &self.keys, &to, until).await?;
+        let current = comparison.revision;
         if revision > current {
             return Err(Error::new(format!(
                 "--to {revision} is after the current revision {current}; {}",
@@ -193,7 +205,7 @@ impl Undo {
         let time = to.time_ms.and_then(format_time);
         let time = time.map(|time| format!(" ({time})"));
         let source = format!("revision {revision}{}", time.unwrap_or_default());
-        Ok((differences, source))
+        Ok((comparison, source))
     }
 
     async fn compare_backup(
@@ -201,14 +213,19 @@ impl Undo {
         client: &v3_client::Client,
         from: &Path,
         report: &mut Report,
-    ) -> Result<(Differences, String)> {
+    ) -> Result<(Comparison, String)> {
         let contents = self.open_backup(from).await?.into_contents();
         let time = format_time(contents.header.taken_at.saturating_mul(1000));
         let mut differences = sources::read_backup(contents, &self.keys).map_err(in_file(from))?;
         report.until = sources::compare_with_cluster(client, &self.keys, &mut differences).await?;
         report.revision = report.until;
         let time = time.as_deref().unwrap_or("an unknown time");
-        Ok((differences, format!("the backup of {time}")))
+        let comparison = Comparison {
+            differences,
+            expiring: Vec::new(),
+            revision: report.revision,
+        };
+        Ok((comparison, format!("the backup of {time}")))
     }
 
     async fn open_backup(&self, from: &Path) -> Result<Input> {

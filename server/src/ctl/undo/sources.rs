@@ -1,6 +1,6 @@
 //! Finds the earlier and the current state of the keys, from history or from a backup.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::{Duration, Instant};
 
@@ -12,24 +12,30 @@ use super::plan::{Difference, Differences, Directories, Expiry, State};
 use crate::client::Client;
 use crate::error::{Error, Result, exit};
 use crate::history::filter::KeyFilter;
-use crate::history::pages::{KeyValue, Kind, Next, Pages};
+use crate::history::pages::{Change, KeyValue, Kind, Next, Pages};
 use crate::history::point::now_ms;
+use crate::history::resolve::Resolved;
 use crate::output::{self, errln};
 use crate::v3_client::{self, Scan};
 
-/// The keys that changed after the revision `to` and up to `until`, and the current revision.
+/// How the cluster differs from an earlier state.
+pub(super) struct Comparison {
+    pub(super) differences: Differences,
+    /// The v2 directories that have gained a TTL.
+    pub(super) expiring: Vec<Bytes>,
+    /// The current revision.
+    pub(super) revision: i64,
+}
+
+/// Finds the keys that changed after `resolved` and up to the revision `until`.
 /// A key's first change holds its earlier state, and its last change the current one.
 pub(super) async fn read_history(
     client: &Client,
     keys: &KeyFilter,
-    to: i64,
+    resolved: &Resolved,
     until: i64,
-) -> Result<(Differences, i64)> {
-    let state = |kv: KeyValue, ttl: Option<u64>| State {
-        expiry: Expiry::new(kv.lease, ttl.map(Duration::from_secs)),
-        value: kv.value,
-        create_revision: kv.create_revision,
-    };
+) -> Result<Comparison> {
+    let to = resolved.revision;
     let progress = output::count_progress("Reading changes", None);
     let mut pages = Pages::new(client, keys.range(), Some(to.saturating_add(1)));
     let mut differences = Differences::new();
@@ -53,45 +59,96 @@ pub(super) async fn read_history(
             difference.current = (change.kind == Kind::Put).then(|| state(change.kv, change.ttl));
         }
     }
-    differences.retain(|_, difference| !difference.is_empty());
-    let has_path = |(key, it): (&Bytes, &Difference)| key.starts_with(b"/") && it.target.is_some();
-    if differences.iter().any(has_path) {
-        let directories = removed_directories(client, keys, to, pages.to).await?;
-        for (key, difference) in &mut differences {
-            difference.limit_to(key, &directories);
-        }
+    let mut expiring = Vec::new();
+    if keys.range().key.first().is_none_or(|&byte| byte <= b'/') {
+        let changes = ttl_changes(client, keys, resolved, pages.to).await?;
+        expiring = apply_ttl_changes(changes, keys, to, until, &mut differences);
     }
-    Ok((differences, pages.to))
+    differences.retain(|_, difference| !difference.is_empty());
+    Ok(Comparison {
+        differences,
+        expiring,
+        revision: pages.to,
+    })
 }
 
-/// The directories that had a TTL at the revision `to`, and were removed with it. One that still
-/// exists takes its restored keys along when it expires.
-async fn removed_directories(
-    client: &Client,
+fn state(kv: KeyValue, ttl: Option<u64>) -> State {
+    State {
+        expiry: Expiry::new(kv.lease, ttl.map(Duration::from_secs)),
+        value: kv.value,
+        create_revision: kv.create_revision,
+    }
+}
+
+/// Corrects the differences by each path's first change of its TTL. Returns the directories that
+/// gained one and still have it.
+fn apply_ttl_changes(
+    changes: BTreeMap<Bytes, (Change, bool)>,
     keys: &KeyFilter,
     to: i64,
+    until: i64,
+    differences: &mut Differences,
+) -> Vec<Bytes> {
+    let (mut removed, mut expiring) = (Directories::new(), Vec::new());
+    for (path, (first, has_ttl)) in changes {
+        match (first.kind, first.prev_ttl) {
+            // One that still exists takes its restored keys along when it expires.
+            (Kind::Delete, Some(ttl)) => {
+                let ttl = Duration::from_secs(if first.expired { 0 } else { ttl });
+                removed.extend(Instant::now().checked_add(ttl).map(|end| (path, end)));
+            }
+            (Kind::Put, None) if first.revision > until => {}
+            (Kind::Put, None) if first.kv.create_revision == 0 => {
+                expiring.extend(has_ttl.then_some(path));
+            }
+            (Kind::Put, None) if first.kv.mod_revision <= to && keys.contains(&path) => {
+                let changed_at = first.kv.mod_revision;
+                let current = state(first.kv, first.ttl);
+                let mut target = current.clone();
+                target.expiry = Expiry::Never;
+                let unchanged = Difference {
+                    current: Some(current),
+                    changed_at,
+                    ..Difference::default()
+                };
+                differences.entry(path).or_insert(unchanged).target = Some(target);
+            }
+            (Kind::Put | Kind::Delete, _) => {}
+        }
+    }
+    for (key, difference) in differences.iter_mut().filter(|it| !it.1.is_empty()) {
+        difference.limit_to(key, &removed);
+    }
+    expiring
+}
+
+/// For each path, the first change of its TTL after `to`, and whether the last one left it a TTL.
+/// These changes have no revision of their own, so only a time can precede those at `to`.
+async fn ttl_changes(
+    client: &Client,
+    keys: &KeyFilter,
+    to: &Resolved,
     current: i64,
-) -> Result<Directories> {
-    let mut pages = Pages::new(client, keys.range(), Some(to.saturating_add(1)));
+) -> Result<BTreeMap<Bytes, (Change, bool)>> {
+    let mut is_at_to = to.time_ms.is_some();
+    let from = to.revision.saturating_add(i64::from(!is_at_to));
+    let mut pages = Pages::new(client, keys.range(), Some(from));
     (pages.to, pages.lists_directories) = (current, true);
-    let (mut seen, mut directories) = (BTreeSet::new(), Directories::new());
+    let is_later = |it: &Change| it.revision > to.revision || it.time_ms > to.time_ms;
+    let mut found = BTreeMap::new();
     loop {
+        let may_be_gone = std::mem::take(&mut is_at_to);
         let changes = match pages.next().await? {
             Next::Changes(changes) => changes,
+            // The history may begin right after `to`.
+            Next::Gap(_) if may_be_gone => continue,
             Next::Gap(reason) => return Err(out_of_reach(&reason)),
             Next::End => break,
         };
-        for change in changes {
-            if seen.insert(change.kv.key.clone())
-                && let (Kind::Delete, Some(ttl)) = (change.kind, change.prev_ttl)
-            {
-                let ttl = Duration::from_secs(if change.expired { 0 } else { ttl });
-                directories.extend(
-                    Instant::now()
-                        .checked_add(ttl)
-                        .map(|end| (change.kv.key, end)),
-                );
-            }
+        for change in changes.into_iter().filter(is_later) {
+            let has_ttl = change.kind == Kind::Put && change.ttl.is_some();
+            let entry = found.entry(change.kv.key.clone());
+            entry.or_insert((change, false)).1 = has_ttl;
         }
     }
     if !pages.lists_directories {
@@ -100,7 +157,7 @@ async fn removed_directories(
              expired with one would come back for good; check the list, or upgrade it"
         );
     }
-    Ok(directories)
+    Ok(found)
 }
 
 pub(super) fn out_of_reach(reason: &Error) -> Error {

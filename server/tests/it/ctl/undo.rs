@@ -269,6 +269,53 @@ async fn keys_end_with_their_directories_from_history_and_from_a_backup() {
 }
 
 #[tokio::test]
+async fn a_mistaken_ttl_is_removed_from_a_key_and_reported_for_a_directory() {
+    let server = TestServer::start(&[]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    for key in ["/keys/kept", "/keys/lost", "/directory/a"] {
+        put(&client, key, "v").await;
+    }
+    // Times are accurate to about 0.1 s.
+    sleep(Duration::from_millis(500)).await;
+    let time = time_text(now_ms());
+    sleep(Duration::from_millis(500)).await;
+    for (key, ttl) in [("kept", 1000), ("lost", 1)] {
+        let target = format!("/v2/keys/keys/{key}?refresh=true&prevExist=true&ttl={ttl}");
+        assert_eq!(server.ask("PUT", &target, "").await.status, 200);
+    }
+    ctl.ok("updatedir /directory --ttl 1000").await;
+    while get(&client, "/keys/lost").await.is_some() {
+        sleep(Duration::from_millis(50)).await;
+    }
+    let undo = |prefix: &str| format!("undo {prefix} --to {time} -y --settle 0");
+    assert_eq!(ctl.json(&undo("/keys/")).await["restored"], 2);
+    for key in ["kept", "lost"] {
+        let node = &ctl.json(&format!("get /keys/{key}")).await["node"];
+        assert_eq!(
+            (node["value"].as_str(), node["ttl"].as_u64()),
+            (Some("v"), None)
+        );
+    }
+    ctl.fails(&undo("/"), 8, "/directory has got a TTL").await;
+    ctl.ok("updatedir /directory --ttl 0").await;
+    assert_eq!(ctl.json(&undo("/")).await["restored"], 0);
+}
+
+#[tokio::test]
+async fn a_directory_that_hides_a_restored_key_is_reported() {
+    let server = TestServer::start(&[]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let to = put(&client, "/a", "v").await;
+    ctl.ok("rm /a").await;
+    ctl.ok("set /a/b w").await;
+    let undo = format!("undo / --to {to} -y --settle 0");
+    ctl.fails(&undo, 8, "hides the restored key /a").await;
+    ctl.ok("rm --recursive /a").await;
+    ctl.ok(&undo).await;
+    assert_eq!(ctl.json("get /a").await["node"]["value"], "v");
+}
+
+#[tokio::test]
 async fn locks_are_neither_taken_nor_released_unasked() {
     let server = TestServer::start(&[]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
