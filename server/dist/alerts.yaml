@@ -299,7 +299,7 @@ groups:
             cause.
 
       - alert: QuorateBackupNotRestorable
-        expr: time() - quorate_backup_restorable_timestamp_seconds > 300
+        expr: abs(time() - quorate_backup_restorable_timestamp_seconds) > 300
         for: 5m
         labels:
           severity: critical
@@ -307,7 +307,8 @@ groups:
           summary: "The continuous backup {{ $labels.instance }} cannot restore the latest state"
           description: >-
             Changes are not being stored, or an object is missing, damaged or encrypted to another
-            key, and no full backup has repaired that yet. The backup's log has the cause.
+            key, and no full backup has repaired that yet. The backup's log has the cause. If it has
+            none, the clock of the backup's machine is wrong.
 
       - alert: QuorateBackupChangedCluster
         expr: >-

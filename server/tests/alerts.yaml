@@ -440,6 +440,8 @@ tests:
     input_series:
       - series: 'quorate_backup_restorable_timestamp_seconds{instance="bad"}'
         values: 0+60x10 0x40
+      - series: 'quorate_backup_restorable_timestamp_seconds{instance="ahead"}'
+        values: 3600x50
       - series: 'quorate_backup_restorable_timestamp_seconds{instance="good"}'
         values: 0+60x50
       # The process restarts after the change.
@@ -455,6 +457,8 @@ tests:
       - expr: *firing
         eval_time: 45m
         exp_samples:
+          - labels: '{alertname="QuorateBackupNotRestorable", instance="ahead"}'
+            value: 1
           - labels: '{alertname="QuorateBackupNotRestorable", instance="bad"}'
             value: 1
           - labels: '{alertname="QuorateBackupChangedCluster", instance="bad"}'
