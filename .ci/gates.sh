@@ -184,6 +184,7 @@ gate_published_clients() {
 
 gate_discovery() {
     need etcd etcd-server
+    PATH=$PATH:/usr/sbin need dnsmasq dnsmasq-base
     isolate
     as_root timeout 600 server/tests/domains/run "$quorate"
 }

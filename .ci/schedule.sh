@@ -35,8 +35,8 @@ has_passed() {
     grep -qs "^$1 passed " "$scratch/$1.gate/result"
 }
 
-# report GATE...: prints the output of the failed gates, then their names and times. A gate without
-# a result has failed too.
+# report GATE...: prints the output of the failed gates, then the first errors and the time of each.
+# A gate without a result has failed too.
 report() {
     local gate failed=()
     for gate in "$@"; do
@@ -49,6 +49,8 @@ report() {
     done
     echo
     for gate in "${failed[@]}"; do
+        grep -sE -A 2 '^(thread .* panicked at|error(\[.*\])?: |FAIL )' "$scratch/$gate.gate/log" |
+            cut -c -200 | head -n 15 || true
         cat "$scratch/$gate.gate/result" 2>/dev/null || echo "$gate did not finish"
     done
     ((${#failed[@]} == 0)) || fail "== ${#failed[@]} of $# gates failed in $SECONDS s"

@@ -121,6 +121,7 @@ async fn read_v2(node: &Node) -> Result<Option<store::Value>> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::fs;
 
     use super::*;
@@ -130,13 +131,13 @@ mod tests {
         let targets = files.flat_map(|file| fs::read_link(file.path()));
         let is_socket =
             |target: &std::path::PathBuf| target.to_string_lossy().starts_with("socket:");
-        targets.filter(is_socket).count()
+        BTreeSet::from_iter(targets.filter(is_socket)).len()
     }
 
     #[tokio::test]
     async fn keeps_its_data_across_restarts_and_opens_no_socket() {
         let data_dir = tempfile::tempdir().unwrap();
-        // tokio has a pair of its own for signals.
+        // tokio has a pair of its own for signals, which all runtimes share.
         let sockets = open_sockets();
         for expected in 1..=2 {
             let (node, running) = start(data_dir.path()).await.unwrap();

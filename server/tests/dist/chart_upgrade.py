@@ -46,8 +46,8 @@ def finish(release, old, members):
 
 
 def install_the_released_chart(release):
-    tag = "released" if release.kubernetes.old_image else ""
-    release.helm(f"image.tag={tag}", chart=released_chart())
+    image = release.kubernetes.old_image or release.kubernetes.image
+    release.helm(f"image.tag={image.name.split(':')[1]}", chart=released_chart())
     release.start_writers()
     release.settle(3)
 

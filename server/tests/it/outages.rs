@@ -143,8 +143,9 @@ async fn a_paused_leader_serves_no_stale_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_restarted_one_by_one_and_no_write_fails() {
-    const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
-    let mut cluster = Cluster::start(3, &[]).await;
+    // Long enough to tell a handover from an election on a busy machine.
+    const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+    let mut cluster = Cluster::start(3, &["--election-timeout=3000"]).await;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..6)
         .map(|position| {

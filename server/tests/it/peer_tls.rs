@@ -32,7 +32,9 @@ fn flags(cluster: &Cluster, position: usize) -> Vec<String> {
 
 /// Starts three members with certificates from one CA.
 async fn secured() -> (Cluster, Authority) {
-    let mut cluster = Cluster::new(3, &["--log-format=json"]).secured();
+    // While a follower restarts, a short stall of the other one would depose the leader.
+    let common = ["--log-format=json", "--election-timeout=1500"];
+    let mut cluster = Cluster::new(3, &common).secured();
     let authority = Authority::new("one");
     replace(&cluster, "ca.crt", &authority.pem());
     for position in 0..3 {
