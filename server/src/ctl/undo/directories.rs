@@ -1,7 +1,7 @@
 //! Finds v2 directories that defeat an undo, which restores only keys.
 
 use bytes::Bytes;
-use http::{Method, StatusCode};
+use http::{Method, StatusCode, header};
 use quorate::proto as pb;
 
 use super::plan::Step;
@@ -44,7 +44,8 @@ pub(super) async fn hiding_keys(
         let request = Request::key(Method::GET, path).query("quorum", true);
         let response = v2.send(request).await?;
         // etcd keeps v2's keys apart.
-        if !v2.is_quorate() {
+        let server = response.headers.get(header::SERVER);
+        if !server.is_some_and(|it| it.as_bytes().starts_with(b"quorate/")) {
             break;
         }
         // Any other status means that v2 is off, or closed to this user.
