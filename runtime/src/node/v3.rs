@@ -49,17 +49,19 @@ impl Node {
     /// # Errors
     /// See [`V3Error`]. After `Dropped` or `ResultLost`, a write may have been applied.
     pub async fn v3(&self, call: Call, admitted: Option<Index>) -> Result<V3Response, V3Error> {
-        self.v3_for(|| Owner::Client(None), call, admitted).await
+        let reader = || (Owner::Client(None), |_| Some(()));
+        self.v3_for(reader, call, admitted).await
     }
 
     /// Like [`Node::v3`]. If the request turns out to be a large read, it takes turns with those of
-    /// other owners.
+    /// other owners. `reader` then gives the owner, and a function that reserves the bytes for the
+    /// evaluation or refuses them.
     ///
     /// # Errors
     /// As [`Node::v3`].
-    pub async fn v3_for(
+    pub async fn v3_for<R: FnOnce(usize) -> Option<C> + Send + 'static, C: Send + 'static>(
         &self,
-        owner: impl FnOnce() -> Owner,
+        reader: impl FnOnce() -> (Owner, R),
         call: Call,
         admitted: Option<Index>,
     ) -> Result<V3Response, V3Error> {
@@ -83,7 +85,7 @@ impl Node {
         let reply = match outcome.is_cheap() {
             true => evaluate(&self.shared, outcome, &|| true)?,
             false => {
-                let evaluation = Box::pin(self.evaluate_blocking(owner(), outcome, is_write));
+                let evaluation = Box::pin(self.evaluate_blocking(reader(), outcome, is_write));
                 match has_timeout {
                     true => Box::pin(timeout(self.shared.request_timeout, evaluation))
                         .await
@@ -117,9 +119,9 @@ impl Node {
         is_active().then_some(()).ok_or(Error::NotCapable.into())
     }
 
-    async fn evaluate_blocking(
+    async fn evaluate_blocking<C: Send + 'static>(
         &self,
-        owner: Owner,
+        (owner, reserve): (Owner, impl FnOnce(usize) -> Option<C> + Send + 'static),
         outcome: Outcome,
         is_write: bool,
     ) -> Result<Reply, V3Error> {
@@ -143,11 +145,18 @@ impl Node {
             };
             spawn_blocking(move || {
                 let _slot = slot;
-                let result = evaluate(&shared, outcome, &|| !reply.is_closed());
-                let _ = reply.send(result);
+                let charge = reserve(outcome.evaluation_bytes());
+                let result = match charge {
+                    Some(_) => {
+                        evaluate(&shared, outcome, &|| !reply.is_closed()).map_err(Into::into)
+                    }
+                    None if is_write => Err(Error::ResultLost.into()),
+                    None => Err(RequestError::Busy.into()),
+                };
+                let _ = reply.send((result, charge));
             });
         });
-        Ok(evaluation.await.map_err(|_| RequestError::Dropped)??)
+        evaluation.await.map_err(|_| RequestError::Dropped)?.0
     }
 }
 

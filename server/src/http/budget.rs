@@ -40,6 +40,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The memory for all clients of a member or proxy.
 #[derive(Debug)]
 pub(crate) struct Budget {
+    /// `--client-memory-bytes`.
+    limit: usize,
     total: usize,
     occupancy: Mutex<Occupancy>,
     started: Instant,
@@ -129,7 +131,14 @@ pub(crate) struct Exhausted;
 
 impl Budget {
     pub(crate) fn new(total: usize) -> Arc<Self> {
+        Self::without(total, 0)
+    }
+
+    /// What remains of `limit` beside another budget of `set_aside` bytes.
+    pub(crate) fn without(limit: usize, set_aside: usize) -> Arc<Self> {
+        let total = limit - set_aside;
         Arc::new(Self {
+            limit,
             total,
             occupancy: Mutex::new(Occupancy::new(total)),
             started: Instant::now(),
@@ -159,7 +168,7 @@ impl Budget {
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         let limit: Gauge = Gauge::default();
-        limit.set(self.total as i64);
+        limit.set(self.limit as i64);
         registry.register(
             "quorate_client_memory_limit_bytes",
             "The memory budget for clients",
@@ -261,7 +270,7 @@ impl Budget {
         {
             warn!(
                 closed,
-                limit = self.total,
+                limit = self.limit,
                 suppressed,
                 "--client-memory-bytes is used up; closed the connections that hold the most"
             );
@@ -326,7 +335,7 @@ impl Budget {
             warn!(
                 user = ?holder.user(),
                 bytes,
-                limit = self.total,
+                limit = self.limit,
                 suppressed,
                 "refused a client that has reached its share of --client-memory-bytes"
             );
@@ -339,7 +348,7 @@ impl Budget {
         if let Some(suppressed) = self.admit_warning("displaced") {
             warn!(
                 closed,
-                limit = self.total,
+                limit = self.limit,
                 suppressed,
                 "a share of --client-memory-bytes is used up; closed connections that were idle or \
                  had no login"

@@ -82,7 +82,9 @@ impl Probes {
             scrape: Arc::new(Semaphore::new(1)),
         });
         let task = self.0.handle().spawn(async move {
-            let serving = listeners.serve(&handler, &tls, CONNECTIONS_MAX, stop, grace);
+            let budget = handler.router.budget();
+            let serving =
+                listeners.serve_within(budget, &handler, &tls, CONNECTIONS_MAX, stop, grace);
             serving.await;
         });
         // The panic hook has already reported any panic.

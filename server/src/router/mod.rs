@@ -39,6 +39,9 @@ use starting::Starting;
 /// How long a request waits for startup, which may take indefinitely during bootstrap.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The most of the memory budget that is set aside for the metrics ports.
+const METRICS_BYTES_MAX: usize = 8 << 20;
+
 /// The entry point for requests. Until it is opened, it responds to probes and queues the rest.
 #[derive(Clone, Debug)]
 pub struct Router {
@@ -48,6 +51,8 @@ pub struct Router {
     security_log: Arc<SecurityLog>,
     pod: Option<Arc<Pod>>,
     budget: Arc<Budget>,
+    /// The metrics ports have a part of their own, so that other clients cannot fail a probe.
+    metrics_budget: Arc<Budget>,
 }
 
 /// What serves a router's requests.
@@ -92,6 +97,7 @@ impl Router {
             security_log: Arc::default(),
             pod: None,
             budget: Budget::unlimited(),
+            metrics_budget: Budget::unlimited(),
         }
     }
 
@@ -99,11 +105,15 @@ impl Router {
     /// Fails if the audit log cannot be opened.
     pub(crate) fn starting(options: &Options, pod: Option<Arc<Pod>>) -> io::Result<Self> {
         let audit_file = options.extended().audit_log_file.as_deref();
+        let limit = options.extended().client_memory_bytes;
+        let for_metrics = METRICS_BYTES_MAX.min(limit / 8);
+        let set_aside = for_metrics * usize::from(!options.listen_metrics.is_empty());
         Ok(Self {
             starting: Some(Arc::new(Starting::new(options))),
             security_log: Arc::new(SecurityLog::open(audit_file)?),
             pod,
-            budget: Budget::new(options.extended().client_memory_bytes),
+            budget: Budget::without(limit, set_aside),
+            metrics_budget: Budget::new(for_metrics),
             ..Self::new()
         })
     }
@@ -128,7 +138,10 @@ impl Router {
     /// A router to the same backend that serves only metrics and health probes.
     #[must_use]
     pub fn for_metrics(&self) -> Self {
-        self.of(Audience::Scrapers)
+        Self {
+            budget: Arc::clone(&self.metrics_budget),
+            ..self.of(Audience::Scrapers)
+        }
     }
 
     /// A router to the same backend that serves only the member list and the version. With
@@ -260,7 +273,14 @@ impl Router {
         };
         match (backend, &self.audience) {
             (Opened::Member { app, .. }, Audience::Scrapers) => match head.uri.path() {
-                "/metrics" => metrics::serve(app).await,
+                "/metrics" => {
+                    if let Some(connection) = connection
+                        && budget::admit(&self.budget, Some(app), &mut head, connection).is_err()
+                    {
+                        return budget::refusal(&app.gatekeeper, &head);
+                    }
+                    budget::charge_reply(&head, metrics::serve(app).await)
+                }
                 _ => app.probe(&head).await,
             },
             (Opened::Member { app, .. }, Audience::Peers(_)) => {

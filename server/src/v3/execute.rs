@@ -15,7 +15,11 @@ pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response,
         .map_err(error::rejected)?;
     let submit = |permit: Permit| {
         let (attempt, admitted) = permit.into_call(request.clone());
-        call.node().v3_for(|| call.owner(), attempt, admitted)
+        let reader = || {
+            let account = call.account.clone();
+            (call.owner(), move |bytes| account.try_charge(bytes).ok())
+        };
+        call.node().v3_for(reader, attempt, admitted)
     };
     let need = Need::Call(&request);
     driver::run(call.node(), &call.caller, need, submit, completion)

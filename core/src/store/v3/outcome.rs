@@ -155,6 +155,36 @@ impl Outcome {
         source.history.is_empty() && cost <= source.cheap_keys
     }
 
+    /// The memory that [`evaluate`](Self::evaluate) needs for its ranges, judged by the current
+    /// keys. Both branches of a transaction count. Keys and values are shared with the store.
+    #[must_use]
+    pub fn evaluation_bytes(&self) -> usize {
+        let mut bytes = 0_usize;
+        let mut add = |range: &Range, source: &Source| {
+            bytes = bytes.saturating_add(range.evaluation_bytes(&source.keys));
+        };
+        match &self.body {
+            Body::Ready(_) => {}
+            Body::Written(parts) => {
+                for part in parts {
+                    if let Part::Deferred { range, source, .. } = part {
+                        add(range, source);
+                    }
+                }
+            }
+            Body::Read(read) => match &**read {
+                Read::Range(range, source) => add(range, source),
+                Read::Txn(op, source) => op.visit(&mut |op| {
+                    if let Op::Range(range) = op {
+                        add(range, source);
+                    }
+                }),
+                Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => {}
+            },
+        }
+        bytes
+    }
+
     /// Whether [`evaluate`](Self::evaluate) may load history slices.
     #[must_use]
     pub fn reads_disk(&self) -> bool {

@@ -4,7 +4,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-use super::{Error, KeyRange, OpResult, Range, SortBy};
+use super::{Error, KeyRange, KeyValue, OpResult, Range, SortBy};
 use crate::ids::V3Revision;
 use crate::protocol::v3::ensure;
 use crate::store::history::{KeyFilter, Segment, SegmentRows};
@@ -204,6 +204,12 @@ impl Range {
         } else {
             keys.count(&self.keys)
         }
+    }
+
+    /// The memory that [`evaluate`](Self::evaluate) allocates, roughly.
+    pub(super) fn evaluation_bytes(&self, keys: &Keys) -> usize {
+        let visited = self.cost(keys);
+        visited * size_of::<(&Value, &Key)>() + visited.min(self.max_keys()) * size_of::<KeyValue>()
     }
 
     /// Whether the client is likely to request a further page.

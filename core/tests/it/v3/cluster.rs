@@ -162,6 +162,23 @@ fn a_long_delete_keeps_the_leader_and_shows_no_partial_state() {
 }
 
 #[test]
+fn a_read_announces_the_memory_of_its_result() {
+    let mut cluster = ReplicaSet::new(1);
+    let [leader] = cluster.roles();
+    cluster.fill(leader, "v");
+    for (limit, returned) in [(0, 100), (10, 10)] {
+        let range = Range {
+            limit,
+            ..keys("k", "l").into()
+        };
+        let request = cluster.submit(leader, Request::Kv(Op::Range(range)));
+        let announced = cluster.outcome(leader, request).evaluation_bytes();
+        let needed = returned * size_of::<quorate_core::store::v3::KeyValue>();
+        assert!((needed..2 * needed).contains(&announced), "{announced}");
+    }
+}
+
+#[test]
 fn later_pages_need_no_history() {
     let mut cluster = ReplicaSet::new(1);
     let [leader] = cluster.roles();
