@@ -40,7 +40,7 @@ use checkpoint::Schedule;
 use cluster::ClusterView;
 pub use compaction::AutoCompaction;
 use coordinator::Coordinator;
-use expiry::Expiry;
+use expiry::{Expiry, has_ttls};
 use forward::{Forwards, WriteOutcome};
 use impairment::Fitness;
 pub use impairment::Impairment;
@@ -132,7 +132,8 @@ pub struct Replica {
     checkpointed: LogId,
     /// The index below which the driver was last told to trim the WAL.
     trimmed: Index,
-    /// The latest cluster time reported in a header, so that a remaining TTL never increases.
+    /// The latest cluster time reported in a header, so that remaining TTLs do not rise while the
+    /// leader stays the same.
     shown: ClusterTime,
     stopping: bool,
     /// During shutdown, the deadline for pending writes. `None` once draining has ended.
@@ -253,6 +254,7 @@ impl Replica {
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         self.notifying_at = None;
         self.follow_clock(now);
+        self.expiry.limit_clock(now, &mut self.raft, &self.store);
         self.propose_due_entries(now);
         match input {
             // `poll_output` fires the timers.
@@ -379,6 +381,7 @@ impl Replica {
     /// The next output of the kinds that the released interface has too.
     pub(crate) fn poll_action(&mut self, now: Instant) -> Option<Output> {
         self.follow_clock(now);
+        self.expiry.limit_clock(now, &mut self.raft, &self.store);
         loop {
             if let Some(output) = self.outbox.pop_front() {
                 return Some(output);
@@ -607,6 +610,7 @@ impl Replica {
             "applying {} after {before}",
             entry.id
         );
+        self.forget_stale_time();
         let proposal = self.requests.committed(entry.id);
         for Proposal { request, command } in self.requests.superseded(entry.id) {
             self.propose_again(request, command, before.index);
@@ -801,6 +805,18 @@ impl Replica {
     fn opening(&mut self, now: Instant, watch: WatchId) -> Header {
         let opening = self.openings.remove(&watch);
         opening.unwrap_or_else(|| self.header(now))
+    }
+
+    /// Discards the reported time before the store moves on, if the cluster may never reach it. New
+    /// TTLs would otherwise appear shortened by the difference.
+    ///
+    /// Without TTLs the log can be idle for any time, in which the members' clocks drift apart. A
+    /// new leader continues from its own estimate, which after a restart is the last stamp. With
+    /// TTLs and one leader, each tick corrects the estimate.
+    fn forget_stale_time(&mut self) {
+        if !has_ttls(&self.store) || self.store.applied().term < self.raft.hard_state().term {
+            self.shown = ClusterTime::ZERO;
+        }
     }
 
     fn header(&mut self, now: Instant) -> Header {

@@ -47,6 +47,9 @@ impl Raft {
 
     /// Sets where cluster time stops. If it had stopped, it resumes from there.
     pub(crate) fn limit_clock(&mut self, now: Instant, limit: Option<ClusterTime>) {
+        if limit == self.clock_limit {
+            return;
+        }
         let stamp = self.cluster_time(now);
         if stamp < self.anchor.estimate(now) {
             self.anchor = Anchor { stamp, at: now };
@@ -54,12 +57,19 @@ impl Raft {
         self.clock_limit = limit;
     }
 
-    /// Records when this leader appended an entry that starts a TTL. The stamp does not show how
-    /// long the commit takes, because cluster time may stop meanwhile.
-    pub(super) fn time_append(&mut self, now: Instant, entry: &Entry) {
-        let starts_ttl = matches!(&entry.payload, Payload::Command(it) if it.granted().is_some());
-        if starts_ttl && self.is_leader() {
-            self.ttl_appends.insert(entry.id.index, now);
+    /// Whether an entry that has not been applied may start a TTL.
+    pub(crate) fn has_unapplied_ttls(&self) -> bool {
+        self.last_ttl > self.applied.index
+    }
+
+    /// Records a new entry if it starts a TTL. A leader also records the time: the stamp does not
+    /// show how long the commit takes, because cluster time may stop meanwhile.
+    pub(super) fn track_ttl(&mut self, now: Instant, entry: &Entry) {
+        if starts_ttl(entry) {
+            self.last_ttl = entry.id.index;
+            if self.is_leader() {
+                self.ttl_appends.insert(entry.id.index, now);
+            }
         }
     }
 
@@ -68,6 +78,10 @@ impl Raft {
         let appended = self.ttl_appends.remove(&entry.id.index);
         appended.map_or(Duration::ZERO, |appended| now.since(appended))
     }
+}
+
+pub(super) fn starts_ttl(entry: &Entry) -> bool {
+    matches!(&entry.payload, Payload::Command(command) if command.granted().is_some())
 }
 
 #[cfg(test)]

@@ -94,6 +94,8 @@ pub struct Raft {
     clock_limit: Option<ClusterTime>,
     /// When this leader appended its unapplied entries that start a TTL.
     ttl_appends: BTreeMap<Index, Instant>,
+    /// No later entry of the log starts a TTL.
+    last_ttl: Index,
 
     committed: Index,
     /// The last index emitted in a [`RaftOutput::Commit`].

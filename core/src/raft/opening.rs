@@ -8,7 +8,7 @@ use crate::config::Config;
 use crate::ids::{DiskId, Index, LogId, NodeId, WriteSeq};
 use crate::membership::Membership;
 use crate::protocol::HardState;
-use crate::raft::clock::Anchor;
+use crate::raft::clock::{Anchor, starts_ttl};
 use crate::raft::durability::Durability;
 use crate::raft::log::Log;
 use crate::raft::membership::Configurations;
@@ -71,6 +71,8 @@ impl Raft {
         now: Instant,
     ) -> Self {
         config.check();
+        let last_ttl = opening.entries.iter().rfind(|entry| starts_ttl(entry));
+        let last_ttl = last_ttl.map_or(Index::ZERO, |entry| entry.id.index);
         let log = Log::new(opening.log_start, opening.start_stamp, opening.entries);
         let last = log.last();
         // A committed entry can reach the tables, through a snapshot, before its term is durable
@@ -116,6 +118,7 @@ impl Raft {
             },
             clock_limit: None,
             ttl_appends: BTreeMap::new(),
+            last_ttl,
             log,
             committed: opening.applied.index,
             delivered: opening.applied.index,

@@ -412,7 +412,7 @@ impl Raft {
         if self.configurations.append_entry(&entry) {
             self.learn_disks();
         }
-        self.time_append(now, &entry);
+        self.track_ttl(now, &entry);
         self.anchor = Anchor {
             stamp: entry.stamp,
             at: now,
@@ -433,6 +433,7 @@ impl Raft {
         self.log.truncate(from);
         self.configurations.truncate(from);
         self.durability.truncate(from);
+        self.last_ttl = self.last_ttl.min(self.log.last().index);
         self.anchor = Anchor {
             stamp: self.log.last_stamp(),
             at: now,

@@ -2,7 +2,7 @@
 
 use alloc::sync::Arc;
 
-use crate::ids::{LogId, NodeId};
+use crate::ids::{Index, LogId, NodeId};
 use crate::membership::Membership;
 use crate::raft::clock::Anchor;
 use crate::raft::membership::Configurations;
@@ -59,6 +59,7 @@ impl Raft {
         self.durability.install(last, agreed);
         self.anchor = Anchor { stamp, at: now };
         self.ttl_appends.clear();
+        self.last_ttl = Index::ZERO;
         (self.committed, self.delivered) = (last.index, last.index);
         self.applied = last;
         self.trimming.checkpointed_below = last.index.next();

@@ -88,26 +88,29 @@ impl Expiry {
             inherited: LeaseId(0),
             term_start: ClusterTime::ZERO,
             inherited_slack: Duration::ZERO,
-            outages: Outages::new(config),
+            outages: Outages::new(config, now),
         }
     }
 
     /// The store has applied an entry or installed a snapshot.
     pub(super) fn on_progress(&mut self, now: Instant, raft: &mut Raft, store: &Store) {
         self.limit_clock(now, raft, store);
-        if raft.is_leader() && store.applied().term < raft.hard_state().term {
-            // It is still replaying earlier terms. The outage ends with its own first entry.
-            return;
+        if store.applied().term < raft.hard_state().term {
+            // The outage ends only with the first entry of the new leader.
+            return self.outages.on_replayed(now, has_ttls(store));
         }
         let clock = raft.cluster_time(now);
-        self.outages
-            .on_applied(now, clock, raft.is_leader(), has_ttls(store));
+        self.outages.on_applied(now, clock, has_ttls(store));
     }
 
-    /// Makes cluster time stop unless the store applies another entry soon.
+    /// Makes cluster time stop unless the store applies another entry soon, if anything has a TTL.
+    ///
+    /// The unapplied log counts too. Its TTLs may be committed and acknowledged, as after a restart
+    /// from an older checkpoint, and would lose the whole outage if this member were elected.
     pub(super) fn limit_clock(&self, now: Instant, raft: &mut Raft, store: &Store) {
         let limit = store.clock() + self.outages.clock_lead_max();
-        raft.limit_clock(now, has_ttls(store).then_some(limit));
+        let may_have_ttls = has_ttls(store) || raft.has_unapplied_ttls();
+        raft.limit_clock(now, may_have_ttls.then_some(limit));
     }
 
     /// When to propose the next entry, or `None` if no TTL exists. The caller must check again at
@@ -301,7 +304,7 @@ impl Expiry {
     }
 }
 
-fn has_ttls(store: &Store) -> bool {
+pub(super) fn has_ttls(store: &Store) -> bool {
     store.v3_lease_count() > 0 || store.lease_count() > 0
 }
 

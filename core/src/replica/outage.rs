@@ -6,7 +6,7 @@
 //! * Cluster time stops one and a half ticks after the last applied entry, so the rest of the
 //!   outage counts against no TTL. The stamps in the log carry this to every later leader.
 //! * Afterwards, clients get a grace period to reconnect. It grows with the outage, as their
-//!   back-off does.
+//!   back-off does. Every member tracks it, because any may become leader before it ends.
 //!
 //! A grace period never keeps a key for more than its own TTL beyond its deadline. That bound needs
 //! no state, so a dead client's key expires however often the leader changes.
@@ -19,7 +19,7 @@ use crate::time::{ClusterTime, Duration, Instant};
 /// period delays all that are due after it.
 const GRACE_TIMEOUTS_MAX: u32 = 30;
 
-/// The grace period when the leader has just started and cannot know how long the outage was.
+/// The shortest grace period of a member that has just started, and so missed when an outage began.
 const RESTART_TIMEOUTS: u32 = 5;
 
 /// Detects outages, and tracks the grace period after the last one.
@@ -34,8 +34,8 @@ pub(super) struct Outages {
 
 #[derive(Clone, Copy, Debug)]
 enum LastApplied {
-    /// This process has not applied an entry yet.
-    Unknown,
+    /// No later than this, when the process started or first learned of TTLs from earlier terms.
+    Before(Instant),
     /// Nothing has a TTL, so an idle log is no outage.
     Irrelevant,
     At(Instant),
@@ -49,12 +49,12 @@ struct Grace {
 }
 
 impl Outages {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &Config, now: Instant) -> Self {
         Self {
             election_timeout: config.election_timeout,
             tick: tick_interval(config),
             expiry_interval: config.expiry_interval,
-            last_applied: LastApplied::Unknown,
+            last_applied: LastApplied::Before(now),
             grace: None,
         }
     }
@@ -64,27 +64,27 @@ impl Outages {
         self.tick.saturating_add(self.tick / 2)
     }
 
-    /// Records that this member applied an entry when cluster time was `clock`.
-    pub(super) fn on_applied(
-        &mut self,
-        now: Instant,
-        clock: ClusterTime,
-        is_leader: bool,
-        has_ttls: bool,
-    ) {
+    /// Records that this member applied an entry of an earlier term.
+    pub(super) const fn on_replayed(&mut self, now: Instant, has_ttls: bool) {
+        if has_ttls && matches!(self.last_applied, LastApplied::Irrelevant) {
+            self.last_applied = LastApplied::Before(now);
+        }
+    }
+
+    /// Records that this member applied an entry of the current term when cluster time was `clock`.
+    pub(super) fn on_applied(&mut self, now: Instant, clock: ClusterTime, has_ttls: bool) {
         if !has_ttls {
             (self.last_applied, self.grace) = (LastApplied::Irrelevant, None);
             return;
         }
         let length = match core::mem::replace(&mut self.last_applied, LastApplied::At(now)) {
-            LastApplied::Unknown if is_leader => self.election_timeout * RESTART_TIMEOUTS,
+            LastApplied::Before(start) => self
+                .back_off(now.since(start))
+                .max(self.election_timeout * RESTART_TIMEOUTS),
             LastApplied::At(before) if now.since(before) > self.clock_lead_max() => {
-                // An exponential back-off waits about as long again as it has already waited. An
-                // ordinary election is too short for that to matter.
-                let stopped = now.since(before) - self.clock_lead_max();
-                stopped.saturating_sub(self.election_timeout) * 2
+                self.back_off(now.since(before))
             }
-            LastApplied::Unknown | LastApplied::Irrelevant | LastApplied::At(_) => return,
+            LastApplied::Irrelevant | LastApplied::At(_) => return,
         };
         let left = self.grace.map(|it| (it.start + it.length).since(clock));
         self.grace = Some(Grace {
@@ -117,6 +117,13 @@ impl Outages {
         }
     }
 
+    /// How long clients may take to reconnect after `outage`. An exponential back-off waits about
+    /// as long again as it has already waited. That does not matter for an ordinary election.
+    fn back_off(&self, outage: Duration) -> Duration {
+        let stopped = outage.saturating_sub(self.clock_lead_max());
+        stopped.saturating_sub(self.election_timeout) * 2
+    }
+
     fn grace_max(&self) -> Duration {
         self.election_timeout * GRACE_TIMEOUTS_MAX
     }
@@ -138,9 +145,10 @@ mod tests {
 
     /// A leader whose outage of `seconds` ended at cluster time 100.
     fn after(seconds: u64) -> Outages {
-        let mut outages = Outages::new(&Config::default());
-        outages.on_applied(instant(0), clock(98), false, true);
-        outages.on_applied(instant(seconds), clock(100), true, true);
+        let mut outages = Outages::new(&Config::default(), instant(0));
+        outages.on_applied(instant(0), clock(97), false);
+        outages.on_applied(instant(0), clock(98), true);
+        outages.on_applied(instant(seconds), clock(100), true);
         outages
     }
 
@@ -154,6 +162,20 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_missed_the_start_of_an_outage_counts_the_part_that_it_saw() {
+        for (seconds, end) in [(1, 106), (6, 108), (35, 111)] {
+            let restarted = Outages::new(&Config::default(), instant(0));
+            let mut lagging = restarted.clone();
+            lagging.on_applied(instant(0), clock(50), false);
+            for mut outages in [restarted, lagging] {
+                outages.on_replayed(instant(0), true);
+                outages.on_applied(instant(seconds), clock(100), true);
+                assert_eq!(outages.grace_end(clock(101), TTL), clock(end));
+            }
+        }
+    }
+
+    #[test]
     fn a_key_renewed_after_the_outage_gets_no_grace() {
         assert_eq!(after(12).grace_end(clock(111), TTL), ClusterTime::ZERO);
     }
@@ -161,7 +183,7 @@ mod tests {
     #[test]
     fn a_short_outage_does_not_shorten_the_grace_period() {
         let mut outages = after(12);
-        outages.on_applied(instant(14), clock(102), true, true);
+        outages.on_applied(instant(14), clock(102), true);
         assert_eq!(outages.grace_end(clock(105), TTL), clock(113));
     }
 
@@ -169,7 +191,7 @@ mod tests {
     fn repeated_outages_keep_a_key_for_at_most_another_ttl() {
         let mut outages = after(12);
         for round in 1..20 {
-            outages.on_applied(instant(12 + 12 * round), clock(100 + 2 * round), true, true);
+            outages.on_applied(instant(12 + 12 * round), clock(100 + 2 * round), true);
             assert_eq!(outages.grace_end(clock(101), TTL), clock(112));
         }
     }

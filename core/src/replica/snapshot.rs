@@ -44,6 +44,7 @@ impl Replica {
             return true;
         }
         let before = self.store.applied().index;
+        self.forget_stale_time();
         self.store.install(*store);
         self.expiry.on_progress(now, &mut self.raft, &self.store);
         self.v3.views = Default::default();

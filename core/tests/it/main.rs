@@ -25,5 +25,6 @@ mod store;
 mod store_against_model;
 mod structure;
 mod tidy;
+mod ttl;
 mod v3;
 mod wal;

@@ -8,8 +8,9 @@ use quorate_core::membership::{
 use quorate_core::raft::Message;
 use quorate_core::store::{Command, Refusal, Store, StoreError};
 use quorate_core::{
-    BootstrapRecord, Config, DiskId, Duration, HardState, Input, Instant, MemberIdentity, NodeId,
-    Output, RecoveredState, Replica, RequestError, RequestId, WriteSeq, codec,
+    BootstrapRecord, ClusterTime, Config, DiskId, Duration, HardState, Input, Instant,
+    MemberIdentity, NodeId, Output, RecoveredState, Replica, RequestError, RequestId, WriteSeq,
+    codec,
 };
 
 const TICK: Duration = Duration::from_millis(20);
@@ -33,6 +34,8 @@ pub(crate) struct ReplicaSet {
     /// Every message so far, with its sender and receiver.
     pub(crate) sent: Vec<(NodeId, NodeId, Message)>,
     pub(crate) snapshots: usize,
+    /// The cluster time in the latest successful reply.
+    pub(crate) reported: ClusterTime,
     config: Config,
     links: BTreeMap<(NodeId, NodeId, bool), VecDeque<(Instant, Message)>>,
     replies: BTreeMap<RequestId, Result<(), RequestError>>,
@@ -85,6 +88,7 @@ impl ReplicaSet {
             byte_time: Duration::ZERO,
             sent: Vec::new(),
             snapshots: 0,
+            reported: ClusterTime::ZERO,
             config,
             links: BTreeMap::new(),
             replies: BTreeMap::new(),
@@ -320,6 +324,9 @@ impl ReplicaSet {
                 self.snapshots += 1;
             }
             Output::Reply { request, result } => {
+                if let Ok(response) = &result {
+                    self.reported = response.header.now;
+                }
                 assert_eq!(self.replies.insert(request, result.map(drop)), None);
             }
             Output::Fault { peer, fault } => panic!("{id} reports {peer}: {fault}"),
