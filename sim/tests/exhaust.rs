@@ -4,7 +4,7 @@
 //! here is somewhat below that: far fewer mean that a search no longer sees what it should.
 
 use quorate_core::{Index, LogId, Term};
-use quorate_sim::search::exhaustive::{Budget, Report, search};
+use quorate_sim::search::exhaustive::{Bounds, Budget, Report, search_within};
 
 fn budget(elections: u8, operations: &str) -> Budget {
     Budget {
@@ -21,9 +21,10 @@ fn budget(elections: u8, operations: &str) -> Budget {
 }
 
 /// Searches everything within a budget.
-fn searched(budget: Budget, least: usize) -> Report {
-    let named = budget.to_string();
-    let report = search(budget);
+fn searched(bounds: impl Into<Bounds>, least: usize) -> Report {
+    let bounds = bounds.into();
+    let named = bounds.to_string();
+    let report = search_within(bounds);
     if let Some(failure) = &report.failure {
         panic!("{named}\n{failure}");
     }
@@ -100,4 +101,21 @@ fn elections_with_a_crash() {
         15_000,
     );
     assert_eq!(report.committed.term, Term(2));
+}
+
+#[test]
+fn a_running_cluster_completes_overlapping_requests_and_membership_changes() {
+    // The operations, the learners, whether to pipeline, the heartbeats, and the fewest states.
+    for (operations, learners, pipeline, heartbeats, least) in [
+        ("rr", 0, true, 0, 200),
+        ("wr", 2, true, 0, 1_000),
+        ("r", 2, true, 1, 250),
+        ("p", 1, false, 0, 450),
+        ("l", 0, false, 0, 300),
+    ] {
+        let mut bounds = Bounds::from(budget(0, operations));
+        (bounds.learners, bounds.pipeline, bounds.heartbeats) = (learners, pipeline, heartbeats);
+        let report = searched(bounds, least);
+        assert_eq!(report.answered as usize, operations.len(), "{operations}");
+    }
 }

@@ -122,7 +122,17 @@ pub(crate) enum Command {
         /// Keep obsolete messages deliverable.
         #[arg(long)]
         late: bool,
-        /// Client operations in order, one letter each: w for a write, r for a read.
+        /// Maximum number of times a leader's heartbeat timer fires.
+        #[arg(long, default_value_t = 0)]
+        heartbeats: u8,
+        /// Number of members that begin as learners.
+        #[arg(long, default_value_t = 0, value_parser = value_parser!(u8).range(0..=2))]
+        learners: u8,
+        /// Let appends and read rounds overlap, as between distant members.
+        #[arg(long)]
+        pipeline: bool,
+        /// Operations in order, one letter each: w for a write, r for a read, p to promote the last
+        /// member, x to remove it, l to remove the initial leader.
         #[arg(long, default_value = "wr")]
         operations: Operations,
         /// Maximum entries per append and per disk write.

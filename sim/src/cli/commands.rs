@@ -13,7 +13,7 @@ use quorate_sim::report::diagram;
 use quorate_sim::run::{
     Failure, Instrumentation, Report, planned, replay, replay_plan, run_plan, run_with,
 };
-use quorate_sim::search::exhaustive::{Budget, search};
+use quorate_sim::search::exhaustive::{Bounds, Budget, search_within};
 use quorate_sim::search::shrink::Shrink;
 use quorate_sim::search::sweep::{Totals, sweep};
 use quorate_sim::trace::log::LAST;
@@ -95,6 +95,9 @@ pub(crate) fn execute(out: &mut impl Write, command: Command) -> io::Result<bool
             slow,
             snapshots,
             late,
+            heartbeats,
+            learners,
+            pipeline,
             operations,
             batch,
             states,
@@ -110,7 +113,10 @@ pub(crate) fn execute(out: &mut impl Write, command: Command) -> io::Result<bool
                 batch: batch.get(),
                 states,
             };
-            exhaust(out, budget)
+            let mut bounds = Bounds::from(budget);
+            (bounds.heartbeats, bounds.learners) = (heartbeats, learners.into());
+            bounds.pipeline = pipeline;
+            exhaust(out, &bounds)
         }
     }
 }
@@ -401,10 +407,10 @@ fn run_many(
     Ok(totals.failed == 0 && totals.tally.is_decided() && lacking.is_empty())
 }
 
-fn exhaust(out: &mut impl Write, budget: Budget) -> io::Result<bool> {
-    writeln!(out, "{budget}")?;
+fn exhaust(out: &mut impl Write, bounds: &Bounds) -> io::Result<bool> {
+    writeln!(out, "{bounds}")?;
     let begun = Instant::now();
-    let report = search(budget.clone());
+    let report = search_within(bounds.clone());
     writeln!(out, "{report}; {:.1?}", begun.elapsed())?;
     if let Some(failure) = &report.failure {
         writeln!(out, "{failure}")?;
@@ -412,7 +418,7 @@ fn exhaust(out: &mut impl Write, budget: Budget) -> io::Result<bool> {
         writeln!(
             out,
             "search incomplete: more than {} states; raise --states",
-            budget.states
+            bounds.budget.states
         )?;
     }
     Ok(report.failure.is_none() && report.complete)

@@ -537,7 +537,7 @@ pub(super) const fn disk_id(node_index: usize) -> DiskId {
 }
 
 /// The name, first peer URL, disk ID and key of the machine at `node_index`.
-pub(super) fn identity(node_index: usize) -> MemberIdentity {
+pub(crate) fn identity(node_index: usize) -> MemberIdentity {
     let number = u8::try_from(node_index + 1).expect("the node index fits a byte");
     MemberIdentity {
         name: format!("n{number}"),

@@ -1,34 +1,46 @@
 //! Cluster data shared by all states of a search.
 
+use quorate_core::membership::JoinTicket;
 use quorate_core::{BootstrapRecord, Config, NodeId, RequestId};
 
-use super::{Budget, MEMBERS};
+use super::operations::Request;
+use super::{Bounds, MEMBERS};
 use crate::check::linearizability::Invocation;
 use crate::world::node::bootstrap_record;
 
 /// The members, their configuration and the client operations.
 #[derive(Debug)]
 pub(super) struct Cluster {
+    pub(super) bounds: Bounds,
     pub(super) bootstrap: BootstrapRecord,
     pub(super) nodes: [NodeId; MEMBERS],
+    /// Of the members that have joined as learners.
+    pub(super) tickets: [Option<JoinTicket>; MEMBERS],
     pub(super) config: Config,
-    /// In the order in which they are issued.
-    pub(super) operations: Vec<Invocation>,
+    /// In the order in which they are issued, followed by those of the setup.
+    pub(super) operations: Vec<Request>,
     /// Makes crashes lose durable state, to test that the search detects it.
     pub(super) disks_forget: bool,
 }
 
 impl Cluster {
-    pub(super) fn new(budget: &Budget) -> Self {
-        let bootstrap = bootstrap_record(MEMBERS);
+    pub(super) fn new(bounds: Bounds) -> Self {
+        let bootstrap = bootstrap_record(MEMBERS.saturating_sub(bounds.learners).max(1));
         let ids: Vec<NodeId> = bootstrap.nodes().map(|(node, _)| node).collect();
+        let nodes = std::array::from_fn(|it| ids.get(it).copied().unwrap_or(NodeId(it as u64)));
         Self {
             bootstrap,
-            nodes: std::array::from_fn(|node_index| ids[node_index]),
-            config: super::member::config(budget.batch),
-            operations: budget.operations.asked(),
+            nodes,
+            tickets: Default::default(),
+            config: super::member::config(bounds.budget.batch),
+            operations: bounds.budget.operations.requests(nodes),
             disks_forget: false,
+            bounds,
         }
+    }
+
+    pub(super) fn operation(&self, request: RequestId) -> &Request {
+        &self.operations[usize::try_from(request.0).expect("there are few")]
     }
 
     /// The index of member `node`.
@@ -42,7 +54,7 @@ impl Cluster {
     /// [`ClientHistory::hands_in`]: crate::check::linearizability::ClientHistory::hands_in
     pub(super) fn handed(&self, request: RequestId) -> Option<u64> {
         let position = usize::try_from(request.0).expect("there are few");
-        let is_write = |invocation: &&Invocation| matches!(invocation, Invocation::Write(_));
+        let is_write = |it: &&Request| matches!(it, Request::Client(Invocation::Write(_)));
         let before = self.operations[..position].iter().filter(is_write).count();
         is_write(&&self.operations[position]).then_some(before as u64)
     }

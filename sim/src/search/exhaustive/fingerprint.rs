@@ -12,8 +12,8 @@ use super::member::QUANTUM;
 /// collections print deterministically. Five things that cannot affect a search are omitted:
 ///
 /// - `Rng`, which is only used for election timeout jitter.
-/// - The fraction of an instant beyond whole [`QUANTUM`]s, except whether it is zero. Clocks only
-///   stop at whole quanta, so a deadline in between fires at the next one.
+/// - The fraction of an instant beyond whole [`QUANTUM`]s, unless it is zero or a half. Clocks
+///   stop only there, so a deadline in between fires at the next step.
 /// - `WriteSeq`, because at most one write is in flight.
 /// - `cut`, the log's cache of its last batch, which is rebuilt when it does not match.
 /// - `witnessed`, what peers had on disk, which is only sent to a peer that reconnects.
@@ -76,10 +76,10 @@ impl Text {
         } else if instant {
             let nanos: u64 = piece.parse().expect("an instant is a number");
             let quantum = u64::try_from(QUANTUM.as_nanos()).expect("the quantum fits 64 bits");
-            let exact = if nanos.is_multiple_of(quantum) {
-                ""
-            } else {
-                "+"
+            let exact = match nanos % quantum {
+                0 => "",
+                rest if rest == quantum / 2 => ".5",
+                _ => "+",
             };
             write!(self.kept, "({}{exact})", nanos / quantum)
                 .expect("writing to memory cannot fail");

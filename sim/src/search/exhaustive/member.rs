@@ -5,20 +5,24 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_core::codec::{decode_message, encode_message};
+use quorate_core::membership::{ClusterFormat, ClusterOptions, ClusterSecret};
 use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{Entry, Message, Role};
 use quorate_core::replica::{Input, Output, Reply};
 use quorate_core::store::Store;
 use quorate_core::{
-    Config, HardState, Instant, LogId, RecoveredState, Replica, RequestId, Write, WriteSeq,
+    Config, HardState, Instant, LogId, RecoveredState, Replica, RequestError, RequestId, Term,
+    Write, WriteSeq,
 };
 
 use super::cluster::Cluster;
+use super::operations::Request;
 use crate::check::durability::Image;
 use crate::check::linearizability::{Invocation, is_refusal};
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::Time;
 use crate::trace::log::output_line;
+use crate::world::node::identity;
 
 /// The unit by which clocks advance, equal to the minimum election timeout.
 pub(super) const QUANTUM: Duration = Duration::from_secs(1);
@@ -58,6 +62,8 @@ pub(super) enum MemberEvent<'a> {
     TimesOut,
     /// The minimum election timeout passes without a message, so the member accepts vote requests.
     Lapses,
+    /// Half of that passes at a leader, which sends heartbeats.
+    Heartbeat,
     /// The write in flight becomes durable.
     Written,
     /// A client issues an operation.
@@ -88,11 +94,13 @@ pub(super) struct Outcome {
 impl Member {
     /// Creates a member with an empty disk.
     pub(super) fn new(cluster: &Cluster, node_index: usize) -> Self {
+        // A pipeline saves up its first burst from the clock's origin.
+        let now = Instant(0) + QUANTUM * u32::from(cluster.bounds.pipeline);
         let disk = Disk::default();
         Self {
-            replica: open(cluster, node_index, &disk, Instant(0), 0),
+            replica: open(cluster, node_index, &disk, now, 0),
             disk,
-            now: Instant(0),
+            now,
             starts: 0,
         }
     }
@@ -125,7 +133,10 @@ impl Member {
             MemberEvent::Arrives { from, message } => {
                 let from = cluster.nodes[from];
                 let message = through_codec(node_index, message)?;
-                let before = checks.before(self.now, &self.replica, &message);
+                let before = match self.replica.membership().is_removed(from) {
+                    true => (Term::ZERO, None),
+                    false => checks.before(self.now, &self.replica, &message),
+                };
                 self.step(Input::Receive {
                     from,
                     message: message.into(),
@@ -143,6 +154,10 @@ impl Member {
             }
             MemberEvent::Lapses => {
                 self.now = self.now + QUANTUM;
+                self.step(Input::Deadline);
+            }
+            MemberEvent::Heartbeat => {
+                self.now = self.now + QUANTUM / 2;
                 self.step(Input::Deadline);
             }
             MemberEvent::Written => self.written(node_index, checks),
@@ -193,7 +208,13 @@ impl Member {
 
     fn asked(&mut self, cluster: &Cluster, operation: usize, checks: &mut Checks) {
         let request = RequestId(operation as u64);
-        let invocation = &cluster.operations[operation];
+        let invocation = match cluster.operation(request) {
+            Request::Client(invocation) => invocation,
+            Request::Change(change) => {
+                let change = change.clone();
+                return self.step(Input::ChangeMembership { request, change });
+            }
+        };
         if checks.are_on() {
             checks.witness.asks(request.0, invocation.clone());
             if let Invocation::Write(command) = invocation {
@@ -297,6 +318,13 @@ impl Member {
                 Ok(())
             }
             Output::Reply { request, result } if checks.are_on() => {
+                if matches!(cluster.operation(request), Request::Change(_)) {
+                    outcome.answered |= u64::from(result.is_ok()) << request.0;
+                    return Ok(());
+                }
+                // A read may find no key.
+                let is_served = matches!(result, Ok(_) | Err(RequestError::Store { .. }));
+                outcome.answered |= u64::from(is_served) << request.0;
                 let result = result.map(Reply::into_response);
                 let not_done = is_refusal(&result);
                 let Checks {
@@ -310,7 +338,6 @@ impl Member {
                 }
                 witness.answers(request.0, node_index, &result, ledger, model)?;
                 witness.closes(request.0);
-                outcome.answered |= u64::from(result.is_ok()) << request.0;
                 Ok(())
             }
             Output::Reply { .. } | Output::Free(_) => Ok(()),
@@ -379,6 +406,7 @@ impl fmt::Display for MemberEvent<'_> {
             }
             Self::TimesOut => write!(f, "reaches its election timeout"),
             Self::Lapses => write!(f, "reaches the minimum election timeout"),
+            Self::Heartbeat => write!(f, "reaches its heartbeat interval"),
             Self::Written => write!(f, "completes its write"),
             Self::Invocation { operation } => write!(f, "receives operation {operation}"),
             Self::Receives { store } => write!(f, "receives a snapshot of {}", store.applied()),
@@ -400,7 +428,26 @@ fn open(cluster: &Cluster, node_index: usize, disk: &Disk, now: Instant, starts:
         held: None,
         seed: (node_index as u64) << 32 | starts,
     };
-    Replica::new(cluster.config.clone(), opening, now)
+    if !cluster.bounds.is_running() {
+        return Replica::new(cluster.config.clone(), opening, now);
+    }
+    let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
+    options.ticket.clone_from(&cluster.tickets[node_index]);
+    let mut replica = Replica::with_cluster(cluster.config.clone(), opening, options, now);
+    for (other, peer) in cluster.nodes.into_iter().enumerate() {
+        if other == node_index {
+            continue;
+        }
+        let connected = Input::PeerConnected {
+            peer,
+            disk: identity(other).disk,
+            format_max: ClusterFormat::LATEST,
+        };
+        replica.handle_input(now, connected);
+        let time = QUANTUM / 10 * u32::from(cluster.bounds.pipeline);
+        replica.handle_input(now, Input::RoundTrip { peer, time });
+    }
+    replica
 }
 
 fn through_codec(node_index: usize, message: &Message) -> Result<Message, Violation> {
@@ -410,7 +457,7 @@ fn through_codec(node_index: usize, message: &Message) -> Result<Message, Violat
     })
 }
 
-/// The configuration of a search, in which only election timers fire.
+/// The configuration of a search, in which only election and heartbeat timers fire.
 pub(super) fn config(batch: usize) -> Config {
     Config {
         election_timeout: QUANTUM,

@@ -4,22 +4,26 @@
 //! holds only within these bounds:
 //!
 //! * **Network.** A message may arrive at any time, any number of times or never, even across
-//!   restarts. A forwarded proposal arrives at most once, because each copy extends the log. Unless
-//!   [`Budget::late`] is set, a message is discarded once delivery would have no effect or the
-//!   receiver has persisted a later term.
+//!   restarts. A forwarded proposal arrives at most once, because each copy extends the log, and so
+//!   does a request that starts a read round under [`Bounds`]. Unless [`Budget::late`] is set, a
+//!   message is discarded once delivery would have no effect or the receiver has persisted a later
+//!   term.
 //! * **Disk.** A write is durable immediately or, within a budget, at any later time. A crash may
 //!   lose the write in flight but never tears it.
-//! * **Time.** A member's clock advances only by two budgeted events: a full election timeout, or
-//!   the minimum timeout, after which a follower accepts vote requests.
+//! * **Time.** A member's clock advances only by three budgeted events: a full election timeout,
+//!   the minimum timeout, after which a follower accepts vote requests, and a leader's heartbeat,
+//!   which takes half of that.
 //! * **Clients.** Operations are issued once each, in order and possibly overlapping, at any member
 //!   that knows a leader.
 //! * **Snapshots.** Within a budget, a member's applied state is installed atomically on a member
 //!   that is behind it.
-//! * **Not covered:** heartbeats, checkpoints, membership changes, leadership transfers, TTLs and
-//!   watches.
+//! * **Not covered:** checkpoints, adding members, requested transfers, TTLs and watches.
 //!
-//! Untouched members are symmetric, so only the first is explored. States are deduplicated by the
-//! fingerprints of the members and the checkers.
+//! A plain [`Budget`] starts with empty disks in format 1. Untouched members are symmetric then, so
+//! only the first is explored. With any other [`Bounds`], or a membership change, the search starts
+//! from an idle cluster in the latest format, which the first member leads.
+//!
+//! States are deduplicated by the fingerprints of the members and the checkers.
 
 mod cluster;
 mod fingerprint;
@@ -27,6 +31,7 @@ mod interned;
 mod member;
 mod operations;
 mod search;
+mod setup;
 mod state;
 
 use std::fmt;
@@ -62,6 +67,41 @@ pub struct Budget {
     pub batch: usize,
     /// The search gives up after this many states. Each takes a little under a kilobyte.
     pub states: usize,
+}
+
+/// A [`Budget`], and the bounds that need a running cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Bounds {
+    /// Elections, faults and operations.
+    pub budget: Budget,
+    /// How often a leader's heartbeat timer fires.
+    pub heartbeats: u8,
+    /// How many of the members begin as learners. They are the last ones, and never the first.
+    pub learners: usize,
+    /// Whether peers are distant, so that appends and read rounds overlap.
+    pub pipeline: bool,
+}
+
+impl From<Budget> for Bounds {
+    fn from(budget: Budget) -> Self {
+        Self {
+            budget,
+            heartbeats: 0,
+            learners: 0,
+            pipeline: false,
+        }
+    }
+}
+
+impl Bounds {
+    /// Whether the search begins with a leader.
+    fn is_running(&self) -> bool {
+        self.heartbeats > 0
+            || self.learners > 0
+            || self.pipeline
+            || self.budget.operations.changes_members()
+    }
 }
 
 /// The result of a search.
@@ -103,7 +143,28 @@ pub struct Failure {
 /// Explores all states within `budget`, stopping at the first violation.
 #[must_use]
 pub fn search(budget: Budget) -> Report {
-    search::Search::new(budget).run()
+    search_within(budget.into())
+}
+
+/// Explores all states within `bounds`, stopping at the first violation.
+#[must_use]
+pub fn search_within(bounds: Bounds) -> Report {
+    search::Search::new(bounds).run()
+}
+
+impl fmt::Display for Bounds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.budget)?;
+        if !self.is_running() {
+            return Ok(());
+        }
+        let pipeline = if self.pipeline { ", pipelined" } else { "" };
+        let (heartbeats, learners) = (self.heartbeats, self.learners);
+        write!(
+            f,
+            ", {heartbeats} heartbeats, {learners} learners{pipeline}"
+        )
+    }
 }
 
 impl fmt::Display for Budget {

@@ -4,16 +4,28 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use quorate_core::NodeId;
+use quorate_core::membership::MembershipChange;
 use quorate_core::store::{
     Command, Consistency, Content, Operation, Path, Put, Query, Value, When,
 };
 
+use super::MEMBERS;
 use crate::check::linearizability::Invocation;
 
-/// A sequence of writes and linearizable reads of one key, written with one letter each: `wr` is a
-/// write and then a read.
+/// A sequence of operations, written with one letter each: `wr` is a write and then a read.
+///
+/// `w` writes the only key, and `r` reads it linearizably. `p` promotes the last member, `x`
+/// removes it, and `l` removes the first member, which is the initial leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operations(String);
+
+/// One operation.
+#[derive(Clone, Debug)]
+pub(super) enum Request {
+    Client(Invocation),
+    Change(MembershipChange),
+}
 
 impl Operations {
     /// The number of operations.
@@ -28,18 +40,20 @@ impl Operations {
         self.0.is_empty()
     }
 
+    pub(super) fn changes_members(&self) -> bool {
+        self.0.contains(['p', 'x', 'l'])
+    }
+
     /// The operations as requests. All writes are distinct.
-    pub(super) fn asked(&self) -> Vec<Invocation> {
-        let numbered = self.0.bytes().zip(0_u8..);
-        numbered
-            .map(|(letter, number)| {
-                if letter == b'r' {
-                    read()
-                } else {
-                    write(number)
-                }
-            })
-            .collect()
+    pub(super) fn requests(&self, [first, .., last]: [NodeId; MEMBERS]) -> Vec<Request> {
+        let request = |(letter, number)| match letter {
+            b'r' => Request::Client(read()),
+            b'w' => Request::Client(write(number)),
+            b'p' => Request::Change(MembershipChange::Promote { id: last }),
+            b'x' => Request::Change(MembershipChange::Remove { id: last }),
+            _ => Request::Change(MembershipChange::Remove { id: first }),
+        };
+        self.0.bytes().zip(0_u8..).map(request).collect()
     }
 }
 
@@ -47,11 +61,13 @@ impl FromStr for Operations {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_known = text.bytes().all(|letter| matches!(letter, b'w' | b'r'));
+        let is_known = text.bytes().all(|letter| b"wrpxl".contains(&letter));
         if is_known && text.len() <= usize::from(u8::MAX) {
             Ok(Self(text.to_owned()))
         } else {
-            Err("expected one letter per operation: w for a write, r for a read".to_owned())
+            let help = "expected one letter per operation: w for a write, r for a read, p to \
+                        promote the last member, x to remove it, l to remove the first";
+            Err(help.to_owned())
         }
     }
 }

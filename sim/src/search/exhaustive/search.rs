@@ -14,7 +14,7 @@ use super::fingerprint::fingerprint;
 use super::interned::Interned;
 use super::member::{Member, MemberEvent, NOW, Outcome};
 use super::state::{Event, EventKind, State};
-use super::{Budget, Failure, MEMBERS, Report};
+use super::{Bounds, Budget, Failure, MEMBERS, Report, setup};
 use crate::check::durability::Image;
 use crate::check::{Checks, Violation};
 use crate::run::text_of;
@@ -78,10 +78,10 @@ struct Discardable {
 }
 
 impl Search {
-    pub(super) fn new(budget: Budget) -> Self {
+    pub(super) fn new(bounds: Bounds) -> Self {
         let mut search = Self {
-            cluster: Cluster::new(&budget),
-            budget,
+            budget: bounds.budget.clone(),
+            cluster: Cluster::new(bounds),
             members: Interned::new(),
             pasts: Interned::new(),
             messages: Interned::new(),
@@ -97,21 +97,20 @@ impl Search {
             answered: 0,
             committed: LogId::ZERO,
         };
-        let members = std::array::from_fn(|node_index| {
-            let member = Member::new(&search.cluster, node_index);
-            search
-                .members
-                .name(fingerprint(&member), || Rc::new(member))
-        });
         let mut checks = search.checks(true);
         for node_index in 0..MEMBERS {
             let (state, zero) = (HardState::default(), LogId::ZERO);
             let started = checks.restarted(NOW, node_index, state, zero, &[], zero, None);
             started.expect("an empty disk is one to start from");
         }
+        let members = setup::start(&mut search.cluster, &mut checks);
+        let members = std::array::from_fn(|node_index| {
+            let member = &members[node_index];
+            (search.members).name(fingerprint(member), || Rc::new(member.clone()))
+        });
         let past = search.keep_past(checks);
         let inbox = search.keep_inbox(Vec::new());
-        let first = State::new(members, inbox, past, &search.budget);
+        let first = State::new(members, inbox, past, &search.cluster.bounds);
         let (what, slow) = (EventKind::Written, false);
         search.reached(first, (0, 0, Event { what, slow }));
         search
@@ -190,7 +189,7 @@ impl Search {
     }
 
     /// The events possible at a member, other than messages and snapshots.
-    fn member_events(&self, state: &State, node_index: usize) -> [Option<EventKind>; 6] {
+    fn member_events(&self, state: &State, node_index: usize) -> [Option<EventKind>; 7] {
         let member = self.members.get(state.members[node_index]);
         let left = state.left;
         let asked = self.budget.operations.len() - left.operations;
@@ -202,6 +201,10 @@ impl Search {
             may(is_writing, EventKind::Written),
             may(left.elections > 0, EventKind::TimesOut),
             may(left.lapses > 0 && member.is_sticky(), EventKind::Lapses),
+            may(
+                left.heartbeats > 0 && member.replica.raft().is_leader(),
+                EventKind::Heartbeat,
+            ),
             may(may_ask, EventKind::Invocation(asked)),
             may(may_crash, EventKind::Crashes { kept: false }),
             may(may_crash && is_writing, EventKind::Crashes { kept: true }),
@@ -275,10 +278,14 @@ impl Search {
         let arrived = match event.what {
             EventKind::Arrives(message) => Some(message).filter(|&message| {
                 let body = &self.messages.get(message).message.body;
+                let has_effect = member != state.members[node_index];
+                let starts_round = matches!(body, MessageBody::ReadIndex { .. }) && has_effect;
                 matches!(body, MessageBody::Propose { .. })
+                    || starts_round && self.cluster.bounds.is_running()
             }),
             EventKind::TimesOut
             | EventKind::Lapses
+            | EventKind::Heartbeat
             | EventKind::Written
             | EventKind::Invocation(_)
             | EventKind::Snapshot(_)
@@ -357,13 +364,19 @@ impl Search {
                 continue;
             };
             match (&self.messages.get(message).message.body, step) {
-                (MessageBody::VoteReply { .. } | MessageBody::AppendReply { .. }, None) => {
+                (
+                    MessageBody::VoteReply { .. }
+                    | MessageBody::AppendReply { .. }
+                    | MessageBody::HeartbeatReply { .. },
+                    None,
+                ) => {
                     digested.done.push(message);
                 }
                 (
                     MessageBody::PreVote { .. }
                     | MessageBody::Vote { .. }
-                    | MessageBody::Append { .. },
+                    | MessageBody::Append { .. }
+                    | MessageBody::Heartbeat { .. },
                     Some(step),
                 ) if step.member == member && !step.sent.is_empty() => {
                     digested.answered.push((message, step));
@@ -489,6 +502,7 @@ impl Search {
             }
             EventKind::TimesOut => MemberEvent::TimesOut,
             EventKind::Lapses => MemberEvent::Lapses,
+            EventKind::Heartbeat => MemberEvent::Heartbeat,
             EventKind::Written => MemberEvent::Written,
             EventKind::Invocation(operation) => MemberEvent::Invocation {
                 operation: usize::from(operation),
@@ -516,7 +530,8 @@ impl Search {
 
     fn checks(&self, on: bool) -> Checks {
         let initial_members = self.cluster.bootstrap.configuration();
-        let mut checks = Checks::new(on, initial_members, GRAIN, self.cluster.config.clone());
+        let (ids, config) = (self.cluster.nodes.to_vec(), self.cluster.config.clone());
+        let mut checks = Checks::with_nodes(on, initial_members, ids, GRAIN, config);
         checks.count_nothing();
         checks
     }
@@ -583,7 +598,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_forgets_is_found_out_on_the_shortest_way() {
-        let mut search = Search::new(Budget {
+        let mut search = Search::new(Bounds::from(Budget {
             elections: 1,
             lapses: 0,
             crashes: 1,
@@ -593,7 +608,7 @@ mod tests {
             operations: "".parse().expect("none"),
             batch: 1,
             states: usize::MAX,
-        });
+        }));
         search.cluster.disks_forget = true;
         let failure = search.run().failure.expect("a vote is forgotten");
         assert_eq!(failure.violation.id, "R11", "{failure}");

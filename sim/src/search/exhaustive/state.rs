@@ -1,6 +1,6 @@
 //! A search state, made of interned IDs, and the transitions between states.
 
-use super::{Budget, MEMBERS};
+use super::{Bounds, MEMBERS};
 
 /// The three members, their inboxes, the checkers' state and the remaining budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -18,6 +18,7 @@ pub(super) struct State {
 pub(super) struct Remaining {
     pub(super) elections: u8,
     pub(super) lapses: u8,
+    pub(super) heartbeats: u8,
     pub(super) crashes: u8,
     pub(super) slow: u8,
     pub(super) snapshots: u8,
@@ -41,6 +42,8 @@ pub(super) enum EventKind {
     TimesOut,
     /// The minimum election timeout passes.
     Lapses,
+    /// The leader's heartbeat timer fires.
+    Heartbeat,
     /// The write in flight becomes durable.
     Written,
     /// A client issues this operation.
@@ -53,7 +56,8 @@ pub(super) enum EventKind {
 
 impl State {
     /// The first state.
-    pub(super) fn new(members: [u32; MEMBERS], inbox: u32, past: u32, budget: &Budget) -> Self {
+    pub(super) fn new(members: [u32; MEMBERS], inbox: u32, past: u32, bounds: &Bounds) -> Self {
+        let budget = &bounds.budget;
         Self {
             members,
             inboxes: [inbox; MEMBERS],
@@ -61,12 +65,13 @@ impl State {
             left: Remaining {
                 elections: budget.elections,
                 lapses: budget.lapses,
+                heartbeats: bounds.heartbeats,
                 crashes: budget.crashes,
                 slow: budget.slow,
                 snapshots: budget.snapshots,
                 operations: budget.operations.len(),
             },
-            touched: 0,
+            touched: if bounds.is_running() { u8::MAX } else { 0 },
         }
     }
 
@@ -91,6 +96,7 @@ impl State {
             EventKind::Arrives(_) | EventKind::Written => {}
             EventKind::TimesOut => self.left.elections -= 1,
             EventKind::Lapses => self.left.lapses -= 1,
+            EventKind::Heartbeat => self.left.heartbeats -= 1,
             EventKind::Invocation(_) => self.left.operations -= 1,
             EventKind::Snapshot(_) => self.left.snapshots -= 1,
             EventKind::Crashes { .. } => self.left.crashes -= 1,
