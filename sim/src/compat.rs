@@ -232,3 +232,36 @@ impl crate::world::node::Process {
         Ok(job.is_some())
     }
 }
+
+pub(crate) mod reported {
+    use std::collections::BTreeMap;
+
+    use quorate_core::store::{Lease, Path};
+    use quorate_core::{ClusterTime, Duration};
+
+    use crate::check::{Verdict, ensure};
+
+    #[derive(Clone, Debug, Default)]
+    pub struct Reported(BTreeMap<Path, (ClusterTime, Duration)>);
+
+    impl Reported {
+        #[doc(hidden)]
+        pub fn shows(
+            &mut self,
+            node_index: usize,
+            path: &Path,
+            lease: Lease,
+            now: ClusterTime,
+        ) -> Verdict {
+            let left = lease.deadline.since(now);
+            let before = self.0.insert(path.clone(), (lease.deadline, left));
+            let before = before.filter(|before| before.0 == lease.deadline);
+            let most = before.map_or(lease.granted, |before| before.1.min(lease.granted));
+            ensure(left <= most, "T8", &[node_index], || {
+                format!(
+                    "n{node_index} reports TTL {left:?} for {path}, instead of at most {most:?}"
+                )
+            })
+        }
+    }
+}

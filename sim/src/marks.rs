@@ -77,6 +77,8 @@ marks! {
     PartlyApplied "v3-partly-applied" "a member pauses in the middle of an entry",
     Purged "purged" "a member finishes a purge",
     PurgeResumed "purge-resumed" "a member starts with an unfinished purge in its tables",
+    JointRead "joint-read" "both halves of a joint configuration confirm a read",
+    LongGrace "long-grace" "a key expires five election timeouts late, after an outage",
 }
 
 /// The marks that one run has reached.

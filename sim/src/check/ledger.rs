@@ -83,6 +83,11 @@ impl Ledger {
         Index(after as u64)
     }
 
+    /// All entries, for binary searches. Terms, stamps and commit times never decrease.
+    pub(crate) fn entries(&self) -> &[Committed] {
+        &self.entries
+    }
+
     /// All entries.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Committed> {
         self.entries.iter()

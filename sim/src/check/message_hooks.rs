@@ -1,7 +1,7 @@
 //! Runs the checkers on peer messages, client responses and watch events.
 
 use quorate_core::raft::{AppendOutcome, Message, MessageBody};
-use quorate_core::store::{Body, Event, NodeState, Path, Response, Tree};
+use quorate_core::store::{Body, Event, Response};
 use quorate_core::{
     EndReason, Instant, LogId, NodeId, Replica, RequestError, RequestId, Term, V2Index, WatchId,
 };
@@ -26,6 +26,9 @@ impl Checks {
     ) {
         if !self.counts {
             return;
+        }
+        if self.on {
+            self.note_confirmation(node_index, from, message, replica);
         }
         let (raft, term) = (replica.raft(), message.term);
         match &message.body {
@@ -216,16 +219,7 @@ impl Checks {
                 if matches!(body, Body::Changed(_) | Body::Done) {
                     self.answers.answers(now, node_index, header.applied.index);
                 }
-                let reported = &mut self.records[node_index].reported;
-                let mut shows = |path: &Path, node: &NodeState| match node.lease {
-                    Some(lease) => reported.shows(node_index, path, lease, header.now),
-                    None => Ok(()),
-                };
-                match body {
-                    Body::Changed(event) => shows(&event.path, &event.node),
-                    Body::Done => Ok(()),
-                    Body::Found(tree) => each_node(tree, &mut shows),
-                }
+                Ok(())
             }
             Err(RequestError::Busy) if self.records[node_index].is_lagging => Ok(()),
             Err(RequestError::Busy) => match open {
@@ -364,13 +358,6 @@ impl Checks {
             .map(|&node_index| self.machines[node_index].messages)
             .sum()
     }
-}
-
-/// Whether `holds` holds for each node of `tree`.
-fn each_node(tree: &Tree, holds: &mut impl FnMut(&Path, &NodeState) -> Verdict) -> Verdict {
-    holds(&tree.path, &tree.node)?;
-    let mut children = tree.children.iter();
-    children.try_for_each(|child| each_node(child, holds))
 }
 
 fn untouched(replica: &Replica) -> Untouched {

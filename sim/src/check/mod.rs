@@ -22,12 +22,14 @@
 pub(crate) mod admission;
 mod backup;
 pub mod blackbox;
+pub(crate) mod cluster_time;
 mod decisions;
 pub mod determinism;
 pub mod durability;
 pub mod election;
 pub mod events;
 pub mod forwarding;
+mod grace;
 pub mod integrity;
 pub mod leadership;
 pub mod ledger;
@@ -42,6 +44,7 @@ mod observe;
 mod purge;
 pub mod queues;
 pub(crate) mod quota;
+mod read_quorum;
 pub mod read_rounds;
 pub(crate) mod reclaim;
 mod rule;
@@ -88,7 +91,7 @@ use read_rounds::ReadRounds;
 use space::Written;
 use state::{Kept, States};
 use traffic::{Orders, Windows};
-use ttl::{Answers, Outages, Reported};
+use ttl::{Answers, Outages};
 use watch::Streams;
 
 /// An upper bound on an entry's weight beyond its command's.
@@ -118,6 +121,7 @@ pub struct Checks {
     names: Forwarding,
     /// Read-index requests and rounds.
     questions: ReadRounds,
+    read_quorum: read_quorum::State,
     /// Watches.
     pub streams: Streams,
     v3: v3::State,
@@ -131,6 +135,8 @@ pub struct Checks {
     heard: BTreeMap<(usize, NodeId), Time>,
     orders: Orders,
     outages: Outages,
+    ttl_periods: cluster_time::TtlPeriods,
+    grace: grace::State,
     answers: Answers,
     /// When a leader applied entries, in which term, and the stamp of the last one.
     leader_progress: Vec<(Time, Term, ClusterTime)>,
@@ -193,8 +199,9 @@ struct NodeRecord {
     needless: Option<Index>,
     /// Peers that it sends snapshots to.
     sending: BTreeSet<NodeId>,
-    /// The remaining TTLs that it has reported.
-    reported: Reported,
+    time: cluster_time::Member,
+    grace: grace::Member,
+    read_quorum: read_quorum::Member,
     /// Its oldest retained event when a history read last completed or failed.
     oldest: V2Index,
     /// Its outstanding checkpoint and WAL seal work.
@@ -277,6 +284,7 @@ impl Checks {
             witness: ClientHistory::default(),
             names: Forwarding::default(),
             questions: ReadRounds::new(node_count),
+            read_quorum: read_quorum::State::default(),
             streams: Streams::default(),
             v3: v3::State::default(),
             election: Election::new(node_count),
@@ -288,6 +296,8 @@ impl Checks {
             heard: BTreeMap::new(),
             orders: Orders::default(),
             outages: Outages::new(node_count),
+            ttl_periods: cluster_time::TtlPeriods::default(),
+            grace: grace::State::default(),
             answers: Answers::default(),
             leader_progress: Vec::new(),
             records: vec![NodeRecord::default(); node_count],

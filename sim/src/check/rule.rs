@@ -42,7 +42,8 @@ macro_rules! enforce {
     ($checks:expr, $moment:ident, $seen:expr) => {
         enforce!($checks, $moment, $seen;
             durability election log membership events ttl watch queues state v3 space traffic
-            linearizability liveness read_rounds forwarding maintenance decisions quota purge)
+            linearizability liveness read_rounds forwarding maintenance decisions quota purge
+            cluster_time grace read_quorum)
     };
     ($checks:expr, $moment:ident, $seen:expr; $($family:ident)*) => {{
         let seen = $seen;

@@ -1,19 +1,23 @@
-//! T1 to T5, T8, T9, T11: keys expire neither early nor too late. B6: expiries are batched.
+//! T1 to T5, T9, T11: keys expire neither early nor too late. B6: expiries are batched.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
 
 use quorate_core::raft::Payload;
-use quorate_core::store::{Action, Lease as Shown, Path, Tree};
+use quorate_core::store::{Action, Path, Tree};
 use quorate_core::{ClusterTime, Index, Instant, LogId};
 
+use super::cluster_time::tick;
 use super::rule::{Apply, Commit, Rules, Step};
 use super::state::Origin;
 use super::{Checks, Verdict, ensure};
 use crate::check::ledger::{Committed, Ledger};
 use crate::check::model::{Found, Lease, Model};
 use crate::env::clock::{RATE_ERROR_PPM, Time};
+
+#[doc(hidden)]
+pub use crate::compat::reported::Reported;
 
 pub(super) const RULES: Rules = Rules {
     step: &[snapshots_set_the_clock],
@@ -186,42 +190,6 @@ pub fn renewed(
         })?;
     }
     Ok(())
-}
-
-/// The remaining TTLs that one process of a member has reported.
-#[derive(Clone, Debug, Default)]
-pub struct Reported(BTreeMap<Path, (ClusterTime, Duration)>);
-
-impl Reported {
-    /// Checks the remaining TTL that `node_index` reports for `path` at cluster time `now`. Clients
-    /// see it in seconds, and do not see a TTL of zero.
-    ///
-    /// # Errors
-    /// Fails with T8 if it exceeds the grant, or an earlier report for the same deadline.
-    pub fn shows(
-        &mut self,
-        node_index: usize,
-        path: &Path,
-        lease: Shown,
-        now: ClusterTime,
-    ) -> Verdict {
-        let left = lease.deadline.since(now);
-        ensure(left <= lease.granted, "T8", &[node_index], || {
-            let granted = lease.granted;
-            format!("n{node_index} reports TTL {left:?} for {path}, which was granted {granted:?}")
-        })?;
-        let before = self.0.insert(path.clone(), (lease.deadline, left));
-        let before = before.filter(|before| before.0 == lease.deadline);
-        ensure(
-            before.is_none_or(|before| left <= before.1),
-            "T8",
-            &[node_index],
-            || {
-                let before = before.map(|before| before.1);
-                format!("the TTL of {path} at n{node_index} rose from {before:?} to {left:?}")
-            },
-        )
-    }
 }
 
 /// Checks that the entry `expiry` did not end `lease` early. Each leader in between may have
@@ -493,10 +461,7 @@ fn stamps_follow_true_time(checks: &mut Checks, commit: &Commit) -> Verdict {
 fn may_span_outage(checks: &Checks, before: &Committed, entry: &Committed) -> bool {
     let mut progress = checks.leader_progress.iter().rev();
     let last = progress.find(|&&(at, term, _)| at < before.stamped && term == before.id.term);
-    let config = &checks.config;
-    let tick = config
-        .election_timeout
-        .max(config.seal_after.saturating_mul(4));
+    let tick = tick(&checks.config);
     last.is_none_or(|&(.., stamp)| entry.stamp.since(stamp) >= tick.saturating_add(tick / 4))
 }
 
@@ -538,11 +503,10 @@ fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
     Ok(())
 }
 
-fn nothing_expires_early(checks: &mut Checks, commit: &Commit) -> Verdict {
-    let (ledger, grain, window) = (&checks.ledger, checks.grain, checks.window);
-    let entry = commit.entry(ledger);
-    if checks.drifts || !matches!(entry.payload, Payload::Expire { .. }) {
-        return Ok(());
+/// The TTLs and leases that a new entry has expired.
+pub(super) fn expired_by(checks: &Checks, commit: &Commit) -> Vec<(Path, Lease)> {
+    if !matches!(commit.entry(&checks.ledger).payload, Payload::Expire { .. }) {
+        return Vec::new();
     }
     let changes = checks.model.changes()[commit.changes..]
         .iter()
@@ -552,7 +516,17 @@ fn nothing_expires_early(checks: &mut Checks, commit: &Commit) -> Verdict {
     let leases = v3
         .leases(Index(commit.index.0 - 1))
         .filter(|&(id, _)| v3.lease(commit.index, id).is_none());
-    for (path, lease) in ttls.chain(leases.map(|(id, lease)| (Lease::label(id), lease))) {
+    let leases = leases.map(|(id, lease)| (Lease::label(id), lease));
+    ttls.chain(leases).collect()
+}
+
+fn nothing_expires_early(checks: &mut Checks, commit: &Commit) -> Verdict {
+    let (ledger, grain, window) = (&checks.ledger, checks.grain, checks.window);
+    let entry = commit.entry(ledger);
+    if checks.drifts {
+        return Ok(());
+    }
+    for (path, lease) in expired_by(checks, commit) {
         let responded_at = |begun: &Committed| {
             let leader = checks.election.leader(begun.id.term)?;
             // C5: a leader whose clock stood still took longer than it knows.
@@ -578,7 +552,7 @@ fn deadlines_outlive_restarts(checks: &mut Checks, apply: &Apply<'_>) -> Verdict
 #[cfg(test)]
 mod tests {
     use quorate_core::raft::Payload;
-    use quorate_core::store::{Command, Content, NodeState, Operation, Put, When};
+    use quorate_core::store::{Command, Content, Lease as Shown, NodeState, Operation, Put, When};
     use quorate_core::{ChangeId, LeaseId, LogId, Term, V2Index};
 
     use super::super::id_of;
@@ -875,23 +849,5 @@ mod tests {
         let at = |now| keeps_time(&[0], &last, Time(now), Duration::from_nanos(50));
         assert_eq!(at(150), Ok(()));
         assert_eq!(id_of(&at(151)), "T5");
-    }
-
-    #[test]
-    fn t8_more_left_than_granted_or_than_before() {
-        let path = Path::root().child(b"a");
-        let lease = |deadline| Shown {
-            id: LeaseId::PRIVATE,
-            granted: Duration::from_nanos(50),
-            deadline: ClusterTime(deadline),
-        };
-        let mut reported = Reported::default();
-        let mut at = |now, deadline| reported.shows(0, &path, lease(deadline), ClusterTime(now));
-        assert_eq!(at(100, 150), Ok(()));
-        assert_eq!(at(120, 150), Ok(()));
-        assert_eq!(id_of(&at(119, 150)), "T8", "it rises");
-        assert_eq!(at(119, 160), Ok(()), "it was written");
-        assert_eq!(id_of(&at(109, 160)), "T8", "more than granted");
-        assert_eq!(at(200, 160), Ok(()), "over, and not gone yet");
     }
 }

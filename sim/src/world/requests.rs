@@ -450,6 +450,9 @@ impl World {
         let here = self.fates.at(Place::Request(operation), attempt);
         let step =
             self.clients[client].answered(result, node_index_of, &self.options, here, &mut draw);
+        if result.is_ok() {
+            self.scenario_answered(client);
+        }
         if client == self.options.clients {
             match result {
                 Ok(Response { body, .. }) => self.probe_answered(matches!(body, Body::Found(_))),

@@ -15,8 +15,8 @@ mod transfer;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::protocol::PeerMessage;
-use quorate_core::replica::{Input, Output};
-use quorate_core::{Instant, NodeId, Replica, RequestId};
+use quorate_core::replica::{Input, Output, Reply};
+use quorate_core::{Instant, NodeId, Replica, RequestError, RequestId};
 
 pub(super) use self::refusals::is_new_data;
 use super::rule::{Rules, Step};
@@ -51,6 +51,10 @@ pub(super) struct Member {
 }
 
 impl Member {
+    pub(super) const fn clock(&self) -> Option<Instant> {
+        self.clock
+    }
+
     fn now(&self) -> Instant {
         self.clock.unwrap_or_default()
     }
@@ -92,6 +96,15 @@ impl Checks {
         }
         match output {
             Output::Reply { request, result } => {
+                let header = match result {
+                    Ok(Reply { header, .. }) | Err(RequestError::Store { header, .. }) => {
+                        self.check_header(now, node_index, *header)?;
+                        self.check_countdown(node_index, *request, *header, replica)?;
+                        Some(*header)
+                    }
+                    Err(_) => None,
+                };
+                self.check_read(node_index, *request, header)?;
                 self.records[node_index].quota.release(*request);
                 if let Some(allowed) = self.records[node_index].decisions.transfers.remove(request)
                 {
@@ -107,6 +120,7 @@ impl Checks {
                 transfer::check_handover(node_index, *to, &message.body, replica)?;
                 self.check_sent_refusal(now, node_index, &message.body, replica)
             }
+            Output::Watching { header, .. } => self.check_header(now, node_index, *header),
             Output::Persist(write) => self.check_throttled_write(node_index, write, replica),
             Output::Checkpoint(_) => {
                 self.records[node_index].decisions.throttle.is_checkpointing = true;

@@ -103,6 +103,10 @@ impl Checks {
         invocation: &Invocation,
         replica: &Replica,
     ) {
+        self.records[node_index].time.request = Some((request, now));
+        if self.on && Access::of(invocation) == Access::LinearizableRead {
+            self.read_arrives(node_index, request);
+        }
         let kind = match (Access::of(invocation), invocation) {
             _ if lease_checked(invocation).is_some() => {
                 self.records[node_index].quota.admit_later(request);

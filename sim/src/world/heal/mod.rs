@@ -6,6 +6,7 @@
 mod begin;
 mod divergent_leader;
 mod full_disk;
+mod holder;
 mod membership;
 mod outage;
 mod partition;

@@ -1,41 +1,50 @@
-//! Scenario: a client that keeps retrying holds its TTL or lease through an outage (T11). Then it
-//! dies, and its key must expire although the leader keeps changing (T4).
+//! Scenario: an outage of random cause and length, from which members return one after another.
+//!
+//! Holders keep their TTLs and leases through it (T11), while another client reads them at all
+//! members and creates keys that it never renews. Some runs begin with an idle period without any
+//! TTL. In some the holders die at the end, and their keys must expire although the leader keeps
+//! changing (T4).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_core::membership::ClusterFormat;
+use quorate_core::V2Index;
 use quorate_core::replica::Input;
-use quorate_core::store::v3::{Call, Request};
-use quorate_core::store::{Command, Content, Operation, Path, Put, When};
+use quorate_core::store::v3::{Reply, Request};
+use quorate_core::store::{Consistency, Delete, Operation, Path, Scope};
 
+use super::holder::{Holder, call, read_now, write};
+use crate::check::cluster_time::tick;
 use crate::check::linearizability::Invocation;
-use crate::check::model::Lease;
 use crate::check::{Verdict, ensure, liveness, ttl};
-use crate::env::clock::Time;
+use crate::env::clock::{Time, nanos};
 use crate::faults::kind::Fault;
-use crate::rng::Draw;
+use crate::rng::{Draw, Purpose};
 use crate::world::World;
-use crate::world::event::Event;
 
-/// The client that holds the key. It speaks v3 in mixed runs.
-const HOLDER: usize = 0;
-const LEASE: i64 = 0x401d;
+const HOLDERS_MAX: usize = 3;
+/// Separates the draws of each step from the other ones of the heal phase.
+const STREAM: u64 = 0x401d;
 
 #[derive(Clone, Debug)]
 pub(super) struct Outage {
     cause: Cause,
+    /// The lengths of the phases.
+    idle: Duration,
+    before: Duration,
     length: Duration,
-    ttl: Duration,
-    is_lease: bool,
-    /// Whether the holder backs off as gRPC does, instead of retrying at a fixed rate.
-    backs_off: bool,
+    /// The longest TTL.
+    ttl_max: Duration,
+    holders: Vec<Holder>,
+    /// The requests that remove the remaining TTLs of the fault phase.
+    cleanup: Vec<Invocation>,
     phase: Phase,
     since: Time,
+    steps: u64,
     /// The members that the outage affects.
     victims: Vec<usize>,
-    attempts: usize,
-    next_attempt: Time,
-    next_election: Time,
+    /// When the leader may be replaced next.
+    next_election: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,8 +60,9 @@ enum Cause {
     Pause,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
+    Idle,
     Grant,
     Before,
     During,
@@ -66,113 +76,194 @@ impl Outage {
         (is_stalled && self.victims.contains(&node_index)).then(|| self.since + self.length)
     }
 
-    fn path(&self) -> Path {
-        match self.is_lease {
-            true => Lease::label(LEASE),
-            false => Path::root().child(b"_held"),
+    pub(super) fn on_success(&mut self, client: usize) {
+        if let Some(holder) = self.holders.get_mut(client) {
+            holder.on_success();
         }
     }
+}
 
-    /// The request that creates the key, or renews it if it still exists.
-    fn request(&self) -> Invocation {
-        let is_grant = self.phase == Phase::Grant;
-        let operation = if self.is_lease {
-            let ttl = self.ttl.as_secs().cast_signed();
-            let (user, request) = match is_grant {
-                // The checkers identify a grant in the log by its user.
-                true => (
-                    Some(format!("holder.{}", self.attempts)),
-                    Request::Grant { id: LEASE, ttl },
-                ),
-                false => (None, Request::KeepAlive(LEASE)),
-            };
-            Operation::V3(Box::new(Call { user, request }))
-        } else {
-            Operation::Put(Put {
-                path: self.path(),
-                content: Content::Value(format!("held {}", self.attempts).as_str().into()),
-                when: if is_grant { When::Always } else { When::Exists },
-                ttl: Some(self.ttl),
-            })
-        };
-        let command = Command {
-            client: None,
-            admitted: None,
-            operation,
-        };
-        Invocation::Write(command.into())
-    }
+/// A random time below `limit`.
+fn part_of(limit: Duration, draw: &mut Draw) -> Duration {
+    Duration::from_nanos(draw.below(nanos(limit)))
 }
 
 impl World {
     pub(super) fn plan_outage(&self, draw: &mut Draw) -> Option<Outage> {
-        let config = &self.options.config;
-        let tick = config.election_timeout.max(config.seal_after * 4);
-        let ttl = tick * *draw.pick(&[6, 8, 10]);
-        let causes = [
-            Cause::Crash {
-                spares_leader: true,
-            },
-            Cause::Crash {
-                spares_leader: false,
-            },
+        let (tick, timeout) = (
+            tick(&self.options.config),
+            self.options.config.election_timeout,
+        );
+        let spares_leader = draw.percent(50);
+        let cause = *draw.pick(&[
+            Cause::Crash { spares_leader },
+            Cause::Restart,
             Cause::Restart,
             Cause::Partition,
             Cause::StalledDisks,
             Cause::Pause,
-        ];
-        let has_v3 =
-            self.options.speaks_v3(HOLDER) && self.roster.committed.format() >= ClusterFormat::V3;
-        let cause = *draw.pick(&causes);
+        ]);
+        let holders = (0..self.options.clients.min(HOLDERS_MAX)).map(|client| {
+            let (is_lease, ttl) = (self.options.speaks_v3(client), tick * *draw.pick(&[8, 10]));
+            let timer = self.timer(client as u64, is_lease, ttl);
+            let pause_max = match cause {
+                _ if draw.one_in(4) => Duration::ZERO,
+                // A member that has just started cannot know how long the outage was.
+                Cause::Crash { .. } | Cause::Restart => timer.ttl / 3,
+                Cause::Partition | Cause::StalledDisks | Cause::Pause => {
+                    timer.ttl.min(timeout * 30) - timeout * 2
+                }
+            };
+            Holder::new(client, timer, pause_max)
+        });
+        let holders: Vec<_> = holders.collect();
+        // The grace period has a limit of 30 election timeouts.
+        let ttl_max = timeout * *draw.pick(&[0, 0, 0, 36]);
+        let ttls = holders.iter().map(|holder| holder.timer.ttl);
+        let is_idle = draw.percent(50);
         let outage = Outage {
             cause,
-            length: ttl * *draw.pick(&[1, 3, 4, 5, 8]) / 4,
-            ttl: Duration::from_secs(ttl.as_secs() + 1),
-            is_lease: has_v3,
-            // After a restart, no member knows how long the outage was.
-            backs_off: cause != Cause::Restart && self.voters().len() > 1 && draw.percent(50),
-            phase: Phase::Grant,
+            idle: part_of(timeout * 20, draw) * u32::from(is_idle),
+            before: part_of(tick * 8, draw),
+            length: part_of(tick * *draw.pick(&[5, 10, 20, 40]), draw),
+            ttl_max: ttls.fold(ttl_max, Duration::max),
+            holders,
+            cleanup: is_idle
+                .then(|| self.cleanup())
+                .flatten()
+                .unwrap_or_default(),
+            phase: Phase::Idle,
             since: self.now,
+            steps: 0,
             victims: Vec::new(),
-            attempts: 0,
-            next_attempt: self.now,
-            next_election: self.now,
+            next_election: None,
         };
         (!self.options.dials.on(Fault::C4)).then_some(outage)
     }
 
+    /// Requests that revoke all leases, and remove the directories of the workload and the probe.
+    fn cleanup(&self) -> Option<Vec<Invocation>> {
+        let store = self.nodes[self.leader()?].process()?.replica.store();
+        let mut requests = Vec::new();
+        if let Some(Reply::Leases(ids)) = read_now(store, Request::Leases) {
+            let revoke = |(id, serial)| call(Some(u64::MAX - serial), Request::Revoke(id));
+            requests.extend(ids.into_iter().zip(0..).map(revoke));
+        }
+        let paths = self.paths.iter().cloned().chain([super::probe::probed()]);
+        let paths =
+            paths.flat_map(|path| path.ancestors().chain([path.clone()]).collect::<Vec<_>>());
+        let is_top = |path: &Path| path.parent().is_some_and(|parent| parent.is_root());
+        for path in paths.filter(is_top).collect::<BTreeSet<_>>() {
+            let scope = Scope::Tree;
+            requests.push(write(Operation::Delete(Delete { path, scope })));
+        }
+        Some(requests)
+    }
+
     pub(super) fn continue_outage(&mut self, outage: &mut Outage) -> Verdict {
+        outage.steps += 1;
+        let mut draw = self.seed.draw(Purpose::Heal, STREAM, outage.steps);
         let (waited, unit) = (self.now.since(outage.since), self.options.unit());
-        let path = outage.path();
         let next = match outage.phase {
+            Phase::Idle if !outage.cleanup.is_empty() => return self.clean_up(outage),
+            Phase::Idle => (waited >= outage.idle).then_some(Phase::Grant),
             Phase::Grant => {
-                ensure(waited <= unit * 20, "V3", &[], || {
-                    format!("{path} was not granted in {waited:?}")
+                let is_granted = outage.holders.iter().all(|holder| holder.is_granted);
+                ensure(is_granted || waited <= unit * 20, "V3", &[], || {
+                    format!("{:?} were not granted in {waited:?}", outage.holders)
                 })?;
-                let is_granted = outage.attempts > 0 && self.clients[HOLDER].pending.is_none();
                 is_granted.then_some(Phase::Before)
             }
-            Phase::Before => (waited >= outage.ttl / 2).then_some(Phase::During),
+            Phase::Before => (waited >= outage.before).then_some(Phase::During),
             Phase::During => (waited >= outage.length).then_some(Phase::After),
-            Phase::After => (waited >= outage.ttl * 2 + unit * 4).then_some(Phase::Abandoned),
+            Phase::After => (waited >= outage.ttl_max + unit * 3).then_some(Phase::Abandoned),
             Phase::Abandoned => return self.change_leaders(outage, waited),
         };
-        if outage.phase != Phase::Grant && self.checks.are_on() {
-            ttl::survives(&self.checks.model, &path, outage.cause)?;
+        for holder in outage.holders.iter().filter(|holder| holder.is_granted) {
+            if self.checks.are_on() {
+                ttl::survives(&self.checks.model, &holder.timer.path(), outage.cause)?;
+            }
         }
         if let Some(phase) = next {
             (outage.phase, outage.since) = (phase, self.now);
             match phase {
-                Phase::During => self.begin_outage(outage),
-                Phase::After => self.end_outage(outage),
-                Phase::Abandoned => return self.abandon(HOLDER),
-                Phase::Grant | Phase::Before => {}
+                Phase::During => self.begin_outage(outage, &mut draw),
+                Phase::After => {
+                    self.network.heal();
+                    let at = self.now + part_of(unit * 4, &mut draw);
+                    outage.next_election = draw.percent(50).then_some(at);
+                }
+                Phase::Abandoned if draw.percent(60) => self.finish(),
+                Phase::Idle | Phase::Grant | Phase::Before | Phase::Abandoned => {}
             }
         }
-        if outage.phase == Phase::During && matches!(outage.cause, Cause::Crash { .. }) {
-            self.report_crashes(&outage.victims)?;
+        self.disturb(outage, &mut draw)?;
+        self.observe_timers(outage, &mut draw)?;
+        if outage.phase == Phase::Idle {
+            return Ok(());
         }
-        self.renew(outage)
+        let down = self.now.since(outage.since) * u32::from(outage.phase == Phase::During);
+        (outage.holders.iter_mut()).try_for_each(|holder| self.renew(holder, down))
+    }
+
+    /// Gives each idle client one of the requests that remove TTLs.
+    fn clean_up(&mut self, outage: &mut Outage) -> Verdict {
+        outage.since = self.now;
+        for client in 0..self.options.clients {
+            self.abandon(client)?;
+            if let Some(request) = outage.cleanup.pop() {
+                self.ask_as(client, request, self.voters()[0]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts members and moves leadership while the cluster is idle, and moves it at most once
+    /// during the grace period.
+    fn disturb(&mut self, outage: &mut Outage, draw: &mut Draw) -> Verdict {
+        let node_index = *draw.pick(&self.voters());
+        let is_due = match outage.phase {
+            Phase::Idle if draw.one_in(6) => {
+                self.crash(node_index, Some(Duration::from_millis(1)));
+                false
+            }
+            Phase::Idle => draw.one_in(4),
+            Phase::During if matches!(outage.cause, Cause::Crash { .. }) => {
+                return self.report_crashes(&outage.victims);
+            }
+            Phase::After => outage.next_election.is_some_and(|at| at <= self.now),
+            Phase::Grant | Phase::Before | Phase::During | Phase::Abandoned => false,
+        };
+        let is_ready = is_due && self.is_awake(node_index) && self.nodes[node_index].may_lead();
+        let leader = self
+            .leader()
+            .filter(|&it| it != node_index && self.is_awake(it));
+        let Some(leader) = leader.filter(|_| is_ready) else {
+            return Ok(());
+        };
+        outage.next_election = None;
+        self.transfer_leadership(leader, self.nodes[node_index].id)
+    }
+
+    /// The probe client reads a remaining time at any member, or starts a TTL that it never renews.
+    fn observe_timers(&mut self, outage: &Outage, draw: &mut Draw) -> Verdict {
+        let request = if outage.phase == Phase::Before {
+            // Every second TTL is nearly the longest, so that it ends in a long grace period.
+            let spread = outage.ttl_max / *draw.pick(&[1, 8]);
+            let ttl = outage.ttl_max - part_of(spread, draw);
+            let number = outage.steps + HOLDERS_MAX as u64;
+            let timer = self.timer(number, draw.percent(50), ttl);
+            timer.write(true, (number << 8) + HOLDERS_MAX as u64)
+        } else if draw.percent(40) {
+            let at_least = V2Index::ZERO;
+            let choices = [Consistency::Linearizable, Consistency::Local { at_least }];
+            draw.pick(&outage.holders).timer.read(*draw.pick(&choices))
+        } else {
+            return Ok(());
+        };
+        self.abandon(self.options.clients)?;
+        self.send_probe(request, *draw.pick(&self.voters()));
+        Ok(())
     }
 
     /// Tells the survivors who is down, as the server's probes do. None of them may step aside.
@@ -186,87 +277,64 @@ impl World {
         Ok(())
     }
 
-    /// Sends the holder's next attempt, if it is due, to the next member.
-    fn renew(&mut self, outage: &mut Outage) -> Verdict {
-        if self.now < outage.next_attempt {
-            return Ok(());
-        }
-        self.abandon(HOLDER)?;
-        let voters = self.voters();
-        outage.attempts += 1;
-        let node_index = voters[outage.attempts % voters.len()];
-        self.ask_as(HOLDER, outage.request(), node_index);
-        let pause = match outage.phase {
-            // gRPC multiplies its delay by 1.6, so it waits 0.6 times as long as it has so far.
-            Phase::During if outage.backs_off => {
-                // The guarantee requires a retry within the TTL and 30 election timeouts.
-                let pause_max = outage.ttl.min(self.options.config.election_timeout * 30);
-                (self.now.since(outage.since) * 3 / 5).min(pause_max)
-            }
-            Phase::Grant | Phase::Before | Phase::During | Phase::After | Phase::Abandoned => {
-                Duration::ZERO
-            }
-        };
-        outage.next_attempt = self.now + pause;
-        Ok(())
-    }
-
-    fn begin_outage(&mut self, outage: &mut Outage) {
+    fn begin_outage(&mut self, outage: &mut Outage, draw: &mut Draw) {
         let (mut victims, leader) = (self.voters(), self.leader());
+        draw.shuffle(&mut victims);
         let blocking = victims.len().div_ceil(2);
+        let leader_last = |&node_index: &usize| Some(node_index) == leader;
         match outage.cause {
-            Cause::Crash { spares_leader } => {
-                victims.sort_by_key(|&node_index| (Some(node_index) == leader) == spares_leader);
-                victims.truncate(blocking);
+            Cause::Crash {
+                spares_leader: true,
             }
-            Cause::StalledDisks => {
-                victims.sort_by_key(|&node_index| Some(node_index) == leader);
-                victims.truncate(blocking);
-            }
+            | Cause::StalledDisks => victims.sort_by_key(leader_last),
+            Cause::Crash { .. } => victims.sort_by_key(|it| !leader_last(it)),
             Cause::Restart | Cause::Partition | Cause::Pause => {}
         }
-        for &node_index in &victims {
+        if matches!(outage.cause, Cause::Crash { .. } | Cause::StalledDisks) {
+            victims.truncate(blocking);
+        }
+        for (position, &node_index) in victims.iter().enumerate() {
+            // The outage ends when one of the first `blocking` members returns.
+            let offset = match position {
+                0 => Duration::ZERO,
+                _ if position < blocking => part_of(outage.ttl_max, draw),
+                _ => outage.length,
+            };
+            let offset = *draw.pick(&[Duration::ZERO, offset / 2, offset]);
+            let downtime = match position < blocking {
+                true => outage.length + offset,
+                false => outage.length - offset,
+            };
             match outage.cause {
-                Cause::Crash { .. } | Cause::Restart => self.crash(node_index, None),
+                Cause::Crash { .. } | Cause::Restart => self.crash(node_index, Some(downtime)),
                 Cause::Partition => self.network.isolate(node_index, false, false),
-                Cause::Pause => self.nodes[node_index].paused_until = self.now + outage.length,
+                Cause::Pause => self.nodes[node_index].paused_until = self.now + downtime,
                 Cause::StalledDisks => {}
             }
         }
         outage.victims = victims;
     }
 
-    fn end_outage(&mut self, outage: &Outage) {
-        self.network.heal();
-        for &node_index in &outage.victims {
-            self.queue.push(self.now, Event::Start { seat: node_index });
-        }
-    }
-
-    /// Replaces each leader soon after its election, until the dead holder's key has expired.
+    /// Replaces each leader soon after its election, until the dead holders' keys have expired.
     fn change_leaders(&mut self, outage: &mut Outage, dead: Duration) -> Verdict {
         let (unit, voters) = (self.options.unit(), self.voters());
-        let limit = outage.ttl * 4 + unit * 4;
-        if self.checks.are_on() {
-            ttl::abandoned(&self.checks.model, &outage.path(), dead, limit)?;
+        let timers = || outage.holders.iter().map(|holder| holder.timer);
+        let limit = timers().map(|timer| timer.ttl).max().unwrap_or_default() * 4 + unit * 4;
+        for timer in timers().filter(|_| self.checks.are_on()) {
+            ttl::abandoned(&self.checks.model, &timer.path(), dead, limit)?;
         }
-        let has_expired = voters.iter().all(|&node_index| {
-            self.nodes[node_index].process().is_some_and(|process| {
-                let store = process.replica.store();
-                match outage.is_lease {
-                    true => store.v3_lease_count() == 0,
-                    false => store.get(&outage.path(), false).is_err(),
-                }
-            })
+        let have_expired = voters.iter().all(|&node_index| {
+            let process = self.nodes[node_index].process();
+            process.is_some_and(|it| timers().all(|timer| !timer.exists_in(it.replica.store())))
         });
-        if has_expired || dead > limit {
+        if have_expired || dead > limit {
             self.finish();
         }
         let leader = self.leader_of(&voters).filter(|_| voters.len() > 1);
-        let Some((term, leader)) = leader.filter(|_| self.now >= outage.next_election) else {
+        let Some((term, leader)) = leader.filter(|_| outage.next_election <= Some(self.now)) else {
             return Ok(());
         };
-        outage.next_election = self.now + unit / 2;
+        outage.next_election = Some(self.now + unit / 2);
         if term.0.is_multiple_of(4) {
             self.crash(leader, Some(Duration::from_millis(1)));
             return Ok(());

@@ -14,7 +14,7 @@ use crate::world::World;
 pub(super) const PROBES: u64 = 5;
 
 /// The key that probes use.
-fn probed() -> Path {
+pub(super) fn probed() -> Path {
     Path::root().child(b"_probe")
 }
 

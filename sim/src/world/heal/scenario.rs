@@ -37,7 +37,7 @@ impl World {
         }
         let mut draw = self.seed.draw(Purpose::Heal, 0, 11);
         heal.scenario = match draw.below(100) {
-            0..14 => self.plan_outage(&mut draw).map(Scenario::Outage),
+            0..14 | 88.. => self.plan_outage(&mut draw).map(Scenario::Outage),
             14..28 => self.plan_rollback(&mut draw).map(Scenario::Rollback),
             28..42 => self.plan_step_aside(&mut draw).map(Scenario::StepAside),
             _ => None,
@@ -46,6 +46,14 @@ impl World {
             self.advance(heal, Stage::Scenario);
         }
         heal.scenario.is_some()
+    }
+
+    /// Called when a request of `client` has succeeded.
+    pub(crate) fn scenario_answered(&mut self, client: usize) {
+        let scenario = self.heal.as_mut().and_then(|heal| heal.scenario.as_mut());
+        if let Some(Scenario::Outage(outage)) = scenario {
+            outage.on_success(client);
+        }
     }
 
     pub(super) fn continue_scenario(&mut self, heal: &mut Heal) -> Verdict {

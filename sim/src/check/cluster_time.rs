@@ -1,0 +1,175 @@
+//! T9: cluster time stops during an outage. T8: responses report only times that it has reached.
+//!
+//! Every remaining TTL and expiration date that a client sees is the distance from the time in the
+//! response's header to a deadline, so checking the header covers them all.
+
+use std::time::Duration;
+
+use quorate_core::store::Header;
+use quorate_core::{ClusterTime, Config, Index, LogId, Replica, RequestId, Term};
+
+use super::ledger::Committed;
+use super::rule::{Commit, Rules, Step};
+use super::{Checks, Verdict, ensure};
+use crate::env::clock::Time;
+
+pub(super) const RULES: Rules = Rules {
+    step: &[record_progress],
+    commit: &[time_stops_without_commits],
+    ..Rules::NONE
+};
+
+/// The longest interval between two entries of a healthy cluster that has TTLs.
+pub(crate) fn tick(config: &Config) -> Duration {
+    let sealing = config.seal_after.saturating_mul(4);
+    config.election_timeout.max(sealing)
+}
+
+/// How long after the last committed entry cluster time stops.
+pub(super) fn stops_after(config: &Config) -> Duration {
+    tick(config).saturating_add(tick(config) / 2)
+}
+
+/// For each committed entry after which a TTL exists: the entry since which one always has.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TtlPeriods(Vec<Option<Index>>);
+
+impl TtlPeriods {
+    pub(super) fn since(&self, at: Index) -> Option<Index> {
+        *self.0.get(usize::try_from(at.0.checked_sub(1)?).ok()?)?
+    }
+
+    /// Whether some TTL existed after each entry from `first` through `last`.
+    pub(super) fn cover(&self, first: Index, last: Index) -> bool {
+        self.since(last).is_some_and(|since| since <= first)
+    }
+}
+
+/// What these checkers keep about one process.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Member {
+    /// Its last entry and its applied index, and when either last changed.
+    position: (LogId, Index),
+    progressed: Time,
+    /// Its latest request, and when that arrived.
+    pub(super) request: Option<(RequestId, Time)>,
+    /// The header of its latest response.
+    reported: Option<Header>,
+}
+
+impl Checks {
+    /// The error of a span that several clocks have measured in turn, one for each term.
+    pub(super) fn clock_error(&self, span: Duration, first: Term, last: Term) -> Duration {
+        let clocks = u32::try_from(last.0.saturating_sub(first.0) + 2).unwrap_or(u32::MAX);
+        self.grain.saturating_mul(clocks) + span / 400
+    }
+
+    /// T8: no TTL is shown longer than it was at the last applied entry, or shortened by more than
+    /// the true time since then.
+    pub(super) fn check_header(&self, now: Time, node_index: usize, header: Header) -> Verdict {
+        let applied = self.ledger.get(header.index());
+        let Some(applied) = applied.filter(|it| self.ttl_periods.since(it.id.index).is_some())
+        else {
+            return Ok(());
+        };
+        let error = self.clock_error(stops_after(&self.config), applied.id.term, header.term);
+        let latest = applied.stamp + now.since(applied.stamped) + self.time_lost(applied) + error;
+        let is_true = applied.stamp <= header.now && (header.now <= latest || self.drifts);
+        ensure(is_true, "T8", &[node_index], || {
+            format!(
+                "n{node_index} computes TTLs from cluster time {}, but {} was stamped {} only {:?} \
+                 ago",
+                header.now,
+                applied.id,
+                applied.stamp,
+                now.since(applied.stamped)
+            )
+        })
+    }
+
+    /// T8: while the leader stays the same, remaining TTLs do not rise. They count down between
+    /// entries, and stand still during an outage.
+    pub(super) fn check_countdown(
+        &mut self,
+        node_index: usize,
+        request: RequestId,
+        header: Header,
+        replica: &Replica,
+    ) -> Verdict {
+        let member = &mut self.records[node_index].time;
+        let before = member.reported.replace(header).filter(|before| {
+            before.applied.term == header.term
+                && self.ttl_periods.cover(before.index(), header.index())
+        });
+        let earlier = before.map_or(ClusterTime::ZERO, |before| before.now);
+        ensure(earlier <= header.now, "T8", &[node_index], || {
+            format!("the TTLs at n{node_index} rise: {header:?} follows cluster time {earlier}")
+        })?;
+
+        let (position, progressed) = (member.position, member.progressed);
+        let arrived = member.request.filter(|it| it.0 == request);
+        let has_ttls = self.ttl_periods.since(header.index()).is_some();
+        if !has_ttls || position != (header.applied, header.index()) {
+            return Ok(());
+        }
+        let stamp = replica.store().clock();
+        let stop = stamp + stops_after(&self.config);
+        ensure(header.now <= stop, "T8", &[node_index], || {
+            format!("the TTLs at n{node_index} run on in an outage: {header:?} is past {stop}")
+        })?;
+        let idle = arrived.map_or(Duration::ZERO, |(_, at)| at.since(progressed));
+        let earliest = stop.min(stamp + idle) - self.clock_error(idle, header.term, header.term);
+        let is_unsure = self.drifts || self.suspended > progressed;
+        ensure(
+            earliest <= header.now || is_unsure,
+            "T8",
+            &[node_index],
+            || format!("the TTLs at n{node_index} stand still: {header:?} is before {earliest}"),
+        )
+    }
+
+    /// The time that the clock of the leader lost shortly before `entry`, as when it was suspended.
+    /// A follower's estimate may have run on meanwhile.
+    fn time_lost(&self, entry: &Committed) -> Duration {
+        let (entries, stop) = (self.ledger.entries(), stops_after(&self.config));
+        let is_old = |it: &Committed| it.id.term < entry.id.term || it.stamp + stop < entry.stamp;
+        let first = &entries[entries.partition_point(is_old)];
+        let passed = entry.stamped.since(first.stamped);
+        let lost = passed.saturating_sub(entry.stamp.since(first.stamp));
+        lost.min(stop)
+    }
+}
+
+fn record_progress(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let member = &mut checks.records[step.node_index].time;
+    let replica = step.replica;
+    let position = (replica.raft().last(), replica.store().applied().index);
+    if checks.counts && position != member.position {
+        (member.position, member.progressed) = (position, step.now);
+    }
+    Ok(())
+}
+
+/// T9: while a TTL exists, no entry is stamped long after the last one that was committed by then.
+fn time_stops_without_commits(checks: &mut Checks, commit: &Commit) -> Verdict {
+    if !checks.counts {
+        return Ok(());
+    }
+    let since = checks.ttl_periods.0.last().copied().flatten();
+    let has_ttls = checks.model.timers().next().is_some();
+    let period = has_ttls.then(|| since.unwrap_or(commit.index));
+    checks.ttl_periods.0.push(period);
+    let (entry, entries) = (commit.entry(&checks.ledger), checks.ledger.entries());
+    let Some(before) = commit.before(&checks.ledger).filter(|_| since.is_some()) else {
+        return Ok(());
+    };
+    let known = entries.partition_point(|it| it.committed <= entry.stamped && it.id < entry.id);
+    let last = entries[..known].last().map(|it| it.stamp);
+    let stop = last.unwrap_or_default() + stops_after(&checks.config);
+    ensure(entry.stamp <= stop.max(before.stamp), "T9", &[], || {
+        format!(
+            "an outage counts against TTLs: {} is stamped {}, but time had to stop at {stop}",
+            entry.id, entry.stamp
+        )
+    })
+}

@@ -1,0 +1,257 @@
+//! R20: a quorum of voters confirms the leader after a linearizable read arrives, and before it is
+//! served.
+//!
+//! The evidence is the messages, numbered in the order of the simulation. A reply counts from the
+//! moment at which the leader first sent the round that it echoes, because the leader cannot know
+//! more about its age. A follower's request for a read index confirms the leader too.
+
+use std::collections::BTreeMap;
+
+use quorate_core::raft::{Configuration, Message, MessageBody};
+use quorate_core::store::Header;
+use quorate_core::{Index, NodeId, Replica, RequestId, Term};
+
+use super::membership::is_quorum;
+use super::rule::{Rules, Sent, Step};
+use super::{Checks, Verdict, ensure};
+use crate::marks::CoverageMark;
+
+pub(super) const RULES: Rules = Rules {
+    step: &[count_confirmations],
+    send: &[check_message],
+    ..Rules::NONE
+};
+
+/// A position in the order of all events.
+type Moment = u64;
+
+/// When a read or a request for a read index began, and the last entry committed by then.
+#[derive(Clone, Copy, Debug)]
+struct Start {
+    moment: Moment,
+    committed: Index,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct State {
+    moment: Moment,
+    /// Requests for a read index, by sender and nonce. A reused nonce keeps its first start.
+    requests: BTreeMap<(NodeId, u64), Start>,
+}
+
+impl State {
+    const fn next_moment(&mut self) -> Moment {
+        self.moment += 1;
+        self.moment
+    }
+}
+
+/// What this checker keeps about one process.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Member {
+    reads: BTreeMap<RequestId, Start>,
+    /// The arrival of its latest read, or of a peer's request.
+    latest: Moment,
+    /// Whatever arrived before this moment has been confirmed.
+    confirmed: Moment,
+    terms: BTreeMap<Term, Rounds>,
+}
+
+/// The read rounds of one term, as one process knows them.
+#[derive(Clone, Debug, Default)]
+struct Rounds {
+    /// As a follower: the highest one that it has received.
+    received: u64,
+    /// As the leader: when it first sent each one.
+    sent: BTreeMap<u64, Moment>,
+    /// When the latest round that each peer has echoed was sent.
+    echoes: BTreeMap<NodeId, Moment>,
+    /// The first arrival of each peer's request, or zero if that peer completed a quorum.
+    requests: BTreeMap<(NodeId, u64), Moment>,
+}
+
+impl Rounds {
+    /// The latest moment, up to `now`, since which a quorum is known to have followed `leader`.
+    fn confirmed(&self, configuration: &Configuration, leader: NodeId, now: Moment) -> Moment {
+        let has_quorum = |since: &Moment| {
+            is_quorum(configuration, |id| {
+                id == leader || self.echoes.get(&id) >= Some(since)
+            })
+        };
+        let moments = self.echoes.values().copied().chain([now]);
+        moments.filter(has_quorum).max().unwrap_or(0)
+    }
+}
+
+impl Checks {
+    pub(super) fn read_arrives(&mut self, node_index: usize, request: RequestId) {
+        let (moment, committed) = (self.read_quorum.next_moment(), self.ledger.last());
+        let member = &mut self.records[node_index].read_quorum;
+        member.reads.insert(request, Start { moment, committed });
+        member.latest = moment;
+    }
+
+    /// Checks the reply to any request. A refusal has no `header`.
+    pub(super) fn check_read(
+        &mut self,
+        node_index: usize,
+        request: RequestId,
+        header: Option<Header>,
+    ) -> Verdict {
+        let member = &mut self.records[node_index].read_quorum;
+        let (Some(start), Some(header)) = (member.reads.remove(&request), header) else {
+            return Ok(());
+        };
+        ensure(
+            start.moment < member.confirmed,
+            "R20",
+            &[node_index],
+            || {
+                format!(
+                    "n{node_index} serves {request}, but no quorum has confirmed a leader since \
+                     that read arrived at moment {}; the echoes are {:?}",
+                    start.moment,
+                    member.terms.get(&header.term).map(|it| &it.echoes)
+                )
+            },
+        )?;
+        is_recent(node_index, header.index(), start)
+    }
+
+    /// Records a message before the replica handles it.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the rest confirm nothing")]
+    pub(super) fn note_confirmation(
+        &mut self,
+        node_index: usize,
+        from: NodeId,
+        message: &Message,
+        replica: &Replica,
+    ) {
+        let (member, raft) = (&mut self.records[node_index].read_quorum, replica.raft());
+        let rounds = member.terms.entry(message.term).or_default();
+        match message.body {
+            MessageBody::Append { round, .. } | MessageBody::Heartbeat { round, .. } => {
+                rounds.received = rounds.received.max(round);
+            }
+            MessageBody::AppendReply { round, .. } | MessageBody::HeartbeatReply { round, .. } => {
+                if let Some(&sent) = rounds.sent.get(&round) {
+                    let echo = rounds.echoes.entry(from).or_default();
+                    *echo = sent.max(*echo);
+                }
+            }
+            MessageBody::ReadIndex { nonce, counts } if raft.hard_state().term == message.term => {
+                member.latest = self.read_quorum.next_moment();
+                let arrival = rounds.requests.entry((from, nonce));
+                let arrival = arrival.or_insert(member.latest);
+                if counts && is_quorum(raft.configuration(), |id| id == from || id == raft.id()) {
+                    *arrival = 0;
+                }
+            }
+            MessageBody::ReadIndexReply { nonce, .. } => {
+                if let Some(start) = self.read_quorum.requests.get(&(raft.id(), nonce)) {
+                    member.confirmed = member.confirmed.max(start.moment);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// R17: a read index includes everything that was committed when the read began.
+fn is_recent(node_index: usize, index: Index, start: Start) -> Verdict {
+    ensure(index >= start.committed, "R17", &[node_index], || {
+        format!("n{node_index} uses index {index} for a read that began with {start:?}")
+    })
+}
+
+fn count_confirmations(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let member = &mut checks.records[step.node_index].read_quorum;
+    if let Some(term) = step.leads.filter(|_| member.latest > member.confirmed) {
+        let (raft, now) = (step.replica.raft(), checks.read_quorum.next_moment());
+        let rounds = member.terms.entry(term).or_default();
+        let confirmed = rounds.confirmed(raft.configuration(), raft.id(), now);
+        let is_joint = confirmed > member.confirmed && raft.configuration().is_joint();
+        (checks.model.marks).add_if(is_joint, CoverageMark::JointRead);
+        member.confirmed = member.confirmed.max(confirmed);
+    }
+    Ok(())
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "the rest confirm nothing")]
+fn check_message(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+    if !checks.counts {
+        return Ok(());
+    }
+    let (node_index, raft, body) = (sent.node_index, sent.replica.raft(), &sent.message.body);
+    let (state, member) = (
+        &mut checks.read_quorum,
+        &mut checks.records[node_index].read_quorum,
+    );
+    let rounds = member.terms.entry(sent.message.term).or_default();
+    // A member under repair may have forgotten a vote for a later leader.
+    let may_confirm = raft.repairing().is_none();
+    let is_justified = match *body {
+        MessageBody::Append { round, .. } | MessageBody::Heartbeat { round, .. } => {
+            if round > 0 {
+                rounds.sent.entry(round).or_insert(state.next_moment());
+            }
+            true
+        }
+        MessageBody::AppendReply { round, .. } | MessageBody::HeartbeatReply { round, .. } => {
+            round == 0 || may_confirm && round <= rounds.received
+        }
+        MessageBody::ReadIndex { nonce, counts } => {
+            let (moment, committed) = (state.next_moment(), checks.ledger.last());
+            let start = state.requests.entry((raft.id(), nonce));
+            start.or_insert(Start { moment, committed });
+            may_confirm || !counts
+        }
+        MessageBody::ReadIndexReply { nonce, index } => {
+            if let Some(&start) = state.requests.get(&(sent.to, nonce)) {
+                is_recent(node_index, index, start)?;
+            }
+            let arrival = rounds.requests.get(&(sent.to, nonce));
+            arrival.is_some_and(|&arrival| arrival == 0 || arrival < member.confirmed)
+        }
+        _ => true,
+    };
+    ensure(is_justified, "R20", &[node_index], || {
+        format!(
+            "n{node_index} confirms a read to {} without grounds: {body:?} in {:?}, with the \
+             echoes {:?}",
+            sent.to,
+            raft.configuration(),
+            rounds.echoes
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn r20_both_halves_of_a_joint_configuration_confirm_and_learners_do_not() {
+        let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+        let rounds = Rounds {
+            echoes: [(2, 20), (3, 10), (5, 50)]
+                .map(|it| (NodeId(it.0), it.1))
+                .into(),
+            ..Rounds::default()
+        };
+        for (voters, outgoing, expected) in [
+            (&[1][..], &[][..], 99),
+            (&[1, 2, 3], &[], 20),
+            (&[1, 2, 3], &[1, 2, 3, 4], 10),
+            (&[2, 3], &[1, 2, 3], 10),
+            (&[1, 4], &[1], 0),
+        ] {
+            let configuration = Configuration {
+                voters: ids(voters),
+                outgoing: ids(outgoing),
+                learners: ids(&[5]),
+            };
+            assert_eq!(rounds.confirmed(&configuration, NodeId(1), 99), expected);
+        }
+    }
+}

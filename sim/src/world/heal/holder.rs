@@ -1,0 +1,172 @@
+//! Clients that hold a v2 TTL or a lease, and renew it as real ones do.
+
+use std::time::Duration;
+
+use quorate_core::membership::ClusterFormat;
+use quorate_core::store::v3::{Call, Reply, Request};
+use quorate_core::store::{
+    Command, Consistency, Content, Operation, Path, Put, Query, Store, When,
+};
+
+use crate::check::Verdict;
+use crate::check::linearizability::Invocation;
+use crate::check::model::Lease;
+use crate::env::clock::Time;
+use crate::world::World;
+
+/// A v2 key with a TTL, or a lease.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timer {
+    id: i64,
+    is_lease: bool,
+    pub(super) ttl: Duration,
+}
+
+impl Timer {
+    pub(super) fn path(self) -> Path {
+        match self.is_lease {
+            true => Lease::label(self.id),
+            false => Path::root().child(format!("_held{:x}", self.id).as_bytes()),
+        }
+    }
+
+    /// The request that creates it, or renews it if it still exists. `serial` makes that unique.
+    pub(super) fn write(self, is_grant: bool, serial: u64) -> Invocation {
+        let (id, ttl) = (self.id, self.ttl.as_secs().cast_signed());
+        match (self.is_lease, is_grant) {
+            (true, true) => call(Some(serial), Request::Grant { id, ttl }),
+            (true, false) => call(None, Request::KeepAlive(id)),
+            (false, _) => write(Operation::Put(Put {
+                path: self.path(),
+                content: Content::Value(format!("held {serial}").as_str().into()),
+                when: if is_grant { When::Always } else { When::Exists },
+                ttl: Some(self.ttl),
+            })),
+        }
+    }
+
+    /// A request for its remaining time. For a lease, that is always linearizable.
+    pub(super) fn read(self, consistency: Consistency) -> Invocation {
+        match self.is_lease {
+            true => call(None, self.time_to_live()),
+            false => Invocation::Read(Query {
+                path: self.path(),
+                recursive: false,
+                consistency,
+            }),
+        }
+    }
+
+    pub(super) fn exists_in(self, store: &Store) -> bool {
+        if !self.is_lease {
+            return store.get(&self.path(), false).is_ok();
+        }
+        let reply = read_now(store, self.time_to_live());
+        !matches!(reply, Some(Reply::TimeToLive { ttl: -1, .. }))
+    }
+
+    const fn time_to_live(self) -> Request {
+        Request::TimeToLive {
+            id: self.id,
+            keys: false,
+        }
+    }
+}
+
+/// A client that renews a timer after a third of its TTL, and retries until that succeeds.
+#[derive(Clone, Debug)]
+pub(super) struct Holder {
+    pub(super) client: usize,
+    pub(super) timer: Timer,
+    /// The longest pause between attempts during an outage.
+    pause_max: Duration,
+    pub(super) is_granted: bool,
+    is_failing: bool,
+    attempts: usize,
+    attempted: Time,
+    next_attempt: Time,
+}
+
+impl Holder {
+    pub(super) const fn new(client: usize, timer: Timer, pause_max: Duration) -> Self {
+        Self {
+            client,
+            timer,
+            pause_max,
+            is_granted: false,
+            is_failing: false,
+            attempts: 0,
+            attempted: Time(0),
+            next_attempt: Time(0),
+        }
+    }
+
+    pub(super) fn on_success(&mut self) {
+        if std::mem::take(&mut self.is_failing) {
+            self.is_granted = true;
+            self.next_attempt = self.attempted + self.timer.ttl / 3;
+        }
+    }
+}
+
+impl World {
+    /// The timer `number`, of at least `ttl`. It is a lease if `prefers_lease` and v3 is in use.
+    pub(super) fn timer(&self, number: u64, prefers_lease: bool, ttl: Duration) -> Timer {
+        let has_v3 =
+            self.options.run.has_v3() && self.roster.committed.format() >= ClusterFormat::V3;
+        let is_lease = prefers_lease && has_v3;
+        Timer {
+            id: 0x401d_0000 + number.cast_signed(),
+            is_lease,
+            ttl: match is_lease {
+                true => Duration::from_secs(ttl.as_secs() + 1),
+                false => ttl,
+            },
+        }
+    }
+
+    /// Ends the holder's last attempt, and sends the next one if it is due. `outage` is how long
+    /// the cluster has been unavailable.
+    pub(super) fn renew(&mut self, holder: &mut Holder, outage: Duration) -> Verdict {
+        self.abandon(holder.client)?;
+        if self.now < holder.next_attempt {
+            return Ok(());
+        }
+        let voters = self.voters();
+        holder.attempts += 1;
+        let next = voters[(holder.client + holder.attempts) % voters.len()];
+        // The guarantee assumes that a client finds a working member in its time to reconnect.
+        let leader = self.leader().filter(|_| holder.is_failing);
+        let serial = ((holder.attempts << 8) + holder.client) as u64;
+        let request = holder.timer.write(!holder.is_granted, serial);
+        self.ask_as(holder.client, request, leader.unwrap_or(next));
+        (holder.is_failing, holder.attempted) = (true, self.now);
+        // gRPC multiplies its delay by 1.6, so it waits 0.6 times as long as it has so far.
+        holder.next_attempt = self.now + (outage * 3 / 5).min(holder.pause_max);
+        Ok(())
+    }
+}
+
+pub(super) fn write(operation: Operation) -> Invocation {
+    let command = Command {
+        client: None,
+        admitted: None,
+        operation,
+    };
+    Invocation::Write(command.into())
+}
+
+/// A v3 request. The checkers identify a write in the log by its user, so that needs a `serial`.
+pub(super) fn call(serial: Option<u64>, request: Request) -> Invocation {
+    let user = serial.map(|serial| format!("holder.{serial}"));
+    write(Operation::V3(Box::new(Call { user, request })))
+}
+
+/// Reads leases directly from a member's store, as the run must not depend on the checkers' model.
+pub(super) fn read_now(store: &Store, request: Request) -> Option<Reply> {
+    let outcome = store.read_v3(&request.into());
+    outcome
+        .evaluate(|_| unreachable!("leases need no history"))
+        .0
+        .ok()
+}
