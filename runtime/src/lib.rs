@@ -82,9 +82,12 @@ pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
 pub use storage::backup_ages::BackupKind;
+pub use storage::directory::disk_id;
 pub use storage::directory::offline::read_stopped;
 pub use storage::directory::restore::{RestoreOptions, is_restored, restore, restore_with};
-pub use storage::directory::{bootstrap_token, disk_id, is_formatted, is_initialized};
+pub use storage::directory::state::{
+    DirectoryState, bootstrap_token, is_formatted, is_initialized,
+};
 pub use storage::local_state::LocalState;
 pub use storage::log_batch::{LogBatch, LogPosition};
 pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};

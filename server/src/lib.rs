@@ -45,6 +45,7 @@ mod compat;
 pub mod config;
 mod console;
 mod etcd_swap;
+mod files;
 pub mod gateway;
 pub mod http;
 #[doc(hidden)]

@@ -11,7 +11,7 @@ use quorate_core::Config;
 use quorate_core::RequestError;
 use quorate_core::store::{Command, Operation, Publish};
 use quorate_core::wal::WalLimits;
-use quorate_runtime::{Fatal, Node, PeerTls, Running, StartError, View};
+use quorate_runtime::{DirectoryState, Fatal, Node, PeerTls, Running, StartError, View};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tracing::{debug, info, warn};
@@ -133,18 +133,19 @@ impl Server {
     /// See [`ServeError`]. Nothing has changed then, except that bootstrap may have begun, or even
     /// finished if only generating a certificate failed.
     pub async fn start(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
-        let (swap, receipt) = etcd_swap::inspect(options)?;
+        let is_proxy = options.proxy.is_wanted;
+        let state = (!is_proxy).then(|| DirectoryState::read(&options.data_dir));
+        let mut state = state.transpose()?.unwrap_or_default();
+        let (swap, receipt) = etcd_swap::inspect(options, &state)?;
         let mut options = options.clone();
         if let Some(swap) = &swap {
             options.data_dir = swap.data_dir();
+            state = DirectoryState::read(&options.data_dir)?;
         }
         let options = &options;
-        let is_proxy = options.proxy.is_wanted;
-        let is_initialized = !is_proxy && quorate_runtime::is_initialized(&options.data_dir);
+        let is_initialized = state.is_initialized;
         // A forced restore needs no other member, so it skips discovery too.
-        let is_forced_restore = !is_proxy
-            && options.extended().force_new_cluster
-            && quorate_runtime::is_restored(&options.data_dir);
+        let is_forced_restore = options.extended().force_new_cluster && state.is_restored;
         if is_initialized {
             info!(
                 "data directory already initialized; ignoring --initial-* and --discovery* flags"

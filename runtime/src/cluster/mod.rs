@@ -44,11 +44,11 @@ pub(crate) fn enter(
 ) -> Result<Option<(RecoveredState, Peers)>, StartError> {
     let (data_dir, options, extended) = (context.data_dir, context.options, context.extended);
     let mut peers = None;
-    if !state.born && extended.force_new_cluster && data_dir.is_restored() {
+    if !state.born && extended.force_new_cluster && data_dir.is_restored()? {
         force_new::force_restored(data_dir, context.configured_self()?)?;
     } else if !state.born {
         // Other members may rely on a stored record, so a bootstrap that got this far continues.
-        let is_new = state.record.is_none() && !data_dir.is_restored();
+        let is_new = state.record.is_none() && !data_dir.is_restored()?;
         peers = if is_new && extended.join && can_join(options) {
             join::join(context)?
         } else {
@@ -57,7 +57,7 @@ pub(crate) fn enter(
         if peers.is_none() {
             return Ok(None);
         }
-    } else if extended.force_new_cluster || force_new::is_pending(data_dir) {
+    } else if extended.force_new_cluster || force_new::is_pending(data_dir)? {
         let enrollment = data_dir.enrollment(&context.identity)?;
         let me = context
             .configured_self()

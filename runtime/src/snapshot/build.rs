@@ -146,7 +146,7 @@ impl BuildPaths {
             if file.bytes.is_none() {
                 history::evict(&self.incoming, file.id).map_err(disk)?;
                 slices.push(history::lost(&name));
-            } else if self.incoming.join(&name).exists() {
+            } else if fs::exists(self.incoming.join(&name)).map_err(disk)? {
                 slices.push(name);
             }
         }
@@ -160,7 +160,7 @@ impl BuildPaths {
 
     /// Reads a slice. One that was received takes the place of this member's own.
     fn sum_of(&self, id: SliceId) -> Option<SliceSum> {
-        let is_new = self.incoming.join(slice::file_name(id)).exists();
+        let is_new = fs::exists(self.incoming.join(slice::file_name(id))).ok()?;
         let directory = if is_new {
             &self.incoming
         } else {

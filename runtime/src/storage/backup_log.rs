@@ -8,7 +8,7 @@
 //! The files hold one contiguous run of entries. After an error or a skipped entry they are
 //! deleted, which never affects the member: the backup uses another one, or takes a full backup.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::mem;
@@ -174,14 +174,15 @@ impl BackupLog {
         let mut files = lock(&self.files);
         self.write(&mut files, false, false);
         if files.list.front().is_none_or(|first| first.after >= index) {
-            return Ok(true);
+            return files.erase_unlisted().map(|()| true);
         }
         files.purge.take_if(|(earlier, _)| *earlier != index);
         let (_, began) = *files.purge.get_or_insert((index, Instant::now()));
         if began.elapsed() < PURGE_GRACE {
             return Ok(false);
         }
-        files.delete_through(index).map(|()| true)
+        files.delete_through(index)?;
+        files.erase_unlisted().map(|()| true)
     }
 
     /// Frames from the one that holds the entry after `index`; `None` if it is not retained.
@@ -374,6 +375,22 @@ impl Segments {
             self.end = self.end.or(last);
             file.write_all(&kept)?;
             file.sync_data()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the segments that [`clear`](Self::clear) failed to, and syncs all earlier deletions.
+    fn erase_unlisted(&self) -> io::Result<()> {
+        let entries = match fs::read_dir(&self.directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            entries => entries?,
+        };
+        let listed = BTreeSet::from_iter(self.list.iter().map(|it| self.path(it.after)));
+        for entry in entries {
+            let path = entry?.path();
+            if !path.ends_with(REQUESTED) && !listed.contains(&path) {
+                fs::remove_file(path)?;
+            }
         }
         sync_directory(&self.directory)
     }

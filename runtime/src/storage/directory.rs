@@ -22,6 +22,7 @@
 
 pub(crate) mod offline;
 pub(crate) mod restore;
+pub(crate) mod state;
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -37,7 +38,7 @@ use tracing::{info, warn};
 use crate::config::Options;
 use crate::error::{Damage, StartError};
 use crate::identity::{Identity, seed};
-use crate::storage::files::{Directory, DiskSpace, make_directory, sync_directory};
+use crate::storage::files::{Directory, DiskSpace, make_directory, sync_ancestors, sync_directory};
 use crate::storage::tables::Tables;
 
 /// The format of a new directory, kept as long as it holds only data of cluster format 1.
@@ -159,6 +160,24 @@ impl Layout {
         self.store(VERSION, &directory_format(format))
     }
 
+    /// Whether the file `name` exists. Unlike `Path::exists`, this does not take an error for a no.
+    pub(super) fn has(&self, name: &str) -> Result<bool, StartError> {
+        let path = self.path.join(name);
+        fs::exists(&path).map_err(|e| StartError::io("stat", &path, e))
+    }
+
+    fn check_version(&self) -> Result<(), StartError> {
+        let found: u32 = self.load(VERSION)?;
+        if !(FORMAT..=FORMAT_LATEST).contains(&found) {
+            return Err(StartError::OtherVersion {
+                path: self.path.join(VERSION),
+                found: found.to_string(),
+                known: FORMAT_LATEST,
+            });
+        }
+        Ok(())
+    }
+
     pub(super) fn load<T: for<'a> Deserialize<'a>>(&self, name: &str) -> Result<T, StartError> {
         let body = metadata_file::load(&self.root(), name).map_err(|e| wal_error(&self.path, e))?;
         let malformed = || Damage::new(&self.path.join(name), None, "cannot be decoded");
@@ -223,7 +242,7 @@ impl DataDir {
         };
         // Check again under the lock: another process may have formatted it in between.
         match look(path)? {
-            Contents::Ours if data_dir.is_restored() => {}
+            Contents::Ours if data_dir.is_restored()? => {}
             Contents::Ours => data_dir.check_version()?,
             Contents::Nothing => data_dir.format(options)?,
             Contents::HalfMade => {
@@ -235,6 +254,7 @@ impl DataDir {
         // The previous process may have been killed between a rename and its directory sync.
         // Recovery relies on the names that it sees being durable.
         data_dir.sync()?;
+        data_dir.sync_ancestors()?;
         Ok(data_dir)
     }
 
@@ -351,18 +371,6 @@ impl DataDir {
         Ok(())
     }
 
-    fn check_version(&self) -> Result<(), StartError> {
-        let found: u32 = self.load(VERSION)?;
-        if !(FORMAT..=FORMAT_LATEST).contains(&found) {
-            return Err(StartError::OtherVersion {
-                path: self.path.join(VERSION),
-                found: found.to_string(),
-                known: FORMAT_LATEST,
-            });
-        }
-        Ok(())
-    }
-
     pub(super) fn remove_file(&self, name: &str) -> Result<(), StartError> {
         let path = self.path.join(name);
         match fs::remove_file(&path) {
@@ -374,6 +382,10 @@ impl DataDir {
 
     fn sync(&self) -> Result<(), StartError> {
         sync_directory(&self.path).map_err(|e| StartError::io("sync", &self.path, e))
+    }
+
+    fn sync_ancestors(&self) -> Result<(), StartError> {
+        sync_ancestors(&self.path).map_err(|e| StartError::io("sync the parents of", &self.path, e))
     }
 }
 
@@ -418,12 +430,6 @@ pub(crate) fn wal_error(directory: &Path, error: WalError) -> StartError {
     }
 }
 
-/// Whether `path` is a member's data directory, whether or not bootstrap has finished.
-#[must_use]
-pub fn is_formatted(path: &Path) -> bool {
-    path.join(VERSION).exists() || path.join(RESTORED).exists()
-}
-
 /// Returns the data directory's unique disk ID. An empty directory is formatted first, if `options`
 /// allow that.
 ///
@@ -434,25 +440,6 @@ pub fn disk_id(options: &Options) -> Result<DiskId, StartError> {
     let data_dir = DataDir::open(options, DiskSpace::default())?;
     let (identity, _) = data_dir.identity()?;
     Ok(identity.disk)
-}
-
-/// Whether the member at `path` is initialized, so that the `--initial-*` flags are ignored.
-/// Returns `false` for an unreadable directory, whose error is reported when it is opened.
-#[must_use]
-pub fn is_initialized(path: &Path) -> bool {
-    bootstrap_state(path).is_some_and(|state| state.born)
-}
-
-/// The token in the bootstrap record at `path`. Once there is one, the other initial members may
-/// have formed the cluster with this directory, even if it is not initialized itself.
-#[must_use]
-pub fn bootstrap_token(path: &Path) -> Option<String> {
-    Some(bootstrap_state(path)?.record?.token)
-}
-
-fn bootstrap_state(path: &Path) -> Option<BootstrapState> {
-    let root = Directory::new(path.to_owned(), DiskSpace::default());
-    postcard::from_bytes(&metadata_file::load(&root, BOOTSTRAP).ok()?).ok()
 }
 
 fn look(path: &Path) -> Result<Contents, StartError> {
@@ -528,28 +515,8 @@ fn names(path: &Path) -> Result<Vec<String>, StartError> {
     Ok(names)
 }
 
-/// Durably creates the directory and any missing parents.
 fn create_directory(path: &Path) -> Result<(), StartError> {
-    // Must run first, while the missing directories can still be identified.
-    let changed = parents_of_missing(path);
-    make_directory(path).map_err(|e| StartError::io("create", path, e))?;
-    for parent in changed {
-        sync_directory(parent).map_err(|e| StartError::io("sync", parent, e))?;
-    }
-    Ok(())
-}
-
-/// The directories that gain an entry when `path` and its missing ancestors are created.
-fn parents_of_missing(path: &Path) -> Vec<&Path> {
-    let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
-    let missing = path.ancestors().take_while(is_missing);
-    missing
-        .filter_map(Path::parent)
-        .map(|parent| match parent.as_os_str().is_empty() {
-            true => Path::new("."),
-            false => parent,
-        })
-        .collect()
+    make_directory(path).map_err(|e| StartError::io("create", path, e))
 }
 
 fn lock(path: &Path) -> Result<File, StartError> {
@@ -567,26 +534,5 @@ fn lock(path: &Path) -> Result<File, StartError> {
             path: path.to_owned(),
         }),
         Err(TryLockError::Error(error)) => Err(StartError::io("lock", &name, error)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::Scratch;
-
-    #[test]
-    fn every_directory_that_gets_a_new_entry_is_synced() {
-        let scratch = Scratch::new();
-        let top = scratch.path();
-        let path = top.join("a/b/c");
-        assert_eq!(
-            parents_of_missing(&path),
-            [&top.join("a/b"), &top.join("a"), top]
-        );
-        assert_eq!(parents_of_missing(top), Vec::<&Path>::new());
-        let relative = Path::new("quorate-is-not-here/data");
-        let changed = [Path::new("quorate-is-not-here"), Path::new(".")];
-        assert_eq!(parents_of_missing(relative), changed);
     }
 }

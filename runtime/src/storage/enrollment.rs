@@ -56,7 +56,7 @@ impl DataDir {
             Some(bootstrap) if bootstrap.names(identity.disk) => {
                 Enrollment::of_initial_member(bootstrap, identity)
             }
-            Some(bootstrap) if self.path().join(TICKET).exists() => {
+            Some(bootstrap) if self.has(TICKET)? => {
                 Enrollment::of_ticket(&self.load(TICKET)?, identity)
                     .filter(|it| it.bootstrap == bootstrap)
             }

@@ -291,6 +291,25 @@ pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Makes the name of the directory `path` durable, and those of its ancestors on the same file
+/// system. A process may have created or renamed any of them, and been killed before its sync.
+pub(crate) fn sync_ancestors(path: &Path) -> io::Result<()> {
+    use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+
+    let device = fs::metadata(path)?.dev();
+    for ancestor in path.canonicalize()?.ancestors().skip(1) {
+        if fs::metadata(ancestor)?.dev() != device {
+            break;
+        }
+        match sync_directory(ancestor) {
+            // This user has not created anything there.
+            Err(error) if [PermissionDenied, ReadOnlyFilesystem].contains(&error.kind()) => break,
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
 /// The disk space used by the files below `directory`. Unreadable ones count as empty.
 pub(crate) fn disk_usage(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();

@@ -28,13 +28,13 @@ use crate::error::StartError;
 use crate::identity::seed;
 
 /// Whether a change was begun and not finished.
-pub(crate) fn is_pending(data_dir: &DataDir) -> bool {
-    data_dir.path().join(FORCE_NEW).exists()
+pub(crate) fn is_pending(data_dir: &DataDir) -> Result<bool, StartError> {
+    data_dir.has(FORCE_NEW)
 }
 
 /// Records for the next start whether this one had the flag.
 pub(crate) fn record_flag(data_dir: &DataDir, is_set: bool) -> Result<(), StartError> {
-    match (is_set, data_dir.path().join(FORCED).exists()) {
+    match (is_set, data_dir.has(FORCED)?) {
         (true, false) => data_dir.store(FORCED, &true),
         (false, true) => data_dir.remove_file(FORCED),
         (true, true) | (false, false) => Ok(()),
@@ -69,19 +69,19 @@ pub(crate) fn force_new_cluster(
     options: &Options,
     bump: Option<u64>,
 ) -> Result<(), StartError> {
-    let forced = data_dir.path().join(FORCED);
-    if forced.exists() && !is_pending(data_dir) {
+    let is_pending = is_pending(data_dir)?;
+    if !is_pending && data_dir.has(FORCED)? {
         warn!(
             "ignoring --force-new-cluster: the previous start had it too; remove the flag, or \
              delete {} and restart to force another new cluster",
-            forced.display()
+            data_dir.path().join(FORCED).display()
         );
         return Ok(());
     }
     let last_write = last_write(data_dir.path());
     let mut state = recover(data_dir, enrollment, options)?;
     let opening = &state.opening;
-    if !is_pending(data_dir) {
+    if !is_pending {
         let is_empty = opening.store.applied() == LogId::ZERO && opening.entries.is_empty();
         if state.membership.members().keys().eq([&opening.node]) {
             info!("--force-new-cluster: this is already the only member, so it keeps its IDs");

@@ -45,8 +45,18 @@ pub(crate) fn remove_others<'a>(
     }
 }
 
+/// Like [`remove_others`], but fails unless those slices are durably gone. That includes the ones
+/// whose removal an earlier call could not sync.
+pub(crate) fn erase_others<'a>(
+    files: &mut Directory,
+    kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
+) -> Result<(), WalError> {
+    try_remove_others(files, kept)?;
+    files.sync_dir().map_err(|e| failed("", e))
+}
+
 /// Continues past a failed removal, and returns the first error.
-pub(crate) fn try_remove_others<'a>(
+fn try_remove_others<'a>(
     files: &mut Directory,
     kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
 ) -> Result<(), WalError> {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_core::store::backup::Record;
-use quorate_runtime::{RestoreOptions, is_formatted, is_initialized};
+use quorate_runtime::{DirectoryState, RestoreOptions};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
@@ -261,7 +261,7 @@ impl Directory {
     /// Makes the staging directory the converted one.
     fn install(&self, converted: &Converted) -> Result<(), Box<dyn Error>> {
         let (staging, target) = (self.path.join(STAGING), self.path.join(CONVERTED));
-        let transaction = etcd::last_transaction(&self.path).unwrap_or(0);
+        let transaction = etcd::last_transaction(&self.path)?.unwrap_or(0);
         for (name, text) in [
             (TRANSACTION, transaction.to_string()),
             (DESCRIPTION, serde_json::to_string(converted)?),
@@ -283,7 +283,8 @@ impl Directory {
     fn discard(&self) -> io::Result<()> {
         let (converted, discarded) = (self.path.join(CONVERTED), self.path.join(DISCARDED));
         remove(&discarded)?;
-        if is_formatted(&converted) && !is_initialized(&converted) {
+        let state = DirectoryState::read(&converted).map_err(io::Error::other)?;
+        if state.is_formatted && !state.is_initialized {
             fs::rename(&converted, &discarded)?;
             self.locked.sync_all()?;
             remove(&discarded)?;

@@ -19,6 +19,7 @@ mod startup;
 
 use std::path::PathBuf;
 
+use quorate_runtime::DirectoryState;
 use tracing::{info, warn};
 
 use crate::backup::etcd::CONVERTED;
@@ -38,11 +39,15 @@ pub(crate) struct Swap {
 }
 
 /// Finds etcd's directory, if the member runs in its subdirectory. Changes nothing.
+/// `state` is that of `--data-dir`.
 ///
 /// # Errors
 /// Starting would ignore etcd's data, or convert it a second time.
-pub(crate) fn inspect(options: &Options) -> Result<(Option<Swap>, PendingReceipt), UsageError> {
-    let (task, receipt) = startup::inspect(options)?;
+pub(crate) fn inspect(
+    options: &Options,
+    state: &DirectoryState,
+) -> Result<(Option<Swap>, PendingReceipt), UsageError> {
+    let (task, receipt) = startup::inspect(options, state)?;
     let swap = task.map(|(etcd_dir, task)| Swap {
         etcd_dir,
         task,

@@ -17,7 +17,7 @@ pub(super) const UNSHARED: &str = "etcd-passwords";
 pub(crate) async fn share_passwords(node: &Node, data_dir: &Path) -> bool {
     const USERS_PER_ENTRY: usize = 64;
     let marker = data_dir.join(UNSHARED);
-    if !marker.exists() {
+    if matches!(fs::exists(&marker), Ok(false)) {
         return true;
     }
     let names = Vec::from_iter(node.auth().users().keys().cloned());

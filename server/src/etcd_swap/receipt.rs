@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::etcd;
 use crate::backup::format::hex;
+use crate::files;
 
 /// The receipt's name in the directory that holds etcd's `member`, once the cluster has formed.
 pub(super) const RECEIPT: &str = "quorate.etcd-source";
@@ -81,8 +82,7 @@ impl Receipt {
         })?)?;
         file.set_modified(UNIX_EPOCH + written.modified)?;
         file.sync_all()?;
-        fs::rename(&new, directory.join(name))?;
-        File::open(directory)?.sync_all()
+        files::rename(&new, &directory.join(name))
     }
 
     /// Whether `found` is the recorded data, or was copied together with this receipt.
@@ -111,7 +111,7 @@ impl Fingerprint {
                 stamp: Stamp::of(&fs::metadata(member)?)?,
             }));
         }
-        let Some(path) = etcd::main_file(etcd_dir) else {
+        let Some(path) = etcd::main_file(etcd_dir)? else {
             return Ok(None);
         };
         let metadata = fs::metadata(&path)?;

@@ -9,13 +9,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use quorate_runtime::{bootstrap_token, is_formatted, is_initialized, is_restored};
+use quorate_runtime::DirectoryState;
 use tracing::warn;
 
 use super::convert::{self, TRANSACTION};
 use super::receipt::{Fingerprint, PROVISIONAL_RECEIPT, RECEIPT, Receipt};
 use crate::backup::etcd::{self, CONVERTED};
 use crate::config::{Options, UsageError};
+use crate::files;
 
 /// What remains to be done in etcd's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,12 +68,13 @@ pub(crate) struct PendingReceipt {
 /// Returns etcd's directory and the task there, if the member runs in its subdirectory.
 pub(super) fn inspect(
     options: &Options,
+    state: &DirectoryState,
 ) -> Result<(Option<(PathBuf, Task)>, PendingReceipt), UsageError> {
     let settings = &options.extended().etcd_data;
     if options.proxy.is_wanted {
         return Ok((None, PendingReceipt::default()));
     }
-    if is_formatted(&options.data_dir) {
+    if state.is_formatted {
         return Ok((None, inspect_own(options)?));
     }
     for etcd_dir in [&options.data_dir].into_iter().chain(&settings.default_dir) {
@@ -93,8 +95,8 @@ fn inspect_own(options: &Options) -> Result<PendingReceipt, UsageError> {
     // An unrelated etcd may be running in its default directory, so only a restore counts there.
     let mut restored = (settings.default_dir.iter())
         .filter(|it| etcd::is_unused_restore(it, settings.wal_dir.as_deref()));
-    let has_member = |directory: &Path| directory.join("member").exists();
-    let etcd_dir = if has_member(data_dir) {
+    let has_member = |directory: &Path| exists(&directory.join("member"));
+    let etcd_dir = if has_member(data_dir)? {
         data_dir
     } else {
         restored.next().unwrap_or(data_dir)
@@ -103,7 +105,7 @@ fn inspect_own(options: &Options) -> Result<PendingReceipt, UsageError> {
     let receipt = match Receipt::load(&path) {
         Ok(receipt) => receipt,
         // Without etcd's data there is nothing to compare, and the file is written again.
-        Err(_) if !has_member(etcd_dir) => None,
+        Err(_) if !has_member(etcd_dir)? => None,
         Err(error) => return Err(unreadable(&path, error)),
     };
     let found = fingerprint(etcd_dir, receipt.as_ref())?;
@@ -140,9 +142,15 @@ fn inspect_etcd(
 ) -> Result<Option<(Task, PendingReceipt)>, UsageError> {
     let settings = &options.extended().etcd_data;
     let converted = etcd_dir.join(CONVERTED);
-    let subdirectory = Subdirectory::of(&converted);
-    let was_swapped = converted.join(TRANSACTION).exists() || etcd_dir.join(RECEIPT).exists();
-    if !etcd_dir.join("member").is_dir() && (subdirectory == Subdirectory::Absent || !was_swapped) {
+    // The slash excludes a file of that name.
+    let has_member = exists(&etcd_dir.join("member/"))?;
+    let was_converted = exists(&converted.join(TRANSACTION))?;
+    if !has_member && !was_converted && !exists(&etcd_dir.join(RECEIPT))? {
+        return Ok(None);
+    }
+    let state = DirectoryState::read(&converted).map_err(|it| UsageError::new(it.to_string()))?;
+    let subdirectory = Subdirectory::of(&state, was_converted);
+    if !has_member && subdirectory == Subdirectory::Absent {
         return Ok(None);
     }
     let load = |path: PathBuf| Receipt::load(&path).map_err(|error| unreadable(&path, error));
@@ -154,7 +162,7 @@ fn inspect_etcd(
         (None, _) => EtcdData::Absent,
         (Some(found), Some(receipt)) if receipt.covers(found) => EtcdData::Same,
         (Some(_), Some(_)) => EtcdData::Changed,
-        (Some(found), None) => compare_without_receipt(etcd_dir, found, options),
+        (Some(found), None) => compare_without_receipt(etcd_dir, &state, found, options)?,
     };
     // quorate's own snapshot is no migration, so it needs no consent.
     let may_convert = settings.converts
@@ -206,35 +214,42 @@ const fn decide(
 }
 
 /// Judges a conversion by a release that recorded only the database's last transaction.
-fn compare_without_receipt(etcd_dir: &Path, found: &Fingerprint, options: &Options) -> EtcdData {
+fn compare_without_receipt(
+    etcd_dir: &Path,
+    state: &DirectoryState,
+    found: &Fingerprint,
+    options: &Options,
+) -> Result<EtcdData, UsageError> {
     let converted = etcd_dir.join(CONVERTED);
     let path = converted.join(TRANSACTION);
-    let Ok(recorded) = fs::read_to_string(&path) else {
-        return EtcdData::Changed;
-    };
-    if etcd::last_transaction(etcd_dir).is_some_and(|now| now.to_string() != recorded) {
-        return EtcdData::Changed;
+    if !exists(&path)? {
+        return Ok(EtcdData::Changed);
+    }
+    let recorded = fs::read_to_string(&path).map_err(|error| failed(&path, &error))?;
+    let transaction = || etcd::last_transaction(etcd_dir).map_err(UsageError::new);
+    if found.is_readable() && transaction()?.is_some_and(|now| now.to_string() != recorded) {
+        return Ok(EtcdData::Changed);
     }
     // All restored snapshots can have the same transaction number.
     let wal_dir = options.extended().etcd_data.wal_dir.as_deref();
     if modified(&path).is_some_and(|at| found.modified() <= at)
         || found.is_readable() && !etcd::is_unused_restore(etcd_dir, wal_dir)
     {
-        return EtcdData::Same;
+        return Ok(EtcdData::Same);
     }
-    let has_converted_revision = bootstrap_token(&converted).is_some_and(|token| {
+    let has_converted_revision = state.bootstrap_token.as_ref().is_some_and(|token| {
         let source = convert::read(etcd_dir, options, None);
         source.is_ok_and(|source| token.contains(&format!("\0etcd:{}:", source.revision)))
     });
     if is_newer(found, &converted) && !has_converted_revision {
-        return EtcdData::Changed;
+        return Ok(EtcdData::Changed);
     }
     warn!(
         "ignoring etcd's data in {}, which was copied or restored after the conversion. To use it \
          instead of quorate's, move `{CONVERTED}` away on every member",
         etcd_dir.join("member").display()
     );
-    EtcdData::Same
+    Ok(EtcdData::Same)
 }
 
 /// Whether etcd's data was written after the log and the bootstrap state in `data_dir`.
@@ -263,6 +278,14 @@ fn fingerprint(
     })
 }
 
+fn exists(path: &Path) -> Result<bool, UsageError> {
+    files::exists(path).map_err(|error| failed(path, &error))
+}
+
+fn failed(path: &Path, error: &io::Error) -> UsageError {
+    UsageError::new(format!("cannot read {}: {error}", path.display()))
+}
+
 fn unreadable(path: &Path, error: impl Display) -> UsageError {
     UsageError::new(format!(
         "cannot read {}: {error}; delete it if etcd's data there has not changed",
@@ -271,14 +294,14 @@ fn unreadable(path: &Path, error: impl Display) -> UsageError {
 }
 
 impl Subdirectory {
-    fn of(path: &Path) -> Self {
-        if !is_formatted(path) {
+    const fn of(state: &DirectoryState, was_converted: bool) -> Self {
+        if !state.is_formatted {
             Self::Absent
-        } else if is_initialized(path) || is_restored(path) && !path.join(TRANSACTION).exists() {
+        } else if state.is_initialized || state.is_restored && !was_converted {
             Self::Initialized
-        } else if bootstrap_token(path).is_some() {
+        } else if state.bootstrap_token.is_some() {
             Self::Bootstrapping
-        } else if is_restored(path) {
+        } else if state.is_restored {
             Self::Converted
         } else {
             Self::Joining

@@ -257,13 +257,14 @@ async fn ask(caller: &ApiClient, url: &str) -> Result<ListedMembers, String> {
     Err(format!("{url}: no member advertises a client URL"))
 }
 
-/// Replaces the saved member list atomically.
+/// Replaces the saved member list atomically and durably.
 fn write(path: &Path, urls: &MemberUrls) -> io::Result<()> {
     let directory = path.parent().expect("a file in a directory");
     fs::create_dir_all(directory)?;
     let new = path.with_extension("new");
     fs::write(&new, serde_json::to_vec(urls)?)?;
-    fs::rename(&new, path)?;
+    fs::File::open(&new)?.sync_all()?;
+    crate::files::rename(&new, path)?;
     info!(path = %path.display(), members = ?urls.clients, "saved the member list");
     Ok(())
 }

@@ -4,10 +4,11 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use quorate_runtime::{disk_id, is_initialized, is_restored};
+use quorate_runtime::{DirectoryState, StartError, disk_id};
 use tokio::task::spawn_blocking;
 
 use super::plan::{Members, State};
+use crate::files;
 
 #[derive(Clone, Debug)]
 pub(super) struct Volume {
@@ -32,11 +33,12 @@ impl Volume {
     pub(super) async fn inspect(&self) -> io::Result<State> {
         self.on_thread(|volume| {
             let path = &volume.options.data_dir;
-            if is_initialized(path) {
+            let state = DirectoryState::read(path).map_err(io::Error::other)?;
+            if state.is_initialized {
                 return Ok(State::Member(Members::new()));
             }
             let disk = disk_id(&volume.options).map_err(io::Error::other)?;
-            Ok(if is_restored(path) {
+            Ok(if state.is_restored {
                 State::Restored
             } else if fs::exists(&volume.removed)? || has_other_data(path)? {
                 State::Removed(disk.to_string())
@@ -84,16 +86,17 @@ impl Volume {
 /// Whether a directory next to `data_dir` holds data, as it does if `--data-dir` is mistyped.
 fn has_other_data(data_dir: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(data_dir.join(".."))? {
-        let path = entry?.path();
-        if is_initialized(&path) || is_restored(&path) {
-            return Ok(true);
+        match DirectoryState::read(&entry?.path()) {
+            Ok(state) if !state.is_initialized && !state.is_restored => {}
+            Err(error @ StartError::Io { .. }) => return Err(io::Error::other(error)),
+            Ok(_) | Err(_) => return Ok(true),
         }
     }
     Ok(false)
 }
 
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to).map_err(|error| {
+    files::rename(from, to).map_err(|error| {
         io::Error::other(format!(
             "cannot rename {} to {}: {error}; --statefulset needs a --data-dir below the root of \
              the volume",

@@ -1,6 +1,6 @@
 //! Generates the `--auto-tls` certificate and keeps it in the data directory, as etcd does.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use rustls::pki_types::ServerName;
 use tracing::info;
+
+use crate::files;
 
 /// Returns the paths of the certificate and its key. If either is missing, generates both, for
 /// `hosts` and this machine.
@@ -17,20 +19,25 @@ pub(super) fn pair(
 ) -> Result<(PathBuf, PathBuf), String> {
     let directory = data_dir.join("fixtures/client");
     let (cert, key) = (directory.join("cert.pem"), directory.join("key.pem"));
-    if cert.exists() && key.exists() {
-        return Ok((cert, key));
-    }
-    let (new_cert, new_key) =
-        make(hosts).map_err(|e| format!("cannot generate a certificate: {e}"))?;
     let at = |path: &Path| {
         let path = path.display().to_string();
         move |error: io::Error| format!("{path}: {error}")
     };
+    let exists = |path| files::exists(path).map_err(at(path));
+    if exists(&cert)? && exists(&key)? {
+        return Ok((cert, key));
+    }
+    let (new_cert, new_key) =
+        make(hosts).map_err(|e| format!("cannot generate a certificate: {e}"))?;
     let made = DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(&directory);
     made.map_err(at(&directory))?;
+    for parent in directory.ancestors().skip(1).take(2) {
+        let synced = File::open(parent).and_then(|it| it.sync_all());
+        synced.map_err(at(parent))?;
+    }
     // Write the certificate last, so that its presence implies that the key exists.
     write(&key, &new_key).map_err(at(&key))?;
     write(&cert, &new_cert).map_err(at(&cert))?;
@@ -54,7 +61,7 @@ fn make(hosts: &[ServerName<'_>]) -> Result<(String, String), rcgen::Error> {
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
 }
 
-/// Writes a file atomically, readable only by its owner.
+/// Writes a file atomically and durably, readable only by its owner.
 fn write(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut options = File::options();
@@ -62,5 +69,5 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     let mut file = options.open(&new)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&new, path)
+    files::rename(&new, path)
 }

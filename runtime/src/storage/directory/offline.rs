@@ -34,7 +34,7 @@ pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn E
         },
         _lock: lock_shared(path)?,
     };
-    if !data_dir.is_restored() {
+    if !data_dir.is_restored()? {
         data_dir.check_version()?;
     }
     let age = last_write(path).elapsed();
@@ -62,8 +62,9 @@ pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn E
 /// Keeps a member from starting while its directory is read.
 fn lock_shared(path: &Path) -> Result<File, Box<dyn Error>> {
     // A copy of a directory may lack the lock file. No member runs there, or it would exist.
-    let name = Some(path.join(LOCK)).filter(|lock| lock.exists());
-    let name = name.as_deref().unwrap_or(path);
+    let lock = path.join(LOCK);
+    let has_lock = fs::exists(&lock).map_err(|error| StartError::io("stat", &lock, error))?;
+    let name = if has_lock { &lock } else { path };
     let file = File::open(name).map_err(|error| StartError::io("open", name, error))?;
     match file.try_lock_shared() {
         Ok(()) => Ok(file),

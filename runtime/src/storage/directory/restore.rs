@@ -87,10 +87,10 @@ pub fn restore_with(
     if options.new_index > INDEX_MAX {
         return Err(format!("the new index {} is above {INDEX_MAX}", options.new_index).into());
     }
-    let ensure_empty = |allowed: &[&str]| -> Result<(), Box<dyn Error>> {
+    let ensure_empty = || -> Result<(), Box<dyn Error>> {
         match names(path)?
             .iter()
-            .find(|name| !allowed.contains(&name.as_str()))
+            .find(|name| ![LOST_AND_FOUND, LOCK].contains(&name.as_str()))
         {
             None => Ok(()),
             Some(name) => Err(format!(
@@ -102,7 +102,7 @@ pub fn restore_with(
     };
     let created: Vec<&Path> = path.ancestors().take_while(|path| !path.exists()).collect();
     create_directory(path)?;
-    ensure_empty(&[LOST_AND_FOUND])?;
+    ensure_empty()?;
     let data_dir = DataDir {
         layout: Layout {
             path: path.to_owned(),
@@ -111,7 +111,7 @@ pub fn restore_with(
         _lock: lock(path)?,
     };
     // Another process may have used the directory before this one got the lock.
-    ensure_empty(&[LOST_AND_FOUND, LOCK])?;
+    ensure_empty()?;
     data_dir
         .populate(options, records, checksum)
         .inspect_err(|_| {
@@ -131,8 +131,8 @@ pub fn is_restored(path: &Path) -> bool {
 
 impl DataDir {
     /// Whether the directory was restored and has not served yet.
-    pub(crate) fn is_restored(&self) -> bool {
-        is_restored(&self.path)
+    pub(crate) fn is_restored(&self) -> Result<bool, StartError> {
+        self.has(RESTORED)
     }
 
     /// `options` with the bootstrap settings of a restore, if there was one.
@@ -140,7 +140,7 @@ impl DataDir {
         let mut options = options.clone();
         // No flag can imitate the token of a restored member.
         options.token.retain(|character| character != '\0');
-        if self.is_restored() {
+        if self.is_restored()? {
             let restored = self.load::<Restored>(RESTORED)?.options;
             let token = restored.token.unwrap_or(options.token);
             options.token = format!("{token}\0{}", restored.checksum);
@@ -153,7 +153,7 @@ impl DataDir {
 
     /// Moves a restored store to the agreed index. Safe to repeat after a crash.
     pub(crate) fn finish_restore(&self, bootstrap: &BootstrapRecord) -> Result<(), StartError> {
-        if !self.is_restored() {
+        if !self.is_restored()? {
             return Ok(());
         }
         let Restored { options, .. } = self.load(RESTORED)?;
@@ -188,6 +188,7 @@ impl DataDir {
         records: impl Iterator<Item = Result<Record, String>>,
         checksum: impl FnOnce() -> String,
     ) -> Result<(), Box<dyn Error>> {
+        self.sync_ancestors()?;
         let mut identity = Identity::generate();
         identity.disk = DiskId(u128::from(options.new_index) << 64 | identity.disk.0 >> 64);
         let limits = WalLimits {
@@ -202,16 +203,17 @@ impl DataDir {
         let rows = records.map(|record| builder.add(record?).map_err(|error| error.to_string()));
         let rows = rows.map_while(|row| row.map_err(|error| outcome = Err(error)).ok());
         let put = |(key, row)| (key, Some(row));
+        let failed = |what| format!("cannot write {}: {what}", self.tables(1).display());
         tables
             .ingest(rows.flatten().map(put))
-            .map_err(|error| error.what)?;
+            .map_err(|error| failed(error.what))?;
         outcome?;
         let rows = builder.finish();
         let head = rows[0].clone();
         tables
             .ingest(rows.into_iter().map(put))
-            .map_err(|error| error.what)?;
-        load(&tables)?;
+            .map_err(|error| failed(error.what))?;
+        load(&tables).map_err(failed)?;
         drop(tables);
         options.checksum = checksum();
         Ok(self.store(RESTORED, &Restored { options, head })?)

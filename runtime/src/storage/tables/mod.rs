@@ -13,6 +13,7 @@ mod merge;
 mod verify;
 mod writeback;
 
+use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,6 +33,8 @@ use crate::storage::files::sync_directory;
 
 /// The name of the only keyspace.
 const STATE: &str = "state";
+/// Its directory, which fjall numbers.
+const STATE_DIRECTORY: &str = "1";
 /// The target size of a table. The default of 64 MiB measured four times the write amplification.
 const TABLE_BYTES: u64 = 8 << 20;
 /// Table files kept open. fjall's default, 900, exceeds the descriptors that the server sets aside,
@@ -87,6 +90,13 @@ impl Tables {
     }
 
     pub(crate) fn open_with(directory: &Path, compaction: Compaction) -> Result<Self, TablesError> {
+        // An earlier process or handle may have switched to a new manifest without syncing. Opening
+        // deletes the old one, and the caller may trim the log that only the new one covers.
+        let keyspace = directory.join("keyspaces").join(STATE_DIRECTORY);
+        match sync_directory(&keyspace) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result.map_err(fjall::Error::from)?,
+        }
         let database = Database::builder(directory)
             // At most one worker: a second one spins, re-queueing compactions while the first
             // works.
@@ -188,6 +198,12 @@ impl Tables {
         });
         self.merge = Some(merge.map_err(fjall::Error::from)?);
         Ok(())
+    }
+
+    /// Makes the deletion of replaced tables and manifests durable, which fjall does not.
+    pub(crate) fn sync_deletions(&self) -> io::Result<()> {
+        sync_directory(&self.state.path().join("tables"))?;
+        sync_directory(self.state.path())
     }
 
     /// Whether a merge was started and its result has not been taken.
@@ -302,7 +318,7 @@ impl From<fjall::Error> for TablesError {
 fn is_disk_full_error(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(error) = cause {
-        if let Some(error) = error.downcast_ref::<std::io::Error>()
+        if let Some(error) = error.downcast_ref::<io::Error>()
             && is_full(error)
         {
             return true;

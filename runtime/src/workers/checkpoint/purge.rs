@@ -138,8 +138,10 @@ impl Checkpointer {
         if !retained.map_err(|error| format!("cannot delete the backup log: {error}"))? {
             return Ok(false);
         }
+        let synced = self.tables().map_err(|error| error.what)?.sync_deletions();
+        synced.map_err(|error| format!("cannot sync {}: {error}", self.directory.display()))?;
         let cleaned = self.incoming.purge(index, &self.directory, |layout| {
-            history::try_remove_others(&mut self.history, self.summary.slices())
+            history::erase_others(&mut self.history, self.summary.slices())
                 .map_err(|error| error.to_string())?;
             self.driver.v3.slices.clear();
             let removed = layout.remove_leftovers(&self.directory);

@@ -1,7 +1,7 @@
 //! Scans the buckets of a bbolt file, one node at a time. The work is linear in the file's size,
 //! whatever the file holds.
 
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::mem;
 
 use super::{
@@ -51,11 +51,13 @@ pub(in crate::backup) struct Item<'a> {
 impl<F: Read + Seek> Database<F> {
     pub(in crate::backup) fn open(mut file: F) -> Result<Self, String> {
         let length = file.seek(SeekFrom::End(0)).map_err(|it| it.to_string())?;
-        let first = Meta::read(&mut file, 0);
-        let second = PAGE_SIZES.into_iter().find_map(|size| {
-            let is_possible = first.as_ref().is_none_or(|first| first.page_bytes == size);
-            Meta::read(&mut file, size).filter(|meta| is_possible && meta.page_bytes == size)
-        });
+        let first = Meta::read(&mut file, 0)?;
+        let mut second = None;
+        for size in PAGE_SIZES {
+            if second.is_none() && first.as_ref().is_none_or(|first| first.page_bytes == size) {
+                second = Meta::read(&mut file, size)?.filter(|meta| meta.page_bytes == size);
+            }
+        }
         // A crash can tear one meta page. Like bbolt, then use the other.
         let latest = first.into_iter().chain(second);
         let meta = latest.max_by_key(|meta| meta.transaction);
@@ -173,11 +175,18 @@ impl<F: Read + Seek> Database<F> {
 }
 
 impl Meta {
-    fn read(file: &mut (impl Read + Seek), offset: u64) -> Option<Self> {
+    /// `None` if the page is not intact. One that cannot be read may be the newer of the two.
+    fn read(file: &mut (impl Read + Seek), offset: u64) -> Result<Option<Self>, String> {
         let mut page = [0; HEADER_BYTES + META_BYTES + 8];
-        file.seek(SeekFrom::Start(offset)).ok()?;
-        file.read_exact(&mut page).ok()?;
-        let fields = &page[HEADER_BYTES..];
+        let position = file.seek(SeekFrom::Start(offset));
+        match position.and_then(|_| file.read_exact(&mut page)) {
+            Ok(()) => Ok(Self::decode(&page[HEADER_BYTES..])),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    fn decode(fields: &[u8]) -> Option<Self> {
         let meta = Self {
             page_bytes: number(fields, 8, 4)?,
             root: number(fields, 16, 8)?,

@@ -5,7 +5,7 @@
 
 use std::fmt::Display;
 use std::fs::{self, File, TryLockError};
-use std::io::{ErrorKind, Read};
+use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, fcntl_lock};
@@ -23,6 +23,7 @@ use super::v3_store::V3Store;
 use super::wal::Log;
 use crate::backup::bolt::read::Database;
 use crate::backup::format::Contents;
+use crate::files;
 
 /// The subdirectory of etcd's data directory that `--import-etcd-data` creates.
 pub const CONVERTED: &str = "quorate";
@@ -233,16 +234,28 @@ fn requires_database(store: &Store) -> bool {
     parse().is_some_and(|version| version >= (3, 5))
 }
 
-/// A number that changes whenever etcd starts on the directory, if it has a readable database.
-pub(crate) fn last_transaction(data_dir: &Path) -> Option<u64> {
-    let file = File::open(member_directory(data_dir).join("snap/db")).ok()?;
-    Some(Database::open(file).ok()?.transaction())
+/// A number that changes whenever etcd starts on the directory, if it has a database.
+pub(crate) fn last_transaction(data_dir: &Path) -> Result<Option<u64>, String> {
+    let path = data_dir.join("member/snap/db");
+    let file = match File::open(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file.map_err(|error| at(&path, error))?,
+    };
+    let database = Database::open(file).map_err(|error| at(&path, error))?;
+    Ok(Some(database.transaction()))
 }
 
 /// The file that every start of etcd changes: the database, or else the last WAL segment.
-pub(crate) fn main_file(data_dir: &Path) -> Option<PathBuf> {
-    let database = Some(data_dir.join("member/snap/db")).filter(|path| path.exists());
-    database.or_else(|| Some(list(&data_dir.join("member/wal"), ".wal").ok()?.pop()?.1))
+pub(crate) fn main_file(data_dir: &Path) -> io::Result<Option<PathBuf>> {
+    let (database, wal) = (data_dir.join("member/snap/db"), data_dir.join("member/wal"));
+    if files::exists(&database)? {
+        return Ok(Some(database));
+    }
+    if !files::exists(&wal)? {
+        return Ok(None);
+    }
+    let mut segments = list(&wal, ".wal").map_err(io::Error::other)?;
+    Ok(segments.pop().map(|(_, path)| path))
 }
 
 /// Whether the database comes from a snapshot that quorate wrote.
@@ -293,7 +306,9 @@ fn load_v3(directory: &Path, snapshot_index: u64) -> Result<V3Store, String> {
     let store = load(&path)?;
     // A database that the leader sent keeps this name until the member has installed it.
     let received = directory.join(format!("{snapshot_index:016x}.snap.db"));
-    if store.applied < snapshot_index && received.exists() {
+    if store.applied < snapshot_index
+        && fs::exists(&received).map_err(|error| at(&received, error))?
+    {
         return load(&received);
     }
     let is_unused = store.applied == 0 && store.is_unused();
