@@ -146,6 +146,24 @@ gate_process_faults() {
     detects skipped-sync 'A4|L3'
 }
 
+file_faults() {
+    need etcd etcd-server
+    isolate
+    timeout -k 60 7200 server/tests/file_faults/run "$quorate" "$@"
+}
+
+# The sample changes with the code that it tests, so a local run predicts CI's.
+gate_file_faults() {
+    local tree
+    tree=$(git rev-parse HEAD:runtime/src | cksum)
+    file_faults --sample 3 --seed "${tree%% *}"
+}
+
+# Not run by default: every point.
+gate_file_faults_full() {
+    file_faults
+}
+
 gate_networks() {
     need tc iproute2
     need nft nftables

@@ -1,0 +1,209 @@
+"""One run of a program on a modeled disk, with at most one fault."""
+
+import atexit
+import errno
+import http.client
+import json
+import os
+import re
+import shutil
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from disk import Disk, Image
+from intercept import Operation, intercept
+
+sys.path.append(str(Path(__file__).resolve().parent.parent / "v3"))
+from cluster import TIMEOUT, Process, eventually  # noqa: E402
+
+READS = {"open", "stat", "read", "lock"}
+
+
+class Point(NamedTuple):
+    """The nth operation of its kind, with the generated parts of the names removed."""
+
+    thread: str
+    kind: str
+    path: str
+    nth: int
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.path} #{self.nth} in {self.thread}"
+
+
+@dataclass(frozen=True)
+class Promise:
+    """What clients were told, and therefore what the next start must serve."""
+
+    # The values that each key may have. None stands for its absence.
+    values: dict[str, frozenset[str | None]] = field(default_factory=dict)
+    index: int = 0
+    # Further reports of success, which the scenario names and checks.
+    facts: frozenset[str] = frozenset()
+
+    def has(self, key: str) -> bool:
+        return None not in self.values.get(key, [None])
+
+
+class Exited(Exception):
+    """The process has ended."""
+
+
+class Trial:
+    """Counts the operations below `root`, and injects `fault`, "kill" or an errno's name."""
+
+    def __init__(
+        self, root: Path, promise: Promise, point: Point | None = None, fault: str = ""
+    ) -> None:
+        self.root, self.promise, self.point, self.fault = str(root), promise, point, fault
+        self.disk = Disk(root)
+        self.is_armed, self.has_fired = True, False
+        self.later_changes = 0
+        self.points: list[Point] = []
+        self.counts: Counter[tuple[str, str, str]] = Counter()
+        self.series: dict[int, list[Operation]] = {}
+        self.threads: dict[int, str] = {}
+        self.active_at = time.monotonic()
+        # If set, collects each state that a power loss may leave, with its last point and promise.
+        self.images: dict[Image, tuple[str, Promise]] | None = None
+
+    def add_fact(self, fact: str) -> None:
+        self.promise = replace(self.promise, facts=self.promise.facts | {fact})
+
+    def collect_images(self, moment: str) -> None:
+        if self.images is not None:
+            self.images |= dict.fromkeys(self.disk.possible_images(), (moment, self.promise))
+
+    def handle(self, operation: Operation) -> int | None:
+        point = self._count(operation) if self.is_armed else None
+        if point and operation.kind not in READS:
+            self.collect_images(f"before {point}")
+        self.active_at = time.monotonic()
+        self.later_changes += self.has_fired and operation.kind not in READS | {"sync"}
+        if point and point == self.point:
+            self.has_fired = True
+            if self.fault == "kill":
+                os.kill(operation.thread, signal.SIGKILL)
+            return getattr(errno, self.fault, errno.EIO)
+        if operation.kind != "sync":
+            return None
+        # The model takes the place of the real sync. A file without a name needs none.
+        if not operation.path.endswith(" (deleted)"):
+            self.disk.sync(operation.path)
+        return 0
+
+    def _count(self, operation: Operation) -> Point | None:
+        # Repeated calls on one file are one point, or two if they leave it partly written.
+        series = self.series.setdefault(operation.thread, [])
+        if series and (series[-1].path != operation.path or series[-1].kind == "sync"):
+            series.clear()
+        series.append(operation)
+        if series.count(operation) > (1 if operation.kind in READS else 2):
+            return None
+        if operation.thread not in self.threads:
+            try:
+                name = Path(f"/proc/{operation.thread}/comm").read_text().strip()
+            except OSError:
+                return None  # The process has ended.
+            self.threads[operation.thread] = name
+        path = operation.path[len(self.root) + 1 :] or "."
+        path = re.sub(r"(?<=\.tmp)\w+$|(?<=/)\d+$|(?<=/v)\d+$|\d{10}[\d.]*\d", "*", path)
+        key = (self.threads[operation.thread], operation.kind, path)
+        self.counts[key] += 1
+        self.points.append(Point(*key, self.counts[key]))
+        return self.points[-1]
+
+
+class Program(Process):  # type: ignore[misc]
+    """A process whose file operations go to `trial`, if there is one."""
+
+    def __init__(self, command: list[str], port: int = 0, trial: Trial | None = None) -> None:
+        self.port, self.trial = port, trial
+        self.finish: Callable[[], None] = lambda: None
+        super().__init__(*command)
+
+    def start(self) -> None:
+        if self.trial:
+            self.finish = intercept(super().start, self.trial.root, self.trial.handle)
+        else:
+            super().start()
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        status = self.child.poll()
+        self.stop()
+        self.finish()
+        output = self.output()
+        atexit.unregister(self.stop)
+        shutil.rmtree(self.log.parent)
+        if error:
+            error.add_note("\n".join(line[:400] for line in output.splitlines()[-6:]))
+        assert "panicked" not in output, output[-3000:]
+        if status and self.trial and self.trial.has_fired and self.trial.fault != "kill":
+            self.check_refusal(status, output, self.trial.root)
+
+    @staticmethod
+    def check_refusal(status: int, output: str, root: str) -> None:
+        """A program that gives up must say which file or directory is at fault."""
+        last = "\n".join(output.splitlines()[-3:])
+        assert status > 0 and (root in last or "WAL" in last), f"unclear exit {status}: {last}"
+
+    def until(self, what: str, probe: Callable[[], Any]) -> Any:
+        def probe_running() -> Any:
+            if self.child.poll() is not None:
+                raise Exited(f"exit status {self.child.returncode} before {what}")
+            return probe()
+
+        return eventually(what, probe_running)
+
+    def await_output(self, pattern: str) -> None:
+        self.until(f"the output {pattern!r}", lambda: re.search(pattern, self.output()))
+
+    def request(self, method: str, target: str, body: str = "") -> tuple[Any, Any]:
+        """Returns the JSON and the headers. Waits while the member is unavailable or full."""
+
+        def attempt() -> tuple[Any, Any]:
+            client = http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)
+            try:
+                kind = "json" if body.startswith("{") else "x-www-form-urlencoded"
+                client.request(method, target, body, {"Content-Type": f"application/{kind}"})
+                response = client.getresponse()
+                text = response.read()
+            except http.client.HTTPException as error:
+                raise ConnectionError(error) from error
+            finally:
+                client.close()
+            if response.status in (500, 503, 507):
+                raise ConnectionError(text)
+            assert response.status < 300, (method, target, response.status, text)
+            return json.loads(text), response.headers
+
+        result: tuple[Any, Any] = self.until(f"{method} {target}", attempt)
+        return result
+
+    def put(self, key: str, value: str) -> None:
+        trial = self.trial
+
+        def promise(*values: str | None, index: int = 0) -> None:
+            if trial:
+                old = trial.promise
+                allowed = old.values | {key: frozenset(values)}
+                trial.promise = replace(old, values=allowed, index=max(old.index, index))
+
+        promise(value, *(trial.promise.values.get(key, [None]) if trial else []))
+        _, headers = self.request("PUT", f"/v2/keys/{key}", f"value={value}")
+        promise(value, index=int(headers["X-Etcd-Index"]))
+
+    def check(self, promise: Promise) -> None:
+        listing, headers = self.request("GET", "/v2/keys/")
+        found = {it["key"][1:]: it["value"] for it in listing["node"].get("nodes", [])}
+        for key in found.keys() | promise.values.keys():
+            value, allowed = found.get(key), promise.values.get(key, frozenset([None]))
+            assert value in allowed, f"{key} is {value!r:.40}, not one of {allowed!r:.200}"
+        index = int(headers["X-Etcd-Index"])
+        assert index >= promise.index, f"the index went back from {promise.index} to {index}"
