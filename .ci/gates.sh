@@ -85,6 +85,25 @@ gate_sweep() {
     ignored_tests sim seeds --skip an_optimised_build_runs_alike
 }
 
+# Not a default gate: it takes several minutes. Two searches run at once, the longest first.
+gate_exhaust() {
+    cargo build --release --locked -p quorate-sim
+    xargs -P 2 -L 1 cargo run --quiet --release --locked -p quorate-sim -- \
+        exhaust --crashes 0 --slow 0 <<'SEARCHES'
+--elections 1 --lapses 1 --operations wr --pipeline
+--elections 0 --lapses 0 --operations ww --pipeline
+--elections 0 --lapses 0 --operations wrr --pipeline
+--elections 0 --lapses 0 --operations lr
+--elections 0 --lapses 0 --operations pr --learners 1
+--elections 1 --lapses 1 --operations x
+--elections 1 --lapses 1 --operations p --learners 1
+--elections 0 --lapses 0 --operations ww --learners 2 --pipeline
+--elections 0 --lapses 0 --operations rrr --learners 1 --pipeline
+--elections 0 --lapses 0 --operations w --heartbeats 1
+--elections 0 --lapses 0 --operations rr --heartbeats 1 --pipeline
+SEARCHES
+}
+
 run_cases() {
     timeout 300 "$conformance/run" --url "$url" "$conformance/$1"
 }
