@@ -43,8 +43,10 @@ pub(crate) async fn pinned_events(rig: &mut Rig, size: usize) -> Result<Measured
     let case = async {
         let watches = Watches::open_all(&reader, size, |it| watch(&key("a", it), "")).await?;
         for number in 0..size {
-            writer.put(put(&key("a", number), 1 << 20)).await?;
-            writer.put(put(&key("a", number), 0)).await?;
+            for bytes in [1 << 20, 0] {
+                let written = writer.put(put(&key("a", number), bytes)).await;
+                written.map_err(|error| format!("root's put {number} failed: {error}"))?;
+            }
             // Leaves the disk time for checkpoints, whose backlog is not the subject here.
             sleep(Duration::from_millis(40)).await;
         }

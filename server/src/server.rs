@@ -19,6 +19,7 @@ use tracing::{debug, info, warn};
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::{BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Options, UsageError};
 use crate::etcd_swap;
+use crate::http::slots::Slots;
 use crate::http::{BindError, Listeners, http3};
 use crate::probes::Probes;
 use crate::proxy::{self, Proxy, ProxyError};
@@ -374,15 +375,9 @@ impl Serving {
         let metrics = probes.serve(metrics, router, Arc::clone(&tls), stopped.clone(), GRACE);
         let task = tokio::spawn(async move {
             let (_probes, stopping) = (probes, stopped.clone());
+            let slots = Slots::new(connections_max, for_all.budget());
             tokio::join!(
-                clients.serve_within(
-                    for_all.budget(),
-                    &for_all,
-                    &tls,
-                    connections_max,
-                    stopping,
-                    GRACE
-                ),
+                clients.serve_within(slots, &for_all, &tls, stopping, GRACE),
                 metrics,
                 peers.serve(&for_peers, &peer_tls, OTHERS_MAX, stopped, GRACE)
             );

@@ -197,22 +197,20 @@ impl Listeners {
         stop: watch::Receiver<bool>,
         grace: Duration,
     ) {
-        let budget = Budget::unlimited();
-        let serving = self.serve_within(budget, handler, tls, connections_max, stop, grace);
-        serving.await;
+        let slots = Slots::new(connections_max, Budget::unlimited());
+        self.serve_within(slots, handler, tls, stop, grace).await;
     }
 
-    /// Like [`Listeners::serve`], and charges the connections to `budget`.
+    /// Like [`Listeners::serve`], and charges the connections to the budget of `slots`.
     pub(crate) async fn serve_within(
         self,
-        budget: Arc<Budget>,
+        slots: Slots,
         handler: &Arc<impl Handler>,
         tls: &DeferredTls,
-        connections_max: usize,
         stop: watch::Receiver<bool>,
         grace: Duration,
     ) {
-        let slots = Arc::new(Slots::new(connections_max, Arc::clone(&budget)));
+        let (budget, slots) = (Arc::clone(&slots.budget), Arc::new(slots));
         // The task ends when the set is dropped.
         let mut enforcing = JoinSet::new();
         enforcing.spawn(async move { budget.enforce().await });

@@ -20,7 +20,7 @@ mod meter;
 mod occupancy;
 mod pacing;
 pub mod reply;
-mod slots;
+pub(crate) mod slots;
 pub(crate) mod streaming;
 pub(crate) mod unread_events;
 pub(crate) mod websocket;

@@ -23,24 +23,32 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The connection limit that a set of listeners shares.
 #[derive(Debug)]
-pub(super) struct Slots {
+pub(crate) struct Slots {
     pub(super) budget: Arc<Budget>,
     limit: usize,
     free: Arc<Semaphore>,
+    burst_duration: Duration,
     burst_began: Mutex<Option<Instant>>,
     throttle: LogThrottle,
 }
 
 impl Slots {
-    pub(super) fn new(limit: usize, budget: Arc<Budget>) -> Self {
+    pub(crate) fn new(limit: usize, budget: Arc<Budget>) -> Self {
         let limit = limit.min(Semaphore::MAX_PERMITS);
         Self {
             budget,
             limit,
             free: Arc::new(Semaphore::new(limit)),
+            burst_duration: BURST_DURATION,
             burst_began: Mutex::default(),
             throttle: LogThrottle::new(1, Duration::from_secs(10)),
         }
+    }
+
+    /// Never makes a newcomer wait. A probe would time out behind a flood.
+    pub(crate) const fn without_bursts(mut self) -> Self {
+        self.burst_duration = Duration::ZERO;
+        self
     }
 
     pub(super) fn available(&self) -> usize {
@@ -90,6 +98,6 @@ impl Slots {
     fn burst_end(&self) -> Instant {
         let mut began = (self.burst_began.lock()).unwrap_or_else(PoisonError::into_inner);
         began.take_if(|it| it.elapsed() >= BURST_INTERVAL);
-        *began.get_or_insert_with(Instant::now) + BURST_DURATION
+        *began.get_or_insert_with(Instant::now) + self.burst_duration
     }
 }

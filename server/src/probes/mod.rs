@@ -14,6 +14,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::config::{Http2Options, Listen};
 use crate::http::reply::{self, Reply};
+use crate::http::slots::Slots;
 use crate::http::{BindError, Connection, Handler, Listeners, RequestBody};
 use crate::router::Router;
 use crate::tls::DeferredTls;
@@ -82,9 +83,8 @@ impl Probes {
             scrape: Arc::new(Semaphore::new(1)),
         });
         let task = self.0.handle().spawn(async move {
-            let budget = handler.router.budget();
-            let serving =
-                listeners.serve_within(budget, &handler, &tls, CONNECTIONS_MAX, stop, grace);
+            let slots = Slots::new(CONNECTIONS_MAX, handler.router.budget()).without_bursts();
+            let serving = listeners.serve_within(slots, &handler, &tls, stop, grace);
             serving.await;
         });
         // The panic hook has already reported any panic.
