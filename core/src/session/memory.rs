@@ -173,6 +173,15 @@ impl MemoryBudget {
         if now.since(since) < SCARCITY_TIMEOUT && self.used() <= self.total {
             return Vec::new();
         }
+        self.evictions()
+    }
+
+    /// Like [`poll_evictions`](Self::poll_evictions), without the wait. This is for when the
+    /// scarcity would make a client fail that holds little.
+    pub fn evictions(&mut self) -> Vec<u64> {
+        if !self.is_scarce() {
+            return Vec::new();
+        }
         self.scarce_since = None;
         let mut users: BinaryHeap<_> = self
             .by_user

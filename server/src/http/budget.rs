@@ -264,6 +264,11 @@ impl Budget {
             let closed = victims.filter(|&id| occupancy.evict(id)).count();
             (closed, occupancy.memory.is_scarce())
         });
+        self.report_evicted(closed);
+        is_scarce
+    }
+
+    fn report_evicted(&self, closed: usize) {
         self.evicted.inc_by(closed as u64);
         if closed > 0
             && let Some(suppressed) = self.admit_warning("evicted")
@@ -275,7 +280,6 @@ impl Budget {
                 "--client-memory-bytes is used up; closed the connections that hold the most"
             );
         }
-        is_scarce
     }
 
     fn register<'a>(self: &Arc<Self>, connection: &'a Connection) -> &'a Arc<Registration> {
@@ -603,7 +607,9 @@ impl Charge {
         let (id, holder) = (self.connection, &self.holder);
         let take = |it: &mut Occupancy| it.take_by_evicting(id, holder, bytes, self.is_urgent);
         let Some(closed) = self.budget.update(take) else {
-            return false;
+            let closed = self.budget.update(|it| it.end_scarcity_for(id));
+            self.budget.report_evicted(closed);
+            return closed > 0 && self.take(bytes);
         };
         self.bytes += bytes;
         self.budget.report_displaced(closed);
@@ -664,6 +670,18 @@ mod tests {
         drop((backlog, response, stalled, healthy));
         assert_eq!(budget.used.get(), 0);
         assert!(budget.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_overdraft_does_not_fail_a_modest_client() {
+        let budget = Budget::new(128 * MIB);
+        let from = |host| Connection::new(Some(([10, 0, 0, host], 1).into()));
+        let (stalled, modest) = (from(1), from(2));
+        let (greedy, polite) = (admit(&budget, &stalled), admit(&budget, &modest));
+        let _backlog = greedy.charge(100 * MIB);
+        assert_eq!(polite.hold(MIB), Ok(()));
+        assert!(stalled.closed().now_or_never().is_some());
+        assert!(modest.closed().now_or_never().is_none());
     }
 
     #[tokio::test(start_paused = true)]

@@ -238,6 +238,17 @@ impl Occupancy {
         Some(victims.len())
     }
 
+    /// Ends a scarcity now, if `id` is a trusted connection that holds little. Returns the number
+    /// of victims.
+    pub(super) fn end_scarcity_for(&mut self, id: u64) -> usize {
+        let own = self.connections.get(&id);
+        if !own.is_some_and(|it| it.is_trusted && it.bytes <= MODEST_BYTES_MAX) {
+            return 0;
+        }
+        let victims = self.memory.evictions().into_iter();
+        victims.filter(|&it| it != id && self.evict(it)).count()
+    }
+
     /// The connection that makes way for a newcomer from `address` at the connection limit, and
     /// the time from which its age counts.
     pub(super) fn victim_for(&self, address: IpAddr) -> Option<(Instant, u64)> {
