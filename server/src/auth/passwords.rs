@@ -5,6 +5,7 @@
 //!   core per user. All unknown users share one queue.
 //! - Queues take turns, so guessing mostly delays the targeted user, and only on a cache miss.
 //! - Within a queue, addresses take turns, so a guesser cannot lock the user out from elsewhere.
+//!   An address whose last check was not wrong skips that queue, however many others guess.
 //! - Cache keys are HMACs under a per-process key. They cover the stored hash, so a password change
 //!   invalidates them.
 //! - A check and its penalty run to completion even if the client disconnects.
@@ -76,6 +77,10 @@ struct Shared {
     key: hmac::Key,
     names: RandomState,
     lanes: [Lane; LANES],
+    /// The same queues without the delay, for the addresses that are not in `guessers`.
+    first_attempts: [Lane; LANES],
+    /// Pairs of an address and a position in `lanes` whose last password was wrong.
+    guessers: Mutex<Memory>,
     /// The queue for unknown users.
     nobody: Lane,
     /// Where the checks of one address wait, so that only one at a time is in each of those queues.
@@ -123,6 +128,8 @@ impl Passwords {
             key: key.expect("the system has random numbers"),
             names: RandomState::new(),
             lanes: std::array::from_fn(|_| Lane::default()),
+            first_attempts: std::array::from_fn(|_| Lane::default()),
+            guessers: Mutex::default(),
             nobody: Lane::default(),
             ramps: Mutex::default(),
             new: Lane::default(),
@@ -168,23 +175,34 @@ impl Passwords {
         }
         let position = hash.map(|_| self.0.names.hash_one(name) % LANES as u64);
         let position = position.map(|it| usize::try_from(it).expect("there are few lanes"));
-        let lane = position.map_or(&self.0.nobody, |it| &self.0.lanes[it]);
         let ramp = lock(&self.0.ramps).get(address, position);
         let ramp_head = ramp.wait().await?;
+        let source = self.sum("", format!("{address:?} {position:?}").as_bytes(), None);
+        let first_attempt = position.filter(|_| address.is_some());
+        let first_attempt = first_attempt.filter(|_| !lock(&self.0.guessers).recall(&source));
+        let lane = match first_attempt {
+            Some(position) => &self.0.first_attempts[position],
+            None => position.map_or(&self.0.nobody, |it| &self.0.lanes[it]),
+        };
         let head = lane.wait().await?;
-        drop(ramp_head);
         // A client often opens many connections at once, and the first check has filled the cache.
         if let Some(known) = self.0.bench.recall(&sum) {
             return Ok(known);
         }
         let (password, hash) = (password.to_vec(), hash.unwrap_or(NOBODY).to_owned());
-        let bench = Arc::clone(&self.0.bench);
+        let shared = Arc::clone(&self.0);
         let check = tokio::spawn(async move {
-            let began = Instant::now();
+            // The next check of this address must see the result of this one.
+            let _ramp = (ramp, ramp_head);
+            let (bench, began) = (&shared.bench, Instant::now());
             let is_right = bench.work(move || verify(&password, &hash)).await;
             let took = began.elapsed();
             bench.remember(sum, is_right);
-            if !is_right {
+            match is_right {
+                true => lock(&shared.guessers).remove(&source),
+                false => lock(&shared.guessers).add(source),
+            }
+            if !is_right && first_attempt.is_none() {
                 tokio::spawn(async move {
                     tokio::time::sleep(took * REST).await;
                     drop(head);
@@ -304,6 +322,11 @@ impl Memory {
             self.add(*sum);
         }
         known
+    }
+
+    fn remove(&mut self, sum: &Sum) {
+        self.young.remove(sum);
+        self.old.remove(sum);
     }
 
     fn add(&mut self, sum: Sum) {
@@ -446,6 +469,32 @@ mod tests {
         assert!(place.is_ok() && QueueSlot::take(&waiting).is_err());
         drop(place);
         assert!(QueueSlot::take(&waiting).is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_new_address_does_not_wait_behind_those_that_guessed() {
+        let passwords = Passwords::default();
+        let hash = bcrypt::hash("rp", 4).expect("a valid cost");
+        let check = async |host: u8, password: String| {
+            let (address, password) = (Some([10, 0, 0, host].into()), password.as_bytes());
+            (passwords.is_right_from(address, "root", password, Some(&hash))).await
+        };
+        for host in 0..30 {
+            assert_eq!(check(host, format!("first {host}")).await, Ok(false));
+        }
+        let guesses = (0..30).map(|host| Box::pin(check(host, format!("second {host}"))));
+        let mut guesses: Vec<_> = guesses.collect();
+        guesses.retain_mut(|guess| guess.now_or_never().is_none());
+        let guessing = async {
+            for guess in &mut guesses {
+                assert_eq!(guess.await, Ok(false));
+            }
+        };
+        tokio::select! {
+            biased;
+            () = guessing => panic!("root waited behind all guesses"),
+            result = check(30, "rp".into()) => assert_eq!(result, Ok(true)),
+        }
     }
 
     #[tokio::test]
