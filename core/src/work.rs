@@ -25,6 +25,12 @@ pub(crate) const fn of_bytes(bytes: usize) -> u64 {
     bytes as u64 / 256
 }
 
+/// The cost of creating or removing the directories above a key, beyond the few that [`ROW`] covers.
+pub(crate) fn of_parents(key: &[u8]) -> u64 {
+    let parents = key.iter().filter(|&&byte| byte == b'/').count() as u64;
+    parents.saturating_sub(8) * ROW / 2
+}
+
 /// Counts one kind of work against the budget of the current step.
 #[derive(Clone, Copy)]
 pub(crate) struct Meter {

@@ -128,7 +128,8 @@ impl Store {
 
     /// Adds an event to history, behind any deferred work.
     pub(super) fn record(&mut self, event: Arc<Event>) {
-        self.work.add(row_work(&event));
+        self.work
+            .add(row_work(&event) + work::of_parents(&event.path));
         if self.has_backlog() {
             self.defer(Task::Event(event));
         } else {

@@ -12,6 +12,8 @@ const RANGE: u64 = 128;
 /// later one may copy a leaf. These two weights are for that memory, at about 16 bytes each.
 const PATH_COPY: u64 = 2048;
 const LEAF_COPY: u64 = 256;
+/// Each directory of a deep key also takes memory, and a row in the next checkpoint.
+const PARENTS_FACTOR: u64 = 4;
 
 impl Store {
     /// The work of answering a read or capturing its state. A past revision takes a reference to
@@ -31,7 +33,7 @@ impl Store {
     /// run in the current state. It stops counting beyond `limit`. Deletes are free, because each
     /// deleted key had to be written first.
     pub(crate) fn write_cost(&self, request: &Request, limit: u64) -> u64 {
-        let Request::Kv(txn @ Op::Txn(_)) = request else {
+        let Request::Kv(txn) = request else {
             return 0;
         };
         let keys = self.keyspace.all();
@@ -54,6 +56,9 @@ impl Store {
                 Op::Range(range) if !range.keys.end.is_empty() && !range.count_only => {
                     cost += RANGE;
                     copy = PATH_COPY;
+                }
+                Op::Put(put) if !put.ignore_value && put.key.starts_with(b"/") => {
+                    cost += PARENTS_FACTOR * work::of_parents(&put.key);
                 }
                 Op::Put(put) if put.ignore_value => {
                     let kept = keys.get(&put.key).map_or(0, |key| key.value.len());

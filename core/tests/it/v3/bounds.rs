@@ -252,6 +252,31 @@ fn comparing(times: usize) -> Op {
 }
 
 #[test]
+fn the_directories_of_deep_keys_count_as_work_and_as_cost() {
+    let mut member = Member::new();
+    let mut number = 0;
+    let mut puts = |count: usize, part: &str| {
+        let next = |_| {
+            number += 1;
+            put(&format!("/{number}{}", part.repeat(490)), "v")
+        };
+        (0..count).map(next).collect::<Vec<_>>()
+    };
+    let flat = member.calls(puts(10, "-a").into_iter().map(Request::Kv));
+    let deep = member.calls(puts(10, "/a").into_iter().map(Request::Kv));
+    assert!(deep > 20 * flat, "{deep} and {flat}");
+    member.calls([200, 128, 128].map(|count| Request::Kv(txn(puts(count, "/a")))));
+    assert!(matches!(
+        member.replies[..],
+        [
+            Ok(Err(Error::TooCostly)),
+            Err(RequestError::Busy),
+            Ok(Ok(_))
+        ]
+    ));
+}
+
+#[test]
 fn costly_transactions_are_refused_before_the_log() {
     let mut member = Member::new();
     member.put_keys(10_000, 0);
