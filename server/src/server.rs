@@ -19,6 +19,7 @@ use tracing::{debug, info, warn};
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::{BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Options, UsageError};
 use crate::etcd_swap;
+use crate::http::budget::Budget;
 use crate::http::slots::Slots;
 use crate::http::{BindError, Listeners, http3};
 use crate::probes::Probes;
@@ -41,6 +42,9 @@ const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The connection limit of the peer URLs' TCP listeners, in addition to the limit for clients.
 const OTHERS_MAX: usize = 64;
+
+/// The memory for the TCP connections to the peer ports.
+const PEER_BYTES_MAX: usize = 8 << 20;
 
 /// How many election timeouts startup waits for a leader. After that, clients are served as far as
 /// possible without one.
@@ -376,10 +380,11 @@ impl Serving {
         let task = tokio::spawn(async move {
             let (_probes, stopping) = (probes, stopped.clone());
             let slots = Slots::new(connections_max, for_all.budget());
+            let peer_slots = Slots::new(OTHERS_MAX, Budget::new(PEER_BYTES_MAX));
             tokio::join!(
                 clients.serve_within(slots, &for_all, &tls, stopping, GRACE),
                 metrics,
-                peers.serve(&for_peers, &peer_tls, OTHERS_MAX, stopped, GRACE)
+                peers.serve_within(peer_slots, &for_peers, &peer_tls, stopped, GRACE)
             );
             for_all.flush_audit_log().await;
         });
@@ -434,7 +439,8 @@ fn peers(
         PeerTls::SelfMade => None,
     };
     let router = Arc::new(router.for_peers(common_name));
-    Ok((Listeners::bind_spare(urls), router, later))
+    let listeners = Listeners::bind_spare(urls).with_few_streams();
+    Ok((listeners, router, later))
 }
 
 /// Determines the initial members. Returns `None` if this process is to be a proxy, by

@@ -13,6 +13,7 @@ use serde::Deserialize;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup::json::whole_number;
 use crate::backup_stream;
+use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
 use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
@@ -76,7 +77,10 @@ where
         return Ok(reply::not_allowed("PUT"));
     }
     let permit = app.admit_root(head).await?;
-    let body = app.intake.read_for(head, body).await;
+    let body = app
+        .intake
+        .read_document(head, body, SMALL_DOCUMENT_BYTES_MAX)
+        .await;
     let body = body.map_err(|error| Failure::bad(error.to_string()))?;
     let wanted = serde_json::from_slice::<RequestBody>(&body).ok();
     let index = wanted.and_then(|wanted| u64::try_from(whole_number(&wanted.index)?).ok());

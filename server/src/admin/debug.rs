@@ -9,6 +9,7 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
@@ -68,7 +69,11 @@ where
     if let Err(denied) = app.admit_root(head).await {
         return Failure::from(denied).reply();
     }
-    let body = match app.intake.read_for(head, body).await {
+    let body = match app
+        .intake
+        .read_document(head, body, SMALL_DOCUMENT_BYTES_MAX)
+        .await
+    {
         Ok(body) => body,
         Err(error) => return Failure::bad(error.to_string()).reply(),
     };

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tracing::info;
 
 use crate::backup::json::whole_number;
+use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
@@ -68,7 +69,10 @@ where
         let mut parameters = head.uri.query().unwrap_or_default().split('&');
         parameters.find_map(|it| it.strip_prefix("revision=").map(Value::from))
     } else {
-        let body = app.intake.read_for(head, body).await;
+        let body = app
+            .intake
+            .read_document(head, body, SMALL_DOCUMENT_BYTES_MAX)
+            .await;
         let body = body.map_err(|error| Failure::bad(error.to_string()))?;
         let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();
         if let Some(through) = document.get("through") {

@@ -33,6 +33,12 @@ const PASSING_MAX: Duration = Duration::from_secs(1);
 /// A request holds this many copies of its body: as received, as decoded, and as queued.
 pub(crate) const BODY_COPIES: usize = 3;
 
+/// The limit for a JSON body that has only a few fields.
+pub(crate) const SMALL_DOCUMENT_BYTES_MAX: usize = 64 << 10;
+
+/// A tree of JSON values can be about this much larger than its text.
+const TREE_FACTOR: usize = 32;
+
 /// Why a request body could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
@@ -96,6 +102,25 @@ impl BodyReader {
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         self.read_charged(body, head.headers.contains_key(EXPECT), Account::of(head))
+    }
+
+    /// Like [`Self::read_for`], for JSON of up to `bytes_max` bytes that is parsed into a tree.
+    pub(crate) async fn read_document<B>(
+        &self,
+        head: &Parts,
+        body: B,
+        bytes_max: usize,
+    ) -> Result<Bytes, BodyError>
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        let body = self.read_for(head, body).await?;
+        if body.len() > bytes_max {
+            return Err(BodyError::TooLarge);
+        }
+        let held = Account::of(head).map(|it| it.hold(TREE_FACTOR * body.len()));
+        held.transpose().map_err(|_| BodyError::Busy)?;
+        Ok(body)
     }
 
     /// Charges the body to `account`, or else to this reader's own limit.

@@ -187,6 +187,15 @@ impl Listeners {
         Ok(addresses)
     }
 
+    /// Allows only four HTTP/2 streams per connection. A stream counts until its response is sent,
+    /// so this limits the unread responses.
+    pub(crate) fn with_few_streams(self) -> Self {
+        self.with_http2(Http2Options {
+            streams_max: 4,
+            ..Http2Options::default()
+        })
+    }
+
     /// Serves until `stop` becomes true, then waits up to `grace` for connections to finish their
     /// requests. TLS handshakes wait until `tls` is set.
     pub async fn serve(

@@ -12,7 +12,7 @@ use http_body_util::Empty;
 use quorate_runtime::RuntimeThread;
 use tokio::sync::{Semaphore, watch};
 
-use crate::config::{Http2Options, Listen};
+use crate::config::Listen;
 use crate::http::reply::{self, Reply};
 use crate::http::slots::Slots;
 use crate::http::{BindError, Connection, Handler, Listeners, RequestBody};
@@ -21,9 +21,6 @@ use crate::tls::DeferredTls;
 
 /// The connection limit of the metrics listeners, in addition to that for clients.
 const CONNECTIONS_MAX: usize = 64;
-
-/// An HTTP/2 stream counts until its response is sent, so this limits the unread responses.
-const STREAMS_MAX: u32 = 4;
 
 /// The probe thread. Dropping this closes its listeners and connections.
 #[derive(Debug)]
@@ -44,10 +41,7 @@ impl Probes {
     /// Binds `--listen-metrics-urls`.
     pub(crate) fn bind(&self, urls: &[Listen]) -> Result<Listeners, BindError> {
         let _entered = self.0.handle().enter();
-        Ok(Listeners::bind(urls)?.with_http2(Http2Options {
-            streams_max: STREAMS_MAX,
-            ..Http2Options::default()
-        }))
+        Ok(Listeners::bind(urls)?.with_few_streams())
     }
 
     /// Responds to liveness probes on the plain TCP ports of `clients` while their threads stall.

@@ -193,7 +193,9 @@ where
     T: DeserializeOwned,
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    let body = app.intake.read_for(head, body).await;
+    // A role may list thousands of paths.
+    const BYTES_MAX: usize = 1 << 20;
+    let body = app.intake.read_document(head, body, BYTES_MAX).await;
     let body = body.map_err(|error| Failure::bad(error.to_string()))?;
     parse(&body).ok_or_else(|| Failure::bad("Invalid JSON in request body."))
 }

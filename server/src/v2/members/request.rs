@@ -7,6 +7,7 @@ use quorate_core::NodeId;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
+use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
 use crate::http::reply::Failure;
 use crate::state::App;
 
@@ -26,7 +27,10 @@ impl Fields {
             let text = format!("Bad Content-Type {kind}, accept application/json");
             return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
         }
-        let body = app.intake.read_for(head, body).await;
+        let body = app
+            .intake
+            .read_document(head, body, SMALL_DOCUMENT_BYTES_MAX)
+            .await;
         let body = body.map_err(|error| Failure::bad(error.to_string()))?;
 
         Self::parse(&body)

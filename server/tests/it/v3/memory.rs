@@ -275,6 +275,19 @@ async fn a_response_that_cannot_be_streamed_must_fit_the_budget() {
 }
 
 #[tokio::test]
+async fn large_json_documents_are_refused_before_they_are_parsed() {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let body = format!(r#"{{"peerURLs":[{}""]}}"#, r#"{"":0},"#.repeat(160_000));
+    let json = [("Content-Type", "application/json")];
+    for (method, path) in [("POST", "/v2/members"), ("PUT", "/v2/auth/users/a")] {
+        let mut client = server.client().await;
+        let response = client.ask_with(method, path, &json, &body).await;
+        assert_eq!(response.status, 400, "{path}");
+        assert!(response.body.contains("too large"), "{}", response.body);
+    }
+}
+
+#[tokio::test]
 async fn a_large_request_needs_a_login_and_memory_before_it_is_decoded() {
     let (server, [user, ..]) = with_users().await;
     // As a `TxnRequest`, the key is a malformed comparison.
