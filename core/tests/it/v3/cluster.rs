@@ -173,7 +173,7 @@ fn a_read_announces_the_memory_of_its_result() {
         };
         let request = cluster.submit(leader, Request::Kv(Op::Range(range)));
         let announced = cluster.outcome(leader, request).evaluation_bytes();
-        let needed = returned * size_of::<quorate_core::store::v3::KeyValue>();
+        let needed = returned * size_of::<KeyValue>();
         assert!((needed..2 * needed).contains(&announced), "{announced}");
     }
 }
