@@ -3,6 +3,8 @@
 //! These libraries report no memory use, so it is derived from the bytes that go into them and the
 //! request data that comes out. The estimate is what exceeds the charge of a new connection.
 
+use std::time::{Duration, Instant};
+
 use crate::parse_work;
 
 /// HTTP/1's first read buffer, which the charge of a new connection covers.
@@ -34,9 +36,14 @@ const STEP_BYTES: usize = 4 << 10;
 /// those before a request. A valid head has at most four line-break bytes in a row.
 const BLANK_READS_MAX: usize = 16;
 
+/// h2 visits every open stream for a SETTINGS frame. gRPC clients send a few to tune their windows.
+const SETTINGS_MAX: usize = 64;
+const SETTINGS_PERIOD: Duration = Duration::from_secs(4);
+
 const PREFACE_BYTES: usize = 24;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
 const PUSH_PROMISE: u8 = 5;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 0x04;
@@ -86,12 +93,19 @@ struct FrameScanner {
     ends_block: bool,
     is_block_open: bool,
     longest_frame: usize,
+    /// The SETTINGS frames in the current period, and when the first of them arrived.
+    settings: usize,
+    settings_since: Option<Instant>,
 }
 
-/// The client has sent too many empty lines before a request.
+/// Input that would cost the HTTP library far more work than its size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too many empty lines before the request line")]
-pub(super) struct EmptyLines;
+pub(super) enum Flood {
+    #[error("too many empty lines before the request line")]
+    EmptyLines,
+    #[error("too many SETTINGS frames")]
+    Settings,
+}
 
 impl Buffers {
     pub(super) fn bytes(&self) -> usize {
@@ -120,7 +134,7 @@ impl Buffers {
 
     /// Records a read into a buffer that then has `free` bytes left. `input` is empty if nothing
     /// had arrived.
-    pub(super) fn on_plaintext(&mut self, input: &[u8], free: usize) -> Result<(), EmptyLines> {
+    pub(super) fn on_plaintext(&mut self, input: &[u8], free: usize) -> Result<(), Flood> {
         if let Some(ciphertext) = self.ciphertext.as_mut().filter(|_| !input.is_empty()) {
             ciphertext.current = 0;
         }
@@ -132,6 +146,9 @@ impl Buffers {
             }
             http2.unread_frames += http2.frames.scan(input);
             http2.unread_bytes += input.len();
+            if http2.frames.settings > SETTINGS_MAX {
+                return Err(Flood::Settings);
+            }
             return Ok(());
         }
         self.plaintext.add(input.len(), free);
@@ -142,7 +159,7 @@ impl Buffers {
             self.blank_reads = usize::from(blank == input.len()) * (self.blank_reads + 1);
         }
         if self.blank_reads > BLANK_READS_MAX {
-            return Err(EmptyLines);
+            return Err(Flood::EmptyLines);
         }
         Ok(())
     }
@@ -240,9 +257,18 @@ impl FrameScanner {
                     self.ends_block = flags & END_HEADERS != 0;
                     self.is_block_open |= !self.ends_block;
                 }
+                SETTINGS => self.count_settings(),
                 _ => {}
             }
         }
+    }
+
+    fn count_settings(&mut self) {
+        let is_current = |since: Instant| since.elapsed() < SETTINGS_PERIOD;
+        if !self.settings_since.is_some_and(is_current) {
+            (self.settings, self.settings_since) = (0, Some(Instant::now()));
+        }
+        self.settings += 1;
     }
 }
 
@@ -267,6 +293,17 @@ mod tests {
     fn read(buffers: &mut Buffers, input: &[u8]) -> usize {
         buffers.on_plaintext(input, 0).expect("no empty lines");
         buffers.bytes()
+    }
+
+    #[test]
+    fn a_flood_of_settings_frames_ends_the_connection() {
+        let mut buffers = Buffers::default();
+        buffers.begin_http2();
+        let frames = [0, 0, 0, SETTINGS, 0, 0, 0, 0, 0].repeat(SETTINGS_MAX);
+        let first = [&[0; PREFACE_BYTES][..], &frames].concat();
+        assert_eq!(buffers.on_plaintext(&first, 0), Ok(()));
+        let flood = frames.repeat(2);
+        assert_eq!(buffers.on_plaintext(&flood, 0), Err(Flood::Settings));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::auth::budget::{ESSENTIAL, UNCHECKED, of_request};
 use crate::http::Connection;
 use crate::http::access::AccessPolicy;
 use crate::http::body::{Aborted, Body, EventBody, EventSource};
-use crate::http::budget::{Account, Budget, Charge, Exhausted};
+use crate::http::budget::{Account, Budget, Exhausted};
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::v2::error::{Code, Error};
@@ -44,6 +44,9 @@ pub(super) fn admit(
         None => UNCHECKED,
     };
     let account = budget.admit(connection, payer)?;
+    if app.is_none() {
+        account.hold(UPSTREAM_BYTES)?;
+    }
     head.extensions.insert(account);
     Ok(())
 }
@@ -87,19 +90,13 @@ pub(super) fn charge_relayed(head: &Parts, reply: Reply) -> Reply {
         if !matches!(body, Body::Relayed(_)) {
             return body;
         }
-        let upstream = account.charge(UPSTREAM_BYTES);
-        Body::streamed(ChargedRelay {
-            body,
-            account,
-            _upstream: upstream,
-        })
+        Body::streamed(ChargedRelay { body, account })
     })
 }
 
 struct ChargedRelay {
     body: Body,
     account: Account,
-    _upstream: Charge,
 }
 
 impl http_body::Body for ChargedRelay {

@@ -65,7 +65,13 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
     if message.len() > limit {
         return Err(error::oversized(Some(message.len()), limit));
     }
-    if message.len() > call.app().value_bytes_max + import::extra_bytes(call) {
+    // A list of peer URLs takes twenty times its size once it is decoded.
+    let path = call.head.uri.path();
+    let bytes_max = match path.contains(".Cluster/") || path.contains("/cluster/") {
+        true => call.app().value_bytes_max.min(INLINE_BYTES_MAX),
+        false => call.app().value_bytes_max + import::extra_bytes(call),
+    };
+    if message.len() > bytes_max {
         return Err(error::invalid("request is too large"));
     }
     Ok(message)
