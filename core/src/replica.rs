@@ -51,7 +51,7 @@ pub use output::Output;
 pub use policy::Policy;
 pub use purge::PurgeStage;
 use purge::Purger;
-pub use queues::Queues;
+pub use queues::{Holdings, Queues};
 use read_index::Rounds;
 use reads::Read;
 pub use reply::{Reply, ReplyBody};
@@ -261,7 +261,9 @@ impl Replica {
             Input::Deadline => {
                 self.begin_step();
                 self.raft.resume_delivery();
+                let had_backlog = self.store.has_backlog();
                 self.record_backlog();
+                self.pause_after_backlog(had_backlog);
             }
             Input::Receive {
                 from,
@@ -390,6 +392,14 @@ impl Replica {
                 continue;
             }
             self.tick(now);
+            // Under overload there is always another entry, so a checkpoint must not wait for it.
+            if self.has_unapplied_entries()
+                && self.policy.removal_step.is_some()
+                && !self.stopping
+                && let Some(output) = self.checkpoint_if_due(now)
+            {
+                return Some(output);
+            }
             if let Some(output) = self.raft.poll(now) {
                 match self.on_raft(now, output) {
                     Some(output) => return Some(output),
@@ -397,7 +407,7 @@ impl Replica {
                 }
             }
             if self.send_change(now)
-                || !self.raft.is_delivery_paused() && self.coordinate(now)
+                || !self.is_membership_deferred() && self.coordinate(now)
                 || self.query_removal(now)
                 || self.forward_proposals(now)
                 || self.request_read_index(now)
@@ -559,25 +569,7 @@ impl Replica {
                 });
             }
             RaftOutput::Fault { peer, fault } => return Some(Output::Fault { peer, fault }),
-            RaftOutput::Commit(entries) => {
-                for entry in entries.iter() {
-                    let live_bytes = self.store.live_bytes();
-                    let had_begun = self.store.is_mid_entry();
-                    let is_ready = self.store.work.has_budget() && self.store.prepare(entry);
-                    self.schedule
-                        .freed(live_bytes.saturating_sub(self.store.live_bytes()));
-                    if !is_ready {
-                        self.raft.pause_delivery();
-                        break;
-                    }
-                    self.apply(now, entry);
-                    // Reads have waited for this entry, and would wait for the next one too.
-                    if had_begun && self.requests.reads() > 0 {
-                        self.raft.pause_delivery();
-                        break;
-                    }
-                }
-            }
+            RaftOutput::Commit(entries) => self.apply_batch(now, &entries),
             RaftOutput::ReadReady { request, index } => {
                 for (request, read) in self.rounds.done(request.0) {
                     self.requests.wait_for_index(index, request, read);
@@ -599,6 +591,51 @@ impl Replica {
             }
         }
         None
+    }
+
+    /// Applies committed entries until the step must end.
+    fn apply_batch(&mut self, now: Instant, entries: &[Entry]) {
+        for entry in entries {
+            let live_bytes = self.store.live_bytes();
+            let (had_begun, had_backlog) = (self.store.is_mid_entry(), self.store.has_backlog());
+            let is_ready = self.store.work.has_budget()
+                && !self.store.is_outpacing_history()
+                && self.store.prepare(entry);
+            self.schedule
+                .freed(live_bytes.saturating_sub(self.store.live_bytes()));
+            if !is_ready {
+                return self.raft.pause_delivery();
+            }
+            self.apply(now, entry);
+            // Reads have waited for this entry, and would wait for the next one too.
+            if had_begun && self.requests.reads() > 0 {
+                return self.raft.pause_delivery();
+            }
+            if self.pause_after_backlog(had_backlog) {
+                return;
+            }
+        }
+    }
+
+    /// If a large operation has just been completed, applies nothing more in this step, and returns
+    /// whether entries wait. Checkpoints, backups, hash checks and reads of past revisions need a
+    /// complete store, and would never see one if the next large operation began at once.
+    fn pause_after_backlog(&mut self, had_backlog: bool) -> bool {
+        let pauses = had_backlog && !self.store.has_backlog() && self.has_unapplied_entries();
+        if pauses {
+            self.raft.pause_delivery();
+        }
+        pauses
+    }
+
+    fn has_unapplied_entries(&self) -> bool {
+        self.raft.committed() > self.store.applied().index
+    }
+
+    /// Whether a membership in the log may be waiting for the next step. Other entries do not hold
+    /// up membership changes, because under overload some always wait.
+    fn is_membership_deferred(&self) -> bool {
+        self.raft.is_delivery_paused() && self.raft.unapplied_memberships().next().is_some()
     }
 
     /// Applies one committed entry, and replies to this member's requests that wait for it.
@@ -627,7 +664,7 @@ impl Replica {
             }
             Payload::Expire { limit, until } => {
                 let expired = self.store.expire(entry.id, entry.stamp, *limit, *until);
-                self.expiry.applied(now, expired);
+                self.expiry.applied(now, expired, &self.raft, &self.store);
                 Ok(ReplyBody::Done)
             }
             Payload::Empty
@@ -710,7 +747,7 @@ impl Replica {
     fn tick(&mut self, now: Instant) {
         self.raft.tick(now);
         self.assess_fitness(now);
-        self.throttle_by_checkpoints();
+        self.update_throttle();
         self.maybe_activate(now);
         self.reserve_first_indexes(now);
         self.maybe_close(now);
@@ -719,10 +756,18 @@ impl Replica {
         self.advance_purge(now);
         self.expiry.forget(self.raft.cluster_time(now));
         if self.expiry_deadline().is_some_and(|at| at <= now) {
-            let entry = self.expiry.entry(now, &self.raft, &self.store);
-            match entry.map(|entry| self.raft.propose(now, entry)) {
-                Some(Ok(id)) => self.expiry.proposed(now, id),
-                Some(Err(_)) | None => self.expiry.refused(now),
+            self.propose_expiry(now);
+        }
+    }
+
+    fn propose_expiry(&mut self, now: Instant) {
+        let Some(entry) = self.expiry.entry(now, &self.raft, &self.store) else {
+            return self.expiry.refused(now);
+        };
+        for _ in 0..self.expiry.copies(&entry, now, &self.raft, &self.store) {
+            match self.raft.propose(now, entry.clone()) {
+                Ok(id) => self.expiry.proposed(now, id),
+                Err(_) => return self.expiry.refused(now),
             }
         }
     }

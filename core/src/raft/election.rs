@@ -324,7 +324,6 @@ impl Raft {
             transfer: None,
             offered: self.id,
             quorum_full: false,
-            uncommitted_bytes: self.log.weight(self.committed, last),
         });
         self.meet_members(now, last.next());
         if let RoleState::Leader(leadership) = &mut self.role {

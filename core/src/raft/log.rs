@@ -3,6 +3,7 @@
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::fmt;
 
 use crate::ids::{Index, LogId, Term};
 use crate::raft::{Entries, Entry};
@@ -10,16 +11,27 @@ use crate::time::ClusterTime;
 
 /// The entries after `start`.
 ///
-/// Invariants: indexes are contiguous from `start`; terms and stamps never decrease; `bytes` is the
-/// sum of the entries' weights.
+/// Invariants: indexes are contiguous from `start`; terms and stamps never decrease; `offsets` has
+/// one more element than `entries`.
 #[derive(Clone, Debug)]
 pub(super) struct Log {
     start: LogId,
     start_stamp: ClusterTime,
     entries: VecDeque<Entry>,
-    bytes: usize,
+    offsets: Offsets,
     /// The most recent batch, cached because the WAL and the peers usually need the same one.
     cut: Entries,
+}
+
+/// The running sum of the entries' weights, at `start` and after each entry.
+#[derive(Clone)]
+struct Offsets(VecDeque<u64>);
+
+/// Omits the sums, because the exhaustive search tells states apart by this text.
+impl fmt::Debug for Offsets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Offsets")
+    }
 }
 
 /// The size limits of a batch.
@@ -37,7 +49,7 @@ impl Log {
             start,
             start_stamp,
             entries: VecDeque::with_capacity(entries.len()),
-            bytes: 0,
+            offsets: Offsets(VecDeque::from([0])),
             cut: Arc::new([]),
         };
         for entry in entries {
@@ -62,7 +74,8 @@ impl Log {
             entry.id,
             self.last_stamp(),
         );
-        self.bytes += entry.weight();
+        let offset = self.offsets.0[self.entries.len()];
+        self.offsets.0.push_back(offset + entry.weight() as u64);
         self.entries.push_back(entry);
     }
 
@@ -73,8 +86,8 @@ impl Log {
             "truncating at {from}, before the log's start"
         );
         assert!(from <= self.last().index, "nothing to truncate at {from}");
-        let removed = self.entries.drain(self.start.offset(from)..);
-        self.bytes -= removed.map(|entry| entry.weight()).sum::<usize>();
+        self.entries.truncate(self.start.offset(from));
+        self.offsets.0.truncate(self.entries.len() + 1);
         // Invalidate the cache, because a faulty peer may send a different entry with the same ID.
         self.cut = Arc::new([]);
     }
@@ -82,7 +95,7 @@ impl Log {
     /// Trims the first entry, which must exist.
     pub(super) fn forget_first(&mut self) {
         let entry = self.entries.pop_front().expect("the log is not empty");
-        self.bytes -= entry.weight();
+        self.offsets.0.pop_front();
         self.start = entry.id;
         self.start_stamp = entry.stamp;
         if !self.cut.is_empty() {
@@ -156,7 +169,7 @@ impl Log {
 
     /// The weight of all entries, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.weight(self.start.index, self.last().index)
     }
 
     /// The entry at `index`, if it is in memory.
@@ -209,26 +222,20 @@ impl Log {
         }
     }
 
-    /// Whether the entries in `(after, through]` weigh at most `most`. It stops scanning at that
-    /// weight.
+    /// Whether those entries in `(after, through]` that are in memory weigh at most `most`.
     pub(super) fn is_light(&self, after: Index, through: Index, most: usize) -> bool {
-        let indexes = (after.0 + 1..=through.0).map(Index);
-        let entries = indexes.filter_map(|index| self.get(index));
-        let mut weights = entries.scan(0, |sum, entry| {
-            *sum += entry.weight();
-            Some(*sum)
-        });
-        weights.all(|sum| sum <= most)
+        self.weight(after.max(self.start.index), through.min(self.last().index)) <= most
     }
 
-    /// The weight of the entries in `(after, through]`.
+    /// The weight of the entries in `(after, through]`, in O(1).
     pub(super) fn weight(&self, after: Index, through: Index) -> usize {
         assert!(after >= self.start.index && through <= self.last().index);
         if after >= through {
             return 0;
         }
-        let range = self.start.offset(after.next())..=self.start.offset(through);
-        self.entries.range(range).map(Entry::weight).sum()
+        let (first, last) = (self.start.offset(after.next()), self.start.offset(through));
+        let bytes = self.offsets.0[last + 1] - self.offsets.0[first];
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 }
 
@@ -321,6 +328,8 @@ mod tests {
         let through = trimmed + below(rng, last - trimmed + 1);
         let slice = log.slice(Index(after as u64), Index(through as u64), ALL);
         let expected = model.get(after + 1..=through).unwrap_or(&[]);
+        let weight = log.weight(Index(after as u64), Index(through as u64));
+        assert_eq!(weight, slice.iter().map(Entry::weight).sum());
         assert!(
             slice
                 .iter()

@@ -25,6 +25,7 @@ mod role;
 mod rollback;
 mod snapshot;
 mod status;
+mod throttle;
 mod timers;
 mod transfer;
 
@@ -59,6 +60,7 @@ use reserve::Allowance;
 use retention::Trimming;
 use role::RoleState;
 use rollback::PeerDurability;
+pub(crate) use throttle::Throttle;
 use timers::{Timer, Timers};
 
 /// How far a message's term may be ahead of this member's. No correct peer exceeds it, since that
@@ -102,8 +104,7 @@ pub struct Raft {
     delivered: Index,
     /// Committed entries are withheld, because the caller is not ready to apply the next one.
     delivery_paused: bool,
-    /// Checkpoints are too far behind to take more data.
-    is_throttled: bool,
+    pub(crate) throttle: Throttle,
     applied: LogId,
     /// After corruption, the highest index that the log once held. Cleared when the log is durable
     /// through it again.
@@ -270,11 +271,11 @@ impl Raft {
         if leadership.transfer.is_some() || self.is_leaving() && payload != Payload::Empty {
             return Err(RequestError::Busy);
         }
-        if self.is_throttled && payload.is_refused_when_full() {
+        if self.throttle.refuses(&payload) {
             return Err(RequestError::Busy);
         }
         let entry = self.next_entry(now, payload);
-        let uncommitted = leadership.uncommitted_bytes;
+        let uncommitted = self.uncommitted_bytes();
         if uncommitted > 0 && uncommitted + entry.weight() > self.config.uncommitted_bytes_max {
             return Err(RequestError::Busy);
         }
@@ -416,11 +417,6 @@ impl Raft {
         deadlines.min()
     }
 
-    /// Sets whether this member must stop its log from growing for a while.
-    pub(crate) const fn set_throttled(&mut self, is_throttled: bool) {
-        self.is_throttled = is_throttled;
-    }
-
     /// Takes back the entries that were delivered but not applied, until delivery is resumed.
     pub(crate) const fn pause_delivery(&mut self) {
         self.delivered = self.applied.index;
@@ -456,7 +452,7 @@ impl Raft {
         let persisted = self.durability.persisted();
         let through = if self.disk_full {
             self.through_on_full_disk(persisted)
-        } else if self.is_throttled && !self.is_leader() {
+        } else if self.throttle != Throttle::Off && !self.is_leader() {
             // Without acknowledgements, the leader's window fills and it stops sending.
             persisted
         } else {

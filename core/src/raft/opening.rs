@@ -16,7 +16,7 @@ use crate::raft::reserve::Allowance;
 use crate::raft::retention::Trimming;
 use crate::raft::role::RoleState;
 use crate::raft::timers::Timers;
-use crate::raft::{Configuration, Entry, Raft};
+use crate::raft::{Configuration, Entry, Raft, Throttle};
 use crate::rng::Rng;
 use crate::thresholds::Thresholds;
 use crate::time::{ClusterTime, Instant};
@@ -123,7 +123,7 @@ impl Raft {
             committed: opening.applied.index,
             delivered: opening.applied.index,
             delivery_paused: false,
-            is_throttled: false,
+            throttle: Throttle::Off,
             applied: opening.applied,
             held: opening.held.filter(|&held| held > persisted),
             missing: LogId::ZERO,

@@ -288,10 +288,7 @@ impl Raft {
 
     /// Appends an entry that this leader created.
     pub(super) fn lead_entry(&mut self, now: Instant, entry: Entry) {
-        let RoleState::Leader(leadership) = &mut self.role else {
-            unreachable!("only a leader appends by itself");
-        };
-        leadership.uncommitted_bytes += entry.weight();
+        assert!(self.is_leader(), "only a leader appends by itself");
         let is_change = entry.payload.configuration().is_some();
         let index = entry.id.index;
         self.append(now, entry);
@@ -445,17 +442,7 @@ impl Raft {
             through <= self.log.last().index,
             "committing {through}, which is not there"
         );
-        if through <= self.committed {
-            return;
-        }
-        if let RoleState::Leader(leadership) = &mut self.role {
-            leadership.uncommitted_bytes -= self.log.weight(self.committed, through);
-            assert!(
-                through < self.log.last().index || leadership.uncommitted_bytes == 0,
-                "lost count of what is not committed",
-            );
-        }
-        self.committed = through;
+        self.committed = self.committed.max(through);
     }
 
     /// Tracks progress for exactly the other members whose disk ID is known.

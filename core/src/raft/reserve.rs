@@ -39,6 +39,10 @@ impl Raft {
         self.allowance.limit = bytes;
     }
 
+    pub(crate) const fn used_full_disk_allowance(&self) -> usize {
+        self.allowance.limit.saturating_sub(self.allowance.left)
+    }
+
     /// Records since when a full follower has lagged behind the leader without any progress.
     pub(super) fn track_lag(&mut self, now: Instant, leader_committed: Index) {
         if let RoleState::Follower(Some(following)) = &mut self.role {

@@ -32,6 +32,10 @@ impl Raft {
         self.maybe_trim();
     }
 
+    pub(crate) const fn log_bytes_max(&self) -> usize {
+        self.config.log_bytes_max
+    }
+
     /// Changes how much log is kept for lagging peers.
     pub(crate) fn set_log_bytes_max(&mut self, bytes: usize) {
         self.config.log_bytes_max = bytes;

@@ -82,8 +82,6 @@ pub(super) struct Leadership {
     pub(super) transfer: Option<Transfer>,
     /// The target of the last transfer; initially this member.
     pub(super) offered: NodeId,
-    /// The weight of the entries not yet committed.
-    pub(super) uncommitted_bytes: usize,
     /// Whether full disks leave no quorum that could store a client's write.
     pub(super) quorum_full: bool,
 }

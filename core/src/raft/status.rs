@@ -196,7 +196,7 @@ impl Raft {
     #[must_use]
     pub fn uncommitted_bytes(&self) -> usize {
         match &self.role {
-            RoleState::Leader(leadership) => leadership.uncommitted_bytes,
+            RoleState::Leader(_) => self.log.weight(self.committed, self.log.last().index),
             RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => 0,
         }
     }

@@ -30,7 +30,7 @@ pub(super) struct Budget {
     pub(super) local_reads: Meter,
     /// The estimated costs of this member's costly writes in flight, and their sum.
     costs: BTreeMap<RequestId, u64>,
-    cost_in_flight: u64,
+    pub(super) cost_in_flight: u64,
 }
 
 impl Budget {

@@ -143,10 +143,18 @@ impl Schedule {
         self.in_flight.is_some()
     }
 
-    /// The applied bytes that no durable checkpoint holds, while one is in flight; otherwise zero.
+    /// The applied bytes that no durable checkpoint holds, while one is in flight or enough of them
+    /// wait for the next; otherwise zero.
     pub(super) fn backlog(&self) -> usize {
-        let in_flight = self.in_flight.as_ref();
-        in_flight.map_or(0, |taken| taken.bytes.saturating_add(self.bytes))
+        match &self.in_flight {
+            Some(taken) => taken.bytes.saturating_add(self.bytes),
+            None if self.bytes >= self.bytes_max => self.bytes,
+            None => 0,
+        }
+    }
+
+    pub(super) const fn is_under_pressure(&self) -> bool {
+        self.is_under_pressure
     }
 
     /// Whether the last one failed and none has succeeded since.

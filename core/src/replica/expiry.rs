@@ -27,7 +27,8 @@ pub(super) fn tick_interval(config: &Config) -> Duration {
 /// Decides when the leader proposes `Expire` entries, and how far they may expire.
 ///
 /// One entry is in flight at a time, and at most one is proposed per interval, so that nearby
-/// deadlines share it. After a full batch, the next follows immediately.
+/// deadlines share it. After a full batch, the next follows immediately, in as many
+/// [copies](Self::copies) as it takes to keep up with the writers.
 ///
 /// Cluster time resumes from the last entry after a restart. While any TTL exists, an idle leader
 /// therefore appends an empty entry about once per election timeout, which bounds how much a
@@ -54,6 +55,8 @@ pub(super) struct Expiry {
     /// The last proposed entry. It is in flight while it is in the log and not yet applied.
     proposed: Option<LogId>,
     not_before: Instant,
+    /// Whether the last entry reached its limit.
+    was_full: bool,
     slack: Duration,
     /// Maps a deadline, rounded down to the interval, to the time before which neither it nor any
     /// later deadline may expire.
@@ -79,6 +82,7 @@ impl Expiry {
             limit_max: config.expiry_batch_max,
             proposed: None,
             not_before: now,
+            was_full: false,
             slack: Duration::ZERO,
             holds: BTreeMap::new(),
             holds_max: Thresholds::default().expiry_holds_max,
@@ -148,6 +152,33 @@ impl Expiry {
             return Some(Payload::Expire { limit, until });
         }
         (now >= store.clock() + self.tick_interval).then_some(Payload::Empty)
+    }
+
+    /// How many times to propose `entry` in a row.
+    ///
+    /// Expiry entries queue behind the clients' writes, each of which can start a TTL. One entry
+    /// per round would fall behind them without limit, so a round may expire twice as many nodes as
+    /// entries were appended during the last. In a grace period only one batch has been examined.
+    pub(super) fn copies(
+        &self,
+        entry: &Payload,
+        now: Instant,
+        raft: &Raft,
+        store: &Store,
+    ) -> usize {
+        let (&Payload::Expire { until, .. }, Some(previous)) = (entry, self.proposed) else {
+            return 1;
+        };
+        let is_behind = self.was_full && previous.term == raft.last().term;
+        if !is_behind || self.outages.is_in_grace(raft.cluster_time(now)) {
+            return 1;
+        }
+        let appended = raft.last().index.0 - previous.index.0;
+        let limit = usize::try_from(self.limit_max).unwrap_or(usize::MAX);
+        let most = usize::try_from(2 * appended).unwrap_or(usize::MAX);
+        let due = self.due_from(store, ClusterTime::ZERO);
+        let due = due.take(most.saturating_add(limit));
+        (due.take_while(|&(due, ..)| due <= until).count() / limit).max(1)
     }
 
     /// The deadlines of v2 TTLs and v3 leases from `since` on, in order. Clients choose the IDs of
@@ -297,8 +328,9 @@ impl Expiry {
 
     /// Records that an entry of any leader expired `expired` nodes. After a full batch, more may be
     /// due immediately.
-    pub(super) fn applied(&mut self, now: Instant, expired: u32) {
-        if expired == self.limit_max {
+    pub(super) fn applied(&mut self, now: Instant, expired: u32, raft: &Raft, store: &Store) {
+        self.was_full = expired == self.limit_max;
+        if self.was_full && !self.in_flight(raft, store) {
             self.not_before = now;
         }
     }

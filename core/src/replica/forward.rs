@@ -96,6 +96,11 @@ impl Forwards {
         let command = self.named(command, since);
         let id = command.client.as_ref().expect("just named");
         let key = RequestKey::of(id);
+        let holds_nothing = self.bytes == 0 && self.due.is_empty() && self.awaited.is_empty();
+        assert!(
+            !self.open.is_empty() || holds_nothing && self.own.len() <= 1,
+            "a forwarded write has ended, but still counts"
+        );
         self.bytes += command.weight();
         self.awaited.entry(key.clone()).or_default().insert(request);
         let due = Instant::default();

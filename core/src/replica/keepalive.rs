@@ -25,6 +25,11 @@ pub(super) struct Keepalives {
 }
 
 impl Keepalives {
+    /// The unanswered keepalives.
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len() + self.proposed.len()
+    }
+
     pub(super) fn deadline(&self) -> Option<Instant> {
         let due = if self.batches.is_empty() {
             Instant::default()
@@ -61,7 +66,7 @@ impl Replica {
         let keepalives = &mut self.v3.keepalives;
         if self.stopping {
             self.reply(request, Err(RequestError::Stopping));
-        } else if keepalives.waiting.len() + keepalives.proposed.len() >= self.config.reads_max {
+        } else if keepalives.len() >= self.config.reads_max {
             self.reply(request, Err(RequestError::Busy));
         } else {
             keepalives.waiting.insert(request, (caller, lease));

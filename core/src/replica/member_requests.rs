@@ -35,6 +35,10 @@ impl MemberRequests {
         }
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.open.len()
+    }
+
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.open.values().map(|open| open.retry_at).min()
     }

@@ -10,6 +10,7 @@ use super::{AutoCompaction, Replica};
 use crate::config::Config;
 use crate::ids::RequestId;
 use crate::protocol::RequestError;
+use crate::raft::Throttle;
 use crate::store::{Command, Refusal, StoreError};
 use crate::thresholds::Thresholds;
 use crate::time::Instant;
@@ -24,6 +25,10 @@ const RESERVE_DIVISOR: u64 = 8;
 
 /// The log that may wait for a checkpoint: this much, or four checkpoints' worth if that is more.
 const CHECKPOINT_BACKLOG_BYTES: usize = 256 << 20;
+
+/// The committed log that may wait to be applied. It takes a few seconds, which is less than the
+/// timeout of a request.
+const APPLY_BACKLOG_BYTES: usize = 64 << 20;
 
 /// Behavior that a driver opts into. The default enables nothing; servers use
 /// [`production`](Self::production).
@@ -49,9 +54,13 @@ pub struct Policy {
     /// A follower whose disk becomes full writes this many more bytes of new data, to reach the
     /// deletes behind them. The driver must have reserved the space.
     pub full_disk_allowance: usize,
-    /// While a checkpoint is being written, at most about this many bytes of log are applied beyond
-    /// the previous one. Then a leader refuses new data, and a follower stops acknowledging.
+    /// While a checkpoint is due or being written, at most about this many bytes of log are applied
+    /// beyond the previous one. Then a leader refuses new data, and a follower stops acknowledging.
     pub checkpoint_backlog_max: Option<usize>,
+    /// The same limit for the committed log that waits to be applied. If either backlog exceeds its
+    /// limit by this much, a leader also refuses deletes and keepalives.
+    #[serde(default)]
+    pub apply_backlog_max: Option<usize>,
     /// While this member cannot keep up with a healthy majority, it refuses requests and ends its
     /// watches: see [`Impairment`](super::Impairment).
     #[serde(default)]
@@ -85,6 +94,7 @@ impl Policy {
             full_disk_allowance: usize::try_from(reserve_bytes / RESERVE_DIVISOR)
                 .unwrap_or(usize::MAX),
             checkpoint_backlog_max: Some(backlog.max(CHECKPOINT_BACKLOG_BYTES)),
+            apply_backlog_max: Some(APPLY_BACKLOG_BYTES),
             ..Self::default()
         }
     }
@@ -140,11 +150,18 @@ impl Replica {
             .set_log_bytes_max(self.config.log_bytes_max / divisor);
     }
 
-    /// Slows down writes that outrun checkpoints, because they stay in memory until one holds them.
-    pub(super) fn throttle_by_checkpoints(&mut self) {
-        let limit = self.policy.checkpoint_backlog_max;
-        let is_exceeded = limit.is_some_and(|limit| self.schedule.backlog() > limit);
-        self.raft.set_throttled(is_exceeded);
+    /// Slows down writes that outrun this member, because they stay in memory until it has applied
+    /// them and a checkpoint holds them.
+    pub(super) fn update_throttle(&mut self) {
+        let excess =
+            |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
+        let unsaved = excess(self.schedule.backlog(), self.policy.checkpoint_backlog_max);
+        let unapplied = excess(self.raft.unapplied_bytes(), self.policy.apply_backlog_max);
+        self.raft.throttle = match unsaved.max(unapplied) {
+            0 => Throttle::Off,
+            bytes if excess(bytes, self.policy.apply_backlog_max) == 0 => Throttle::NewData,
+            _ => Throttle::AllWrites,
+        };
     }
 
     /// Checks a write against the quota, and reserves its growth until it is answered.

@@ -2,6 +2,7 @@
 
 use super::Replica;
 use crate::ids::LogId;
+use crate::raft::Throttle;
 
 /// A member's queue sizes at one moment. The simulator compares them with the limits in
 /// [`Config`](crate::Config), to check that queues are bounded (property B1) and that only excess
@@ -30,7 +31,47 @@ pub struct Queues {
     pub held: usize,
 }
 
+/// What a member has taken for its requests or under pressure, and must give back afterwards. The
+/// simulator checks that it does (property B11).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Holdings {
+    /// The quota that pending writes have reserved.
+    pub quota_bytes: u64,
+    /// The estimated work of pending costly writes.
+    pub write_cost: u64,
+    /// Pending keepalives.
+    pub keepalives: usize,
+    /// Pending membership changes.
+    pub membership_changes: usize,
+    /// Snapshots that are cached for paged reads.
+    pub cached_views: usize,
+    /// The part of [`full_disk_allowance`](super::Policy::full_disk_allowance) that is missing.
+    /// It is refilled by the first write to a disk with space.
+    pub full_disk_bytes: usize,
+    /// Whether it keeps its log from growing, because too much is unapplied or unsaved.
+    pub is_throttled: bool,
+    /// Whether it checkpoints early or keeps less log, to save disk space.
+    pub is_saving_space: bool,
+}
+
 impl Replica {
+    /// Returns what this member holds now.
+    #[must_use]
+    pub fn holdings(&self) -> Holdings {
+        Holdings {
+            quota_bytes: self.requests.reserved_bytes(),
+            write_cost: self.budget.cost_in_flight,
+            keepalives: self.v3.keepalives.len(),
+            membership_changes: self.member_requests.len(),
+            cached_views: self.v3.views.len(),
+            full_disk_bytes: self.raft.used_full_disk_allowance(),
+            is_throttled: self.raft.throttle != Throttle::Off,
+            is_saving_space: self.schedule.is_under_pressure()
+                || self.raft.log_bytes_max() < self.config.log_bytes_max,
+        }
+    }
+
     /// The lowest entry, by term and then index, that a pending write waits for. A later leader may
     /// have overwritten it.
     #[must_use]

@@ -118,11 +118,9 @@ impl Requests {
     }
 
     pub(super) fn unpark(&mut self) -> Option<(RequestId, Read)> {
-        let ((_, request), read) = self
-            .indexes
-            .last_entry()
-            .filter(|it| it.key().0 == PARKED)?
-            .remove_entry();
+        // Oldest first, or new reads could keep an old one waiting.
+        let (&(_, request), _) = self.indexes.range((PARKED, RequestId(0))..).next()?;
+        let read = self.indexes.remove(&(PARKED, request))?;
         self.awaited.remove(&request);
         Some((request, read))
     }

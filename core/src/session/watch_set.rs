@@ -128,6 +128,10 @@ impl WatchSet {
         };
         self.open.remove(&watch);
         self.windows.remove(watch);
+        assert!(
+            !self.ids.is_empty() || self.extra_credit() == 0,
+            "closed watches hold extra credit"
+        );
         link.send(WatchControl::Close(watch));
         true
     }

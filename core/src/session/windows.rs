@@ -73,6 +73,12 @@ impl Windows {
             self.growth -= (window.size - self.smallest) as usize;
             self.grown.remove(&watch);
         }
+        let has_grown = !self.grown.is_empty();
+        assert_eq!(
+            has_grown,
+            self.growth > 0,
+            "only grown windows have extra credit"
+        );
     }
 
     /// Counts `bytes` as read, and passes the resulting changes of credit to `adjust`.

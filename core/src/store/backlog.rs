@@ -6,6 +6,9 @@
 //!
 //! No response depends on history, tombstones or the hash, and the state after the backlog has
 //! drained does not depend on how the work was divided. Watches and checkpoints wait for it.
+//!
+//! Entries can queue work faster than it is done, so the backlog paces them: see
+//! [`Store::is_outpacing_history`].
 
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -26,6 +29,10 @@ use crate::work;
 /// A step is divided into units: one per row, plus one per this many bytes hashed.
 pub(super) const BYTES_PER_UNIT: usize = 2048;
 
+/// The units that must be recorded for each unit that an entry adds to a backlog. Two would not
+/// shrink it, because a value is hashed when it is written and again when it is removed.
+const PACE: usize = 3;
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Backlog {
     tasks: VecDeque<Task>,
@@ -35,6 +42,10 @@ pub(super) struct Backlog {
     pub(super) recorded_v3: V3Revision,
     /// Units of work per step; `None` finishes every entry at once.
     pub(super) step: Option<NonZeroUsize>,
+    /// The units that must still be recorded for the entries that were applied behind the backlog.
+    debt: usize,
+    /// The keys and directories before the entry being applied.
+    pub(super) nodes_before: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -71,6 +82,20 @@ impl Store {
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         !self.backlog.tasks.is_empty() || self.is_mid_entry()
+    }
+
+    /// Whether the next entry must wait until more of the backlog is recorded.
+    ///
+    /// This keeps the backlog bounded and makes it end, however fast clients write. An entry pays
+    /// for its events, and in advance for the removal of the nodes that it creates. A removal thus
+    /// costs nothing by its size, and the entries after it are slowed down but never stopped.
+    pub(crate) fn is_outpacing_history(&self) -> bool {
+        let Backlog { step, debt, .. } = self.backlog;
+        step.is_some_and(|step| debt > step.get())
+    }
+
+    pub(super) fn node_count(&self) -> usize {
+        self.keyspace.key_count() + self.keyspace.directories().len()
     }
 
     /// Does one step of deferred work. Calls `recorded` whenever an entry's events have become
@@ -131,6 +156,7 @@ impl Store {
         self.work
             .add(row_work(&event) + work::of_parents(&event.path));
         if self.has_backlog() {
+            self.backlog.debt += PACE * units(&event);
             self.defer(Task::Event(event));
         } else {
             self.record_now(event);
@@ -143,6 +169,8 @@ impl Store {
 
     /// Ends the history of the entry being applied.
     pub(super) fn record_end_of_entry(&mut self) {
+        let created = self.node_count().saturating_sub(self.backlog.nodes_before);
+        self.backlog.debt += PACE * (1 + created);
         self.defer(Task::EndOfEntry {
             settings: self.settings.clone(),
             clock: self.clock,
@@ -160,6 +188,17 @@ impl Store {
 
     /// Works on the oldest unfinished entry. Returns whether it was finished within `budget`.
     fn record_entry(&mut self, budget: &mut usize) -> bool {
+        let before = *budget;
+        let is_finished = self.record_tasks(budget);
+        self.backlog.debt = if self.backlog.tasks.is_empty() {
+            0
+        } else {
+            self.backlog.debt.saturating_sub(before - *budget)
+        };
+        is_finished
+    }
+
+    fn record_tasks(&mut self, budget: &mut usize) -> bool {
         while *budget > 0
             && let Some(mut task) = self.backlog.tasks.pop_front()
         {
@@ -211,7 +250,7 @@ impl Store {
                     return true;
                 }
             };
-            *budget = budget.saturating_sub(1 + event.payload_bytes() / BYTES_PER_UNIT);
+            *budget = budget.saturating_sub(units(&event));
             self.record_now(event);
         }
         false
@@ -223,6 +262,10 @@ impl Store {
         self.history.push(&mut self.tracker, event);
         self.history.end_part(self.thresholds.matched_rows_max);
     }
+}
+
+fn units(event: &Event) -> usize {
+    1 + event.payload_bytes() / BYTES_PER_UNIT
 }
 
 fn row_work(event: &Event) -> u64 {

@@ -423,6 +423,7 @@ impl Store {
         self.before = self.revision;
         self.backlog.recorded = self.recorded_revision();
         self.backlog.recorded_v3 = self.recorded_v3_revision();
+        self.backlog.nodes_before = self.node_count();
         self.v3.before = self.v3.revision;
         self.v3.outcome = None;
     }

@@ -58,6 +58,10 @@ impl ViewCache {
         self.trim(now, store);
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.views.len()
+    }
+
     /// Enforces the limits. Costs O(1) if they hold.
     pub(crate) fn trim(&mut self, now: Instant, store: &Store) {
         let purged = store.purged_revision();

@@ -21,33 +21,35 @@ struct Member {
     interruption: Option<Input>,
 }
 
+pub(super) fn sole_voter(config: Config) -> Replica {
+    let identity = MemberIdentity {
+        name: "a".into(),
+        peer_urls: vec!["http://a:2380".into()],
+        disk: DiskId(1),
+        key: [0; 32],
+    };
+    let record = BootstrapRecord::new("test".into(), vec![identity]);
+    let recovered = RecoveredState {
+        node: record.node_of(DiskId(1)).unwrap(),
+        birth: record,
+        hard_state: HardState::default(),
+        store: Store::new(),
+        log_start: LogId::ZERO,
+        entries: Vec::new(),
+        persisted: WriteSeq::ZERO,
+        held: None,
+        seed: 1,
+    };
+    let options = ClusterOptions::new(ClusterSecret([0; 32]));
+    Replica::with_cluster(config, recovered, options, Instant(0))
+}
+
 impl Member {
     fn new() -> Self {
-        let identity = MemberIdentity {
-            name: "a".into(),
-            peer_urls: vec!["http://a:2380".into()],
-            disk: DiskId(1),
-            key: [0; 32],
-        };
-        let record = BootstrapRecord::new("test".into(), vec![identity]);
-        let recovered = RecoveredState {
-            node: record.node_of(DiskId(1)).unwrap(),
-            birth: record,
-            hard_state: HardState::default(),
-            store: Store::new(),
-            log_start: LogId::ZERO,
-            entries: Vec::new(),
-            persisted: WriteSeq::ZERO,
-            held: None,
-            seed: 1,
-        };
-        let (config, options) = (
-            Config::default(),
-            ClusterOptions::new(ClusterSecret([0; 32])),
-        );
+        let config = Config::default();
         let policy = Policy::production(&config, 0);
         let mut member = Self {
-            replica: Replica::with_cluster(config, recovered, options, Instant(0)),
+            replica: sole_voter(config),
             replies: Vec::new(),
             updates: Vec::new(),
             events: 0,

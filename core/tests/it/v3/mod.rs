@@ -5,6 +5,7 @@ mod cluster;
 mod history;
 mod kv;
 mod mixed;
+mod overload;
 mod purge;
 
 use std::collections::BTreeMap;
