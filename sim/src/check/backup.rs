@@ -36,16 +36,62 @@ impl Checks {
         );
         let store = restore(node_index, snapshot)?;
         self.has_state("O1", node_index, &store, at, clock)?;
-        ensure(store.revision() >= index, "O1", &[node_index], || {
-            format!(
-                "a backup at v2 index {index} is restored at {}",
-                store.revision()
-            )
+        let found = (store.revision(), store.v3_revision());
+        let expected = (index, self.model.v3.revision_at(at));
+        let is_right = found == expected && store.auth().token_secret().is_none();
+        ensure(is_right, "O1", &[node_index], || {
+            format!("a backup at {expected:?} is restored at {found:?}, or has the token secret")
         })?;
         self.model
             .marks
             .add_if(store.key_count() > 0, CoverageMark::Restored);
         serves_a_write(node_index, store, self)
+    }
+
+    /// O1: a backup of `store`, and one of the store that it restores, have the model's records.
+    /// The model knows some of their fields only for its latest state, so others are not checked.
+    pub(crate) fn check_export(&self, node_index: usize, store: &Store) -> Verdict {
+        if !self.on || store.is_mid_entry() || store.applied().index != self.model.applied() {
+            return Ok(());
+        }
+        let restored = restore(node_index, store.snapshot())?;
+        let [found, again] =
+            [store, &restored].map(|it| Vec::from_iter(it.snapshot().into_backup()));
+        ensure(found == again, "O1", &[node_index], || {
+            format!("the backup {found:?} is restored as {again:?}")
+        })?;
+        let mut expected = self.model.backup_records();
+        for mut record in found {
+            if let Record::Directory { explicit, .. } = &mut record {
+                *explicit = false;
+            }
+            let is_auth = matches!(
+                record,
+                Record::AuthEnabled | Record::User(..) | Record::Role(..) | Record::AuthRow(..)
+            );
+            let position = expected.iter().position(|it| *it == record);
+            ensure(is_auth || position.is_some(), "O1", &[node_index], || {
+                format!("a backup has {record:?}; expected one of {expected:?}")
+            })?;
+            if let Some(position) = position {
+                expected.swap_remove(position);
+            }
+        }
+        let has_rights = self
+            .model
+            .rights(self.model.applied())
+            .agrees(restored.auth());
+        ensure(
+            expected.is_empty() && has_rights,
+            "O1",
+            &[node_index],
+            || {
+                format!(
+                    "a backup lacks {expected:?}, or its users are wrong: {:?}",
+                    restored.auth()
+                )
+            },
+        )
     }
 
     /// O3: recovery applies the whole log, and then skips beyond every index and revision that the
@@ -122,13 +168,8 @@ impl Checks {
                 format!("the state of index {at} comes back as {found:?}; expected {expected:?}")
             })?;
         }
-        let (auth, expected) = (store.auth(), self.model.users(at));
-        let users = auth.users().iter().map(|(name, user)| (name, &**user));
-        let roles = auth.roles().iter().map(|(name, role)| (name, &**role));
-        let is_same = auth.is_enabled() == expected.enabled
-            && users.eq(&expected.users)
-            && roles.eq(&expected.roles);
-        ensure(is_same, id, &[node_index], || {
+        let (auth, expected) = (store.auth(), self.model.rights(at));
+        ensure(expected.agrees(auth), id, &[node_index], || {
             format!("the users of index {at} come back as {auth:?}; expected {expected:?}")
         })
     }

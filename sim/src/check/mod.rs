@@ -30,6 +30,8 @@ pub mod election;
 pub mod events;
 pub mod forwarding;
 mod grace;
+pub(crate) mod hashes;
+pub(crate) mod idle;
 pub mod integrity;
 pub mod leadership;
 pub mod ledger;
@@ -221,6 +223,8 @@ struct NodeRecord {
     saved: bool,
     /// Whether it knows that its disk is full (D12).
     full: bool,
+    /// Whether a write has completed since its disk was last full.
+    has_written_with_space: bool,
     /// It refuses requests because it has fallen behind.
     is_lagging: bool,
     /// It was told that disk space is short.
@@ -465,7 +469,11 @@ impl Checks {
                 state.oldest = replica.store().oldest_available();
             }
             Input::CheckpointFailed { .. } => state.upkeep.fails(now),
-            Input::DiskFull(full) => state.full = *full,
+            Input::Persisted { .. } => state.has_written_with_space = !state.full,
+            Input::DiskFull(full) => {
+                state.full = *full;
+                state.has_written_with_space &= !full;
+            }
             Input::DiskPressure(is_short) => state.is_under_pressure = *is_short,
             Input::Propose { request, command } => {
                 if self.on {
@@ -476,7 +484,7 @@ impl Checks {
                 let weight = command.weight() + ENTRY_BYTES;
                 let may_refuse = queues::may_refuse(&waits, weight, &self.config);
                 if !(may_refuse
-                    || state.decisions.is_throttled() && decisions::is_new_data(command))
+                    || state.decisions.may_throttle() && decisions::is_new_data(command))
                 {
                     state.welcome.insert(*request);
                 }

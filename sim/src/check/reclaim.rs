@@ -1,4 +1,7 @@
-//! F1 to F4: the decisions of the disk-space policy, as docs/architecture.md states them.
+//! F1 to F4: the decisions of the disk-space policy, as docs/operations.md states them.
+//!
+//! F1 and F2 leave open how much space a member wants, between the least that its next writes need
+//! and an amount that is ample by any measure.
 
 use std::sync::Arc;
 
@@ -15,21 +18,24 @@ pub(crate) struct CheckedReclaimer {
     reclaimer: Reclaimer,
     limits: SpaceLimits,
     deleted: V2Index,
-    /// Whether the headroom, and also a compaction, fit after the last eviction.
-    fits: (bool, bool),
-    was_short: bool,
+    /// The free bytes after the last eviction, and the measurement before it.
+    last: (u64, Usage),
+    was_ample: bool,
+    /// Whether space has been ample ever since the tables were last rewritten.
+    has_stayed_ample: bool,
     is_rewritten: bool,
 }
 
 impl CheckedReclaimer {
-    pub(crate) const fn new(node_index: usize, limits: SpaceLimits) -> Self {
+    pub(crate) fn new(node_index: usize, limits: SpaceLimits) -> Self {
         Self {
             node_index,
             reclaimer: Reclaimer::new(limits),
             limits,
             deleted: V2Index::ZERO,
-            fits: (true, true),
-            was_short: false,
+            last: (0, Usage::default()),
+            was_ample: true,
+            has_stayed_ample: true,
             is_rewritten: false,
         }
     }
@@ -38,23 +44,26 @@ impl CheckedReclaimer {
         self.reclaimer.is_under_pressure()
     }
 
-    /// The free bytes that the member needs, and those that it wants in order to compact too.
-    pub(crate) fn thresholds(&self, usage: Usage, checkpoint: Option<&Changes>) -> (u64, u64) {
+    /// The least free bytes that the log, a released reserve and `checkpoint` need, and an ample
+    /// number.
+    pub(crate) fn bounds(&self, usage: Usage, checkpoint: Option<&Changes>) -> (u64, u64) {
         let limits = &self.limits;
-        let mut needed = limits.headroom_bytes.min(usage.total_bytes / 4);
-        needed += u64::from(usage.is_full) * limits.reserve_bytes;
+        let (mut writes, mut rows) = (u64::from(usage.is_full) * limits.reserve_bytes, 0);
         if let Some(changes) = checkpoint {
             let closed = changes.closed.iter().map(|slice| &slice.info);
             let written = closed.filter(|slice| slice.last_index > self.deleted);
-            needed += written.map(|slice| slice.bytes).sum::<u64>();
-            needed += payload_bytes(changes) + changes.len() as u64 * limits.row_overhead_bytes;
+            writes += written.map(|slice| slice.bytes).sum::<u64>() + payload_bytes(changes);
+            rows = changes.len() as u64 * limits.row_overhead_bytes;
         }
-        let compaction = usage.table_bytes.min(limits.compaction_bytes_max);
-        (needed, needed + compaction)
+        let log = limits.headroom_bytes.min(usage.total_bytes / 4);
+        (
+            log / 2 + writes,
+            2 * (log + writes + rows + usage.table_bytes),
+        )
     }
 
-    /// F1: the oldest history is evicted, as far as needed and no further. F2: pressure is reported
-    /// exactly if the headroom does not fit even then.
+    /// F1: only the oldest history is evicted, until the next writes fit, and none once space is
+    /// ample. F2: pressure is reported if they do not fit even then, and never in ample space.
     pub(crate) fn make_room(
         &mut self,
         usage: Usage,
@@ -62,29 +71,35 @@ impl CheckedReclaimer {
         checkpoint: Option<&Changes>,
     ) -> Result<Option<Eviction>, Violation> {
         let eviction = self.reclaimer.make_room(usage, stored, checkpoint);
-        let (needed, wanted) = self.thresholds(usage, checkpoint);
+        let (least, ample) = self.bounds(usage, checkpoint);
         let closed = checkpoint.iter().flat_map(|changes| &changes.closed);
-        let (mut free, mut expected) = (usage.available_bytes, Vec::new());
-        for slice in stored.iter().chain(closed.map(|slice| &slice.info)) {
-            let is_deleted = slice.last_index <= self.deleted;
-            let is_known = self.reclaimer.is_evicted(slice) == is_deleted;
-            ensure(is_known, "F1", &[self.node_index], || {
-                format!(
-                    "n{} is wrong on whether {} exists",
-                    self.node_index, slice.id
-                )
-            })?;
-            if !is_deleted && free < wanted {
-                free += slice.bytes;
-                expected.push(slice.clone());
-            }
-        }
-        evicts(self.node_index, eviction.as_ref(), &expected)?;
-        self.was_short |= usage.available_bytes < wanted;
-        self.fits = (!usage.is_full && free >= needed, free >= wanted);
-        let pressure = self.is_under_pressure();
-        ensure(pressure != self.fits.0, "F2", &[self.node_index], || {
-            format!("pressure is {pressure} with {free} of {needed} bytes free after {usage:?}")
+        let slices = stored.iter().chain(closed.map(|slice| &slice.info));
+        let is_deleted = |slice: &SliceInfo| slice.last_index <= self.deleted;
+        let knows = |slice| self.reclaimer.is_evicted(slice) == is_deleted(slice);
+        let is_known = slices.clone().all(|slice| knows(slice));
+        let existing = Vec::from_iter(slices.filter(|slice| !is_deleted(slice)).cloned());
+        let count = eviction.as_ref().map_or(0, |it| it.slices.len());
+        let (evicted, kept) = existing.split_at(count.min(existing.len()));
+        evicts(self.node_index, eviction.as_ref(), evicted)?;
+
+        let free = usage.available_bytes + evicted.iter().map(|it| it.bytes).sum::<u64>();
+        let is_needless = evicted.last().is_some_and(|it| free - it.bytes >= ample);
+        let is_enough = free >= least || kept.is_empty();
+        self.ensure(is_known && is_enough && !is_needless, "F1", || {
+            format!(
+                "evicts {count} of {existing:?} at {usage:?}; it needs {least} to {ample} bytes"
+            )
+        })?;
+        self.last = (free, usage);
+        self.was_ample = !usage.is_full && usage.available_bytes >= ample;
+        self.has_stayed_ample &= self.was_ample;
+        let is_right = if self.is_under_pressure() {
+            usage.is_full || free < ample && kept.is_empty()
+        } else {
+            !usage.is_full && free >= least
+        };
+        self.ensure(is_right, "F2", || {
+            format!("misjudges the pressure with {free} free bytes; it needs {least} to {ample}")
         })?;
         Ok(eviction)
     }
@@ -99,39 +114,52 @@ impl CheckedReclaimer {
         self.is_rewritten = false;
     }
 
-    /// F2: compaction is paused under pressure, and resumes once it fits.
+    /// F2: compaction never runs under pressure, resumes only if it fits, and runs in ample space.
     pub(crate) fn pauses_compaction(&self, is_paused: bool) -> Result<bool, Violation> {
-        let pauses = self.reclaimer.pauses_compaction(is_paused);
-        let expected = match self.fits {
-            (false, _) => true,
-            (true, false) => is_paused,
-            (true, true) => false,
+        let (pauses, (free, usage)) = (self.reclaimer.pauses_compaction(is_paused), self.last);
+        let fits = free >= usage.table_bytes.min(self.limits.compaction_bytes_max);
+        let is_right = if pauses {
+            !self.was_ample
+        } else {
+            !self.is_under_pressure() && (fits || !is_paused)
         };
-        ensure(pauses == expected, "F2", &[self.node_index], || {
-            let fits = self.fits;
-            format!("pausing compaction goes from {is_paused} to {pauses}; what fits: {fits:?}")
+        self.ensure(is_right, "F2", || {
+            format!("changes the pause of compaction from {is_paused} to {pauses}")
         })?;
         Ok(pauses)
     }
 
-    /// The most dead bytes that cause no rewrite.
-    pub(crate) const fn tolerated(&self, live_bytes: u64) -> u64 {
-        self.limits.dead_bytes_min + live_bytes / if self.fits.0 { 1 } else { 4 }
-    }
-
-    /// F2: the tables are rewritten when space is short, the copy fits and it frees enough, once
-    /// per checkpoint.
+    /// F2: the tables are rewritten only after a shortage, if the copy fits and frees space, and
+    /// once per checkpoint. Under pressure, tables that are mostly dead are rewritten if they fit.
     pub(crate) fn should_rewrite(&mut self, live: u64, usage: Usage) -> Result<bool, Violation> {
         let rewrites = self.reclaimer.should_rewrite(live, || Some(usage));
-        let expected = !self.is_rewritten
-            && (std::mem::take(&mut self.was_short) || !self.fits.0)
-            && usage.available_bytes > live
-            && usage.table_bytes > live + self.tolerated(live);
-        ensure(rewrites == expected, "F2", &[self.node_index], || {
-            format!("rewriting {live} live bytes is {rewrites} with {usage:?} and {self:?}")
+        let (free, dead) = (
+            usage.available_bytes,
+            usage.table_bytes.saturating_sub(live),
+        );
+        let is_right = if rewrites {
+            !self.is_rewritten && !self.has_stayed_ample && free >= live && dead > live / 8
+        } else {
+            let is_worthwhile = dead > live + 2 * self.limits.dead_bytes_min && free > 2 * live;
+            self.is_rewritten || !self.is_under_pressure() || !is_worthwhile
+        };
+        self.ensure(is_right, "F2", || {
+            format!("decides {rewrites} on rewriting {live} live bytes at {usage:?}")
         })?;
         self.is_rewritten |= rewrites;
+        self.has_stayed_ample |= rewrites;
         Ok(rewrites)
+    }
+
+    fn ensure(
+        &self,
+        holds: bool,
+        id: &'static str,
+        description: impl FnOnce() -> String,
+    ) -> Verdict {
+        ensure(holds, id, &[self.node_index], || {
+            format!("n{} {}: {self:?}", self.node_index, description())
+        })
     }
 }
 

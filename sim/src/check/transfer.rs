@@ -140,20 +140,18 @@ fn finish_of(step: &SendStep) -> Option<(bool, Duration)> {
     Some((*delivered, *pause))
 }
 
-/// What a receiver's disk holds of a snapshot.
+/// A snapshot that has begun to arrive.
 #[derive(Clone, Debug)]
 struct Partial {
     header: SnapshotHeader,
-    /// The places of the slices that are not sent.
-    skipped: Vec<u32>,
-    /// The position after the data that has arrived, once there is some.
-    position: Option<Cursor>,
     /// When its stream broke, if it has none.
     interrupted: Option<Instant>,
 }
 
-/// H2: a receiver takes one snapshot at a time, refuses only for cause, resumes where its data
-/// ends, and asks for exactly the history that it lacks and has space for.
+/// H2: a receiver takes one snapshot at a time, refuses only for cause, and keeps what has arrived
+/// when a stream breaks. It ends up with the newest history that fits, and is sent none twice.
+///
+/// That it resumes at the right position shows in the result, which must equal what was sent.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedReceiver {
     node_index: usize,
@@ -193,96 +191,73 @@ impl CheckedReceiver {
     ) -> Result<Offer, Violation> {
         let offer = self.receiver.on_header(header.clone(), local, available);
         let is_receiving = (self.partial.as_ref()).is_some_and(|it| it.interrupted.is_none());
-        let final_reply = if self.installed >= Some(header.last) {
-            Some(SnapshotReply::Received)
-        } else if is_receiving || self.ready.is_some() {
-            Some(SnapshotReply::Refused(SnapshotRefusal::Busy))
-        } else if !header.slices.is_sorted_by(|one, next| one.id < next.id) {
-            Some(SnapshotReply::Refused(SnapshotRefusal::Damaged))
-        } else {
-            None
+        let is_busy = is_receiving || self.ready.is_some();
+        let is_installed = self.installed >= Some(header.last);
+        let is_valid = header.slices.is_sorted_by(|one, next| one.id < next.id);
+        let resumes = (self.partial.as_ref()).is_some_and(|it| it.header == *header);
+        let is_right = match (&offer.reply, &offer.build) {
+            (SnapshotReply::From { .. }, _) if is_busy || is_installed || !is_valid => false,
+            (SnapshotReply::From { .. }, None) => resumes,
+            (SnapshotReply::From { have, .. }, Some(build)) => {
+                !resumes && self.selects_history(header, build, have, local, available)
+            }
+            (SnapshotReply::Received, None) => is_installed,
+            (SnapshotReply::Refused(SnapshotRefusal::Busy), None) => is_busy,
+            (SnapshotReply::Refused(SnapshotRefusal::Damaged), None) => !is_valid,
+            (SnapshotReply::Received | SnapshotReply::Refused(_), _) => false,
         };
-        if let Some(reply) = final_reply {
-            self.ensure(offer.reply == reply && offer.build.is_none(), || {
-                format!("responds with {offer:?} instead of {reply:?}")
-            })?;
-            return Ok(offer);
-        }
-        let (mut partial, build) = match self.partial.take() {
-            Some(partial) if partial.header == *header => (partial, None),
-            Some(_) | None => self.new_snapshot(header, local, available),
-        };
-        let cursor = match partial.position.clone() {
-            Some(cursor) => cursor,
-            None => next_slice(&partial, 0),
-        };
-        let have = partial.skipped.clone();
-        let reply = SnapshotReply::From { cursor, have };
-        self.ensure(offer.reply == reply && offer.build == build, || {
+        self.ensure(is_right, || {
             format!(
-                "with {available:?} free bytes and the slices {local:?} responds with {offer:?} \
-                 instead of {reply:?} and {build:?}"
+                "with {available:?} free bytes and the slices {local:?} responds to {header:?} \
+                 with {offer:?}: {self:?}"
             )
         })?;
-        partial.interrupted = None;
-        self.partial = Some(partial);
+        if let SnapshotReply::From { .. } = offer.reply {
+            let (header, interrupted) = (header.clone(), None);
+            self.partial = Some(Partial {
+                header,
+                interrupted,
+            });
+        }
         Ok(offer)
     }
 
-    /// Takes the newest history that fits into half of the free space.
-    fn new_snapshot(
+    /// Whether `build` keeps the newest slices of `header` without a gap, each of them is either
+    /// here or sent, and those that are sent leave space for the tables. None is declined while
+    /// space is ample.
+    fn selects_history(
         &self,
         header: &SnapshotHeader,
+        build: &SnapshotHeader,
+        skipped: &[u32],
         local: &[Option<u64>],
         available: Option<u64>,
-    ) -> (Partial, Option<SnapshotHeader>) {
-        let (mut build, mut skipped, mut bytes) = (header.clone(), Vec::new(), 0);
-        for (position, file) in build.slices.iter_mut().enumerate().rev() {
-            let Some(length) = file.bytes else {
+    ) -> bool {
+        let (available, mut sent, mut lacking) = (available.unwrap_or(u64::MAX), 0, 0);
+        let mut has_declined = false;
+        for (position, (file, kept)) in header.slices.iter().zip(&build.slices).enumerate().rev() {
+            let Some(bytes) = file.bytes else {
                 continue;
             };
-            let is_reused = local[position] == Some(length) && !self.has_failed;
-            bytes += if is_reused { 0 } else { length };
-            let fits = available.is_none_or(|available| 2 * bytes <= available);
-            if is_reused || !fits {
-                skipped.insert(0, u32::try_from(position).expect("few slices"));
+            // After a failed verification, a local file may be the cause.
+            let is_here = local[position] == file.bytes && !self.has_failed;
+            let is_sent = !skipped.iter().any(|&it| it as usize == position);
+            lacking += if is_here { 0 } else { bytes };
+            sent += if is_sent { bytes } else { 0 };
+            let is_right = match kept.bytes {
+                Some(_) => kept == file && !has_declined && is_sent != is_here,
+                None => !is_sent && lacking > available / 4,
+            };
+            if !is_right {
+                return false;
             }
-            file.bytes = fits.then_some(length);
+            has_declined |= kept.bytes.is_none();
         }
-        let partial = Partial {
-            header: header.clone(),
-            skipped,
-            position: None,
-            interrupted: None,
-        };
-        (partial, Some(build))
+        sent <= available - available / 4
     }
 
     /// Passes on a frame that an honest sender sent.
     pub(crate) fn on_frame(&mut self, frame: SnapshotFrame) -> Result<Part, Violation> {
-        let partial = self.partial.as_mut().expect("its header was accepted");
-        partial.position = Some(match &frame {
-            SnapshotFrame::Slice {
-                place,
-                offset,
-                bytes,
-            } => {
-                let (place, offset) = (*place, offset + bytes.len() as u64);
-                match partial.header.slices[place as usize].bytes == Some(offset) {
-                    true => next_slice(partial, place + 1),
-                    false => Cursor::Slice { place, offset },
-                }
-            }
-            SnapshotFrame::Rows(rows) => {
-                let mut count = rows.len() as u64;
-                if let Some(Cursor::Rows { count: before, .. }) = &partial.position {
-                    count += before;
-                }
-                let after = rows.last().map(|(key, _)| key.clone());
-                Cursor::Rows { after, count }
-            }
-            SnapshotFrame::Header(_) | SnapshotFrame::End { .. } => Cursor::End,
-        });
         self.receiver.on_frame(frame).map_err(|description| {
             let description = format!(
                 "n{} rejects a valid snapshot frame: {description}",
@@ -353,17 +328,6 @@ impl CheckedReceiver {
         self.receiver.on_discarded();
         self.ready = None;
     }
-}
-
-/// The start of the first slice from `place` on that must be sent, or else of the rows.
-fn next_slice(partial: &Partial, place: u32) -> Cursor {
-    let mut files = (0..).zip(&partial.header.slices).skip(place as usize);
-    let next = files.find(|(place, file)| file.bytes > Some(0) && !partial.skipped.contains(place));
-    let rows = Cursor::Rows {
-        after: None,
-        count: 0,
-    };
-    next.map_or(rows, |(place, _)| Cursor::Slice { place, offset: 0 })
 }
 
 /// H3: `header` has verified `store`, so it must reject every alteration of itself or a slice.

@@ -496,7 +496,11 @@ fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
         let interval = (checks.config.expiry_interval / 4).saturating_sub(checks.grain);
         // In true time, because cluster time stops while commits are slow.
         let appended = ClusterTime(entry.stamped.0);
-        together(checks.expired, (entry.id, appended), interval)?;
+        // Entries that are appended at once share a write.
+        let (previous, at, _) = checks.expired;
+        if (previous.index.next(), at) != (entry.id.index, appended) {
+            together(checks.expired, (entry.id, appended), interval)?;
+        }
         let gone = checks.model.expired;
         checks.expired = (entry.id, appended, gone >= limit as usize);
     }

@@ -91,11 +91,12 @@ impl World {
     }
 
     /// O1. Like the runtime, it takes no snapshot in the middle of an entry.
-    pub(super) fn take_backup(&mut self, node_index: usize, draw: &mut Draw) {
+    pub(super) fn take_backup(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
         let store = self.nodes[node_index]
             .process()
             .map(|it| it.replica.store());
         if let Some(store) = store.filter(|store| !store.is_mid_entry()) {
+            self.checks.check_export(node_index, store)?;
             let backup = Backup {
                 node_index,
                 snapshot: store.snapshot(),
@@ -103,6 +104,7 @@ impl World {
             let at = self.now + Duration::from_nanos(draw.skewed(nanos(self.options.unit())));
             self.queue.push(at, Due::Restore(Box::new(backup)));
         }
+        Ok(())
     }
 
     pub(super) fn restore(&mut self, backup: Backup) -> Verdict {

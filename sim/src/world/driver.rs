@@ -216,6 +216,7 @@ impl World {
                 .rests(self.now, node_index, &process.replica, jobs)?;
         }
         self.update_alarm(node_index, None)?;
+        self.compare_hashes(node_index)?;
         self.set_alarm(node_index);
         self.check_pending_requests(node_index)?;
         self.cancelled_are_answered(node_index)?;

@@ -1,16 +1,35 @@
-//! The machines that the runtime drives beside a replica: peers, snapshots and disk space.
+//! The machines that the runtime drives beside a replica: peers, snapshots, disk space and the
+//! comparison of state hashes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_core::snapshot::SnapshotHeader;
 use quorate_core::store::SliceInfo;
+use quorate_core::{Index, Instant, NodeId};
 
 use super::World;
 use super::connections::Connections;
 use super::purge::LogPurging;
 use super::space::{Space, slices_of};
 use crate::check::Verdict;
+use crate::check::hashes::HashChecks;
 use crate::check::transfer::CheckedReceiver;
+use crate::rng::{Purpose, Seed};
+
+/// Separates these draws from those of the options.
+const STREAM: u64 = 1 << 53;
+
+/// In half of the runs, one node reports wrong hashes from some index on. The alarms are checked,
+/// but have no effect on the replicas.
+pub(super) fn hash_checks(seed: Seed, nodes: &[NodeId]) -> HashChecks {
+    let mut draw = seed.draw(Purpose::Options, STREAM, 0);
+    let corruption = (*draw.pick(nodes), Index(draw.below(300))..Index(u64::MAX));
+    let corruption = draw.percent(50).then_some(corruption);
+    let mut checks = HashChecks::new(draw, Duration::from_secs(5));
+    checks.corruption = corruption;
+    checks
+}
 
 /// The state of a node's current or latest process, besides the released [`Process`].
 ///
@@ -38,10 +57,20 @@ impl World {
             space: self.new_space(node_index),
             log_purge: LogPurging::default(),
         });
+        self.hash_checks.members.remove(&self.nodes[node_index].id);
         let process = self.nodes[node_index]
             .process()
             .expect("the node has just started");
         self.adopt_tables(node_index, slices_of(process.replica.store()))
+    }
+
+    /// E6, after a turn.
+    pub(super) fn compare_hashes(&mut self, node_index: usize) -> Verdict {
+        let process = self.nodes[node_index].process();
+        if let Some(process) = process.filter(|_| self.checks.are_on()) {
+            (self.hash_checks).step(Instant(self.now.0), node_index, &process.replica)?;
+        }
+        Ok(())
     }
 
     pub(super) fn host(&self, node_index: usize) -> &Host {

@@ -93,7 +93,6 @@ impl World {
             FaultId::O1 => self.take_backup(node_index, &mut draw),
             _ => unreachable!("{fault} is not scheduled"),
         }
-        Ok(())
     }
 
     /// P11: the time until the next step of a large operation at `node_index`.

@@ -49,6 +49,7 @@ use quorate_core::wal::WalLimits;
 use quorate_core::{BootstrapRecord, LogId, NodeId};
 
 use crate::check::blackbox::{Clocks, History, Tally, judge};
+use crate::check::hashes::HashChecks;
 use crate::check::linearizability::Invocation;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::{BEGINNING, Clock, Time, grain};
@@ -119,6 +120,7 @@ pub struct World {
     purged: Vec<Option<quorate_core::Index>>,
     /// The hash of each checkpoint that was sent as a snapshot.
     state_hashes: BTreeMap<LogId, u128>,
+    hash_checks: HashChecks,
     roster: Roster,
     operator: Operator,
     sessions: session::Sessions,
@@ -234,6 +236,7 @@ impl World {
             evicted: vec![BTreeSet::new(); node_count],
             purged: vec![None; node_count],
             state_hashes: BTreeMap::new(),
+            hash_checks: host::hash_checks(seed, &ids),
             roster: Roster::new(&bootstrap, node_count),
             operator: Operator::default(),
             sessions: session::Sessions::default(),

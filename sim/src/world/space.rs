@@ -149,7 +149,7 @@ impl World {
         Ok(())
     }
 
-    /// Measures the volume. During faults, another program often fills it to around a threshold.
+    /// Measures the volume. During faults, another program often fills it until space is short.
     fn measure(
         &mut self,
         node_index: usize,
@@ -165,17 +165,18 @@ impl World {
         usage.total_bytes = space.total_bytes;
         usage.table_bytes = live + space.dead_bytes;
         usage.is_full = space.full_disk.is_full();
-        let (needed, wanted) = space.reclaimer.thresholds(usage, checkpoint);
+        let (least, ample) = space.reclaimer.bounds(usage, checkpoint);
         let history = kept_bytes(&space.stored, &self.evicted[node_index]);
         let is_crowded = space.total_bytes < 1 << 30 && self.chaos_ended.is_none();
         usage.available_bytes = if node.disk.borrow().is_full() {
             0
         } else if is_crowded && draw.percent(25) {
-            let threshold = *draw.pick(&[needed, wanted, wanted]);
+            let threshold = draw.between(least, ample);
+            let threshold = *draw.pick(&[least, threshold, threshold]);
             let short = [0, 1, history, history + 1, draw.below(history + 1)];
             threshold.saturating_sub(*draw.pick(&short))
         } else {
-            wanted + draw.below(space.total_bytes)
+            ample + draw.below(space.total_bytes)
         };
         (usage, draw)
     }
@@ -211,10 +212,10 @@ fn compact(space: &mut Space, live_bytes: u64, mut usage: Usage, draw: &mut Draw
     let reclaimer = &mut space.reclaimer;
     space.is_compaction_paused = reclaimer.pauses_compaction(space.is_compaction_paused)?;
     if draw.percent(30) {
-        usage.table_bytes = live_bytes + reclaimer.tolerated(live_bytes) + draw.below(2);
+        usage.table_bytes = live_bytes + draw.below(4 * live_bytes + 1_000);
     }
     if draw.percent(20) {
-        usage.available_bytes = live_bytes + draw.below(2);
+        usage.available_bytes = draw.below(4 * live_bytes + 1);
     }
     // The thread looks again soon, whether or not anything has changed.
     for _ in 0..2 {

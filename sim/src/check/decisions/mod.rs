@@ -59,9 +59,9 @@ impl Member {
         self.clock.unwrap_or_default()
     }
 
-    /// Whether it was throttled when it last ran, so that a write may be refused as busy.
-    pub(super) const fn is_throttled(&self) -> bool {
-        self.throttle.at_rest
+    /// Whether its checkpoint was too far behind when it last ran, so that it may refuse new data.
+    pub(super) const fn may_throttle(&self) -> bool {
+        self.throttle.was_behind
     }
 
     pub(super) fn on_input(&mut self, input: &Input) {
@@ -136,7 +136,7 @@ impl Checks {
             return Ok(());
         }
         state.quota.is_exact = true;
-        state.decisions.throttle.at_rest = state.decisions.throttle.is_due(replica);
+        state.decisions.throttle.on_rest(replica);
         self.check_impairment(node_index, replica)?;
         self.check_disk_alarm(node_index, replica)?;
         self.check_open_requests(node_index, replica)

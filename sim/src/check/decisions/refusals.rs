@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use quorate_core::membership::MembershipChange;
-use quorate_core::raft::Entry;
 use quorate_core::replica::{Impairment, Reply};
 use quorate_core::store::{Command, Content, GuardedWrite, Operation, Put, Refusal, When};
 use quorate_core::{Index, Replica, RequestError, RequestId};
@@ -259,7 +258,7 @@ impl Checks {
             }
             (Err(RequestError::Busy), Kind::NewData) => {
                 self.model.marks.add_if(
-                    state.decisions.is_throttled(),
+                    state.decisions.may_throttle(),
                     CoverageMark::LeaderThrottled,
                 );
                 return Ok(());
@@ -331,15 +330,11 @@ impl Checks {
             )
         });
         let reads = requests.count(|it| matches!(it, Kind::Read | Kind::CheckedWrite));
-        let raft = replica.raft();
-        let uncommitted = (raft.committed().0 + 1..=raft.last().index.0)
-            .filter_map(|index| raft.entry(Index(index)));
-        let is_exact = queues.writes <= writes
-            // A write may begin with a read.
- && queues.writes + queues.reads <= writes + reads
-            && (queues.writes > 0 || queues.forwarded_bytes == 0)
-            && (!raft.is_leader()
-                || queues.uncommitted_bytes == uncommitted.map(Entry::weight).sum::<usize>());
+        let keepalives = requests.count(|it| *it == Kind::KeepAlive);
+        let changes = requests.count(|it| matches!(it, Kind::Change(_)));
+        self.check_holdings(node_index, replica, [writes, keepalives, changes])?;
+        // A write may begin with a read.
+        let is_exact = queues.writes <= writes && queues.writes + queues.reads <= writes + reads;
         ensure(is_exact, "J4", &[node_index], || {
             format!(
                 "n{node_index} has {writes} writes and {reads} reads open, but counts {queues:?}"

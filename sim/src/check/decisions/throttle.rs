@@ -13,25 +13,34 @@ const REACHABLE_BYTES: usize = 64 << 20;
 pub(super) struct Throttle {
     pub is_checkpointing: bool,
     /// Whether it was due when the member last had nothing to do.
-    pub at_rest: bool,
+    at_rest: bool,
+    /// Whether the backlog exceeded its limit then, with or without a checkpoint in flight.
+    pub was_behind: bool,
 }
 
 impl Throttle {
-    pub(super) fn is_due(&self, replica: &Replica) -> bool {
-        let limit = replica.policy().checkpoint_backlog_max;
-        limit.is_some_and(|limit| {
-            let backlog = replica.checkpointed().index.0 + 1..=replica.store().applied().index.0;
-            let entries = backlog.filter_map(|index| replica.raft().entry(Index(index)));
-            self.is_checkpointing
-                && limit < REACHABLE_BYTES
-                && entries.map(Entry::weight).sum::<usize>() > limit
-        })
+    pub(super) fn on_rest(&mut self, replica: &Replica) {
+        self.was_behind = is_behind(replica);
+        self.at_rest = self.was_behind && self.is_checkpointing;
     }
 
     /// Whether the member has had the time to notice.
     pub(super) fn is_in_force(&self, replica: &Replica) -> bool {
-        self.at_rest && self.is_due(replica)
+        self.at_rest && self.is_checkpointing && is_behind(replica)
     }
+}
+
+fn is_behind(replica: &Replica) -> bool {
+    let limit = replica.policy().checkpoint_backlog_max;
+    limit.is_some_and(|limit| {
+        let backlog = replica.checkpointed().index.0 + 1..=replica.store().applied().index.0;
+        let entries = backlog.filter_map(|index| replica.raft().entry(Index(index)));
+        let mut sums = entries.map(Entry::weight).scan(0, |sum, weight| {
+            *sum += weight;
+            Some(*sum)
+        });
+        limit < REACHABLE_BYTES && sums.any(|sum| sum > limit)
+    })
 }
 
 impl Checks {

@@ -124,7 +124,7 @@ impl Model {
         }
     }
 
-    fn key_node(&self, path: &Path) -> Option<Node> {
+    pub(super) fn key_node(&self, path: &Path) -> Option<Node> {
         self.node(path)
             .filter(|it| it.value.is_some())
             .or(self.shadowed.get(path))

@@ -3,6 +3,7 @@
 //! It keeps every version of every path, so a response can be checked at any past index.
 
 mod advance;
+mod backup;
 mod mirror;
 mod mvcc;
 mod node;

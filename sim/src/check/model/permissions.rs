@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::Index;
 use quorate_core::store::v3::{Call, KeyRange, Op, Request};
-use quorate_core::store::{AuthEdit, Grant, GuardedWrite, Path, Refusal, Value};
+use quorate_core::store::{Auth, AuthEdit, Grant, GuardedWrite, Path, Refusal, Value};
 
 use super::{Model, Users};
 
@@ -78,6 +78,19 @@ impl Grants {
 
 /// In these methods, the user `None` is a v2 guest.
 impl<'a> Rights<'a> {
+    /// Whether `auth` has exactly these users, roles and grants, and the same guest access.
+    pub(crate) fn agrees(self, auth: &Auth) -> bool {
+        let users = auth.users().iter().map(|(name, user)| (name, &**user));
+        let roles = auth.roles().iter().map(|(name, role)| (name, &**role));
+        let granted = |role| self.grants.by_role.get(role).map_or(&[][..], Vec::as_slice);
+        let mut names = self.users.roles.keys().chain(self.grants.by_role.keys());
+        auth.is_enabled() == self.users.enabled
+            && auth.admits_guests() != self.grants.refuses_guests
+            && users.eq(&self.users.users)
+            && roles.eq(&self.users.roles)
+            && names.all(|role| auth.grants(role) == granted(role))
+    }
+
     pub(crate) fn is_root(self, user: Option<&str>) -> bool {
         let is_root = |name| name == "root" || self.roles(user).contains(&"root");
         !self.users.enabled

@@ -24,13 +24,12 @@ impl Model {
     pub(super) fn activate_v3(&mut self) {
         let keys = self.paths().filter_map(|path| {
             let node = self.node(path)?;
-            let since_creation = self.changes.iter().filter(|it| it.index >= node.created);
             Some(KeyValue {
                 key: path.as_key().clone(),
                 value: node.value.clone()?,
                 create_revision: node.created.cast_signed() + 1,
                 mod_revision: node.modified.cast_signed() + 1,
-                version: since_creation.filter(|it| it.path == *path).count() as i64,
+                version: self.writes_since_creation(path, node).cast_signed(),
                 lease: 0,
             })
         });

@@ -6,6 +6,7 @@ use std::num::NonZeroUsize;
 use quorate_core::membership::{ClusterFormat, ClusterOptions, ClusterSecret};
 use quorate_core::replica::{Input, Output};
 use quorate_core::store::Store;
+use quorate_core::wal::LogPurge;
 use quorate_core::{
     Config, Duration, HardState, Instant, LogId, NodeId, Policy, RecoveredState, Replica, WriteSeq,
 };
@@ -36,6 +37,10 @@ pub(super) struct Cluster {
 
 pub(super) struct Member {
     pub(super) replica: Replica,
+    /// How long it takes for a unit of work, a write to its log, and a checkpoint.
+    pub(super) unit: Duration,
+    pub(super) sync_time: Duration,
+    pub(super) checkpoint_time: Duration,
     /// By time of arrival, then in order.
     inbox: BTreeMap<(Instant, u64), Input>,
     busy_until: Instant,
@@ -54,10 +59,14 @@ fn policy(config: &Config) -> Policy {
 
 impl Cluster {
     pub(super) fn new(draw: &mut Draw, round_trip: Duration) -> Self {
+        Self::with_config(draw, round_trip, Config::default())
+    }
+
+    pub(super) fn with_config(draw: &mut Draw, round_trip: Duration, config: Config) -> Self {
         let config = Config {
             watch_scan_max: 16,
             expiry_batch_max: 4,
-            ..Config::default()
+            ..config
         };
         let (record, now) = (bootstrap_record(MEMBERS), Instant::default());
         let members = record.nodes().map(|(node, _)| {
@@ -72,14 +81,15 @@ impl Cluster {
                 held: None,
                 seed: draw.next_u64(),
             };
-            let options = ClusterOptions::new(ClusterSecret([0; 32]));
+            let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
+            options.format_max = ClusterFormat::MAX;
             let mut replica = Replica::with_cluster(config.clone(), recovered, options, now);
             replica.handle_input(now, Input::SetPolicy(policy(&config)));
             for (peer, identity) in record.nodes().filter(|it| it.0 != node) {
                 let connected = Input::PeerConnected {
                     peer,
                     disk: identity.disk,
-                    format_max: ClusterFormat::LATEST,
+                    format_max: ClusterFormat::MAX,
                 };
                 replica.handle_input(now, connected);
                 let time = round_trip;
@@ -87,6 +97,9 @@ impl Cluster {
             }
             Member {
                 replica,
+                unit: UNIT,
+                sync_time: LATENCY,
+                checkpoint_time: LATENCY,
                 inbox: BTreeMap::new(),
                 busy_until: now,
             }
@@ -124,11 +137,20 @@ impl Cluster {
         for output in outputs {
             match output {
                 Output::Persist(write) => {
-                    self.deliver(
-                        index,
-                        end + LATENCY,
-                        Input::Persisted { through: write.seq },
-                    );
+                    let done = end + self.members[index].sync_time;
+                    self.deliver(index, done, Input::Persisted { through: write.seq });
+                }
+                Output::Checkpoint(changes) => {
+                    let (done, applied) =
+                        (end + self.members[index].checkpoint_time, changes.applied);
+                    self.deliver(index, done, Input::Checkpointed { applied });
+                }
+                Output::PurgeLog { index: at, .. } => {
+                    let result = LogPurge::Done;
+                    self.deliver(index, end, Input::LogPurged { index: at, result });
+                }
+                Output::PurgeTables { index: at } => {
+                    self.deliver(index, end, Input::Purged { index: at });
                 }
                 Output::Send { to, message } => {
                     let to = (0..MEMBERS).find(|&it| self.id(it) == to);
@@ -154,7 +176,11 @@ impl Cluster {
         Ok(())
     }
 
-    fn id(&self, member: usize) -> NodeId {
+    pub(super) fn leader(&self) -> Option<usize> {
+        (self.members.iter()).position(|it| it.replica.raft().is_leader())
+    }
+
+    pub(super) fn id(&self, member: usize) -> NodeId {
         self.members[member].replica.raft().id()
     }
 }
@@ -193,7 +219,7 @@ impl Member {
         }
         outputs.extend(std::iter::from_fn(|| replica.poll_output(now)));
         check(replica)?;
-        self.busy_until = now + STEP_MIN + UNIT * u32::try_from(total).unwrap_or(u32::MAX);
+        self.busy_until = now + STEP_MIN + self.unit * u32::try_from(total).unwrap_or(u32::MAX);
         Ok(outputs)
     }
 }

@@ -1,13 +1,16 @@
 //! Short runs of core's small machines on their own, at the start of every seed.
 //!
 //! They use the same checkers as the cluster, and reach what an honest cluster rarely or never
-//! does: misconfigured peers, invalid frames, sizes exactly at a threshold, greedy clients, and
-//! distant members on a network without jitter.
+//! does: misconfigured peers, invalid frames, sizes exactly at a threshold, greedy clients, lasting
+//! overload, corrupt members, and distant members on a network without jitter.
 
 mod admission;
 mod cluster;
 mod greedy;
+mod hashes;
 mod latency;
+mod memory;
+mod overload;
 mod space;
 mod transfer;
 
@@ -23,5 +26,8 @@ pub(super) fn run(seed: Seed) -> Verdict {
     transfer::run(&mut draw(1))?;
     space::run(&mut draw(2))?;
     greedy::run(&mut draw(3))?;
+    overload::run(&mut draw(10))?;
+    memory::run(&mut draw(11))?;
+    hashes::run(draw(12))?;
     latency::run(&mut draw(4))
 }

@@ -9,7 +9,7 @@ use super::probe::PROBES;
 use super::{Heal, Stage};
 use crate::check::leadership::fresh;
 use crate::check::liveness::Leader;
-use crate::check::{Verdict, liveness, space};
+use crate::check::{Verdict, idle, liveness, space};
 use crate::faults::kind::Fault;
 use crate::rng::Purpose;
 use crate::world::World;
@@ -67,11 +67,16 @@ impl World {
                     }
                     if heal.core.contains(&node_index) {
                         fresh(node_index, self.age(node_index), self.options.unit())?;
+                        let is_full = self.host(node_index).space.full_disk.is_full();
+                        idle::is_restored(node_index, &process.replica, is_full)?;
                     }
                     self.checks.holds_everything(node_index, &process.replica)?;
                     self.look_at_files(node_index)?;
                 }
             }
+        }
+        if let Some(process) = self.nodes[all[0]].process() {
+            self.checks.check_export(all[0], process.replica.store())?;
         }
         self.nothing_overdue(heal)?;
         self.check_format()?;

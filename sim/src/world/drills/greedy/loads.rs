@@ -12,7 +12,7 @@ const SIZE: u64 = 1_000;
 const HOT_PUTS: u64 = 30;
 const LEASE: i64 = 1;
 const STREAM: u64 = 1;
-const USER: &str = "greedy";
+pub(in crate::world::drills) const USER: &str = "greedy";
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Load {
@@ -179,7 +179,12 @@ impl Script {
     }
 }
 
-pub(super) fn watch(stream: u64, watch: WatchId, key: &str, from_start: bool) -> Input {
+pub(in crate::world::drills) fn watch(
+    stream: u64,
+    watch: WatchId,
+    key: &str,
+    from_start: bool,
+) -> Input {
     Input::WatchV3 {
         stream,
         watch,
@@ -192,7 +197,7 @@ pub(super) fn watch(stream: u64, watch: WatchId, key: &str, from_start: bool) ->
     }
 }
 
-pub(super) fn put(key: &str, lease: i64) -> Request {
+pub(in crate::world::drills) fn put(key: &str, lease: i64) -> Request {
     Request::Kv(Op::Put(v3::Put {
         key: key.into(),
         lease,
@@ -205,7 +210,7 @@ fn key(n: u64) -> String {
     format!("/k/{}/{n}", ["a", "c"][usize::from(n % 2 == 1)])
 }
 
-fn path(key: &str) -> Path {
+pub(in crate::world::drills) fn path(key: &str) -> Path {
     Path::new(key.as_bytes()).expect("the key is a valid path")
 }
 
@@ -237,7 +242,7 @@ fn compare_all(times: usize) -> Request {
 }
 
 /// Grants the user both directories, but not the keys between them.
-fn restrict_user() -> Operation {
+pub(in crate::world::drills) fn restrict_user() -> Operation {
     let user = User {
         password: String::new(),
         roles: Some(vec![USER.to_owned()]),

@@ -3,7 +3,7 @@
 //! No step may exceed its bound of work (B8). The load may cause no election and no long wait for
 //! the other client, and must itself be served (B9).
 
-mod loads;
+pub(super) mod loads;
 
 use quorate_core::replica::{Input, Output, ReplyBody};
 use quorate_core::store::HistoryLost;

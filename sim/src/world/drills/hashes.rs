@@ -1,0 +1,108 @@
+//! E7: every member finds a corrupt one, which steps aside until its state agrees again.
+
+use quorate_core::hash_check::Output;
+use quorate_core::replica::{Impairment, Input};
+use quorate_core::{Duration, Index, Instant, RequestId};
+
+use super::cluster::{Cluster, LATENCY, MEMBERS};
+use super::greedy::loads::put;
+use crate::check::hashes::HashChecks;
+use crate::check::{Verdict, ensure};
+use crate::rng::Draw;
+
+const SEEDS_PER_RUN: u64 = 8;
+const WRITE_INTERVAL: Duration = Duration::from_millis(200);
+/// Enough retries that lost messages cannot use them all up.
+const PHASE_MAX: Duration = Duration::from_secs(30);
+
+pub(super) fn run(mut draw: Draw) -> Verdict {
+    if !draw.one_in(SEEDS_PER_RUN) {
+        return Ok(());
+    }
+    let corrupt = draw.place(MEMBERS);
+    let mut drill = Drill {
+        cluster: Cluster::new(&mut draw, 2 * LATENCY),
+        checks: HashChecks::new(draw, Duration::from_millis(500)),
+        next_write: Instant::default(),
+        requests: 0,
+    };
+    drill.cluster.start()?;
+    drill.run_until("all members compare their hashes", |it| {
+        let members = it.checks.members.values();
+        members
+            .filter(|it| it.compared.len() == MEMBERS - 1)
+            .count()
+            == MEMBERS
+    })?;
+
+    let (id, since) = (drill.cluster.id(corrupt), drill.next_index());
+    let impairment = |it: &Drill| it.cluster.members[corrupt].replica.impairment();
+    drill.checks.corruption = Some((id, since..Index(u64::MAX)));
+    drill.run_until("all name the corrupt member, which steps aside", |it| {
+        it.checks
+            .members
+            .values()
+            .all(|it| it.alarm.corrupt.contains(&id))
+            && impairment(it) == Some(Impairment::Corrupt)
+            && it.cluster.leader().is_some_and(|leader| leader != corrupt)
+    })?;
+
+    drill.checks.corruption = Some((id, since..drill.next_index()));
+    drill.run_until("the alarm ends once the states agree", |it| {
+        it.checks.members.values().all(|it| !it.alarm.is_raised()) && impairment(it).is_none()
+    })
+}
+
+struct Drill {
+    cluster: Cluster,
+    checks: HashChecks,
+    next_write: Instant,
+    requests: u64,
+}
+
+impl Drill {
+    fn run_until(&mut self, goal: &str, is_reached: impl Fn(&Self) -> bool) -> Verdict {
+        let start = self.cluster.now;
+        while !is_reached(self) {
+            let (member, _) = self.cluster.step()?;
+            let now = self.cluster.now;
+            let replica = &self.cluster.members[member].replica;
+            let (id, is_leader) = (replica.raft().id(), replica.raft().is_leader());
+            for output in self.checks.step(now, member, replica)? {
+                if let Output::Alarm(alarm) = output {
+                    let is_corrupt = alarm.corrupt.contains(&id);
+                    self.cluster.send(member, Input::Corrupt(is_corrupt));
+                } else if let (Output::TransferLeadership(to), true) = (output, is_leader) {
+                    let request = self.next_request();
+                    (self.cluster).send(member, Input::TransferLeadership { request, to });
+                }
+            }
+            if now >= self.next_write {
+                self.next_write = now + WRITE_INTERVAL;
+                let request = self.next_request();
+                let write = Input::Call {
+                    request,
+                    call: put("/key", 0).into(),
+                    admitted: None,
+                };
+                self.cluster.send(self.cluster.leader().unwrap_or(0), write);
+            }
+            ensure(now.since(start) <= PHASE_MAX, "E7", &[], || {
+                format!("expected that {goal} within {PHASE_MAX:?}")
+            })?;
+        }
+        Ok(())
+    }
+
+    const fn next_request(&mut self) -> RequestId {
+        self.requests += 1;
+        RequestId(self.requests)
+    }
+
+    /// The first index that no member has applied.
+    fn next_index(&self) -> Index {
+        let members = self.cluster.members.iter();
+        let applied = members.map(|it| it.replica.store().applied().index);
+        applied.max().unwrap_or_default().next()
+    }
+}

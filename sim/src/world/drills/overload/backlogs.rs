@@ -1,0 +1,116 @@
+//! B10: every backlog stays bounded, and a member throttles exactly while one exceeds its limit.
+//!
+//! The bounds follow from the limits and the size of the store, never from the length of the load.
+
+use quorate_core::{Config, Duration, Index, Instant, Replica, V2Index};
+
+use super::workload::ROW_BYTES;
+use crate::check::{Verdict, ensure, queues};
+use crate::world::drills::cluster::MEMBERS;
+
+/// The members' limits for the log that is uncommitted, unapplied, or in no checkpoint.
+pub(super) const UNCOMMITTED_MAX: usize = 60 * ROW_BYTES;
+pub(super) const UNAPPLIED_MAX: usize = 60 * ROW_BYTES;
+pub(super) const UNSAVED_MAX: usize = 160 * ROW_BYTES;
+
+/// Deletes may exceed a limit by `UNAPPLIED_MAX`, and entries that were accepted before still pass.
+const UNAPPLIED_BOUND: usize = 2 * UNAPPLIED_MAX + 2 * UNCOMMITTED_MAX;
+pub(super) const LOG_BOUND: usize = UNSAVED_MAX + UNAPPLIED_MAX + UNAPPLIED_BOUND + UNCOMMITTED_MAX;
+
+#[derive(Default)]
+pub(super) struct Backlogs {
+    /// The weight of the log through each index from 1 on.
+    ends: Vec<usize>,
+    /// The most keys that any store has had.
+    keys_max: u64,
+    /// The most v2 TTLs that the leader has had.
+    ttls_max: usize,
+    /// Each member's v2 index when a step last left its history complete.
+    complete_at: [V2Index; MEMBERS],
+    /// The longest that an entry has waited at the leader.
+    latency_max: Duration,
+}
+
+impl Backlogs {
+    /// The weight of the whole log.
+    pub(super) fn total(&self) -> usize {
+        self.ends.last().copied().unwrap_or(0)
+    }
+
+    pub(super) fn through(&self, index: Index) -> usize {
+        let count = usize::try_from(index.0).expect("the log is short");
+        self.ends[..count].last().copied().unwrap_or(0)
+    }
+
+    /// The most changes by which history, and therefore a watch, may be behind.
+    pub(super) const fn history_bound(&self) -> u64 {
+        2 * self.keys_max + 100
+    }
+
+    /// Checks a member after its step.
+    pub(super) fn check(
+        &mut self,
+        now: Instant,
+        member: usize,
+        replica: &Replica,
+        config: &Config,
+    ) -> Verdict {
+        let (raft, store) = (replica.raft(), replica.store());
+        while let Some(entry) = raft.entry(Index(self.ends.len() as u64 + 1)) {
+            self.ends.push(self.total() + entry.weight());
+        }
+        let (applied, saved) = (store.applied().index, replica.checkpointed().index);
+        let weight = |after, through| self.through(through).saturating_sub(self.through(after));
+        let unapplied = weight(applied, raft.committed());
+        let unwritten = weight(raft.persisted_index(), raft.committed());
+        let (unsaved, log) = (weight(saved, applied), weight(saved, raft.last().index));
+        let pending = unapplied.max(if raft.is_leader() { unwritten } else { 0 });
+        let unsaved_max = replica.policy().checkpoint_backlog_max;
+        let is_behind = pending > UNAPPLIED_MAX || unsaved_max.is_some_and(|max| unsaved > max);
+        let is_throttled = replica.holdings().is_throttled;
+        ensure(is_throttled == is_behind, "G8", &[member], || {
+            format!("throttling is {is_throttled} at {pending} and {unsaved} bytes of backlog")
+        })?;
+        queues::within(member, replica.queues(), (0, 0), MEMBERS - 1, config)?;
+
+        self.keys_max = self.keys_max.max(store.key_count() as u64);
+        let changes = store.revision().0 - self.complete_at[member].0;
+        if !store.has_backlog() {
+            self.complete_at[member] = store.revision();
+        }
+        let backlogs = [
+            ("unapplied bytes", unapplied as u64, UNAPPLIED_BOUND as u64),
+            ("unwritten bytes", unwritten as u64, UNAPPLIED_BOUND as u64),
+            (
+                "bytes of log beyond its checkpoint",
+                log as u64,
+                LOG_BOUND as u64,
+            ),
+            (
+                "changes since its history was complete",
+                changes,
+                self.history_bound(),
+            ),
+        ];
+        for (name, size, bound) in backlogs {
+            ensure(size <= bound, "B10", &[member], || {
+                format!("n{member} has {size} {name}; the bound is {bound}")
+            })?;
+        }
+        if !raft.is_leader() {
+            return Ok(());
+        }
+        // An expiry waits for the responses to the writes that are due, and then in the log.
+        let clock = raft.cluster_time(now);
+        let waited = raft.entry(applied.next()).map(|it| clock.since(it.stamp));
+        self.latency_max = self.latency_max.max(waited.unwrap_or_default());
+        let bound = 6 * self.latency_max + 5 * config.expiry_interval;
+        let overdue = store.next_deadline().map(|it| clock.since(it));
+        let is_growing = store.lease_count() > self.ttls_max;
+        self.ttls_max = self.ttls_max.max(store.lease_count());
+        let keeps_up = overdue <= Some(bound) || !is_growing;
+        ensure(keeps_up, "B10", &[member], || {
+            format!("TTLs pile up, and one is overdue by {overdue:?}; the bound is {bound:?}")
+        })
+    }
+}

@@ -1,0 +1,212 @@
+//! What clients send to an overloaded cluster: a stream of writes, and large operations.
+
+use quorate_core::Duration;
+use quorate_core::store::v3::{self, Compare, KeyRange, Op, Relation, Request, Target, Txn};
+use quorate_core::store::{Command, Content, Delete, Operation, Put, Scope, Value, When};
+
+use crate::rng::Draw;
+use crate::world::drills::greedy::loads::{path, put, restrict_user};
+
+/// About the weight of one change in a write. Limits and bounds are multiples of it.
+pub(super) const ROW_BYTES: usize = 300;
+const PADDING: [u8; 190] = [b'x'; 190];
+
+/// Leases from 1 to this one exist, each with its own TTL. The restricted user may not renew it.
+pub(super) const PRIVATE_LEASE: i64 = 4;
+
+pub(super) const fn ttl_of(lease: i64) -> i64 {
+    600 + lease
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Write {
+    /// Overwrites a few keys.
+    Puts,
+    /// Fills one of two directories, or removes it.
+    Directories,
+    /// Creates a key with many parents, or removes them.
+    DeepKeys,
+    /// Creates a key that expires at once.
+    ShortTtl,
+    /// Deletes missing keys, which a throttled leader still accepts.
+    Deletes,
+}
+
+impl Write {
+    pub(super) const ALL: [Self; 8] = [
+        Self::Puts,
+        Self::Puts,
+        Self::Puts,
+        Self::Directories,
+        Self::DeepKeys,
+        Self::ShortTtl,
+        Self::Deletes,
+        Self::Deletes,
+    ];
+
+    /// Write number `id`, with up to `rows` changes.
+    pub(super) fn command(self, id: u64, rows: usize, draw: &mut Draw) -> Command {
+        let directory = format!("/w/{}", draw.below(2));
+        match self {
+            Self::Directories | Self::DeepKeys if draw.one_in(3) => remove(&directory),
+            Self::Puts | Self::Directories => puts(&directory, 0..rows, 0),
+            Self::DeepKeys => puts(&format!("{directory}/{id}/a/b/c/d/e/f"), 0..1, 0),
+            Self::ShortTtl => {
+                let value = Content::Value(Value::new(&PADDING));
+                with_ttl(&format!("/t/{id}"), value, When::Always)
+            }
+            Self::Deletes => txn(vec![delete(KeyRange::new(&PADDING, b"")); rows]),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Large {
+    RemoveDirectory,
+    ExpireDirectory,
+    DeleteRange,
+    RevokeLease,
+    ExpireLease,
+    CompareRange,
+    ReadPastAndWrite,
+    Import,
+    Purge,
+}
+
+impl Large {
+    pub(super) const ALL: [Self; 11] = [
+        Self::RemoveDirectory,
+        Self::RemoveDirectory,
+        Self::RemoveDirectory,
+        Self::ExpireDirectory,
+        Self::DeleteRange,
+        Self::RevokeLease,
+        Self::ExpireLease,
+        Self::CompareRange,
+        Self::ReadPastAndWrite,
+        Self::Import,
+        Self::Purge,
+    ];
+
+    /// Creates the directory and the lease `id`, with this many tens of keys.
+    pub(super) fn prepare(self, id: i64, tens: usize) -> impl Iterator<Item = Command> {
+        let ttl = if matches!(self, Self::ExpireLease) {
+            1
+        } else {
+            600
+        };
+        let fill = (0..tens).map(move |n| puts(&format!("/{id}"), 10 * n..10 * (n + 1), id));
+        [call(Request::Grant { id, ttl })].into_iter().chain(fill)
+    }
+
+    /// The operation on what [`prepare`](Self::prepare) has created, at the store's `revision`.
+    pub(super) fn command(self, id: i64, revision: i64) -> Option<Command> {
+        let directory = format!("/{id}");
+        let (first, end) = (format!("{directory}/"), format!("{directory}0"));
+        let keys = KeyRange::new(first.as_bytes(), end.as_bytes());
+        let nothing = delete(KeyRange::new(b"/missing", b""));
+        Some(match self {
+            Self::RemoveDirectory => remove(&directory),
+            Self::ExpireDirectory => with_ttl(&directory, Content::Directory, When::Exists),
+            Self::DeleteRange => txn(vec![delete(keys)]),
+            Self::RevokeLease => call(Request::Revoke(id)),
+            Self::ExpireLease => return None,
+            Self::CompareRange => {
+                let compare = Compare {
+                    keys,
+                    relation: Relation::Greater,
+                    target: Target::Version(0),
+                };
+                call(Request::Kv(Op::Txn(Txn {
+                    compare: vec![compare; 6],
+                    success: vec![nothing],
+                    failure: Vec::new(),
+                })))
+            }
+            Self::ReadPastAndWrite => {
+                let range = v3::Range {
+                    revision,
+                    ..keys.into()
+                };
+                txn(vec![Op::Range(range), nothing])
+            }
+            Self::Import => {
+                let kvs = (0..20).map(|n| v3::KeyValue {
+                    key: format!("{first}{n}").as_str().into(),
+                    create_revision: 1,
+                    mod_revision: 1,
+                    version: 1,
+                    ..v3::KeyValue::default()
+                });
+                let kvs = kvs.collect();
+                call(Request::Import { revision, kvs })
+            }
+            Self::Purge => call(Request::Purge(revision)),
+        })
+    }
+}
+
+/// Creates the leases that clients renew, and the restricted user.
+pub(super) fn setup() -> Vec<Command> {
+    let grants = (1..=PRIVATE_LEASE).map(|id| Request::Grant {
+        id,
+        ttl: ttl_of(id),
+    });
+    let requests = grants.chain([put("/private", PRIVATE_LEASE)]).map(call);
+    requests.chain([command(restrict_user())]).collect()
+}
+
+const fn command(operation: Operation) -> Command {
+    Command {
+        client: None,
+        admitted: None,
+        operation,
+    }
+}
+
+fn call(request: Request) -> Command {
+    command(Operation::V3(Box::new(request.into())))
+}
+
+fn txn(success: Vec<Op>) -> Command {
+    call(Request::Kv(Op::Txn(Txn {
+        success,
+        ..Txn::default()
+    })))
+}
+
+fn puts(directory: &str, numbers: std::ops::Range<usize>, lease: i64) -> Command {
+    let value = Value::new(&PADDING);
+    let puts = numbers.map(|n| {
+        Op::Put(v3::Put {
+            key: format!("{directory}/{n}").as_str().into(),
+            value: value.clone(),
+            lease,
+            ..v3::Put::default()
+        })
+    });
+    txn(puts.collect())
+}
+
+const fn delete(keys: KeyRange) -> Op {
+    Op::Delete(v3::Delete {
+        keys,
+        prev_kv: false,
+    })
+}
+
+fn remove(directory: &str) -> Command {
+    command(Operation::Delete(Delete {
+        path: path(directory),
+        scope: Scope::Tree,
+    }))
+}
+
+fn with_ttl(key: &str, content: Content, when: When) -> Command {
+    command(Operation::Put(Put {
+        path: path(key),
+        content,
+        when,
+        ttl: Some(Duration::from_millis(20)),
+    }))
+}
