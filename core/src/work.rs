@@ -25,7 +25,7 @@ pub(crate) const fn of_bytes(bytes: usize) -> u64 {
     bytes as u64 / 256
 }
 
-/// The cost of creating or removing the directories above a key, beyond the few that [`ROW`] covers.
+/// The cost of creating or removing the directories above a key. [`ROW`] covers the first few.
 pub(crate) fn of_parents(key: &[u8]) -> u64 {
     let parents = key.iter().filter(|&&byte| byte == b'/').count() as u64;
     parents.saturating_sub(8) * ROW / 2

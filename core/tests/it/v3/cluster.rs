@@ -165,9 +165,11 @@ fn a_long_delete_keeps_the_leader_and_shows_no_partial_state() {
 fn a_read_announces_the_memory_of_its_result() {
     let mut cluster = ReplicaSet::new(1);
     let [leader] = cluster.roles();
-    cluster.fill(leader, "v");
+    // A small read of the current keys would be evaluated at once.
+    (0..2).for_each(|_| cluster.fill(leader, "v"));
     for (limit, returned) in [(0, 100), (10, 10)] {
         let range = Range {
+            revision: 2,
             limit,
             ..keys("k", "l").into()
         };
