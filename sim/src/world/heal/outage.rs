@@ -202,7 +202,10 @@ impl World {
         if outage.phase == Phase::Idle {
             return Ok(());
         }
-        let down = self.now.since(outage.since) * u32::from(outage.phase == Phase::During);
+        // A partition does not affect a lone member, so a refusal there is no reason to back off.
+        let is_unaffected = outage.cause == Cause::Partition && self.voters().len() == 1;
+        let is_down = outage.phase == Phase::During && !is_unaffected;
+        let down = self.now.since(outage.since) * u32::from(is_down);
         (outage.holders.iter_mut()).try_for_each(|holder| self.renew(holder, down))
     }
 
