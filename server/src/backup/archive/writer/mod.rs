@@ -1,6 +1,6 @@
 //! Keeps an archive up to date: the decisions of `backup run` and `backup full`.
 //!
-//! [`machine::Machine`] makes them without a clock, a socket or a file. [`run`] connects it to the
+//! `machine::Machine` makes them without a clock, a socket or a file. [`run`] connects it to the
 //! members and the store, and `drill` connects it to a model with seeded faults.
 //!
 //! | Module | Decides |
