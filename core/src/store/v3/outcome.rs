@@ -159,9 +159,10 @@ impl Outcome {
     /// keys. Both branches of a transaction count. Keys and values are shared with the store.
     #[must_use]
     pub fn evaluation_bytes(&self) -> usize {
-        let mut bytes = 0_usize;
+        let (mut results, mut temporary) = (0_usize, 0);
         let mut add = |range: &Range, source: &Source| {
-            bytes = bytes.saturating_add(range.evaluation_bytes(&source.keys));
+            results = results.saturating_add(range.result_bytes(&source.keys));
+            temporary = range.temporary_bytes(&source.keys).max(temporary);
         };
         match &self.body {
             Body::Ready(_) => {}
@@ -182,7 +183,7 @@ impl Outcome {
                 Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => {}
             },
         }
-        bytes
+        results.saturating_add(temporary)
     }
 
     /// Whether [`evaluate`](Self::evaluate) may load history slices.

@@ -206,10 +206,14 @@ impl Range {
         }
     }
 
-    /// The memory that [`evaluate`](Self::evaluate) allocates, roughly.
-    pub(super) fn evaluation_bytes(&self, keys: &Keys) -> usize {
-        let visited = self.cost(keys);
-        visited * size_of::<(&Value, &Key)>() + visited.min(self.max_keys()) * size_of::<KeyValue>()
+    /// The memory that [`evaluate`](Self::evaluate) frees before it returns, roughly.
+    pub(super) fn temporary_bytes(&self, keys: &Keys) -> usize {
+        self.cost(keys) * size_of::<(&Value, &Key)>()
+    }
+
+    /// The memory of the result, roughly.
+    pub(super) fn result_bytes(&self, keys: &Keys) -> usize {
+        self.cost(keys).min(self.max_keys()) * size_of::<KeyValue>()
     }
 
     /// Whether the client is likely to request a further page.

@@ -181,6 +181,28 @@ fn a_read_announces_the_memory_of_its_result() {
 }
 
 #[test]
+fn sorted_ranges_in_one_transaction_share_their_temporary_memory() {
+    let mut cluster = ReplicaSet::new(1);
+    let [leader] = cluster.roles();
+    (0..2).for_each(|_| cluster.fill(leader, "v"));
+    let oldest = Op::Range(Range {
+        revision: 2,
+        limit: 1,
+        sort_by: SortBy::Create,
+        ..keys("k", "l").into()
+    });
+    let [one, many] = [1, 50].map(|count| {
+        let txn = Txn {
+            success: vec![oldest.clone(); count],
+            ..Txn::default()
+        };
+        let request = cluster.submit(leader, Request::Kv(Op::Txn(txn)));
+        cluster.outcome(leader, request).evaluation_bytes()
+    });
+    assert_eq!(many - one, 49 * size_of::<KeyValue>());
+}
+
+#[test]
 fn later_pages_need_no_history() {
     let mut cluster = ReplicaSet::new(1);
     let [leader] = cluster.roles();

@@ -1,5 +1,6 @@
 //! One user's unread watches and large reads do not take what other users need.
 
+use std::fmt::Debug;
 use std::iter::repeat_n;
 use std::time::Duration;
 
@@ -159,12 +160,18 @@ async fn large_reads_do_not_wait_behind_another_users() {
             break;
         };
         result.expect("a range");
-        assert!(reads.try_join_next().is_none(), "a long read has ended");
+        assert_running(&mut reads);
         sleep(Duration::from_millis(20)).await;
     }
     for client in others {
         let range = timeout(TIMEOUT, client.range(range_request("a", "b"))).await;
         assert_eq!(range.expect("no wait").expect("a range").count, 5000);
     }
-    assert!(reads.try_join_next().is_none(), "a long read has ended");
+    assert_running(&mut reads);
+}
+
+#[track_caller]
+fn assert_running<T: Debug + 'static>(reads: &mut JoinSet<T>) {
+    let ended = reads.try_join_next();
+    assert!(ended.is_none(), "a long read has ended: {ended:?}");
 }
