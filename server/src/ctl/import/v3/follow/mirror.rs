@@ -165,6 +165,7 @@ impl<'a> Mirror<'a> {
         // A source that was restored from a snapshot keeps its cluster ID, and uses its revisions
         // again for other changes. After an outage, only the values themselves prove equality.
         if self.source_outages != self.source.outages() {
+            errln!("Note: the connection to the source was interrupted; comparing all keys");
             (self.source_outages, self.needs_resync) = (self.source.outages(), true);
             for copy in self.keys.values_mut() {
                 copy.is_confirmed = false;
