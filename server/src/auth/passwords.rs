@@ -1,11 +1,11 @@
 //! Hashes and verifies passwords. Hashing is deliberately slow, so it runs on a blocking thread,
 //! one password at a time, and results are cached.
 //!
-//! - A wrong password delays the next attempt for that user, which limits guessing to a tenth of a
-//!   core per user. All unknown users share one queue.
+//! - A repeated wrong password delays the next attempt for that user, which limits such guessing to
+//!   a tenth of a core per user. All unknown users share one queue.
 //! - Queues take turns, so guessing mostly delays the targeted user, and only on a cache miss.
 //! - Within a queue, addresses take turns, so a guesser cannot lock the user out from elsewhere.
-//!   An address whose last check was not wrong skips that queue, however many others guess.
+//! - An address whose last password for the user was not wrong waits in a queue without delays.
 //! - Cache keys are HMACs under a per-process key. They cover the stored hash, so a password change
 //!   invalidates them.
 //! - A check and its penalty run to completion even if the client disconnects.
@@ -79,7 +79,7 @@ struct Shared {
     lanes: [Lane; LANES],
     /// The same queues without the delay, for the addresses that are not in `guessers`.
     first_attempts: [Lane; LANES],
-    /// Pairs of an address and a position in `lanes` whose last password was wrong.
+    /// Pairs of an address and a user whose last password was wrong.
     guessers: Mutex<Memory>,
     /// The queue for unknown users.
     nobody: Lane,
@@ -177,7 +177,8 @@ impl Passwords {
         let position = position.map(|it| usize::try_from(it).expect("there are few lanes"));
         let ramp = lock(&self.0.ramps).get(address, position);
         let ramp_head = ramp.wait().await?;
-        let source = self.sum("", format!("{address:?} {position:?}").as_bytes(), None);
+        // By name, or a login as another user in the same lane would clear the record.
+        let source = self.sum(name, format!("{address:?}").as_bytes(), None);
         let first_attempt = position.filter(|_| address.is_some());
         let first_attempt = first_attempt.filter(|_| !lock(&self.0.guessers).recall(&source));
         let lane = match first_attempt {
@@ -200,7 +201,9 @@ impl Passwords {
             bench.remember(sum, is_right);
             match is_right {
                 true => lock(&shared.guessers).remove(&source),
-                false => lock(&shared.guessers).add(source),
+                false if position.is_some() => lock(&shared.guessers).add(source),
+                // Invented names must not push out the records.
+                false => {}
             }
             if !is_right && first_attempt.is_none() {
                 tokio::spawn(async move {
