@@ -48,7 +48,10 @@ pub(super) async fn hiding_keys(
         if !server.is_some_and(|it| it.as_bytes().starts_with(b"quorate/")) {
             break;
         }
-        // Any other status means that v2 is off, or closed to this user.
+        if response.status.is_server_error() {
+            return Err(response.error());
+        }
+        // Any other status means that the key is gone, or v2 is off or closed to this user.
         if response.status == StatusCode::OK
             && response.json::<Event>()?.node.dir
             && !has_keys(client, path.as_bytes()).await?
