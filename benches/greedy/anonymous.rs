@@ -179,14 +179,7 @@ pub(crate) async fn audited_puts(rig: &mut Rig, size: usize) -> Result<Measured>
 async fn hold_connections(rig: &Rig, count: usize, request: &[u8]) -> Result<Measured> {
     let case = async {
         let streams = send_on_connections(rig.port(), count, request).await?;
-        let (on_metrics_port, behind_flood) =
-            tokio::join!(probe(&rig.metrics_port), livez(rig.port()));
-        let outcome = format!(
-            "{} sent; {}, and {:.0?} on the client port",
-            streams.len(),
-            on_metrics_port?,
-            behind_flood?
-        );
+        let outcome = format!("{} sent; {}", streams.len(), probe(rig.port()).await?);
         Ok((outcome, streams))
     };
     rig.measure(case).await
@@ -215,18 +208,13 @@ async fn send_on_connections(
 
 /// Fails unless `/livez` succeeds in time on a new connection.
 async fn probe(port: &Port) -> Result<String> {
-    check_latency("/livez", livez(port).await?)
-}
-
-/// The time that `/livez` takes, with that in the kernel's queue of connections.
-async fn livez(port: &Port) -> Result<Duration> {
     let start = Instant::now();
     let response = timeout(WAIT, get(port, "/livez")).await;
     let response = response.map_err(|_| "/livez hangs")??;
     if !response.starts_with("HTTP/1.1 200") {
         return Err(format!("/livez failed: {response:?}").into());
     }
-    Ok(start.elapsed())
+    check_latency("/livez", start.elapsed())
 }
 
 async fn get(port: &Port, path: &str) -> io::Result<String> {
