@@ -169,10 +169,17 @@ pub(super) fn check(data_dir: &Path, bypassed: &[Bypassed]) -> Result<(), UsageE
             )
         } else if is_formatted(path) && !is_deliberate {
             ("quorate", "make it the data directory")
-        } else if *is_in_volume && is_unreadable(path) {
-            ("unreadable", "run as the user that owns it")
         } else {
-            continue;
+            match fs::read_dir(path).map_err(|error| error.kind()) {
+                Err(ErrorKind::PermissionDenied) if *is_in_volume => {
+                    ("unreadable", "run as the user that owns it")
+                }
+                Ok(_)
+                | Err(
+                    ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied,
+                ) => continue,
+                Err(_) => ("unreadable", "repair the disk, the mount or the link"),
+            }
         };
         return Err(UsageError::new(format!(
             "refusing to start with an empty store in {}: {} holds {owner} data ({reason}). To \
@@ -193,11 +200,27 @@ pub(super) fn check(data_dir: &Path, bypassed: &[Bypassed]) -> Result<(), UsageE
     Ok(())
 }
 
-fn is_unreadable(path: &Path) -> bool {
-    fs::read_dir(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
-}
-
 /// Early etcd versions had `snap` at the top level instead of below `member`.
 fn holds_etcd_data(path: &Path) -> bool {
     path.join("member").is_dir() || path.join("snap").is_dir() && path.join("wal").is_dir()
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bypassed_directory_that_fails_to_open_is_not_taken_for_absent() {
+        let root = tempfile::tempdir().unwrap();
+        let bypassed = [Bypassed {
+            path: root.path().join("default.etcd"),
+            reason: String::new(),
+            is_deliberate: false,
+            is_in_volume: false,
+        }];
+        let check = || check(&root.path().join("new"), &bypassed);
+        check().unwrap();
+        std::os::unix::fs::symlink(&bypassed[0].path, &bypassed[0].path).unwrap();
+        assert!(check().unwrap_err().to_string().contains("unreadable"));
+    }
 }
