@@ -161,7 +161,8 @@ gate_process_faults() {
     process_faults --seconds 90
     detects stale-v2-read 'L1|L2'
     detects stale-v3-read L3
-    detects dropped-event A4
+    # The next response after the gap is an event or a progress notification.
+    detects dropped-event 'A4|A5'
     detects skipped-sync 'A4|L3'
 }
 
@@ -171,7 +172,7 @@ file_faults() {
     timeout -k 60 7200 server/tests/file_faults/run "$quorate" "$@"
 }
 
-# The sample changes with the code that it tests, so a local run predicts CI's.
+# Not run by default. The sample changes with the code that it tests.
 gate_file_faults() {
     local tree
     tree=$(git rev-parse HEAD:runtime/src | cksum)
