@@ -2,7 +2,7 @@
 
 use crate::raft::{Payload, Raft};
 
-/// What a leader refuses. A follower with any throttle writes, and so acknowledges, no entries.
+/// The writes that a leader refuses. A throttled follower writes and acknowledges no entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Throttle {
     Off,

@@ -31,8 +31,7 @@ pub struct Queues {
     pub held: usize,
 }
 
-/// What a member has taken for its requests or under pressure, and must give back afterwards. The
-/// simulator checks that it does (property B11).
+/// Reservations and restrictions that must end once a member is idle (property B11).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holdings {

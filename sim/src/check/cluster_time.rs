@@ -45,7 +45,7 @@ impl TtlPeriods {
     }
 }
 
-/// What these checkers keep about one process.
+/// One process's progress, and the cluster time that it last reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
     /// Its last entry and its applied index, and when either last changed.

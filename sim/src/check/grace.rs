@@ -64,7 +64,7 @@ pub(super) struct State {
     first_due: (Index, Vec<(Path, Lease)>),
 }
 
-/// What these checkers keep about one process.
+/// The outages that one process has seen, and the grace periods that follow from them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
     /// Its applied index, once it has started.

@@ -46,7 +46,7 @@ impl State {
     }
 }
 
-/// What this checker keeps about one process.
+/// One process's pending reads, and the confirmations that it has received.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
     reads: BTreeMap<RequestId, Start>,

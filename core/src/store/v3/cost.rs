@@ -33,12 +33,12 @@ impl Store {
     /// run in the current state. It stops counting beyond `limit`. Deletes are free, because each
     /// deleted key had to be written first.
     pub(crate) fn write_cost(&self, request: &Request, limit: u64) -> u64 {
-        let Request::Kv(txn) = request else {
+        let Request::Kv(root) = request else {
             return 0;
         };
         let keys = self.keyspace.all();
         let (mut cost, mut copy) = (0, 0);
-        txn.visit(&mut |op| {
+        root.visit(&mut |op| {
             if cost > limit {
                 return;
             }

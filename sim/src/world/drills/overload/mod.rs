@@ -45,7 +45,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
     Drill::new(draw)?.run()
 }
 
-/// What the seed has chosen.
+/// The workload and the slow members, as the seed has chosen them.
 #[derive(Debug)]
 struct Load {
     write: Write,

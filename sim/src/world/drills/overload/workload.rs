@@ -1,4 +1,4 @@
-//! What clients send to an overloaded cluster: a stream of writes, and large operations.
+//! The requests that overload a cluster: a stream of writes, and large operations.
 
 use quorate_core::Duration;
 use quorate_core::store::v3::{self, Compare, KeyRange, Op, Relation, Request, Target, Txn};
