@@ -42,6 +42,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Budget {
     /// `--client-memory-bytes`.
     limit: usize,
+    /// The part of `limit` that this budget hands out.
     total: usize,
     occupancy: Mutex<Occupancy>,
     started: Instant,
@@ -134,7 +135,7 @@ impl Budget {
         Self::without(total, 0)
     }
 
-    /// What remains of `limit` beside another budget of `set_aside` bytes.
+    /// A budget of `limit` less the `set_aside` bytes that another budget has.
     pub(crate) fn without(limit: usize, set_aside: usize) -> Arc<Self> {
         let total = limit - set_aside;
         Arc::new(Self {
@@ -607,7 +608,9 @@ impl Charge {
         let (id, holder) = (self.connection, &self.holder);
         let take = |it: &mut Occupancy| it.take_by_evicting(id, holder, bytes, self.is_urgent);
         let Some(closed) = self.budget.update(take) else {
-            let closed = self.budget.update(|it| it.end_scarcity_for(id));
+            let closed = self
+                .budget
+                .update(|it| it.end_scarcity_for(id, Instant::now()));
             self.budget.report_evicted(closed);
             return closed > 0 && self.take(bytes);
         };
@@ -682,6 +685,27 @@ mod tests {
         assert_eq!(polite.hold(MIB), Ok(()));
         assert!(stalled.closed().now_or_never().is_some());
         assert!(modest.closed().now_or_never().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_search_without_victims_is_not_repeated_for_every_refusal() {
+        let budget = Budget::new(128 * MIB);
+        let from = |host| Connection::new(Some(([10, 0, 0, host], 1).into()));
+        let connections: Vec<_> = (0..250).map(from).collect();
+        let accounts: Vec<_> = connections.iter().map(|it| admit(&budget, it)).collect();
+        // Each is too small to be closed.
+        let _held: Vec<_> = accounts[1..]
+            .iter()
+            .map(|it| it.charge(400 << 10))
+            .collect();
+        let id = accounts[0].0.connection.id;
+        let search = || budget.update(|it| it.end_scarcity_for(id, Instant::now()));
+        assert_eq!(search(), 0);
+        let _large = accounts[1].charge(20 * MIB);
+        assert_eq!(search(), 0);
+        sleep(Duration::from_millis(150)).await;
+        assert_eq!(search(), 1);
+        assert!(connections[1].closed().now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_core::session::{Holder, MemoryBudget};
 use tokio::sync::Notify;
@@ -22,6 +23,9 @@ const MODEST_BYTES_MAX: usize = 512 << 10;
 
 /// The most connections that are considered to make room for one charge.
 const VICTIMS_MAX: usize = 512;
+
+/// A search for the largest connections visits all of them, so refusals must not each cause one.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The client to which a connection belongs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +43,8 @@ pub(super) struct Occupancy {
     /// No group is empty.
     groups: BTreeMap<Owner, Group>,
     last_id: u64,
+    /// When [`Self::end_scarcity_for`] last searched in vain.
+    searched_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -84,6 +90,7 @@ impl Occupancy {
             connections: BTreeMap::new(),
             groups: BTreeMap::new(),
             last_id: 0,
+            searched_at: None,
         }
     }
 
@@ -240,13 +247,19 @@ impl Occupancy {
 
     /// Ends a scarcity now, if `id` is a trusted connection that holds little. Returns the number
     /// of victims.
-    pub(super) fn end_scarcity_for(&mut self, id: u64) -> usize {
+    pub(super) fn end_scarcity_for(&mut self, id: u64, now: Instant) -> usize {
         let own = self.connections.get(&id);
-        if !own.is_some_and(|it| it.is_trusted && it.bytes <= MODEST_BYTES_MAX) {
+        let is_modest = own.is_some_and(|it| it.is_trusted && it.bytes <= MODEST_BYTES_MAX);
+        let is_due = self
+            .searched_at
+            .is_none_or(|at| now >= at + SEARCH_INTERVAL);
+        if !is_modest || !is_due || !self.memory.is_scarce() {
             return 0;
         }
         let victims = self.memory.evictions().into_iter();
-        victims.filter(|&it| it != id && self.evict(it)).count()
+        let closed = victims.filter(|&it| it != id && self.evict(it)).count();
+        self.searched_at = (closed == 0).then_some(now);
+        closed
     }
 
     /// The connection that makes way for a newcomer from `address` at the connection limit, and
