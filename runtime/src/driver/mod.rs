@@ -26,7 +26,7 @@ use tracing::{error, info, warn};
 use crate::cluster::Peers;
 use crate::config::Options;
 use crate::error::Fatal;
-use crate::mailbox::watcher::WatchEnd;
+use crate::mailbox::watcher::{Notice, WatchEnd};
 use crate::mailbox::{Mail, Shared};
 use crate::snapshot::Snapshots;
 use crate::status::diagnostics::Diagnostics;
@@ -463,7 +463,10 @@ impl Driver {
                 self.pending.answer(request, result, age);
             }
             Output::Watching { watch, header } => self.streams.begin(watch, header),
-            Output::Notify { watches, event } => self.streams.notify(now, &watches, event),
+            Output::Notify { watches, event } => {
+                let time = self.replica.raft().cluster_time(now).max(event.at);
+                self.streams.notify(now, &watches, Notice::new(event, time));
+            }
             Output::Progress { watch, next } => self.streams.mark(watch, next),
             Output::WatchEnd {
                 watch,

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use quorate_core::session::{Outbox, Pacer, StreamLimits};
+use quorate_core::store::Header;
 use quorate_core::store::v3::{Notification, WatchUpdate};
-use quorate_core::store::{Event, Header};
 use quorate_core::{Instant, V2Index, WatchId};
 use tokio::sync::mpsc::{self, error::TrySendError};
 
@@ -111,10 +111,10 @@ impl WatchStreams {
     }
 
     /// Queues an event, which all of `watches` share.
-    pub(crate) fn notify(&mut self, now: Instant, watches: &[WatchId], event: Arc<Event>) {
-        self.pacer.on_change(now, event.id.index().0, watches.len());
-        let credits = event.credits(CREDIT_BYTES);
-        let notice = Arc::new(Notice::new(event));
+    pub(crate) fn notify(&mut self, now: Instant, watches: &[WatchId], notice: Notice) {
+        let (credits, index) = (notice.event.credits(CREDIT_BYTES), notice.event.id.index());
+        self.pacer.on_change(now, index.0, watches.len());
+        let notice = Arc::new(notice);
         for &watch in watches {
             self.queue(watch, WatchItem::Event(Arc::clone(&notice)), credits);
         }

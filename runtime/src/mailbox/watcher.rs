@@ -5,11 +5,12 @@ use std::future::poll_fn;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use quorate_core::session::Credit;
 use quorate_core::store::{Event, Header};
-use quorate_core::{EndReason, Policy, V2Index, WatchId};
+use quorate_core::{ClusterTime, EndReason, Policy, V2Index, WatchId};
 use tokio::sync::mpsc;
 
 use crate::mailbox::unread::{Backlog, BacklogReader, Unread, UnreadMeter};
@@ -22,15 +23,24 @@ pub(crate) const CREDIT_BYTES: Option<NonZeroUsize> = Policy::WATCH_CREDIT_BYTES
 pub struct Notice {
     /// The event.
     pub event: Arc<Event>,
+    queued_at: (ClusterTime, SystemTime),
     rendered: OnceLock<Bytes>,
 }
 
 impl Notice {
-    pub(crate) fn new(event: Arc<Event>) -> Self {
+    pub(crate) fn new(event: Arc<Event>, now: ClusterTime) -> Self {
         Self {
             event,
+            queued_at: (now, SystemTime::now()),
             rendered: OnceLock::new(),
         }
+    }
+
+    /// Cluster time and the wall clock when the event was queued. An outage shifts one against the
+    /// other, so a watch cannot date its events by a reading from its start.
+    #[must_use]
+    pub const fn queued_at(&self) -> (ClusterTime, SystemTime) {
+        self.queued_at
     }
 
     /// The encoded event. Only the first caller runs `render`; the others share its result.

@@ -18,7 +18,7 @@ use super::params::Params;
 use super::{event_stream, headers, json};
 use crate::auth::authorize::Denied;
 use crate::auth::revocation::WatchAccess;
-use crate::calendar::Calendar;
+use crate::calendar::{Calendar, unix_nanos};
 use crate::http::body::{Aborted, Body, EventBody, EventSource};
 use crate::http::budget::Account;
 use crate::http::reply::{self, Reply};
@@ -265,9 +265,10 @@ impl WatchStream {
     /// Encodes an event. The encoding is shared by all its watchers, whatever their format.
     fn event(&self, notice: &Notice) -> Bytes {
         let event = notice.rendered(|event: &Event| {
-            event_stream::event(event.id.index(), |out| {
-                json::event(out, event, &self.calendar);
-            })
+            // A copy, because the notice may be older than the calendar's last observation.
+            let (calendar, (time, wall_clock)) = (self.calendar.frozen(), notice.queued_at());
+            calendar.observe_at(time, unix_nanos(wall_clock));
+            event_stream::event(event.id.index(), |out| json::event(out, event, &calendar))
         });
         self.form.shape(event)
     }

@@ -4,10 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
+
+use quorate::calendar::{parse_time, unix_nanos};
 
 use crate::support::blocking::ask;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, write_through};
 
 /// As long as a member waits for a quorum.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(5600);
@@ -80,6 +82,34 @@ async fn a_minority_refuses_quorum_requests_and_reports_the_age_of_local_reads()
         cluster.leader().await;
         cluster.agreement().await;
     }
+}
+
+#[tokio::test]
+async fn a_watch_that_outlasts_an_outage_dates_new_expirations_correctly() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let leader = cluster.leader().await;
+    let (watched, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    // Cluster time stops only while something has a TTL.
+    let answer = cluster.ask(leader, "PUT", "/v2/keys/a", "ttl=600").await;
+    assert_eq!(answer.status, 201, "{answer:?}");
+    cluster.agreement().await;
+    let mut watch = cluster.client(watched).await;
+    watch.open("/v2/keys/b?wait=true&stream=true").await;
+    cluster.kill(leader);
+    cluster.kill(other);
+    tokio::time::sleep(3 * SLACK).await;
+    cluster.run(other);
+    cluster.serves(other).await;
+    write_through(&cluster, other, "back").await;
+
+    let earliest = SystemTime::now() + Duration::from_secs(600) - SLACK;
+    let answer = cluster.ask(other, "PUT", "/v2/keys/b", "ttl=600").await;
+    assert_eq!(answer.status, 201, "{answer:?}");
+    let event = watch.piece().await.expect("an event");
+    let event: serde_json::Value = serde_json::from_str(&event).expect("JSON");
+    let expiration = event["node"]["expiration"].as_str().and_then(parse_time);
+    let earliest = (unix_nanos(earliest) / 1_000_000).cast_signed();
+    assert!(expiration >= Some(earliest), "{event}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
