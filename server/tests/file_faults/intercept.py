@@ -8,8 +8,8 @@ import contextlib
 import ctypes
 import fcntl
 import os
-import queue
 import select
+import socket
 import struct
 import threading
 from collections.abc import Callable
@@ -62,40 +62,37 @@ class Operation:
 Handler = Callable[[Operation], int | None]
 
 
-def intercept(spawn: Callable[[], None], root: str, handle: Handler) -> Callable[[], None]:
-    """Calls `spawn`, and then `handle` before each operation of the new process below `root`.
+def intercept(spawn: Callable[..., None], root: str, handle: Handler) -> Callable[[], None]:
+    """Calls `spawn` with a `preexec_fn`, and then `handle` before each operation of the new process
+    below `root`.
 
     Returns a function to call after the process has ended. It raises the error of `handle`, if any.
     """
-    listeners: queue.Queue[int] = queue.Queue()
+    receiver, sender = socket.socketpair()
     errors: list[BaseException] = []
 
-    def launch() -> None:
-        # The filter applies only to this thread and to the processes that it starts.
-        listeners.put(_install_filter())
-        spawn()
+    # This runs in the child. A filtered thread of this process could stop while it holds the
+    # interpreter's lock, because even malloc opens a file.
+    def install() -> None:
+        socket.send_fds(sender, [b"."], [_install_filter()])
 
-    def thread(work: Callable[[], None]) -> threading.Thread:
-        def run() -> None:
-            try:
-                work()
-            except BaseException as error:
-                errors.append(error)
-
-        started = threading.Thread(target=run, daemon=True)
-        started.start()
-        return started
+    def supervise() -> None:
+        try:
+            with receiver:
+                listeners = socket.recv_fds(receiver, 1, 1)[1]
+            _supervise(listeners[0], root, handle)
+        except BaseException as error:
+            errors.append(error)
 
     def finish() -> None:
-        if not errors:
-            supervisor.join()
+        supervisor.join()
         if errors:
             raise errors[0]
 
-    supervisor = thread(lambda: _supervise(listeners.get(), root, handle))
-    thread(launch).join()
-    if errors:
-        finish()
+    supervisor = threading.Thread(target=supervise, daemon=True)
+    supervisor.start()
+    with sender:
+        spawn(preexec_fn=install)
     return finish
 
 

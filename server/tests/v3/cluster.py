@@ -115,10 +115,10 @@ class Process:
         self.start()
         atexit.register(self.stop)
 
-    def start(self):
+    def start(self, **options):
         with self.log.open("ab") as log:
             self.child = subprocess.Popen(
-                self.command, stdin=subprocess.PIPE, stdout=log, stderr=log, bufsize=0
+                self.command, stdin=subprocess.PIPE, stdout=log, stderr=log, bufsize=0, **options
             )
 
     def stop(self, how=signal.SIGKILL):
