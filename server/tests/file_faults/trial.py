@@ -67,7 +67,8 @@ class Trial:
         self.later_changes = 0
         self.points: list[Point] = []
         self.counts: Counter[tuple[str, str, str]] = Counter()
-        self.series: dict[int, list[Operation]] = {}
+        # Each thread's last operation, and the kinds of its calls since it turned to that file.
+        self.series: dict[int, tuple[Operation, Counter[str]]] = {}
         self.threads: dict[int, str] = {}
         self.active_at = time.monotonic()
         # If set, collects each state that a power loss may leave, with its last point and promise.
@@ -100,11 +101,12 @@ class Trial:
 
     def _count(self, operation: Operation) -> Point | None:
         # Repeated calls on one file are one point, or two if they leave it partly written.
-        series = self.series.setdefault(operation.thread, [])
-        if series and (series[-1].path != operation.path or series[-1].kind == "sync"):
-            series.clear()
-        series.append(operation)
-        if series.count(operation) > (1 if operation.kind in READS else 2):
+        last, calls = self.series.get(operation.thread, (operation, Counter()))
+        if last.path != operation.path or last.kind == "sync":
+            calls.clear()
+        calls[operation.kind] += 1
+        self.series[operation.thread] = (operation, calls)
+        if calls[operation.kind] > (1 if operation.kind in READS else 2):
             return None
         if operation.thread not in self.threads:
             try:
