@@ -117,6 +117,35 @@ async fn holders_survive_a_lost_quorum_after_which_the_survivor_leads() {
     assert_only_abandoned_expire(&cluster, leader).await;
 }
 
+#[tokio::test]
+async fn a_ttl_that_no_checkpoint_holds_survives_a_staggered_return() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let first = cluster.leader().await;
+    let (second, third) = ((first + 1) % 3, (first + 2) % 3);
+    // Only `first` can win the next election, because `second` lacks these entries.
+    cluster.kill(second);
+    let began = Instant::now();
+    let created = cluster.ask(first, "PUT", &key(1), "value=x&ttl=600").await;
+    assert_eq!(created.status, 201, "{created:?}");
+    // A new leader would renew a TTL that no tick has followed.
+    sleep(TTL / 2).await;
+    cluster.kill(first);
+    cluster.kill(third);
+    let served = began.elapsed();
+    cluster.run(first);
+    sleep(OUTAGE).await;
+    cluster.run(second);
+    let resumed = Instant::now();
+    let remaining = || async {
+        let found = cluster.ask(first, "GET", &key(1), "").await;
+        serde_json::from_str::<Value>(&found.body).ok()?["node"]["ttl"].as_u64()
+    };
+    cluster.serves(first).await;
+    let remaining = cluster.until("a read", remaining).await;
+    let lost = Duration::from_secs(600 - remaining);
+    assert!(lost < served + resumed.elapsed() + OUTAGE / 2, "{lost:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn holders_survive_a_pause_of_all_members() {
     let (cluster, leader) = start().await;
