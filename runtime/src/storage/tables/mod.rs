@@ -307,25 +307,20 @@ impl std::fmt::Debug for Tables {
 
 impl From<fjall::Error> for TablesError {
     fn from(error: fjall::Error) -> Self {
+        // fjall displays its own errors in debug format.
+        let cause = io_errors(&error).next();
         Self {
-            full: is_disk_full_error(&error),
-            what: error.to_string(),
+            full: io_errors(&error).any(is_full),
+            what: cause.map_or_else(|| error.to_string(), io::Error::to_string),
         }
     }
 }
 
-/// Whether any error in the source chain reports a full disk.
-fn is_disk_full_error(error: &(dyn std::error::Error + 'static)) -> bool {
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        if let Some(error) = error.downcast_ref::<io::Error>()
-            && is_full(error)
-        {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+/// The I/O errors in the source chain.
+fn io_errors<'a>(
+    error: &'a (dyn std::error::Error + 'static),
+) -> impl Iterator<Item = &'a io::Error> {
+    std::iter::successors(Some(error), |it| it.source()).filter_map(|it| it.downcast_ref())
 }
 
 fn options() -> KeyspaceCreateOptions {
