@@ -276,11 +276,12 @@ impl Raft {
         }
         let entry = self.next_entry(now, payload);
         let uncommitted = self.uncommitted_bytes();
-        if uncommitted > 0 && uncommitted + entry.weight() > self.config.uncommitted_bytes_max {
-            return Err(RequestError::Busy);
-        }
+        let total = uncommitted + entry.weight();
         if let Some(next) = entry.payload.configuration() {
+            // Only one is uncommitted at a time. Under the limit, writes could starve it.
             self.check_reconfiguration(now, next)?;
+        } else if uncommitted > 0 && total > self.config.uncommitted_bytes_max {
+            return Err(RequestError::Busy);
         }
         let id = entry.id;
         self.lead_entry(now, entry);

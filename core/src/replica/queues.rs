@@ -25,7 +25,7 @@ pub struct Queues {
     /// History slices on disk that watches need. While there are any, some are being read.
     pub slices: usize,
     /// On a leader, the weight of the uncommitted entries. It exceeds `uncommitted_bytes_max` only
-    /// by entries inherited from earlier terms, or by a single entry.
+    /// by entries inherited from earlier terms, by a single entry, or by a membership change.
     pub uncommitted_bytes: usize,
     /// Messages that wait for the hard state to become durable; a few per peer.
     pub held: usize,

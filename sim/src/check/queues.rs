@@ -1,6 +1,6 @@
 //! B1, B4, D12: queues stay within the limits of [`Config`] and [`Settings`].
 
-use quorate_core::raft::{Entry, Payload};
+use quorate_core::raft::{Entry, Payload, Raft};
 use quorate_core::store::Settings;
 use quorate_core::{Config, Index, Queues};
 
@@ -224,9 +224,20 @@ fn queues_are_bounded(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         return Ok(());
     }
     state.queues = queues;
-    let last = raft.entry(raft.last().index).map_or(0, Entry::weight);
+    let (queues, last) = without_last_membership(raft, queues);
     let peers = checks.ids.len() - 1;
     within(node_index, queues, (state.led_with, last), peers, config)
+}
+
+/// A membership change is exempt from the limit on uncommitted bytes. Returns `queues` without one
+/// that ends the log, and the weight of the last other entry.
+pub(crate) fn without_last_membership(raft: &Raft, mut queues: Queues) -> (Queues, usize) {
+    let mut last = raft.entry(raft.last().index);
+    if let Some(change) = last.filter(|it| it.payload.configuration().is_some()) {
+        queues.uncommitted_bytes = queues.uncommitted_bytes.saturating_sub(change.weight());
+        last = raft.entry(Index(change.id.index.0 - 1));
+    }
+    (queues, last.map_or(0, Entry::weight))
 }
 
 fn answers_are_bounded(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {

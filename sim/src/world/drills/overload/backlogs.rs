@@ -71,7 +71,8 @@ impl Backlogs {
         ensure(is_throttled == is_behind, "G8", &[member], || {
             format!("throttling is {is_throttled} at {pending} and {unsaved} bytes of backlog")
         })?;
-        queues::within(member, replica.queues(), (0, 0), MEMBERS - 1, config)?;
+        let (limited, _) = queues::without_last_membership(raft, replica.queues());
+        queues::within(member, limited, (0, 0), MEMBERS - 1, config)?;
 
         self.keys_max = self.keys_max.max(store.key_count() as u64);
         let changes = store.revision().0 - self.complete_at[member].0;
