@@ -15,6 +15,7 @@ use tonic::Status;
 use super::error;
 use super::large_requests::LargeRequests;
 use super::metrics::Metrics;
+use super::write_window::WriteWindow;
 use crate::config::{BODIES_BYTES_MAX, Options, V3Options};
 use crate::http::body_reader::BodyReader;
 use crate::http::budget::Budget;
@@ -44,6 +45,7 @@ pub(crate) struct Api {
     pub(super) bodies: BodyReader,
     pub(super) budget: Arc<Budget>,
     pub(super) large_requests: LargeRequests,
+    pub(super) write_window: WriteWindow,
     /// For each lock or election with a call in progress, the lease that joined last.
     pub(super) last_contenders: Mutex<BTreeMap<Bytes, i64>>,
     pub(super) metrics: Metrics,
@@ -85,6 +87,7 @@ impl Api {
             bodies: BodyReader::new(2 * message_bytes_max, BODIES_BYTES_MAX),
             budget,
             large_requests: LargeRequests::default(),
+            write_window: WriteWindow::new(),
             last_contenders: Mutex::default(),
             metrics,
             has_served_kv: AtomicBool::new(false),

@@ -40,6 +40,7 @@ mod wake_filter;
 mod watch;
 mod watch_events;
 mod watch_ticks;
+mod write_window;
 
 pub(crate) use api::Api;
 pub(crate) use dispatch::{refuse_unavailable, respond, start};

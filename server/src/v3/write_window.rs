@@ -1,0 +1,101 @@
+//! Makes transactions with several changes wait before the log, rather than in it.
+//!
+//! The log's limits count entries and bytes, so it can hold many seconds of such transactions.
+//! Keepalives and expiry would wait behind them, cluster time would stop as in an outage, and the
+//! member would spend its time on writes that have already timed out.
+
+use std::time::Duration;
+
+use quorate_core::RequestError;
+use quorate_core::store::v3::{Op, Request};
+use quorate_runtime::{FairSemaphore, Owner, V3Error};
+use tokio::time::timeout;
+
+/// The changes in flight. A slow member applies them in a quarter of a second.
+const CHANGES_MAX: usize = 8192;
+
+/// Further changes for clients that have none in flight.
+const SPARE_CHANGES: usize = 1024;
+
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct WriteWindow(FairSemaphore);
+
+impl WriteWindow {
+    pub(super) fn new() -> Self {
+        Self(FairSemaphore::new(CHANGES_MAX, SPARE_CHANGES))
+    }
+
+    /// Runs `write` once there is room for its changes. It then keeps that room even if the caller
+    /// gives up, because it stays in the log.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        owner: Owner,
+        changes: usize,
+        write: impl Future<Output = Result<T, V3Error>> + Send + 'static,
+    ) -> Result<T, V3Error> {
+        let permit = timeout(WAIT_MAX, self.0.acquire(owner, changes)).await;
+        let permit = permit.map_err(|_| RequestError::Busy)?;
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            write.await
+        });
+        task.await.map_err(|_| RequestError::Dropped)?
+    }
+}
+
+/// The most puts and deletes that a request can run, if it needs room in the window.
+pub(super) fn changes(request: &Request) -> Option<usize> {
+    let Request::Kv(op) = request else {
+        return None;
+    };
+    Some(count(op)).filter(|&count| count > 1)
+}
+
+fn count(op: &Op) -> usize {
+    let sum = |ops: &[Op]| ops.iter().map(count).sum::<usize>();
+    match op {
+        Op::Range(_) => 0,
+        Op::Put(_) | Op::Delete(_) => 1,
+        Op::Txn(txn) => sum(&txn.success).max(sum(&txn.failure)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::store::v3::{Put, Txn};
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[test]
+    fn only_a_branch_with_several_changes_needs_room() {
+        let txn = |success, failure| {
+            Op::Txn(Txn {
+                success,
+                failure,
+                ..Txn::default()
+            })
+        };
+        let puts = |count| vec![Op::Put(Put::default()); count];
+        assert_eq!(changes(&Request::Kv(txn(puts(1), puts(1)))), None);
+        let nested = vec![txn(puts(2), puts(3)), txn(puts(1), puts(0))];
+        assert_eq!(changes(&Request::Kv(txn(puts(2), nested))), Some(4));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_abandoned_write_keeps_its_room_and_a_long_wait_is_refused() {
+        let (window, start) = (WriteWindow::new(), Instant::now());
+        let write = |changes, seconds| {
+            window.run(Owner::Client(None), changes, async move {
+                sleep(Duration::from_secs(seconds)).await;
+                Ok(start.elapsed().as_secs())
+            })
+        };
+        let abandoned = timeout(Duration::from_secs(1), write(CHANGES_MAX, 7)).await;
+        assert!(abandoned.is_err());
+        assert_eq!(write(2, 0).await, Err(RequestError::Busy.into()));
+        assert_eq!(write(2, 0).await, Ok(7));
+    }
+}
