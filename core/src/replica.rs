@@ -598,6 +598,10 @@ impl Replica {
         for entry in entries {
             let live_bytes = self.store.live_bytes();
             let (had_begun, had_backlog) = (self.store.is_mid_entry(), self.store.has_backlog());
+            if !had_begun {
+                // Before `prepare`, which already grants a v3 lease.
+                self.forget_stale_time();
+            }
             let is_ready = self.store.work.has_budget()
                 && !self.store.is_outpacing_history()
                 && self.store.prepare(entry);
@@ -647,7 +651,6 @@ impl Replica {
             "applying {} after {before}",
             entry.id
         );
-        self.forget_stale_time();
         let proposal = self.requests.committed(entry.id);
         for Proposal { request, command } in self.requests.superseded(entry.id) {
             self.propose_again(request, command, before.index);
