@@ -161,8 +161,7 @@ gate_process_faults() {
     process_faults --seconds 90
     detects stale-v2-read 'L1|L2'
     detects stale-v3-read L3
-    # The next response after the gap is an event or a progress notification.
-    detects dropped-event 'A4|A5'
+    detects dropped-event A4
     detects skipped-sync 'A4|L3'
 }
 

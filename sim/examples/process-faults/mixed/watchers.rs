@@ -68,7 +68,8 @@ impl Mixed<'_> {
         watcher.drops_an_event = number == 0 && self.self_test == Some(SelfTest::DroppedEvent);
         let home = if let Some(&home) = self.endpoints.get(number) {
             // Events must also arrive without being prompted.
-            watcher.requests_progress = rng.random();
+            // A progress notification would reveal a dropped event as A5 instead of A4.
+            watcher.requests_progress = rng.random() && !watcher.drops_an_event;
             home
         } else {
             let filter = &mut watcher.filter;
