@@ -138,10 +138,26 @@ async fn run(store: &mut impl Store) {
         succeeds(&cluster, &line);
         let server = Process::start(&cluster.path("restored"), &[]);
         let found = observe(&[server.address], 0);
-        assert_eq!(found, expected, "revision {revision} with seed {seed}");
+        if let Some(difference) = difference(&found, &expected) {
+            panic!("revision {revision} with seed {seed}: {difference}");
+        }
         drop(server);
         std::fs::remove_dir_all(cluster.path("restored")).expect("removed");
     }
+}
+
+/// The first place at which two states differ.
+fn difference(found: &Json, expected: &Json) -> Option<String> {
+    let inner = match (found, expected) {
+        (Json::Object(a), Json::Object(b)) if a.keys().eq(b.keys()) => a
+            .iter()
+            .find_map(|(name, a)| Some(format!("{name}: {}", difference(a, &b[name])?))),
+        (Json::Array(a), Json::Array(b)) if a.len() == b.len() => {
+            a.iter().zip(b).find_map(|(a, b)| difference(a, b))
+        }
+        _ => None,
+    };
+    inner.or_else(|| (found != expected).then(|| format!("restored {found}, recorded {expected}")))
 }
 
 fn take<T>(items: &mut Vec<T>, rng: &mut Rng) -> T {
