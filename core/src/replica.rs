@@ -327,7 +327,7 @@ impl Replica {
             Input::HistoryRead { slice, events } => {
                 self.watches.history_read(&self.store, slice, events);
             }
-            Input::SnapshotStarted { to, last } => self.raft.snapshot_started(to, last),
+            Input::SnapshotStarted { to, last } => self.on_snapshot_started(to, last),
             Input::SnapshotSent {
                 to,
                 last,
@@ -699,7 +699,8 @@ impl Replica {
             // Keys must not expire early as counted from the client's response. Clients of
             // inherited writes may wait at followers, which learn of the commit later, so allow
             // twice this leader's commit delay.
-            self.expiry.inherits(self.store.last_lease(), after * 2);
+            self.expiry
+                .inherit_leases(self.store.last_lease(), after * 2);
             self.expiry.term_start = entry.stamp;
         }
         let commit_delay = self.raft.take_commit_delay(now, entry);
@@ -710,9 +711,9 @@ impl Replica {
                     // The forwarding member responds only when it learns of the commit.
                     delay += commit_delay;
                 }
-                self.expiry.answered(entry.stamp + granted, delay);
+                self.expiry.record_response(entry.stamp + granted, delay);
                 for deadline in self.store.renewed_deadlines(command) {
-                    self.expiry.answered(deadline, delay);
+                    self.expiry.record_response(deadline, delay);
                 }
             }
             if let Some(id) = &command.client {

@@ -12,6 +12,8 @@ pub(super) struct Trimming {
     pub(super) checkpointed_below: Index,
     /// The entries below this index are not kept for peers.
     purged_below: Index,
+    /// The size of the state in the latest snapshot that was sent.
+    snapshot_bytes: usize,
     /// The last log index at the previous trimming step.
     last: Index,
     /// Whether more entries remain to be trimmed.
@@ -42,6 +44,11 @@ impl Raft {
         self.maybe_trim();
     }
 
+    /// Lets the log grow by the size of a snapshot while one is in transit.
+    pub(crate) const fn set_snapshot_bytes(&mut self, bytes: usize) {
+        self.trimming.snapshot_bytes = bytes;
+    }
+
     /// Trims the entries that the leader no longer keeps for any peer.
     pub(super) fn on_leader_trimmed(&mut self, leader: NodeId, through: Index) {
         if let RoleState::Follower(Some(following)) = &mut self.role
@@ -70,11 +77,12 @@ impl Raft {
             .min(unapplied)
             .min(unwritten);
         let wanted = self.wanted_by_peers().max(self.trimming.purged_below);
-        // Keep more log during a snapshot transfer, which is wasted if the entries after the
-        // snapshot are trimmed before the peer has received them.
+        // A snapshot transfer is wasted if the entries after it are trimmed before the peer has
+        // them. With room for the snapshot's size, that happens only if writes outrun the transfer.
+        let usual = self.config.log_bytes_max;
         let bytes_max = match self.is_sending_snapshot() {
-            true => self.config.log_bytes_max.saturating_mul(2),
-            false => self.config.log_bytes_max,
+            true => usual.saturating_add(usual.max(self.trimming.snapshot_bytes)),
+            false => usual,
         };
         // Trim faster than entries are appended, so that trimming finishes.
         let last = self.log.last().index;

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
     use crate::ids::{Index, Term};
 
-    const AT: LogId = LogId {
+    const APPLIED: LogId = LogId {
         term: Term(1),
         index: Index(9),
     };
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn due_by_age_of_the_first_change_or_at_once_by_bytes() {
+    fn a_checkpoint_is_due_by_the_age_of_the_first_change_or_by_size() {
         let mut schedule = schedule();
         assert_eq!(schedule.deadline(), None);
         schedule.applied(seconds(1), 60);
@@ -216,24 +216,24 @@ mod tests {
     fn changes_during_a_checkpoint_go_into_the_next() {
         let mut schedule = schedule();
         schedule.applied(seconds(1), 100);
-        schedule.begin(AT);
+        schedule.begin(APPLIED);
         schedule.applied(seconds(2), 100);
         assert_eq!(schedule.deadline(), None);
-        schedule.succeeded(AT);
+        schedule.succeeded(APPLIED);
         assert_eq!(schedule.deadline(), Some(seconds(2)));
     }
 
     #[test]
-    fn a_failed_one_waits_longer_each_time() {
+    fn failed_checkpoints_are_retried_with_backoff() {
         let mut schedule = schedule();
         schedule.applied(seconds(0), 100);
         for (now, next) in [(10, 11), (20, 22), (30, 34)] {
-            schedule.begin(AT);
+            schedule.begin(APPLIED);
             schedule.failed(seconds(now));
             assert_eq!(schedule.deadline(), Some(seconds(next)));
         }
         for _ in 0..40 {
-            schedule.begin(AT);
+            schedule.begin(APPLIED);
             schedule.failed(seconds(100));
         }
         assert_eq!(

@@ -48,6 +48,7 @@ pub struct Policy {
     pub watch_credit_bytes: Option<NonZeroUsize>,
     /// Concerns only the released [`Output`](crate::Output): its replies omit a directory's
     /// children, and the driver must call [`Replica::take_listing`] for each.
+    #[doc(hidden)]
     pub lazy_listings: bool,
     /// As the leader of a new cluster, use up v2 indexes 1 and 2 before any client write.
     pub reserve_first_indexes: bool,
@@ -146,6 +147,9 @@ impl Replica {
     pub(crate) fn on_disk_pressure(&mut self, is_short: bool) {
         let divisor = if is_short { PRESSURE_LOG_DIVISOR } else { 1 };
         self.schedule.set_disk_pressure(is_short);
+        if is_short {
+            self.raft.set_snapshot_bytes(0);
+        }
         self.raft
             .set_log_bytes_max(self.config.log_bytes_max / divisor);
     }

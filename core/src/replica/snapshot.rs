@@ -1,16 +1,25 @@
-//! Replaces the store with a received snapshot (Raft §7).
+//! Retains log for a sent snapshot, and replaces the store with a received one (Raft §7).
 
 use alloc::boxed::Box;
 
 use super::forward::WriteOutcome;
 use super::requests::Proposal;
 use super::{Output, Replica};
+use crate::ids::{LogId, NodeId};
 use crate::membership::Membership;
 use crate::protocol::RequestError;
 use crate::store::Store;
 use crate::time::Instant;
 
 impl Replica {
+    pub(super) fn on_snapshot_started(&mut self, to: NodeId, last: LogId) {
+        if !self.schedule.is_under_pressure() {
+            let bytes = usize::try_from(self.store.row_bytes()).unwrap_or(usize::MAX);
+            self.raft.set_snapshot_bytes(bytes);
+        }
+        self.raft.snapshot_started(to, last);
+    }
+
     /// Keeps a snapshot until it can be installed, replacing any that is already waiting.
     pub(super) fn on_snapshot(&mut self, store: Box<Store>) {
         self.drop_arrived();
