@@ -299,16 +299,20 @@ mod tests {
         };
         let bytes = encode_message(&message);
         let MessageBody::Append { entries, .. } = &message.body else {
-            unreachable!("made above");
+            unreachable!("the message is an append");
         };
         let hint = HEADER_BYTES + size_hint(entries.iter().map(Entry::weight));
-        assert!(bytes.len() <= hint, "{} above {hint}", bytes.len());
         assert!(
-            hint < bytes.len() * 21 / 20,
-            "{} wastes {hint}",
+            bytes.len() <= hint,
+            "{} bytes must fit the hint of {hint}",
             bytes.len()
         );
-        assert_eq!(bytes.capacity(), hint, "one allocation");
+        assert!(
+            hint < bytes.len() * 21 / 20,
+            "the hint of {hint} must be within 5% of {} bytes",
+            bytes.len()
+        );
+        assert_eq!(bytes.capacity(), hint, "the buffer never grows");
         assert_eq!(decode_message(&bytes), Ok(message));
     }
 }

@@ -21,9 +21,6 @@
 //! | [`hash_check`] | Compares state hashes between members, and raises the `CORRUPT` alarm |
 //! | [`Bootstrap`] | Makes the initial members agree on a [`BootstrapRecord`] |
 //!
-//! [`Input`] and [`Output`] at the crate's root are the released predecessors of the types in
-//! [`replica`]. They keep working, but gain nothing new.
-//!
 //! # Invariants
 //!
 //! * Equal inputs at equal times give equal outputs, on every machine.
@@ -131,7 +128,6 @@ mod work;
 pub use bootstrap::{
     Bootstrap, BootstrapInput, BootstrapOutput, BootstrapState, Confirmation, InitialClusterError,
 };
-pub use compat::{Input, Output};
 pub use config::Config;
 pub use ids::{
     ChangeId, DiskId, Index, LeaseId, LogId, NodeId, RequestId, Term, V2Index, V3Revision, WatchId,
@@ -142,6 +138,10 @@ pub use protocol::{EndReason, HardState, PeerFault, RequestError, Write};
 pub use replica::{AutoCompaction, Policy, Queues, RecoveredState, Replica};
 pub use thresholds::Thresholds;
 pub use time::{ClusterTime, Duration, Instant};
+
+// The released predecessors of `replica::Input` and `replica::Output`.
+#[doc(hidden)]
+pub use compat::{Input, Output};
 
 // The names of the first releases.
 #[doc(hidden)]

@@ -40,7 +40,7 @@ mod tests {
 
     /// Reference vector of `SplitMix64` for seed 1234567.
     #[test]
-    fn gives_the_published_vector() {
+    fn the_output_matches_the_reference_vector() {
         let mut rng = Rng::new(1_234_567);
         let first = [rng.next_u64(), rng.next_u64(), rng.next_u64()];
         assert_eq!(
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn below_stays_below() {
+    fn below_returns_values_under_its_bound() {
         let mut rng = Rng::new(7);
         assert!((0..1000).all(|_| rng.below(3) < 3));
     }

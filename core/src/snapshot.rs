@@ -319,7 +319,7 @@ mod tests {
         }
     }
 
-    fn piece(place: u32, offset: u64, bytes: &[u8]) -> SnapshotFrame {
+    fn slice_chunk(place: u32, offset: u64, bytes: &[u8]) -> SnapshotFrame {
         SnapshotFrame::Slice {
             place,
             offset,
@@ -333,68 +333,80 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_accepted_once_and_in_order() {
-        let mut assembly = Assembly::new(header(), vec![2]).expect("a sound header");
+    fn frames_are_accepted_only_once_and_in_order() {
+        let mut assembly = Assembly::new(header(), vec![2]).expect("the header is valid");
         let frames = [
-            piece(0, 0, b"ab"),
-            piece(0, 2, b"cd"),
-            piece(3, 0, b"yz"),
+            slice_chunk(0, 0, b"ab"),
+            slice_chunk(0, 2, b"cd"),
+            slice_chunk(3, 0, b"yz"),
             rows(&["a", "b"]),
             rows(&["c"]),
             SnapshotFrame::End { rows: 3 },
         ];
-        for (at, frame) in frames.iter().enumerate() {
-            for (other, wrong) in frames.iter().enumerate() {
-                if other != at {
-                    // A skipped rows frame cannot be detected here, only by the state hash.
-                    let skips = matches!((frame, wrong), (SnapshotFrame::Rows(_), _))
-                        && matches!(wrong, SnapshotFrame::Rows(_));
-                    let mut copy = assembly.clone();
-                    assert!(skips || copy.accept(wrong.clone()).is_err(), "{at} {other}");
-                }
+        for (position, expected) in frames.iter().enumerate() {
+            for wrong in frames.iter().filter(|&frame| frame != expected) {
+                // A skipped rows frame cannot be detected here, only by the state hash.
+                let skips_rows = matches!(expected, SnapshotFrame::Rows(_))
+                    && matches!(wrong, SnapshotFrame::Rows(_));
+                let is_refused = assembly.clone().accept(wrong.clone()).is_err();
+                assert!(
+                    skips_rows || is_refused,
+                    "{wrong:?} must be refused as frame {position}"
+                );
             }
-            assert!(assembly.accept(frame.clone()).is_ok(), "{at}");
+            assembly
+                .accept(expected.clone())
+                .expect("the next frame is accepted");
         }
         assert!(assembly.accept(SnapshotFrame::End { rows: 3 }).is_err());
     }
 
     #[test]
     fn the_end_of_a_slice_is_reported() {
-        let mut assembly = Assembly::new(header(), vec![2]).expect("a sound header");
-        let last = |part| match part {
+        let mut assembly = Assembly::new(header(), vec![2]).expect("the header is valid");
+        let ends_slice = |part| match part {
             Ok(Part::Slice { is_last, .. }) => is_last,
-            Ok(Part::Rows(_) | Part::End) | Err(_) => panic!("not a slice"),
+            Ok(Part::Rows(_) | Part::End) | Err(_) => panic!("expected part of a slice"),
         };
-        assert!(!last(assembly.accept(piece(0, 0, b"abc"))));
-        assert!(assembly.accept(piece(0, 3, b"de")).is_err(), "too long");
-        assert!(last(assembly.accept(piece(0, 3, b"d"))));
+        assert!(!ends_slice(assembly.accept(slice_chunk(0, 0, b"abc"))));
+        assert!(
+            assembly.accept(slice_chunk(0, 3, b"de")).is_err(),
+            "the chunk exceeds the slice"
+        );
+        assert!(ends_slice(assembly.accept(slice_chunk(0, 3, b"d"))));
     }
 
     #[test]
     fn a_broken_stream_resumes_where_it_ended() {
-        let mut assembly = Assembly::new(header(), vec![]).expect("a sound header");
+        let mut assembly = Assembly::new(header(), vec![]).expect("the header is valid");
         assembly
-            .accept(piece(0, 0, b"ab"))
-            .expect("the first piece");
+            .accept(slice_chunk(0, 0, b"ab"))
+            .expect("the first chunk is accepted");
         let cursor = Cursor::Slice {
             place: 0,
             offset: 2,
         };
         let have = vec![];
         assert_eq!(assembly.resume(), SnapshotReply::From { cursor, have });
-        for frame in [piece(0, 2, b"cd"), piece(2, 0, b"xyz"), piece(3, 0, b"yz")] {
-            assembly.accept(frame).expect("the next piece");
+        for frame in [
+            slice_chunk(0, 2, b"cd"),
+            slice_chunk(2, 0, b"xyz"),
+            slice_chunk(3, 0, b"yz"),
+        ] {
+            assembly.accept(frame).expect("the next chunk is accepted");
         }
-        assembly.accept(rows(&["a", "b"])).expect("rows");
+        assembly
+            .accept(rows(&["a", "b"]))
+            .expect("ascending rows are accepted");
         let SnapshotReply::From { cursor, .. } = assembly.resume() else {
-            panic!("it goes on");
+            panic!("the transfer must resume");
         };
         let after = Some(Value::from("b"));
         assert_eq!(cursor, Cursor::Rows { after, count: 2 });
     }
 
     #[test]
-    fn a_header_that_contradicts_itself_is_refused() {
+    fn a_header_with_unordered_slices_is_refused() {
         let mut header = header();
         header.slices.swap(0, 1);
         assert!(Assembly::new(header, vec![]).is_err());
@@ -402,11 +414,13 @@ mod tests {
 
     #[test]
     fn rows_that_do_not_ascend_are_refused() {
-        let mut assembly = Assembly::new(header(), vec![0, 2, 3]).expect("a sound header");
+        let mut assembly = Assembly::new(header(), vec![0, 2, 3]).expect("the header is valid");
         assert!(assembly.accept(rows(&["b", "a"])).is_err());
         assert!(assembly.accept(rows(&["a", "a"])).is_err());
         assert!(assembly.accept(rows(&[])).is_err());
-        assembly.accept(rows(&["a", "b"])).expect("rows");
+        assembly
+            .accept(rows(&["a", "b"]))
+            .expect("ascending rows are accepted");
         assert!(assembly.accept(rows(&["b", "c"])).is_err());
         assert!(assembly.accept(SnapshotFrame::End { rows: 3 }).is_err());
     }

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certain_time_is_never_ahead_and_until_certain_is_enough() {
+    fn certain_rounds_down_and_until_certain_compensates() {
         for span in [0, 1, 999, 1000, 1001, 1_000_000_007, u64::MAX / 2] {
             let span = Duration::from_nanos(span);
             assert!(certain(span) <= span);

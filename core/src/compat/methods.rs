@@ -1,4 +1,4 @@
-//! The released methods that change a replica.
+//! The released methods that change a replica. New code uses `handle_input` and `poll_output`.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -12,12 +12,9 @@ use crate::store::v3::{Call, Notification, Outcome, View, Watch};
 use crate::store::{Body, Listing, Response, SliceEvents};
 use crate::time::Instant;
 
-/// # Released interface
-///
-/// New code uses [`handle_input`](Self::handle_input) and [`poll_output`](Self::poll_output)
-/// instead of these methods.
 impl Replica {
     /// Processes one input.
+    #[doc(hidden)]
     pub fn step(&mut self, now: Instant, input: Input) {
         match input.try_into() {
             Ok(input) => self.handle_input(now, input),
@@ -29,6 +26,7 @@ impl Replica {
     }
 
     /// Computes the next action. v3 results and watch updates have methods of their own.
+    #[doc(hidden)]
     pub fn poll(&mut self, now: Instant) -> Option<Output> {
         loop {
             let output = self.poll_action(now)?;
@@ -39,6 +37,7 @@ impl Replica {
     }
 
     /// Passes [`replica::Input::Call`]. After a successful reply, call [`take_v3`](Self::take_v3).
+    #[doc(hidden)]
     pub fn submit_v3(
         &mut self,
         now: Instant,
@@ -57,6 +56,7 @@ impl Replica {
     }
 
     /// The outcome that belongs to the successful reply to a v3 request.
+    #[doc(hidden)]
     pub fn take_v3(&mut self, request: RequestId) -> Option<Outcome> {
         if let ReplyBody::V3(outcome) = self.unclaimed.get(&request)? {
             let outcome = outcome.clone();
@@ -67,6 +67,7 @@ impl Replica {
     }
 
     /// The children that [`Policy::lazy_listings`] left out of the reply to `request`.
+    #[doc(hidden)]
     pub fn take_listing(&mut self, request: RequestId) -> Option<Listing> {
         if let ReplyBody::Found { children, .. } = self.unclaimed.get_mut(&request)? {
             let children = children.take();
@@ -77,27 +78,32 @@ impl Replica {
     }
 
     /// Passes [`replica::Input::CacheView`].
+    #[doc(hidden)]
     pub fn cache_v3(&mut self, now: Instant, view: View) {
         self.handle_input(now, replica::Input::CacheView(Box::new(view)));
     }
 
     /// As [`replica::Input::WatchV3`]. The updates come from [`poll_v3`](Self::poll_v3).
+    #[doc(hidden)]
     pub fn watch_v3(&mut self, stream: u64, watch: WatchId, filter: Watch, credit: u32) {
         self.watches
             .open_v3(&self.store, stream, watch, filter, credit);
     }
 
     /// As [`replica::Input::StreamProgress`].
+    #[doc(hidden)]
     pub fn request_progress_v3(&mut self, stream: u64) {
         self.watches.request_progress_v3(stream);
     }
 
     /// The next update for a v3 watch. Drain it after [`poll`](Self::poll).
+    #[doc(hidden)]
     pub fn poll_v3(&mut self) -> Option<Notification> {
         self.watches.poll_v3(&self.store)
     }
 
     /// As [`replica::Input::ChangeMembership`].
+    #[doc(hidden)]
     pub fn change_membership(
         &mut self,
         now: Instant,
@@ -111,41 +117,49 @@ impl Replica {
     ///
     /// # Errors
     /// `NotLeader`, `Busy` during another transfer, or a refusal if `to` cannot lead.
+    #[doc(hidden)]
     pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> Result<(), RequestError> {
         self.start_transfer(now, to)
     }
 
     /// As [`replica::Input::PeerConnected`].
+    #[doc(hidden)]
     pub fn peer_connected(&mut self, peer: NodeId, disk: DiskId, format_max: ClusterFormat) {
         self.on_peer_connected(peer, disk, format_max);
     }
 
     /// Passes [`replica::Input::Removed`].
+    #[doc(hidden)]
     pub fn notify_removed(&mut self, now: Instant) {
         self.handle_input(now, replica::Input::Removed);
     }
 
     /// As [`replica::Input::SetPolicy`].
+    #[doc(hidden)]
     pub fn set_policy(&mut self, policy: Policy) {
         self.on_policy(policy);
     }
 
     /// Records one step of a large removal, as every [`Input::Deadline`] does.
+    #[doc(hidden)]
     pub fn work_off_backlog(&mut self) {
         self.record_backlog();
     }
 
     /// See [`Store::take_garbage`](crate::store::Store::take_garbage).
+    #[doc(hidden)]
     pub fn take_garbage(&mut self) -> Vec<SliceEvents> {
         self.store.take_garbage()
     }
 
     /// As [`replica::Input::HistoryEvicted`].
+    #[doc(hidden)]
     pub fn history_evicted(&mut self, through: V2Index) {
         self.store.history_evicted(through);
     }
 
     /// As [`replica::Input::DiskPressure`].
+    #[doc(hidden)]
     pub fn set_disk_pressure(&mut self, is_short: bool) {
         self.on_disk_pressure(is_short);
     }

@@ -1,4 +1,5 @@
 //! The released interface of [`Replica`](crate::Replica), adapted to the one in [`crate::replica`].
+//! It keeps working for released programs, but gains nothing new and is hidden from rustdoc.
 
 mod input;
 mod methods;

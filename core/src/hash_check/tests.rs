@@ -1,4 +1,4 @@
-//! Checks of several members, over a network that delays and loses messages.
+//! Runs the hash checks of several members over a network that delays and loses messages.
 
 use alloc::vec;
 
@@ -9,30 +9,37 @@ const TICK: Duration = Duration::from_millis(10);
 struct Member {
     check: HashCheck,
     recent: VecDeque<Sample>,
-    /// How many entries it applies later than they are committed.
+    /// How many committed entries the member has not applied.
     lag: u64,
-    /// From this index on, its hash differs by this amount.
-    corruption: Option<(u64, u128)>,
+    /// The index from which the member's state hash is wrong.
+    corrupt_since: Option<u64>,
     is_down: bool,
     compared: BTreeSet<NodeId>,
-    /// Every alarm that it has published.
+    /// Every alarm that the member has published.
     alarms: Vec<Alarm>,
     successor: Option<NodeId>,
+}
+
+struct InFlightMessage {
+    arrival: Instant,
+    from: NodeId,
+    to: NodeId,
+    message: Message,
 }
 
 struct Cluster {
     now: Instant,
     configuration: Configuration,
     members: Vec<Member>,
-    /// Arrival time, sender, receiver and message.
-    network: Vec<(Instant, NodeId, NodeId, Message)>,
+    network: Vec<InFlightMessage>,
     committed: u64,
     writes_per_tick: u64,
     loss_percent: u64,
-    random: u64,
+    rng_state: u64,
 }
 
-fn corrupt(members: &[u64]) -> Alarm {
+/// The alarm that names `members` as corrupt.
+fn alarm_for(members: &[u64]) -> Alarm {
     Alarm {
         corrupt: members.iter().copied().map(NodeId).collect(),
         is_unattributed: false,
@@ -58,7 +65,7 @@ impl Cluster {
                 check,
                 recent: VecDeque::new(),
                 lag: 0,
-                corruption: None,
+                corrupt_since: None,
                 is_down: false,
                 compared: BTreeSet::new(),
                 alarms: Vec::new(),
@@ -73,16 +80,16 @@ impl Cluster {
             committed: 1,
             writes_per_tick: 100,
             loss_percent: 0,
-            random: 1,
+            rng_state: 1,
         }
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
-        self.random = self
-            .random
+    fn random_below(&mut self, bound: u64) -> u64 {
+        self.rng_state = self
+            .rng_state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1);
-        (self.random >> 33) % bound
+        (self.rng_state >> 33) % bound
     }
 
     fn run(&mut self, seconds: u64) {
@@ -96,7 +103,7 @@ impl Cluster {
                 }
             }
             let now = self.now;
-            self.network.retain(|&(arrival, ..)| arrival > now);
+            self.network.retain(|sent| sent.arrival > now);
         }
     }
 
@@ -104,15 +111,15 @@ impl Cluster {
     fn apply(&mut self, position: usize) {
         let target = self.committed.saturating_sub(self.members[position].lag);
         loop {
-            let batch = 1 + self.below(4);
+            let batch = 1 + self.random_below(4);
             let member = &mut self.members[position];
             let applied = member.recent.back().map_or(0, |&(index, _)| index.0);
             if applied >= target {
                 return;
             }
             let index = target.min(applied + batch);
-            let error = member.corruption.filter(|&(since, _)| since <= index);
-            let hash = u128::from(index) << 8 | error.map_or(0, |(_, error)| error);
+            let is_corrupt = member.corrupt_since.is_some_and(|since| since <= index);
+            let hash = u128::from(index) << 8 | u128::from(is_corrupt);
             member.recent.push_back((Index(index), hash));
             if member.recent.len() > SAMPLES_MAX {
                 member.recent.pop_front();
@@ -123,11 +130,11 @@ impl Cluster {
     fn step(&mut self, position: usize) {
         let (now, member) = (self.now, &mut self.members[position]);
         let id = member.check.id;
-        for (arrival, from, to, message) in &self.network {
-            if *to == id && *arrival <= now {
+        for sent in &self.network {
+            if sent.to == id && sent.arrival <= now {
                 member
                     .check
-                    .receive(now, *from, message.clone(), &member.recent);
+                    .receive(now, sent.from, sent.message.clone(), &member.recent);
             }
         }
         member.check.step(now, &self.configuration, &member.recent);
@@ -138,21 +145,26 @@ impl Cluster {
                 Output::Alarm(alarm) => member.alarms.push(alarm),
                 Output::TransferLeadership(to) => member.successor = Some(to),
                 Output::Send { to, message } => {
-                    let arrival = now + Duration::from_millis(10 + self.below(200));
-                    if self.below(100) >= self.loss_percent {
-                        self.network.push((arrival, id, to, message));
+                    let arrival = now + Duration::from_millis(10 + self.random_below(200));
+                    if self.random_below(100) >= self.loss_percent {
+                        self.network.push(InFlightMessage {
+                            arrival,
+                            from: id,
+                            to,
+                            message,
+                        });
                     }
                 }
             }
         }
     }
 
-    fn corrupt(&mut self, position: usize, error: u128) {
-        self.members[position].corruption = Some((self.committed, error));
+    fn corrupt(&mut self, position: usize) {
+        self.members[position].corrupt_since = Some(self.committed);
     }
 
     #[track_caller]
-    fn check_alarms(&self, positions: &[usize], expected: &[Alarm]) {
+    fn assert_alarms(&self, positions: &[usize], expected: &[Alarm]) {
         for &position in positions {
             assert_eq!(self.members[position].alarms, expected, "member {position}");
         }
@@ -163,12 +175,17 @@ impl Cluster {
 fn equal_states_are_compared_despite_lag_and_loss() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(3);
-        (cluster.random, cluster.loss_percent) = (seed, 30);
+        (cluster.rng_state, cluster.loss_percent) = (seed, 30);
         // Three seconds, which is far more than the samples span.
         cluster.members[2].lag = 30_000;
         cluster.run(30);
-        cluster.check_alarms(&[0, 1, 2], &[]);
-        assert!(cluster.members.iter().all(|it| it.compared.len() == 2));
+        cluster.assert_alarms(&[0, 1, 2], &[]);
+        assert!(
+            cluster
+                .members
+                .iter()
+                .all(|member| member.compared.len() == 2)
+        );
     }
 }
 
@@ -188,7 +205,7 @@ fn an_idle_cluster_is_compared_once_without_an_interval() {
         cluster
             .members
             .iter()
-            .all(|it| it.check.deadline().is_none())
+            .all(|member| member.check.deadline().is_none())
     );
 }
 
@@ -196,12 +213,15 @@ fn an_idle_cluster_is_compared_once_without_an_interval() {
 fn every_member_names_the_corrupt_one_and_no_other() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(5);
-        cluster.random = seed;
+        cluster.rng_state = seed;
         cluster.run(3);
-        cluster.corrupt(1, 1);
+        cluster.corrupt(1);
         cluster.run(6);
-        cluster.check_alarms(&[0, 1, 2, 3, 4], &[corrupt(&[1])]);
-        let transfers = cluster.members.iter().map(|it| it.successor.is_some());
+        cluster.assert_alarms(&[0, 1, 2, 3, 4], &[alarm_for(&[1])]);
+        let transfers = cluster
+            .members
+            .iter()
+            .map(|member| member.successor.is_some());
         assert!(transfers.eq([false, true, false, false, false]));
     }
 }
@@ -210,10 +230,10 @@ fn every_member_names_the_corrupt_one_and_no_other() {
 fn one_members_check_alerts_the_others() {
     for checker in [0, 1] {
         let mut cluster = Cluster::without_schedule(3);
-        cluster.corrupt(1, 1);
+        cluster.corrupt(1);
         cluster.members[checker].check.schedule(Instant(0), None);
         cluster.run(5);
-        cluster.check_alarms(&[0, 1, 2], &[corrupt(&[1])]);
+        cluster.assert_alarms(&[0, 1, 2], &[alarm_for(&[1])]);
     }
 }
 
@@ -222,17 +242,17 @@ fn an_earlier_agreement_does_not_attribute_a_mismatch() {
     let mut cluster = Cluster::new(3);
     cluster.run(3);
     cluster.members[2].is_down = true;
-    cluster.corrupt(0, 1);
+    cluster.corrupt(0);
     cluster.run(8);
     let mut alarms = vec![Alarm {
         is_unattributed: true,
         ..Alarm::default()
     }];
-    cluster.check_alarms(&[0, 1], &alarms);
+    cluster.assert_alarms(&[0, 1], &alarms);
     cluster.members[2].is_down = false;
     cluster.run(5);
-    alarms.push(corrupt(&[0]));
-    cluster.check_alarms(&[0, 1], &alarms);
+    alarms.push(alarm_for(&[0]));
+    cluster.assert_alarms(&[0, 1], &alarms);
 }
 
 #[test]
@@ -240,17 +260,17 @@ fn learners_do_not_outvote_a_voter() {
     let mut cluster = Cluster::new(3);
     cluster.configuration = Configuration::of([NodeId(0)]);
     cluster.configuration.learners = [NodeId(1), NodeId(2)].into();
-    cluster.corrupt(1, 1);
-    cluster.corrupt(2, 1);
+    cluster.corrupt(1);
+    cluster.corrupt(2);
     cluster.run(5);
-    assert_eq!(cluster.members[0].check.alarm, corrupt(&[1, 2]));
-    cluster.check_alarms(&[1], &[corrupt(&[1])]);
+    assert_eq!(cluster.members[0].check.alarm, alarm_for(&[1, 2]));
+    cluster.assert_alarms(&[1], &[alarm_for(&[1])]);
 }
 
 #[test]
 fn the_alarm_ends_with_repair_removal_or_disarming() {
-    let remedies: [fn(&mut Cluster); 3] = [
-        |cluster| cluster.members[2].corruption = None,
+    let fixes: [fn(&mut Cluster); 3] = [
+        |cluster| cluster.members[2].corrupt_since = None,
         |cluster| {
             cluster.members[2].is_down = true;
             cluster.configuration.voters.remove(&NodeId(2));
@@ -258,28 +278,28 @@ fn the_alarm_ends_with_repair_removal_or_disarming() {
         |cluster| {
             cluster.members[2].is_down = true;
             cluster.run(5);
-            assert_eq!(cluster.members[0].check.alarm, corrupt(&[2]));
+            assert_eq!(cluster.members[0].check.alarm, alarm_for(&[2]));
             cluster.members[0].check.disarm(Some(NodeId(2)));
         },
     ];
-    for remedy in remedies {
+    for fix in fixes {
         let mut cluster = Cluster::new(3);
-        cluster.corrupt(2, 1);
+        cluster.corrupt(2);
         cluster.run(5);
-        remedy(&mut cluster);
+        fix(&mut cluster);
         cluster.run(5);
-        cluster.check_alarms(&[0], &[corrupt(&[2]), Alarm::default()]);
+        cluster.assert_alarms(&[0], &[alarm_for(&[2]), Alarm::default()]);
     }
 }
 
 #[test]
 fn a_disarmed_alarm_returns_while_the_states_differ() {
     let mut cluster = Cluster::new(3);
-    cluster.corrupt(2, 1);
+    cluster.corrupt(2);
     cluster.run(5);
     cluster.members[2].check.disarm(Some(NodeId(2)));
     cluster.run(5);
-    cluster.check_alarms(&[2], &[corrupt(&[2]), Alarm::default(), corrupt(&[2])]);
+    cluster.assert_alarms(&[2], &[alarm_for(&[2]), Alarm::default(), alarm_for(&[2])]);
 }
 
 #[test]
@@ -287,13 +307,13 @@ fn states_from_before_the_start_are_not_compared() {
     let mut cluster = Cluster::new(2);
     cluster.writes_per_tick = 0;
     cluster.members[1].check = HashCheck::new(NodeId(1));
-    cluster.corrupt(1, 1);
+    cluster.corrupt(1);
     cluster.run(5);
     cluster.members[1].check.start(Index(2));
     cluster.run(5);
     assert!(cluster.members[0].compared.is_empty());
-    (cluster.members[1].corruption, cluster.committed) = (None, 2);
+    (cluster.members[1].corrupt_since, cluster.committed) = (None, 2);
     cluster.run(5);
     assert_eq!(cluster.members[0].compared.len(), 1);
-    cluster.check_alarms(&[0, 1], &[]);
+    cluster.assert_alarms(&[0, 1], &[]);
 }

@@ -207,6 +207,8 @@ impl<'a> arbitrary::Arbitrary<'a> for Path {
 
 #[cfg(test)]
 mod tests {
+    use alloc::string::ToString;
+
     use super::*;
 
     fn path(text: &str) -> Path {
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn only_clean_paths_are_paths() {
+    fn only_normalized_absolute_paths_are_valid() {
         for bad in ["", "a", "//", "/a/", "/a//b", "/.", "/a/..", "/../a"] {
             assert_eq!(Path::new(bad.as_bytes()), None, "{bad}");
         }
@@ -225,16 +227,20 @@ mod tests {
 
     #[test]
     fn paths_are_neither_too_deep_nor_too_long() {
-        let of = |text: &str| Path::new(text.as_bytes());
-        let deep = of(&"/a".repeat(Path::NAMES_MAX)).expect("as deep as may be");
+        let parse = |text: &str| Path::new(text.as_bytes());
+        let deep = parse(&"/a".repeat(Path::NAMES_MAX)).expect("the maximum depth is valid");
         assert_eq!(deep.try_child(b"b"), None);
-        assert_eq!(of(&"/a".repeat(Path::NAMES_MAX + 1)), None);
-        let long = |bytes| of(&["/", &"a".repeat(bytes - 1)].concat());
-        assert!(long(Path::BYTES_MAX).is_some());
-        assert_eq!(long(Path::BYTES_MAX + 1), None);
-        let both = |names| of(&["/", &"a".repeat(1_023)].concat().repeat(names));
-        assert!(both(22).is_some());
-        assert_eq!(both(23), None, "23 names in 23 KiB");
+        assert_eq!(parse(&"/a".repeat(Path::NAMES_MAX + 1)), None);
+        let with_length = |bytes| parse(&["/", &"a".repeat(bytes - 1)].concat());
+        assert!(with_length(Path::BYTES_MAX).is_some());
+        assert_eq!(with_length(Path::BYTES_MAX + 1), None);
+        let with_long_names = |names| parse(&["/", &"a".repeat(1_023)].concat().repeat(names));
+        assert!(with_long_names(22).is_some());
+        assert_eq!(
+            with_long_names(23),
+            None,
+            "depth times length is limited too"
+        );
     }
 
     #[test]
@@ -248,19 +254,19 @@ mod tests {
 
     #[test]
     fn ancestors_end_at_the_root() {
-        let of = |text| {
+        let ancestors = |text| {
             path(text)
                 .ancestors()
                 .map(|p| p.to_string())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(of("/a/b/c"), ["/a/b", "/a", "/"]);
-        assert_eq!(of("/a"), ["/"]);
-        assert!(of("/").is_empty());
+        assert_eq!(ancestors("/a/b/c"), ["/a/b", "/a", "/"]);
+        assert_eq!(ancestors("/a"), ["/"]);
+        assert!(ancestors("/").is_empty());
     }
 
     #[test]
-    fn below_ends_at_a_slash() {
+    fn below_matches_only_whole_names() {
         assert_eq!(path("/foo/x/y").below(b"/foo"), Some(b"x/y".as_slice()));
         assert_eq!(path("/foobar").below(b"/foo"), None);
         assert_eq!(path("/foo").below(b"/foo"), None);
@@ -273,6 +279,4 @@ mod tests {
         assert!(hidden(b"_a") && hidden(b"x/_a/y"));
         assert!(!hidden(b"a_b") && !hidden(b""));
     }
-
-    use alloc::string::ToString;
 }

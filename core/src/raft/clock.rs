@@ -98,7 +98,7 @@ mod tests {
         assert_eq!(
             anchor.estimate(Instant(1)),
             ClusterTime(50),
-            "a clock that went back"
+            "the estimate stays at the anchor if the clock goes back"
         );
         let later = anchor.estimate(Instant(1000) + Duration::from_nanos(1001));
         assert_eq!(later, ClusterTime(1050));

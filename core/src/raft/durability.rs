@@ -229,11 +229,11 @@ mod tests {
     use crate::raft::{Entry, Payload};
     use crate::time::{ClusterTime, Instant};
 
-    fn nothing() -> Entries {
+    fn no_entries() -> Entries {
         Entries::from([])
     }
 
-    fn state(term: u64) -> HardState {
+    fn hard_state(term: u64) -> HardState {
         HardState {
             term: Term(term),
             vote: None,
@@ -254,24 +254,24 @@ mod tests {
     }
 
     #[test]
-    fn a_late_completion_does_not_vouch_for_overwritten_entries() {
-        let mut disk = Durability::new(WriteSeq(4), state(1), Index(3));
+    fn a_late_completion_does_not_cover_truncated_entries() {
+        let mut disk = Durability::new(WriteSeq(4), hard_state(1), Index(3));
         assert_eq!(
-            disk.begin(Instant(0), state(1), entries(4..=9, 1)).seq,
+            disk.begin(Instant(0), hard_state(1), entries(4..=9, 1)).seq,
             WriteSeq(5)
         );
         disk.truncate(Index(7));
         assert!(disk.complete(WriteSeq(5)));
         assert_eq!(disk.persisted(), Index(6));
-        disk.begin(Instant(0), state(2), entries(7..=7, 2));
+        disk.begin(Instant(0), hard_state(2), entries(7..=7, 2));
         assert!(disk.complete(WriteSeq(6)));
         assert_eq!(disk.persisted(), Index(7));
     }
 
     #[test]
     fn truncation_lowers_the_persisted_index_at_once() {
-        let mut disk = Durability::new(WriteSeq(0), state(1), Index(9));
-        disk.begin(Instant(0), state(1), entries(10..=10, 1));
+        let mut disk = Durability::new(WriteSeq(0), hard_state(1), Index(9));
+        disk.begin(Instant(0), hard_state(1), entries(10..=10, 1));
         disk.truncate(Index(5));
         assert_eq!(disk.persisted(), Index(4));
         disk.complete(WriteSeq(1));
@@ -279,40 +279,49 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_waits_for_the_hard_state_it_speaks_for() {
-        let mut disk = Durability::new(WriteSeq(0), state(1), Index(0));
-        disk.begin(Instant(0), state(2), nothing());
-        let answer = MessageBody::VoteReply { granted: false };
-        disk.hold(NodeId(2), Term(2), answer.clone());
-        disk.hold(NodeId(2), Term(2), answer.clone());
-        assert_eq!(disk.release(state(2)), None);
+    fn a_reply_is_held_until_its_hard_state_is_durable() {
+        let mut disk = Durability::new(WriteSeq(0), hard_state(1), Index(0));
+        disk.begin(Instant(0), hard_state(2), no_entries());
+        let reply = MessageBody::VoteReply { granted: false };
+        disk.hold(NodeId(2), Term(2), reply.clone());
+        disk.hold(NodeId(2), Term(2), reply.clone());
+        assert_eq!(disk.release(hard_state(2)), None);
         disk.complete(WriteSeq(1));
-        assert_eq!(disk.release(state(2)), Some((NodeId(2), Term(2), answer)));
         assert_eq!(
-            disk.release(state(2)),
+            disk.release(hard_state(2)),
+            Some((NodeId(2), Term(2), reply))
+        );
+        assert_eq!(
+            disk.release(hard_state(2)),
             None,
-            "the state is released only once"
+            "a duplicate reply is released only once"
         );
     }
 
     #[test]
-    fn one_answer_to_a_pre_vote_waits_for_each_peer() {
-        let mut disk = Durability::new(WriteSeq(0), state(1), Index(0));
-        disk.begin(Instant(0), state(2), nothing());
-        let answer = || MessageBody::PreVoteReply { granted: true };
+    fn only_the_pre_vote_reply_with_the_highest_term_is_held_per_peer() {
+        let mut disk = Durability::new(WriteSeq(0), hard_state(1), Index(0));
+        disk.begin(Instant(0), hard_state(2), no_entries());
+        let reply = || MessageBody::PreVoteReply { granted: true };
         for term in [3, 4, 8, 5] {
-            disk.hold(NodeId(2), Term(term), answer());
-            disk.hold(NodeId(3), Term(term), answer());
+            disk.hold(NodeId(2), Term(term), reply());
+            disk.hold(NodeId(3), Term(term), reply());
         }
         assert_eq!(disk.held(), 2);
         disk.complete(WriteSeq(1));
-        assert_eq!(disk.release(state(2)), Some((NodeId(2), Term(8), answer())));
-        assert_eq!(disk.release(state(2)), Some((NodeId(3), Term(8), answer())));
+        assert_eq!(
+            disk.release(hard_state(2)),
+            Some((NodeId(2), Term(8), reply()))
+        );
+        assert_eq!(
+            disk.release(hard_state(2)),
+            Some((NodeId(3), Term(8), reply()))
+        );
     }
 
     #[test]
-    fn however_much_is_refused_waits_as_one_message_for_each_peer() {
-        let mut disk = Durability::new(WriteSeq(0), state(1), Index(0));
+    fn held_refusals_are_merged_into_one_message_per_peer() {
+        let mut disk = Durability::new(WriteSeq(0), hard_state(1), Index(0));
         let refused = |tickets: &[u64]| MessageBody::ProposeRefused {
             tickets: tickets.to_vec(),
         };
@@ -321,19 +330,19 @@ mod tests {
         }
         assert_eq!(disk.held(), 2);
         let first = (NodeId(2), Term(1), refused(&[1, 2, 3, 4]));
-        assert_eq!(disk.release(state(1)), Some(first));
+        assert_eq!(disk.release(hard_state(1)), Some(first));
         let second = (NodeId(3), Term(1), refused(&[1, 5]));
-        assert_eq!(disk.release(state(1)), Some(second));
+        assert_eq!(disk.release(hard_state(1)), Some(second));
     }
 
     #[test]
-    fn only_an_empty_write_after_all_others_seals() {
-        let mut disk = Durability::new(WriteSeq(0), state(1), Index(0));
-        assert!(disk.is_sealed(), "nothing was ever written");
-        disk.begin(Instant(0), state(1), entries(1..=1, 1));
+    fn only_a_final_empty_write_seals_the_log() {
+        let mut disk = Durability::new(WriteSeq(0), hard_state(1), Index(0));
+        assert!(disk.is_sealed(), "an empty log is sealed");
+        disk.begin(Instant(0), hard_state(1), entries(1..=1, 1));
         disk.complete(WriteSeq(1));
         assert!(!disk.is_sealed());
-        disk.begin(Instant(0), state(1), nothing());
+        disk.begin(Instant(0), hard_state(1), no_entries());
         assert!(
             !disk.complete(WriteSeq(1)),
             "an earlier completion is ignored"
@@ -341,21 +350,21 @@ mod tests {
         assert!(!disk.is_sealed());
         disk.complete(WriteSeq(2));
         assert!(disk.is_sealed());
-        disk.begin(Instant(0), state(2), nothing());
+        disk.begin(Instant(0), hard_state(2), no_entries());
         disk.complete(WriteSeq(3));
-        assert!(!disk.is_sealed(), "a new term wants a seal of its own");
+        assert!(!disk.is_sealed(), "a new term needs another seal");
     }
 
     #[test]
     #[should_panic(expected = "never issued")]
-    fn a_completion_of_nothing_is_a_bug() {
-        Durability::new(WriteSeq(3), state(1), Index(0)).complete(WriteSeq(4));
+    fn completing_a_write_that_was_never_issued_panics() {
+        Durability::new(WriteSeq(3), hard_state(1), Index(0)).complete(WriteSeq(4));
     }
 
     #[test]
     fn a_snapshot_is_written_before_later_entries() {
-        let mut disk = Durability::new(WriteSeq(0), state(1), Index(3));
-        disk.begin(Instant(0), state(1), entries(4..=9, 1));
+        let mut disk = Durability::new(WriteSeq(0), hard_state(1), Index(3));
+        disk.begin(Instant(0), hard_state(1), entries(4..=9, 1));
         let last = LogId {
             term: Term(1),
             index: Index(20),
@@ -366,13 +375,16 @@ mod tests {
         assert_eq!(
             disk.persisted(),
             Index(2),
-            "what it held is no longer the log"
+            "the snapshot has replaced the entries of that write"
         );
-        let write = disk.begin(Instant(0), state(1), nothing());
+        let write = disk.begin(Instant(0), hard_state(1), no_entries());
         assert_eq!((write.install, disk.must_install()), (Some(last), false));
         assert_eq!(disk.persisted(), Index(2));
         disk.complete(WriteSeq(2));
         assert_eq!(disk.persisted(), Index(20));
-        assert!(!disk.is_sealed(), "an installation is no seal");
+        assert!(
+            !disk.is_sealed(),
+            "installing a snapshot does not seal the log"
+        );
     }
 }

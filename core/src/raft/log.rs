@@ -253,7 +253,7 @@ mod tests {
     use crate::raft::Payload;
     use crate::rng::Rng;
 
-    const ALL: BatchLimits = BatchLimits {
+    const UNLIMITED: BatchLimits = BatchLimits {
         bytes_max: usize::MAX,
         entries_max: usize::MAX,
     };
@@ -289,12 +289,12 @@ mod tests {
                 let last = model.len() - 1;
                 match rng.below(6) {
                     0 if last > trimmed => {
-                        let from = trimmed + 1 + below(&mut rng, last - trimmed);
+                        let from = trimmed + 1 + random_below(&mut rng, last - trimmed);
                         log.truncate(Index(from as u64));
                         model.truncate(from);
                     }
                     1 => {
-                        let keep = trimmed + below(&mut rng, last - trimmed + 1);
+                        let keep = trimmed + random_below(&mut rng, last - trimmed + 1);
                         (trimmed..keep).for_each(|_| log.forget_first());
                         trimmed = keep;
                     }
@@ -304,16 +304,16 @@ mod tests {
                         log.append(next);
                     }
                 }
-                check(&mut log, &model, trimmed, &mut rng);
+                assert_matches_model(&mut log, &model, trimmed, &mut rng);
             }
         }
     }
 
-    fn below(rng: &mut Rng, bound: usize) -> usize {
+    fn random_below(rng: &mut Rng, bound: usize) -> usize {
         usize::try_from(rng.below(bound as u64)).unwrap()
     }
 
-    fn check(log: &mut Log, model: &[LogId], trimmed: usize, rng: &mut Rng) {
+    fn assert_matches_model(log: &mut Log, model: &[LogId], trimmed: usize, rng: &mut Rng) {
         let last = model.len() - 1;
         assert_eq!(log.last(), model[last]);
         assert_eq!(log.start(), model[trimmed]);
@@ -324,9 +324,9 @@ mod tests {
         }
         assert_eq!(log.term_at(Index(last as u64 + 1)), None);
 
-        let after = trimmed + below(rng, last - trimmed + 1);
-        let through = trimmed + below(rng, last - trimmed + 1);
-        let slice = log.slice(Index(after as u64), Index(through as u64), ALL);
+        let after = trimmed + random_below(rng, last - trimmed + 1);
+        let through = trimmed + random_below(rng, last - trimmed + 1);
+        let slice = log.slice(Index(after as u64), Index(through as u64), UNLIMITED);
         let expected = model.get(after + 1..=through).unwrap_or(&[]);
         let weight = log.weight(Index(after as u64), Index(through as u64));
         assert_eq!(weight, slice.iter().map(Entry::weight).sum());
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_keeps_its_limits_but_always_holds_one() {
+    fn a_batch_respects_its_limits_but_has_at_least_one_entry() {
         let entries = (1..=9).map(|index| entry(index, 1)).collect();
         let mut log = Log::new(LogId::ZERO, ClusterTime::ZERO, entries);
         let weight = entry(1, 1).weight();
@@ -367,27 +367,30 @@ mod tests {
     fn equal_batches_share_one_allocation_and_others_do_not() {
         let entries = (1..=4).map(|index| entry(index, 1)).collect();
         let mut log = Log::new(LogId::ZERO, ClusterTime::ZERO, entries);
-        let first = log.slice(Index(1), Index(4), ALL);
-        assert!(Arc::ptr_eq(&first, &log.slice(Index(1), Index(4), ALL)));
+        let first = log.slice(Index(1), Index(4), UNLIMITED);
+        assert!(Arc::ptr_eq(
+            &first,
+            &log.slice(Index(1), Index(4), UNLIMITED)
+        ));
         log.truncate(Index(4));
         let other = Entry {
             stamp: ClusterTime(9),
             ..entry(4, 1)
         };
         log.append(other.clone());
-        assert_eq!(log.slice(Index(1), Index(4), ALL)[2], other);
+        assert_eq!(log.slice(Index(1), Index(4), UNLIMITED)[2], other);
     }
 
     #[test]
     #[should_panic(expected = "terms fall")]
-    fn terms_never_fall() {
+    fn appending_a_lower_term_panics() {
         let mut log = Log::new(id(3, 3), ClusterTime(3), Vec::new());
         log.append(entry(4, 2));
     }
 
     #[test]
     #[should_panic(expected = "stamps fall")]
-    fn stamps_never_fall() {
+    fn appending_an_earlier_stamp_panics() {
         let mut log = Log::new(id(3, 3), ClusterTime(9), Vec::new());
         log.append(entry(4, 3));
     }

@@ -96,31 +96,32 @@ mod tests {
     use super::*;
     use crate::ids::NodeId;
 
-    fn of(id: u64) -> Arc<Membership> {
+    /// A membership whose only voter is `id`.
+    fn membership(id: u64) -> Arc<Membership> {
         Arc::new(Membership::anonymous(Configuration::of([NodeId(id)])))
     }
 
     /// Property R12: the newest configuration in the log is active, also after truncations.
     #[test]
-    fn the_last_one_in_the_log_is_in_force() {
-        let mut configurations = Configurations::new(of(1));
-        configurations.append(Index(4), of(4));
-        configurations.append(Index(7), of(7));
-        configurations.append(Index(9), of(9));
-        assert_eq!(*configurations.latest(), of(9));
+    fn the_last_configuration_in_the_log_is_active() {
+        let mut configurations = Configurations::new(membership(1));
+        configurations.append(Index(4), membership(4));
+        configurations.append(Index(7), membership(7));
+        configurations.append(Index(9), membership(9));
+        assert_eq!(*configurations.latest(), membership(9));
         configurations.truncate(Index(10));
         assert_eq!(configurations.changed(), Index(9));
         configurations.truncate(Index(7));
-        assert_eq!(*configurations.latest(), of(4));
+        assert_eq!(*configurations.latest(), membership(4));
         configurations.trim(Index(3));
         assert_eq!(configurations.changed(), Index(4));
         configurations.trim(Index(4));
         assert_eq!(
             (configurations.latest(), configurations.changed()),
-            (&of(4), Index(0))
+            (&membership(4), Index(0))
         );
-        configurations.append(Index(5), of(5));
+        configurations.append(Index(5), membership(5));
         configurations.truncate(Index(5));
-        assert_eq!(*configurations.latest(), of(4));
+        assert_eq!(*configurations.latest(), membership(4));
     }
 }

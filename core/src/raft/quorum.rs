@@ -65,36 +65,36 @@ mod tests {
     use crate::rng::Rng;
     use alloc::collections::BTreeMap;
 
-    fn nodes(rng: &mut Rng, least: u64) -> BTreeSet<NodeId> {
-        let count = least + rng.below(6 - least);
+    fn random_nodes(rng: &mut Rng, min: u64) -> BTreeSet<NodeId> {
+        let count = min + rng.below(6 - min);
         (0..count).map(|_| NodeId(1 + rng.below(7))).collect()
     }
 
-    fn any_configuration(rng: &mut Rng) -> Configuration {
+    fn random_configuration(rng: &mut Rng) -> Configuration {
         Configuration {
-            voters: nodes(rng, 1),
-            outgoing: nodes(rng, 0),
-            learners: nodes(rng, 0),
+            voters: random_nodes(rng, 1),
+            outgoing: random_nodes(rng, 0),
+            learners: random_nodes(rng, 0),
         }
     }
 
     /// The definition of a quorum: a majority of each non-empty voter set.
-    fn is_quorum(configuration: &Configuration, has: impl Fn(NodeId) -> bool) -> bool {
+    fn is_quorum(configuration: &Configuration, agrees: impl Fn(NodeId) -> bool) -> bool {
         [&configuration.voters, &configuration.outgoing]
             .into_iter()
-            .filter(|half| !half.is_empty())
-            .all(|half| 2 * half.iter().filter(|&&node| has(node)).count() > half.len())
+            .filter(|voters| !voters.is_empty())
+            .all(|voters| 2 * voters.iter().filter(|&&node| agrees(node)).count() > voters.len())
     }
 
     #[test]
     fn reached_is_the_highest_value_a_quorum_has() {
         let mut rng = Rng::new(1);
         for _ in 0..5000 {
-            let configuration = any_configuration(&mut rng);
+            let configuration = random_configuration(&mut rng);
             let values: BTreeMap<_, _> = (0..10).map(|id| (NodeId(id), rng.below(6))).collect();
             let expected = (0..6)
                 .rev()
-                .find(|&least| is_quorum(&configuration, |node| values[&node] >= least));
+                .find(|&min| is_quorum(&configuration, |node| values[&node] >= min));
             let found = reached(&configuration, |node| values[&node]);
             assert_eq!(Some(found), expected, "{configuration:?} {values:?}");
         }
@@ -104,10 +104,10 @@ mod tests {
     fn a_vote_is_won_by_a_quorum_and_lost_when_no_quorum_is_possible() {
         let mut rng = Rng::new(2);
         for _ in 0..5000 {
-            let configuration = any_configuration(&mut rng);
+            let configuration = random_configuration(&mut rng);
             let votes: BTreeMap<_, _> = (0..10)
                 .map(|id| (NodeId(id), [None, Some(true), Some(false)]))
-                .map(|(node, any)| (node, any[usize::try_from(rng.below(3)).unwrap()]))
+                .map(|(node, choices)| (node, choices[usize::try_from(rng.below(3)).unwrap()]))
                 .collect();
             let expected = if is_quorum(&configuration, |node| votes[&node] == Some(true)) {
                 VoteResult::Won

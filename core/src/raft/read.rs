@@ -210,7 +210,7 @@ mod tests {
     fn a_read_is_only_served_by_a_later_round() {
         let mut reads = Reads::default();
         reads.maybe_begin(Index(3), 1);
-        assert_eq!(reads.round(), 0, "nothing waits");
+        assert_eq!(reads.round(), 0, "no round begins without a read");
         reads.push(ReadOrigin::Own(RequestId(1)));
         reads.push(ReadOrigin::Own(RequestId(2)));
         reads.maybe_begin(Index(4), 1);
@@ -224,7 +224,7 @@ mod tests {
             origins: [ReadOrigin::Own(RequestId(1)), ReadOrigin::Own(RequestId(2))].into(),
         };
         assert_eq!(reads.finish(1), Some(first));
-        assert_eq!(reads.finish(1), None, "served once");
+        assert_eq!(reads.finish(1), None, "a round finishes only once");
         reads.maybe_begin(Index(9), 1);
         let second = Round {
             index: Index(9),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn all_pending_reads_are_returned() {
+    fn into_requests_returns_all_pending_local_reads() {
         let mut reads = Reads::default();
         reads.push(ReadOrigin::Own(RequestId(1)));
         reads.push(ReadOrigin::Peer(NodeId(7), 1));

@@ -126,8 +126,8 @@ impl Expiry {
             return None;
         }
         let (next, lease, ttl) = self.due_from(store, ClusterTime::ZERO).next()?;
-        let goes = self.goes(next, lease);
-        let due = goes.max(self.outages.grace_end(next, ttl));
+        let earliest = self.expires_at(next, lease);
+        let due = earliest.max(self.outages.grace_end(next, ttl));
         let due = due.min(store.clock() + self.tick_interval);
         Some(raft.reaches(due).max(self.not_before))
     }
@@ -212,7 +212,7 @@ impl Expiry {
 
     /// When the earliest deadline `next`, which belongs to `lease`, may expire. Only the first hold
     /// is considered.
-    fn goes(&self, next: ClusterTime, lease: LeaseId) -> ClusterTime {
+    fn expires_at(&self, next: ClusterTime, lease: LeaseId) -> ClusterTime {
         let first = self.holds.first_key_value();
         let held = first.filter(|&(&from, _)| from <= next);
         let slack = match lease <= self.inherited {
@@ -274,13 +274,13 @@ impl Expiry {
 
     /// Records that this leader's first entry was applied, and that the leases through `last` are
     /// inherited. Clients of the writes that it commits get their responses `after` its stamp.
-    pub(super) fn inherits(&mut self, last: LeaseId, after: Duration) {
+    pub(super) fn inherit_leases(&mut self, last: LeaseId, after: Duration) {
         self.inherited = last;
         self.inherited_slack = after.clamp(self.held_max / HELD_TIMEOUTS_MAX, self.held_max);
     }
 
     /// Records that a write with this `deadline` gets its response `after` its stamp.
-    pub(super) fn answered(&mut self, deadline: ClusterTime, after: Duration) {
+    pub(super) fn record_response(&mut self, deadline: ClusterTime, after: Duration) {
         let after = after.min(self.held_max);
         if after <= self.interval {
             self.slack = self.slack.max(after);
@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     const INTERVAL: Duration = Duration::from_nanos(100);
-    /// Granted by this leader.
+    /// A lease that this leader granted, as opposed to an inherited one.
     const OWN: LeaseId = LeaseId(9);
 
     fn expiry() -> Expiry {
@@ -362,11 +362,11 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_answer_delays_all_a_little() {
+    fn a_response_within_one_interval_delays_every_expiry_by_its_latency() {
         let mut expiry = expiry();
-        expiry.answered(ClusterTime(5000), Duration::from_nanos(70));
-        expiry.answered(ClusterTime(5000), Duration::from_nanos(30));
-        assert_eq!(expiry.goes(ClusterTime(200), OWN), ClusterTime(270));
+        expiry.record_response(ClusterTime(5000), Duration::from_nanos(70));
+        expiry.record_response(ClusterTime(5000), Duration::from_nanos(30));
+        assert_eq!(expiry.expires_at(ClusterTime(200), OWN), ClusterTime(270));
         assert_eq!(
             expiry.horizon(ClusterTime(270), ClusterTime(200)),
             ClusterTime(200)
@@ -374,12 +374,12 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_response_delays_expiry() {
+    fn a_slower_response_delays_only_the_deadlines_in_its_interval() {
         let mut expiry = expiry();
-        expiry.answered(ClusterTime(5050), Duration::from_nanos(600));
-        assert_eq!(expiry.goes(ClusterTime(4999), OWN), ClusterTime(4999));
-        assert_eq!(expiry.goes(ClusterTime(5000), OWN), ClusterTime(5650));
-        assert_eq!(expiry.goes(ClusterTime(6000), OWN), ClusterTime(6000));
+        expiry.record_response(ClusterTime(5050), Duration::from_nanos(600));
+        assert_eq!(expiry.expires_at(ClusterTime(4999), OWN), ClusterTime(4999));
+        assert_eq!(expiry.expires_at(ClusterTime(5000), OWN), ClusterTime(5650));
+        assert_eq!(expiry.expires_at(ClusterTime(6000), OWN), ClusterTime(6000));
         expiry.forget(ClusterTime(5649));
         assert_eq!(
             expiry.horizon(ClusterTime(5649), ClusterTime(5000)),
@@ -396,27 +396,43 @@ mod tests {
     fn inherited_ttls_last_an_election_timeout_longer() {
         let mut expiry = expiry();
         let due = ClusterTime(5000);
-        expiry.inherits(LeaseId(7), Duration::ZERO);
-        assert_eq!(expiry.goes(due, LeaseId(7)), ClusterTime(6000));
-        assert_eq!(expiry.goes(due, LeaseId(8)), due, "it is this one's");
-        expiry.inherits(LeaseId(8), Duration::from_nanos(1500));
-        assert_eq!(expiry.goes(due, LeaseId(8)), ClusterTime(6500));
-        expiry.inherits(LeaseId(8), Duration::MAX);
-        assert_eq!(expiry.goes(due, LeaseId(8)), ClusterTime(7000));
+        expiry.inherit_leases(LeaseId(7), Duration::ZERO);
+        assert_eq!(expiry.expires_at(due, LeaseId(7)), ClusterTime(6000));
+        assert_eq!(
+            expiry.expires_at(due, LeaseId(8)),
+            due,
+            "this leader granted lease 8"
+        );
+        expiry.inherit_leases(LeaseId(8), Duration::from_nanos(1500));
+        assert_eq!(expiry.expires_at(due, LeaseId(8)), ClusterTime(6500));
+        expiry.inherit_leases(LeaseId(8), Duration::MAX);
+        assert_eq!(expiry.expires_at(due, LeaseId(8)), ClusterTime(7000));
     }
 
     #[test]
-    fn holds_have_a_limit_each_and_together() {
+    fn holds_are_limited_in_length_and_in_number() {
         let mut expiry = expiry();
-        for moment in 0..expiry.holds_max as u64 {
-            let deadline = ClusterTime(10_000 + moment * 100);
-            expiry.answered(deadline, Duration::MAX);
+        for interval in 0..expiry.holds_max as u64 {
+            let deadline = ClusterTime(10_000 + interval * 100);
+            expiry.record_response(deadline, Duration::MAX);
         }
-        assert_eq!(expiry.goes(ClusterTime(10_000), OWN), ClusterTime(12_000));
-        assert_eq!(expiry.goes(ClusterTime(9_000), OWN), ClusterTime(9_000));
-        expiry.answered(ClusterTime(5000), Duration::MAX);
+        assert_eq!(
+            expiry.expires_at(ClusterTime(10_000), OWN),
+            ClusterTime(12_000)
+        );
+        assert_eq!(
+            expiry.expires_at(ClusterTime(9_000), OWN),
+            ClusterTime(9_000)
+        );
+        expiry.record_response(ClusterTime(5000), Duration::MAX);
         assert_eq!(expiry.holds.len(), expiry.holds_max);
-        assert_eq!(expiry.goes(ClusterTime(5000), OWN), ClusterTime(7_000));
-        assert_eq!(expiry.goes(ClusterTime(5001), OWN), ClusterTime(5_001));
+        assert_eq!(
+            expiry.expires_at(ClusterTime(5000), OWN),
+            ClusterTime(7_000)
+        );
+        assert_eq!(
+            expiry.expires_at(ClusterTime(5001), OWN),
+            ClusterTime(5_001)
+        );
     }
 }

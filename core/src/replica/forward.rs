@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_passed_on_once_and_again_to_the_next_leader() {
+    fn each_write_is_forwarded_once_per_leader() {
         let mut forwards = forwards(3);
         let now = Instant(5);
         assert!(forwards.are_due(now, LEADER));
@@ -391,7 +391,10 @@ mod tests {
             None,
             "the write is in this member's log"
         );
-        assert!(forwards.are_due(now, (Term(9), NodeId(1))), "no longer");
+        assert!(
+            forwards.are_due(now, (Term(9), NodeId(1))),
+            "a new leader may not have the entry"
+        );
     }
 
     #[test]
@@ -407,16 +410,19 @@ mod tests {
                 Index(since),
             );
         }
-        let named = |since| ClientRequest::Passed {
+        let forwarded_id = |since| ClientRequest::Passed {
             id: "x".into(),
             since: Index(since),
         };
         let batch = forwards.next(Instant(0), 1 << 20, 9);
-        let names: Vec<_> = batch.iter().map(|one| one.command.client.clone()).collect();
-        assert_eq!(names, [Some(named(8)), Some(named(9))]);
+        let ids: Vec<_> = batch
+            .iter()
+            .map(|write| write.command.client.clone())
+            .collect();
+        assert_eq!(ids, [Some(forwarded_id(8)), Some(forwarded_id(9))]);
         assert_eq!(forwards.applied(&numbered(1)), [].into());
         assert_eq!(
-            forwards.applied(&named(3)),
+            forwards.applied(&forwarded_id(3)),
             [RequestId(1), RequestId(2)].into()
         );
         assert_eq!((forwards.len(), forwards.bytes()), (0, 0));
@@ -427,8 +433,8 @@ mod tests {
     fn an_outdated_copy_does_not_refuse_a_write_that_was_authorized_again() {
         let mut forwards = forwards(0);
         let id = ClientRequest::Opaque("x".into());
-        let again = command(Some(id.clone()));
-        forwards.add(RequestId(1), again, WriteOutcome::NotDone, Index(8));
+        let reauthorized = command(Some(id.clone()));
+        forwards.add(RequestId(1), reauthorized, WriteOutcome::NotDone, Index(8));
         assert_eq!(forwards.outdated(&id, Index(8)), [].into());
         assert_eq!(forwards.outdated(&id, Index(9)), [RequestId(1)].into());
         assert_eq!((forwards.len(), forwards.bytes()), (0, 0));
@@ -448,22 +454,27 @@ mod tests {
                 Some(ClientRequest::Numbered {
                     sequence, acked, ..
                 }) => (sequence, acked),
-                Some(_) | None => panic!("not numbered"),
+                Some(_) | None => panic!("a forwarded write must be numbered"),
             })
             .collect();
         assert_eq!(acked, [(3, 0), (4, 0), (5, 2)]);
         let mut admitted = batch.iter().map(|request| request.command.admitted);
         assert!(
-            admitted.all(|at| at == Some(Index(8))),
-            "named, not admitted anew"
+            admitted.all(|index| index == Some(Index(8))),
+            "assigning an ID keeps the index of the authorization"
         );
     }
 
     #[test]
     fn a_cancellation_reports_whether_the_write_may_commit() {
         let mut forwards = forwards(2);
-        let hidden = command(Some(ClientRequest::Opaque("x".into())));
-        forwards.add(RequestId(3), hidden, WriteOutcome::Unknown, Index(8));
+        let maybe_committed = command(Some(ClientRequest::Opaque("x".into())));
+        forwards.add(
+            RequestId(3),
+            maybe_committed,
+            WriteOutcome::Unknown,
+            Index(8),
+        );
         forwards.mark_sent(RequestId(1));
         assert!(!forwards.give_up(RequestId(1)) && !forwards.give_up(RequestId(3)));
         assert_eq!(forwards.cancel(RequestId(1)), Some(WriteOutcome::Unknown));

@@ -250,12 +250,12 @@ mod tests {
             fitness.is_behind
         };
         assert!(!is_behind(0, 1, 5));
-        assert!(!is_behind(19, 5, 9), "slow, but in time");
+        assert!(!is_behind(19, 5, 9), "the lag is below two units");
         assert!(is_behind(39, 8, 20));
         assert!(is_behind(40, 9, 20));
-        assert!(is_behind(55, 20, 30), "faster, but not fast enough");
+        assert!(is_behind(55, 20, 30), "the lag is still above one unit");
         assert!(!is_behind(64, 30, 31));
         assert!(is_behind(84, 30, 31));
-        assert!(!is_behind(500, 31, 31), "caught up");
+        assert!(!is_behind(500, 31, 31), "the member has caught up");
     }
 }

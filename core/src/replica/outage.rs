@@ -144,7 +144,7 @@ mod tests {
     }
 
     /// A leader whose outage of `seconds` ended at cluster time 100.
-    fn after(seconds: u64) -> Outages {
+    fn after_outage(seconds: u64) -> Outages {
         let mut outages = Outages::new(&Config::default(), instant(0));
         outages.on_applied(instant(0), clock(97), false);
         outages.on_applied(instant(0), clock(98), true);
@@ -154,11 +154,11 @@ mod tests {
 
     #[test]
     fn the_grace_period_grows_with_the_outage_up_to_the_ttl() {
-        let end = |seconds| after(seconds).grace_end(clock(101), TTL);
+        let end = |seconds| after_outage(seconds).grace_end(clock(101), TTL);
         assert_eq!(end(1), ClusterTime::ZERO);
         assert_eq!([2, 4, 12].map(end), [101, 104, 111].map(clock));
         let hour = Duration::from_secs(3600);
-        assert_eq!(after(900).grace_end(clock(101), hour), clock(131));
+        assert_eq!(after_outage(900).grace_end(clock(101), hour), clock(131));
     }
 
     #[test]
@@ -177,19 +177,22 @@ mod tests {
 
     #[test]
     fn a_key_renewed_after_the_outage_gets_no_grace() {
-        assert_eq!(after(12).grace_end(clock(111), TTL), ClusterTime::ZERO);
+        assert_eq!(
+            after_outage(12).grace_end(clock(111), TTL),
+            ClusterTime::ZERO
+        );
     }
 
     #[test]
     fn a_short_outage_does_not_shorten_the_grace_period() {
-        let mut outages = after(12);
+        let mut outages = after_outage(12);
         outages.on_applied(instant(14), clock(102), true);
         assert_eq!(outages.grace_end(clock(105), TTL), clock(113));
     }
 
     #[test]
     fn repeated_outages_keep_a_key_for_at_most_another_ttl() {
-        let mut outages = after(12);
+        let mut outages = after_outage(12);
         for round in 1..20 {
             outages.on_applied(instant(12 + 12 * round), clock(100 + 2 * round), true);
             assert_eq!(outages.grace_end(clock(101), TTL), clock(112));

@@ -162,12 +162,18 @@ mod tests {
         assert_eq!(
             rounds.next(Instant(1), LEADER, single),
             None,
-            "one at a time"
+            "only one request is in flight"
         );
-        assert!(rounds.done(u64::MAX).next().is_none(), "another name");
+        assert!(
+            rounds.done(u64::MAX).next().is_none(),
+            "a reply with another nonce is ignored"
+        );
         assert!(rounds.done(0).eq([(RequestId(1), query())]));
         assert_eq!(rounds.next(Instant(1), LEADER, single), Some(1));
-        assert!(rounds.done(0).next().is_none(), "answered once");
+        assert!(
+            rounds.done(0).next().is_none(),
+            "a repeated reply is ignored"
+        );
         assert_eq!(rounds.len(), 1);
     }
 
@@ -197,10 +203,10 @@ mod tests {
         assert_eq!(rounds.next(Instant(0), LEADER, single), Some(5));
         assert_eq!(rounds.deadline(single), Some(Instant(10)));
         assert_eq!(rounds.next(Instant(10), LEADER, single), Some(5));
-        let next = (Term(4), NodeId(2));
-        assert_eq!(rounds.next(Instant(11), next, single), Some(5));
+        let next_leader = (Term(4), NodeId(2));
+        assert_eq!(rounds.next(Instant(11), next_leader, single), Some(5));
         rounds.retry_now();
-        assert_eq!(rounds.next(Instant(11), next, single), Some(5));
+        assert_eq!(rounds.next(Instant(11), next_leader, single), Some(5));
         assert!(rounds.cancel(RequestId(1)) && !rounds.cancel(RequestId(1)));
         assert_eq!(rounds.len(), 0);
     }

@@ -224,7 +224,7 @@ mod tests {
     use crate::ids::Term;
     use crate::store::{Delete, Operation, Path, Scope};
 
-    fn at(index: u64, term: u64) -> LogId {
+    fn id(index: u64, term: u64) -> LogId {
         LogId {
             term: Term(term),
             index: Index(index),
@@ -248,7 +248,7 @@ mod tests {
         requests
     }
 
-    fn numbers(proposals: Vec<Proposal>) -> Vec<u64> {
+    fn request_ids(proposals: Vec<Proposal>) -> Vec<u64> {
         proposals
             .iter()
             .map(|proposal| proposal.request.0)
@@ -257,23 +257,23 @@ mod tests {
 
     #[test]
     fn proposals_overtaken_by_a_later_term_are_dropped() {
-        let positions = [at(5, 2), at(6, 2), at(6, 4), at(9, 4)];
+        let positions = [id(5, 2), id(6, 2), id(6, 4), id(9, 4)];
         let mut waiting = requests(&positions);
-        assert_eq!(numbers(waiting.superseded(at(4, 2))), [] as [u64; 0]);
+        assert_eq!(request_ids(waiting.superseded(id(4, 2))), [] as [u64; 0]);
         assert_eq!(
-            waiting.committed(at(5, 2)).map(|p| p.request),
+            waiting.committed(id(5, 2)).map(|p| p.request),
             Some(RequestId(1))
         );
-        assert_eq!(numbers(waiting.superseded(at(5, 2))), [] as [u64; 0]);
-        assert_eq!(numbers(waiting.superseded(at(6, 3))), [2, 3]);
-        assert_eq!(numbers(waiting.superseded(at(7, 5))), [4]);
+        assert_eq!(request_ids(waiting.superseded(id(5, 2))), [] as [u64; 0]);
+        assert_eq!(request_ids(waiting.superseded(id(6, 3))), [2, 3]);
+        assert_eq!(request_ids(waiting.superseded(id(7, 5))), [4]);
         assert_eq!(waiting.proposals(), 0);
     }
 
     #[test]
     fn a_snapshot_hides_the_outcomes_of_its_entries() {
-        let mut waiting = requests(&[at(5, 2), at(6, 2), at(7, 2)]);
-        assert_eq!(numbers(waiting.hidden(Index(6))), [1, 2]);
+        let mut waiting = requests(&[id(5, 2), id(6, 2), id(7, 2)]);
+        assert_eq!(request_ids(waiting.hidden(Index(6))), [1, 2]);
         assert!(waiting.cancel_proposal(RequestId(3)));
         assert!(!waiting.cancel_proposal(RequestId(3)));
     }

@@ -235,13 +235,13 @@ mod tests {
         now: Instant,
     ) -> (Instant, usize) {
         let due = pacer.deadline().expect("events are queued").max(now);
-        let receivers = pacer.poll(due).expect("they are due");
+        let receivers = pacer.poll(due).expect("events are due at the deadline");
         let counts = receivers.map(|receiver| outboxes[receiver].take_due().len());
         (due, counts.max().unwrap_or(0))
     }
 
     #[test]
-    fn a_stream_of_changes_is_gathered_for_a_whole_pause() {
+    fn changes_that_keep_arriving_are_batched_for_a_whole_pause() {
         let (mut pacer, mut outboxes) = (Pacer::default(), alloc::vec![Outbox::new(64); 100]);
         let start = Instant(1);
         publish(&mut pacer, &mut outboxes, start, 0);
@@ -266,7 +266,7 @@ mod tests {
             delays += u32::from(due > now);
             now = due + PAUSE_MIN / 10;
         }
-        assert!(delays < 40, "{delays}");
+        assert!(delays < 40, "{delays} of 1000 deliveries were delayed");
     }
 
     #[test]

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_leaves_a_third_and_a_user_a_fifth() {
+    fn one_connection_leaves_a_third_of_the_shared_budget_and_one_user_a_fifth() {
         let mut budget = MemoryBudget::new(TOTAL);
         assert_eq!(fill(&mut budget, &ordinary("a", 0)), 4000);
         for connection in 1..100 {
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reserves_outlast_an_overdraft_and_each_other() {
+    fn each_reserve_stays_available_when_other_classes_exceed_their_share() {
         let mut budget = MemoryBudget::new(TOTAL);
         budget.force(&ordinary("a", 0), 2 * TOTAL);
         assert!(!budget.take(&ordinary("b", 1), 1));
@@ -348,7 +348,7 @@ mod tests {
                     2.. if budget.take(&holder, bytes) => held.push((holder, bytes)),
                     _ => {}
                 }
-                prop_assert_eq!(budget.used(), held.iter().map(|it| it.1).sum::<usize>());
+                prop_assert_eq!(budget.used(), held.iter().map(|(_, bytes)| bytes).sum::<usize>());
                 prop_assert!(budget.used() <= TOTAL && budget.shared_used() <= budget.shared());
             }
             for (holder, bytes) in held {

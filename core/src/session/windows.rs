@@ -154,22 +154,22 @@ mod tests {
 
     use super::*;
 
-    const LARGEST: u32 = 1 << 20;
+    const WINDOW_BYTES_MAX: u32 = 1 << 20;
 
     fn open(watches: u64) -> Windows {
-        let mut windows = Windows::new(LARGEST);
+        let mut windows = Windows::new(WINDOW_BYTES_MAX);
         (0..watches).for_each(|watch| windows.insert(WatchId(watch)));
         windows
     }
 
     #[test]
-    fn a_busy_watch_gets_the_credit_of_those_that_were_busy_before() {
+    fn credit_moves_from_idle_watches_to_a_busy_one() {
         let mut windows = open(1000);
         for watch in (0..1000).map(WatchId) {
             (0..100).for_each(|_| windows.read(watch, 1000, |_, _| {}));
         }
         (0..4000).for_each(|_| windows.read(WatchId(0), 1000, |_, _| {}));
-        assert_eq!(windows.watches[&WatchId(0)].size, LARGEST);
+        assert_eq!(windows.watches[&WatchId(0)].size, WINDOW_BYTES_MAX);
         assert_eq!(windows.grown.len(), 1);
         (0..2).for_each(|_| windows.end_period(|_, _| {}));
         assert_eq!(windows.growth(), 0);
@@ -192,7 +192,7 @@ mod tests {
                     prop_assert!(credit > 0);
                     prop_assert_eq!(credit + i64::from(window.unreturned), i64::from(window.size));
                 }
-                prop_assert!(windows.growth() <= 3 * LARGEST as usize);
+                prop_assert!(windows.growth() <= 3 * WINDOW_BYTES_MAX as usize);
             }
         }
     }

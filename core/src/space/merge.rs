@@ -97,6 +97,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
+    /// Reports the store's size and the free space in MiB. Returns whether merges are deferred.
     fn defers(policy: &mut MergePolicy, live: u64, available: u64) -> bool {
         let usage = Usage {
             table_bytes: live * MIB,

@@ -264,7 +264,7 @@ mod tests {
         }
     }
 
-    fn all_of(key: &str) -> Access<'_> {
+    fn read_recursive(key: &str) -> Access<'_> {
         Access {
             recursive: true,
             ..read(key)
@@ -272,30 +272,34 @@ mod tests {
     }
 
     #[test]
-    fn patterns_allow_a_key_or_a_beginning() {
+    fn a_pattern_allows_one_key_or_a_prefix() {
         let auth = auth(&[
             AuthEdit::Role("dev".into(), role(&["/a", "/x*", "/d/*", ""], &["/w"])),
-            AuthEdit::User("alice".into(), user(&["gone", "dev"])),
+            AuthEdit::User("alice".into(), user(&["deleted-role", "dev"])),
             AuthEdit::Enabled(true),
         ]);
-        let may = |access| auth.allows(Some("alice"), access);
+        let allows = |access| auth.allows(Some("alice"), access);
         for key in ["/a", "/x", "/xyz/1", "/d/", "/d/e"] {
-            assert!(may(read(key)), "{key}");
+            assert!(allows(read(key)), "{key}");
         }
         for key in ["", "/", "/a/", "/ab", "/a/b", "/d", "/w"] {
-            assert!(!may(read(key)), "{key}");
+            assert!(!allows(read(key)), "{key}");
         }
-        assert!(may(all_of("/x")) && !may(all_of("/a")) && !may(all_of("/d")));
+        assert!(
+            allows(read_recursive("/x"))
+                && !allows(read_recursive("/a"))
+                && !allows(read_recursive("/d"))
+        );
         let write = |key| Access {
             write: true,
             ..read(key)
         };
-        assert!(may(write("/w")) && !may(write("/a")));
-        assert!(!auth.allows(Some("nobody"), read("/a")));
+        assert!(allows(write("/w")) && !allows(write("/a")));
+        assert!(!auth.allows(Some("unknown-user"), read("/a")));
     }
 
     #[test]
-    fn guests_have_a_role_and_root_needs_none() {
+    fn anonymous_requests_use_the_guest_role_and_root_needs_no_grants() {
         let auth = auth(&[
             AuthEdit::Role("guest".into(), role(&["/g"], &[])),
             AuthEdit::User("root".into(), user(&[])),
@@ -303,7 +307,7 @@ mod tests {
             AuthEdit::User("bob".into(), user(&[])),
             AuthEdit::Enabled(true),
         ]);
-        assert!(auth.allows(None, all_of("/g")) && !auth.allows(None, read("/a")));
+        assert!(auth.allows(None, read_recursive("/g")) && !auth.allows(None, read("/a")));
         for (name, is_root) in [
             ("root", true),
             ("admin", true),
@@ -311,7 +315,11 @@ mod tests {
             ("x", false),
         ] {
             assert_eq!(auth.is_root(name), is_root, "{name}");
-            assert_eq!(auth.allows(Some(name), all_of("/")), is_root, "{name}");
+            assert_eq!(
+                auth.allows(Some(name), read_recursive("/")),
+                is_root,
+                "{name}"
+            );
         }
     }
 }

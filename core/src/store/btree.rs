@@ -437,22 +437,37 @@ mod tests {
         }
     }
 
-    /// Checks the structural invariants, and returns the depth and the number of nodes.
-    fn shape(tree: &Subtree<u16, u16>) -> (usize, usize) {
+    struct Shape {
+        depth: usize,
+        nodes: usize,
+    }
+
+    /// Checks the structural invariants, and measures the tree.
+    fn check_shape(tree: &Subtree<u16, u16>) -> Shape {
         assert_eq!((tree.len, tree.bytes), tree.node.totals());
         assert!(tree.node.width() <= FANOUT);
         let Node::Branch(children) = &*tree.node else {
-            return (1, 1);
+            return Shape { depth: 1, nodes: 1 };
         };
-        assert!(children.iter().all(|child| child.1.len > 0));
-        let shapes: Vec<_> = children.iter().map(|child| shape(&child.1)).collect();
-        assert!(shapes.iter().all(|shape| shape.0 == shapes[0].0));
-        let nodes: usize = shapes.iter().map(|shape| shape.1).sum();
-        (shapes[0].0 + 1, nodes + 1)
+        assert!(children.iter().all(|(_, child)| child.len > 0));
+        let shapes: Vec<_> = children
+            .iter()
+            .map(|(_, child)| check_shape(child))
+            .collect();
+        let depth = shapes[0].depth;
+        assert!(
+            shapes.iter().all(|shape| shape.depth == depth),
+            "all leaves have the same depth"
+        );
+        let nodes: usize = shapes.iter().map(|shape| shape.nodes).sum();
+        Shape {
+            depth: depth + 1,
+            nodes: nodes + 1,
+        }
     }
 
     fn assert_equal(tree: &BTree<u16, u16>, model: &BTreeMap<u16, u16>) {
-        shape(&tree.root);
+        check_shape(&tree.root);
         assert!(tree.iter().map(|(key, value)| (key, value)).eq(model));
         for (rank, (key, value)) in model.iter().enumerate() {
             assert_eq!((tree.get(key), tree.rank(key)), (Some(value), rank));
@@ -473,15 +488,15 @@ mod tests {
             let mut tree = BTree::from_sorted(model.clone().into_iter().collect());
             let mut clones = Vec::new();
             for (kind, key, number) in steps {
-                let run = (key..key + number).step_by(usize::from(number % 7 + 1));
+                let keys = (key..key + number).step_by(usize::from(number % 7 + 1));
                 match kind {
-                    0..=2 => for key in run {
+                    0..=2 => for key in keys {
                         assert_eq!(tree.insert(key, number), model.insert(key, number));
                     },
-                    3 => for key in run.rev() {
+                    3 => for key in keys.rev() {
                         assert_eq!(tree.insert(key, number), model.insert(key, number));
                     },
-                    4..=6 => for key in run {
+                    4..=6 => for key in keys {
                         assert_eq!(tree.remove(&key), model.remove(&key));
                     },
                     7 | 8 => {
@@ -493,7 +508,7 @@ mod tests {
                     }
                     _ => clones.push((tree.clone(), model.clone())),
                 }
-                shape(&tree.root);
+                check_shape(&tree.root);
             }
             assert_equal(&tree, &model);
             assert!(tree.detach(0..model.len()).eq(model));
@@ -507,7 +522,7 @@ mod tests {
     #[test]
     fn detaching_a_range_moves_whole_subtrees() {
         let mut tree = BTree::from_sorted((0..30_000_u16).map(|key| (key, 0_u16)).collect());
-        let (depth, _) = shape(&tree.root);
+        let depth = check_shape(&tree.root).depth;
         let detached = tree.detach(3..29_990);
         assert!(detached.entries.len() + detached.subtrees.len() <= 2 * depth * FANOUT);
         assert_eq!(tree.len(), 13);
@@ -519,7 +534,7 @@ mod tests {
         for key in (0..4096_u16).filter(|key| key % 16 != 0) {
             tree.remove(&key);
         }
-        let (_, nodes) = shape(&tree.root);
+        let nodes = check_shape(&tree.root).nodes;
         assert!(nodes < tree.len() / 2, "{nodes} nodes");
     }
 }

@@ -71,7 +71,7 @@ impl ColdSlices {
     }
 
     /// Returns the next slice that the driver should load, if a slot is free or can be evicted.
-    pub(super) fn ask(&mut self) -> Option<SliceId> {
+    pub(super) fn next_to_load(&mut self) -> Option<SliceId> {
         let &slice = self.queue.front()?;
         if self.slots.len() >= self.slots_max {
             let held = self.slots.iter().filter(|(_, slot)| slot.events.is_some());
@@ -151,14 +151,14 @@ mod tests {
         let mut cold = ColdSlices::new(SLOTS);
         assert!(cold.read(slice(1), watch(1)).is_none());
         assert!(cold.read(slice(1), watch(2)).is_none());
-        assert_eq!(cold.ask(), Some(slice(1)));
-        assert_eq!(cold.ask(), None);
-        let told = cold.arrived(slice(1), Some([].into()));
-        assert_eq!(told, BTreeSet::from([watch(1), watch(2)]));
+        assert_eq!(cold.next_to_load(), Some(slice(1)));
+        assert_eq!(cold.next_to_load(), None);
+        let woken = cold.arrived(slice(1), Some([].into()));
+        assert_eq!(woken, BTreeSet::from([watch(1), watch(2)]));
         assert!(cold.read(slice(1), watch(1)).is_some());
         assert!(
             cold.arrived(slice(9), Some([].into())).is_empty(),
-            "nobody asked"
+            "no watch waits for this slice"
         );
     }
 
@@ -169,18 +169,22 @@ mod tests {
         for id in 1..=last {
             assert!(cold.read(slice(id), watch(id)).is_none());
         }
-        let requested: alloc::vec::Vec<_> = core::iter::from_fn(|| cold.ask()).collect();
-        assert_eq!(requested.len(), SLOTS, "the last one waits for its turn");
+        let requested: alloc::vec::Vec<_> = core::iter::from_fn(|| cold.next_to_load()).collect();
+        assert_eq!(
+            requested.len(),
+            SLOTS,
+            "the last slice waits for a free slot"
+        );
         for &id in &requested {
             cold.arrived(id, Some([].into()));
         }
-        assert_eq!(cold.ask(), None, "all are being read");
+        assert_eq!(cold.next_to_load(), None, "every slot is in use by a watch");
         cold.leave(slice(2), watch(2));
-        assert_eq!(cold.ask(), Some(slice(last)));
+        assert_eq!(cold.next_to_load(), Some(slice(last)));
         assert!(cold.read(slice(1), watch(1)).is_some());
         assert!(
             cold.read(slice(2), watch(2)).is_none(),
-            "this one made room"
+            "the slice that its watch left was evicted"
         );
     }
 
@@ -189,6 +193,6 @@ mod tests {
         let mut cold = ColdSlices::new(SLOTS);
         assert!(cold.read(slice(1), watch(1)).is_none());
         cold.leave(slice(1), watch(1));
-        assert_eq!(cold.ask(), None);
+        assert_eq!(cold.next_to_load(), None);
     }
 }

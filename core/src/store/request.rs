@@ -439,32 +439,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn beyond_the_limit_the_session_that_is_idle_for_longest_is_forgotten() {
+    fn the_least_recently_used_session_is_evicted_beyond_the_limit() {
         let (mut requests, mut tracker) = (Requests::default(), ChangeTracker::default());
         let mut entry = 0;
-        let mut ask = |requests: &mut Requests, client, sequence| {
+        let mut admit = |requests: &mut Requests, client, sequence| {
             entry += 1;
             let request = ClientRequest::Numbered {
                 client,
                 sequence,
                 acked: 1,
             };
-            let at = (Index(entry), ClusterTime::ZERO);
-            requests.admit(&mut tracker, &request, at, Duration::ZERO)
+            let position = (Index(entry), ClusterTime::ZERO);
+            requests.admit(&mut tracker, &request, position, Duration::ZERO)
         };
         for client in 0..Settings::SESSIONS_MAX as u64 {
-            ask(&mut requests, client, 2);
+            admit(&mut requests, client, 2);
         }
-        ask(&mut requests, 0, 2);
-        ask(&mut requests, u64::MAX, 2);
+        admit(&mut requests, 0, 2);
+        admit(&mut requests, u64::MAX, 2);
         let settings = Settings::default();
         requests.forget(&mut ChangeTracker::default(), &settings, ClusterTime::ZERO);
         assert_eq!(requests.sessions.len(), Settings::SESSIONS_MAX);
         assert!(
             !requests.sessions.contains_key(&1),
-            "idle since the beginning"
+            "session 1 was idle for longest"
         );
-        assert!(requests.sessions.contains_key(&0), "used again");
-        assert!(matches!(ask(&mut requests, 0, 1), CacheLookup::Expired));
+        assert!(
+            requests.sessions.contains_key(&0),
+            "session 0 was used recently"
+        );
+        assert!(matches!(admit(&mut requests, 0, 1), CacheLookup::Expired));
     }
 }

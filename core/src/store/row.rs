@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_with_something_behind_it_is_no_row() {
+    fn a_row_with_trailing_bytes_is_rejected() {
         let key = RowKey::Tombstone(Value::from("/a"));
         let mut bytes = Row::Tombstone(ChangeId::ZERO).encode();
         assert!(Row::decode(&key, &bytes).is_some());

@@ -41,8 +41,8 @@ impl Filter {
     }
 }
 
-/// An output of [`Watches`](super::Watches): the part of [`Output`](crate::Output) that concerns
-/// watches.
+/// An output of [`Watches`](super::Watches): the part of [`Output`](crate::replica::Output) that
+/// concerns watches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchOutput {
     /// A watch was opened.

@@ -384,7 +384,7 @@ impl Watches {
             }
         }
         self.gone.clear();
-        let slice = self.cold.ask()?;
+        let slice = self.cold.next_to_load()?;
         Some(WatchOutput::ReadHistory { slice })
     }
 

@@ -132,14 +132,17 @@ mod tests {
             (b"second, longer".as_slice(), file.len())
         );
 
-        assert!(parse(&file, 8, 0).is_none(), "another owner");
-        assert!(parse(&file, 7 | 1 << 32, 0).is_none(), "another owner");
-        assert!(parse(&file[24..], 7, 0).is_none(), "another offset");
+        assert!(parse(&file, 8, 0).is_none(), "the owner must match");
+        assert!(
+            parse(&file, 7 | 1 << 32, 0).is_none(),
+            "its high bits count too"
+        );
+        assert!(parse(&file[24..], 7, 0).is_none(), "the offset must match");
         assert!(parse(&file, 7, 8).is_none() && parse(&file, 7, usize::MAX).is_none());
     }
 
     #[test]
-    fn a_length_beyond_the_file_is_no_frame() {
+    fn a_frame_with_a_wrong_length_is_rejected() {
         let mut file = Vec::new();
         append(&mut file, 7, b"first");
         for length in [6, 9, 1000, u32::MAX] {

@@ -98,17 +98,17 @@ mod tests {
     use crate::wal::MemoryFiles;
 
     #[test]
-    fn every_flip_and_cut_is_seen() {
+    fn every_bit_flip_and_truncation_is_detected() {
         let mut files = MemoryFiles::new();
-        store(&mut files, "identity", b"somebody").expect("the disk has space");
-        assert_eq!(load(&files, "identity"), Ok(b"somebody".to_vec()));
+        store(&mut files, "identity", b"contents").expect("the disk has space");
+        assert_eq!(load(&files, "identity"), Ok(b"contents".to_vec()));
         let length = files.bytes("identity").len();
         for at in 0..length {
             let mut flipped = files.clone();
             flipped.flip("identity", at, 0x04);
-            let mut cut = files.clone();
-            cut.cut("identity", at);
-            for files in [flipped, cut] {
+            let mut truncated = files.clone();
+            truncated.cut("identity", at);
+            for files in [flipped, truncated] {
                 let error = load(&files, "identity").expect_err("the file is corrupt");
                 assert!(matches!(error, WalError::Damaged { file, .. } if file == "identity"));
             }
@@ -120,12 +120,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_under_another_name_is_not_that_file() {
+    fn a_renamed_file_is_rejected() {
         let mut files = MemoryFiles::new();
         store(&mut files, "version", b"1").expect("the disk has space");
-        files.rename("version", "birth").expect("the file exists");
+        files.rename("version", "record").expect("the file exists");
         assert!(matches!(
-            load(&files, "birth"),
+            load(&files, "record"),
             Err(WalError::Damaged { .. })
         ));
         let file = "version".into();
@@ -134,34 +134,36 @@ mod tests {
 
     /// Fault D13: an unsynced file creation or rename is lost.
     #[test]
-    fn a_crash_leaves_the_old_or_the_new() {
-        let mut found = [0; 2];
+    fn a_crash_leaves_the_old_or_the_new_contents() {
+        let (mut saw_old, mut saw_new) = (false, false);
         for changes in 0..6 {
             for kept in 0..16 {
                 let mut files = MemoryFiles::new();
-                store(&mut files, "birth", &[1; 700]).expect("the disk has space");
+                store(&mut files, "record", &[1; 700]).expect("the disk has space");
                 files.fail_after(Some(changes));
-                let stored = store(&mut files, "birth", &[2; 700]);
+                let stored = store(&mut files, "record", &[2; 700]);
+                // The four bits of `kept` decide in turn which unsynced changes survive.
                 let mut bits = kept;
                 files.crash(|| {
                     bits = bits >> 1 | (bits & 1) << 3;
                     bits & 1 == 1
                 });
-                let body = load(&files, "birth").expect("one of the two");
+                let body = load(&files, "record").expect("the file is intact");
                 assert!(body == [1; 700] || body == [2; 700]);
                 assert!(stored.is_err() || body == [2; 700], "synced data survives");
-                found[usize::from(body[0]) - 1] += 1;
+                saw_old |= body[0] == 1;
+                saw_new |= body[0] == 2;
             }
         }
-        assert!(found.iter().all(|&count| count > 0), "{found:?}");
+        assert!(saw_old && saw_new, "both outcomes must occur");
     }
 
     #[test]
     fn a_full_disk_changes_nothing() {
         let mut files = MemoryFiles::new();
-        store(&mut files, "birth", b"old").expect("the disk has space");
+        store(&mut files, "record", b"old").expect("the disk has space");
         files.set_capacity(Some(files.used()));
-        assert_eq!(store(&mut files, "birth", b"new"), Err(WalError::Full));
-        assert_eq!(load(&files, "birth"), Ok(b"old".to_vec()));
+        assert_eq!(store(&mut files, "record", b"new"), Err(WalError::Full));
+        assert_eq!(load(&files, "record"), Ok(b"old".to_vec()));
     }
 }

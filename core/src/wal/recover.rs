@@ -539,7 +539,8 @@ mod tests {
         Wal::recover(files, LIMITS).map(|(_, recovered)| recovered)
     }
 
-    fn body(kind: Kind, after: &Position, entries: &[LogId]) -> (Vec<u8>, u64) {
+    /// Encodes a record that leaves the log at `after`. Returns its body and its chain hash.
+    fn encode_record(kind: Kind, after: &Position, entries: &[LogId]) -> (Vec<u8>, u64) {
         let mut bytes = Vec::new();
         record::begin(&mut bytes);
         for &id in entries {
@@ -556,30 +557,31 @@ mod tests {
         (bytes[frame::HEADER_BYTES..length].to_vec(), chain)
     }
 
-    /// Two batches, of which the second is as given.
-    fn second(after: fn(u64) -> Position, entries: &[LogId]) -> Result<Recovered, WalError> {
-        let (first, chain) = body(
+    /// Recovers a fixed batch and a second one with `entries`. `after` gets the first's chain hash.
+    fn recover_two(after: fn(u64) -> Position, entries: &[LogId]) -> Result<Recovered, WalError> {
+        let (first, chain) = encode_record(
             Kind::Batch,
             &position(1, 2, id(2, 2), 0),
             &[id(1, 1), id(2, 2)],
         );
-        let (second, _) = body(Kind::Batch, &after(chain), entries);
+        let (second, _) = encode_record(Kind::Batch, &after(chain), entries);
         recover(&[first, second])
     }
 
-    fn what(result: Result<Recovered, WalError>) -> &'static str {
+    /// The reason for which recovery refused the segment.
+    fn refusal(result: Result<Recovered, WalError>) -> &'static str {
         match result {
             Err(WalError::Damaged { file, what, .. }) => {
                 assert_eq!(file, segment_name(1));
                 what
             }
-            other => panic!("{other:?}"),
+            other => panic!("expected a corrupt segment: {other:?}"),
         }
     }
 
     #[test]
-    fn a_later_batch_wins() {
-        let found = second(|chain| position(2, 3, id(3, 2), chain), &[id(3, 2)]);
+    fn a_later_batch_overwrites_entries() {
+        let found = recover_two(|chain| position(2, 3, id(3, 2), chain), &[id(3, 2)]);
         let ids: Vec<_> = found
             .expect("the data is intact")
             .entries
@@ -591,26 +593,26 @@ mod tests {
 
     #[test]
     fn a_batch_that_cannot_follow_is_refused() {
-        let gap = second(|chain| position(2, 3, id(3, 4), chain), &[id(3, 4)]);
-        assert_eq!(what(gap), "a gap between entries");
-        let last = second(|chain| position(2, 3, id(3, 4), chain), &[id(3, 3)]);
-        assert_eq!(what(last), "entries do not match the record header");
-        let term = second(|chain| position(2, 3, id(1, 3), chain), &[id(1, 3)]);
-        assert_eq!(what(term), "entry from an outdated term");
-        let falls = second(|chain| position(2, 1, id(2, 2), chain), &[]);
-        assert_eq!(what(falls), "term decreases");
-        let again = second(|chain| position(1, 2, id(2, 2), chain), &[]);
-        assert_eq!(what(again), "duplicate write sequence number");
-        let far = second(
+        let gap = recover_two(|chain| position(2, 3, id(3, 4), chain), &[id(3, 4)]);
+        assert_eq!(refusal(gap), "a gap between entries");
+        let mismatch = recover_two(|chain| position(2, 3, id(3, 4), chain), &[id(3, 3)]);
+        assert_eq!(refusal(mismatch), "entries do not match the record header");
+        let old_entry = recover_two(|chain| position(2, 3, id(1, 3), chain), &[id(1, 3)]);
+        assert_eq!(refusal(old_entry), "entry from an outdated term");
+        let lower_term = recover_two(|chain| position(2, 1, id(2, 2), chain), &[]);
+        assert_eq!(refusal(lower_term), "term decreases");
+        let duplicate = recover_two(|chain| position(1, 2, id(2, 2), chain), &[]);
+        assert_eq!(refusal(duplicate), "duplicate write sequence number");
+        let huge_index = recover_two(
             |chain| position(2, 2, id(2, u64::MAX), chain),
             &[id(2, u64::MAX)],
         );
-        assert_eq!(what(far), "a gap between entries");
+        assert_eq!(refusal(huge_index), "a gap between entries");
     }
 
     #[test]
     fn a_batch_that_does_not_chain_is_corruption() {
-        let found = second(|chain| position(2, 3, id(3, 2), chain ^ 1), &[id(3, 2)]);
+        let found = recover_two(|chain| position(2, 3, id(3, 2), chain ^ 1), &[id(3, 2)]);
         let found = found.expect("the records before it are readable");
         assert_eq!(found.damage.map(|damage| damage.held), Some(Index(2)));
         assert_eq!(found.held, Some(Index(2)));
@@ -624,30 +626,30 @@ mod tests {
 
     #[test]
     fn invalid_records_are_refused() {
-        let (good, _) = body(Kind::Batch, &position(1, 1, id(1, 1), 0), &[id(1, 1)]);
-        let broken = |at: usize, value: u8| {
+        let (good, _) = encode_record(Kind::Batch, &position(1, 1, id(1, 1), 0), &[id(1, 1)]);
+        let with_byte = |at: usize, value: u8| {
             let mut body = good.clone();
             body[at] = value;
-            what(recover(&[body]))
+            refusal(recover(&[body]))
         };
-        assert_eq!(broken(0, 9), "record of an unknown kind");
-        assert_eq!(broken(2, 2), "record of an unknown version");
-        assert_eq!(broken(4, 0), "trailing bytes in a record");
-        assert_eq!(broken(7, 255), "entry that is malformed");
-        assert_eq!(broken(good.len() - 1, 77), "entry that is malformed");
-        assert_eq!(what(recover(&[vec![1; 20]])), "short record");
-        let (seal, _) = body(Kind::Seal, &position(0, 0, LogId::ZERO, 0), &[]);
-        assert_eq!(what(recover(&[seal])), "a seal in a segment");
+        assert_eq!(with_byte(0, 9), "record of an unknown kind");
+        assert_eq!(with_byte(2, 2), "record of an unknown version");
+        assert_eq!(with_byte(4, 0), "trailing bytes in a record");
+        assert_eq!(with_byte(7, 255), "entry that is malformed");
+        assert_eq!(with_byte(good.len() - 1, 77), "entry that is malformed");
+        assert_eq!(refusal(recover(&[vec![1; 20]])), "short record");
+        let (seal, _) = encode_record(Kind::Seal, &position(0, 0, LogId::ZERO, 0), &[]);
+        assert_eq!(refusal(recover(&[seal])), "a seal in a segment");
     }
 
     /// A client value inside a torn write contains a forged record. The forgery works only if the
     /// client knew the offset and guessed the log's secret.
     #[test]
     fn records_cannot_be_forged_without_the_secret() {
-        let forged = |guess: u64| {
+        let is_parsed = |guess: u64| {
             let wal = Wal::create(MemoryFiles::new(), LIMITS, 7).expect("the disk has space");
             let mut files = wal.into_files();
-            let (body, _) = body(Kind::Batch, &position(9, 9, id(9, 9), 0), &[id(9, 9)]);
+            let (body, _) = encode_record(Kind::Batch, &position(9, 9, id(9, 9), 0), &[id(9, 9)]);
             let mut segment = vec![0; 2 * EMPTY_BYTES];
             frame::append(&mut segment, first_generation(guess), &body);
             let name = segment_name(first_generation(7));
@@ -655,15 +657,19 @@ mod tests {
             let (_, found) = Wal::recover(files, LIMITS).expect("a log is found");
             found.damage.is_some()
         };
-        assert!(forged(7), "nothing is looked for");
-        assert!(!forged(0) && !forged(8));
+        assert!(
+            is_parsed(7),
+            "recovery parses a record with the right secret"
+        );
+        assert!(!is_parsed(0) && !is_parsed(8));
     }
 
     #[test]
     fn arbitrary_records_never_panic() {
         for seed in 0..3000 {
             let mut rng = Rng::new(seed);
-            let (mut good, _) = body(Kind::Batch, &position(1, 1, id(1, 1), 0), &[id(1, 1)]);
+            let (mut good, _) =
+                encode_record(Kind::Batch, &position(1, 1, id(1, 1), 0), &[id(1, 1)]);
             for _ in 0..=rng.below(3) {
                 let at =
                     usize::try_from(rng.below(good.len() as u64)).expect("the offset fits usize");

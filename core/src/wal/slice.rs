@@ -174,7 +174,7 @@ mod tests {
         sub: 2,
     };
 
-    fn written() -> MemoryFiles {
+    fn files_with_slice() -> MemoryFiles {
         let mut files = MemoryFiles::new();
         let records = [b"one".to_vec(), vec![], vec![7; 100]];
         write(&mut files, ID, &records).expect("the disk has space");
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn written_data_is_read_back() {
-        let read = read(&written(), ID).expect("the data is intact");
+        let read = read(&files_with_slice(), ID).expect("the data is intact");
         let records: Vec<&[u8]> = read.iter().collect();
         assert_eq!(records, [b"one".as_slice(), b"", &[7; 100]]);
     }
@@ -199,15 +199,15 @@ mod tests {
     }
 
     #[test]
-    fn every_flip_and_cut_is_seen() {
-        let files = written();
+    fn every_bit_flip_and_truncation_is_detected() {
+        let files = files_with_slice();
         let name = file_name(ID);
         for at in 0..files.bytes(&name).len() {
             let mut flipped = files.clone();
             flipped.flip(&name, at, 0x40);
-            let mut cut = files.clone();
-            cut.cut(&name, at);
-            for files in [flipped, cut] {
+            let mut truncated = files.clone();
+            truncated.cut(&name, at);
+            for files in [flipped, truncated] {
                 let error = read(&files, ID).expect_err("the file is corrupt");
                 assert!(matches!(error, WalError::Damaged { file, .. } if file == name));
             }
@@ -218,8 +218,8 @@ mod tests {
     }
 
     #[test]
-    fn one_slice_does_not_pass_for_another() {
-        let mut files = written();
+    fn a_renamed_slice_is_rejected() {
+        let mut files = files_with_slice();
         let other = ChangeId { sub: 3, ..ID };
         files
             .rename(&file_name(ID), &file_name(other))

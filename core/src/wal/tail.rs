@@ -153,7 +153,7 @@ mod tests {
     }
 
     /// Like [`log`], but the following entries through `last` are unreadable.
-    fn damaged(indexes: RangeInclusive<u64>, last: u64) -> Recovered {
+    fn corrupt_log(indexes: RangeInclusive<u64>, last: u64) -> Recovered {
         let damage = Damage {
             file: "wal.0000000001".to_string(),
             offset: 72,
@@ -168,64 +168,108 @@ mod tests {
         }
     }
 
-    /// Returns the number of remaining entries and the repair target, or the mismatch.
-    fn check(
-        log: &Recovered,
-        applied: LogId,
-        alone: bool,
-    ) -> Result<(usize, Option<u64>), LogMismatch> {
-        let tail = log.clone().beside(applied, alone)?;
+    /// Whether the member has peers that can repair its log.
+    #[derive(Clone, Copy, PartialEq)]
+    enum Peers {
+        Present,
+        Absent,
+    }
+
+    /// What remains of a log after it is reconciled with the tables.
+    #[derive(Debug, PartialEq)]
+    enum Kept {
+        Intact { entries: usize },
+        NeedsRepair { entries: usize, through: u64 },
+    }
+
+    fn reconcile(log: &Recovered, applied: LogId, peers: Peers) -> Result<Kept, LogMismatch> {
+        let tail = log.clone().beside(applied, peers == Peers::Absent)?;
         assert_eq!(tail.superseded, tail.start != log.start);
         assert!(tail.start.index <= applied.index);
-        Ok((tail.entries.len(), tail.held.map(|held| held.0)))
+        let entries = tail.entries.len();
+        Ok(match tail.held {
+            Some(Index(through)) => Kept::NeedsRepair { entries, through },
+            None => Kept::Intact { entries },
+        })
     }
 
     #[test]
     fn a_log_continues_from_its_tables() {
-        for alone in [true, false] {
+        for peers in [Peers::Absent, Peers::Present] {
             for applied in 4..=9 {
-                assert_eq!(check(&log(5..=9), id(2, applied), alone), Ok((5, None)));
+                assert_eq!(
+                    reconcile(&log(5..=9), id(2, applied), peers),
+                    Ok(Kept::Intact { entries: 5 })
+                );
             }
         }
     }
 
     #[test]
-    fn tables_may_be_ahead_where_there_are_peers() {
+    fn tables_may_be_ahead_of_the_log_only_if_there_are_peers() {
         let applied = id(2, 12);
-        let apart = Err(LogMismatch::Apart { applied });
-        assert_eq!(check(&log(5..=9), applied, false), Ok((0, None)));
-        assert_eq!(check(&log(5..=9), applied, true), apart);
-        // Another leader's entries were there, and were never committed.
-        assert_eq!(check(&log(5..=9), id(3, 7), false), Ok((0, None)));
+        let mismatch = Err(LogMismatch::Apart { applied });
+        assert_eq!(
+            reconcile(&log(5..=9), applied, Peers::Present),
+            Ok(Kept::Intact { entries: 0 })
+        );
+        assert_eq!(reconcile(&log(5..=9), applied, Peers::Absent), mismatch);
+        // The log holds uncommitted entries of an earlier leader.
+        assert_eq!(
+            reconcile(&log(5..=9), id(3, 7), Peers::Present),
+            Ok(Kept::Intact { entries: 0 })
+        );
     }
 
     #[test]
     fn tables_older_than_the_log_are_never_used() {
-        for alone in [true, false] {
+        for peers in [Peers::Absent, Peers::Present] {
             let applied = id(2, 3);
-            let apart = Err(LogMismatch::Apart { applied });
-            assert_eq!(check(&log(5..=9), applied, alone), apart);
-            assert_eq!(check(&damaged(5..=9, 9), applied, alone), apart);
+            let mismatch = Err(LogMismatch::Apart { applied });
+            assert_eq!(reconcile(&log(5..=9), applied, peers), mismatch);
+            assert_eq!(reconcile(&corrupt_log(5..=9, 9), applied, peers), mismatch);
         }
     }
 
     #[test]
     fn corruption_is_repaired_by_peers_or_covered_by_a_checkpoint() {
-        let log = damaged(5..=9, 12);
-        assert_eq!(check(&log, id(2, 8), false), Ok((5, Some(12))));
-        assert_eq!(check(&log, id(2, 11), false), Ok((0, Some(12))));
-        for alone in [true, false] {
-            assert_eq!(check(&log, id(2, 12), alone), Ok((0, None)));
+        let log = corrupt_log(5..=9, 12);
+        assert_eq!(
+            reconcile(&log, id(2, 8), Peers::Present),
+            Ok(Kept::NeedsRepair {
+                entries: 5,
+                through: 12
+            })
+        );
+        assert_eq!(
+            reconcile(&log, id(2, 11), Peers::Present),
+            Ok(Kept::NeedsRepair {
+                entries: 0,
+                through: 12
+            })
+        );
+        for peers in [Peers::Absent, Peers::Present] {
+            assert_eq!(
+                reconcile(&log, id(2, 12), peers),
+                Ok(Kept::Intact { entries: 0 })
+            );
         }
         let applied = id(2, 13);
-        assert_eq!(check(&log, applied, false), Ok((0, None)));
-        let apart = Err(LogMismatch::Apart { applied });
-        assert_eq!(check(&log, applied, true), apart, "the end is lost, too");
+        assert_eq!(
+            reconcile(&log, applied, Peers::Present),
+            Ok(Kept::Intact { entries: 0 })
+        );
+        let mismatch = Err(LogMismatch::Apart { applied });
+        assert_eq!(
+            reconcile(&log, applied, Peers::Absent),
+            mismatch,
+            "the tables show that the log has lost more than it reports"
+        );
         let lost = |after| LogMismatch::Lost {
             after: Index(after),
             held: Index(12),
         };
-        assert_eq!(check(&log, id(2, 8), true), Err(lost(9)));
-        assert_eq!(check(&log, id(2, 11), true), Err(lost(11)));
+        assert_eq!(reconcile(&log, id(2, 8), Peers::Absent), Err(lost(9)));
+        assert_eq!(reconcile(&log, id(2, 11), Peers::Absent), Err(lost(11)));
     }
 }

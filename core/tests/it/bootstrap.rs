@@ -1,4 +1,5 @@
-//! Bootstrap under all event orders of a small cluster, and under random ones.
+//! Model-checks the bootstrap protocol: in every order of events for two members, and in random
+//! orders for more. Members can crash, and their disks can be wiped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
@@ -12,6 +13,8 @@ use quorate_core::{
 };
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::fixtures::random_index;
+
 /// The members, their disks, and every message ever sent. A message may arrive at any time,
 /// repeatedly or never.
 #[derive(Clone)]
@@ -19,32 +22,54 @@ struct World {
     members: Vec<Member>,
     /// Keyed by digest.
     sent: BTreeMap<u64, Rc<Packet>>,
-    wipes_left: u32,
-    crashes_left: u32,
-    /// Maximum challenges that a member sends between restarts.
-    challenges_max: u64,
+    limits: Limits,
     /// Handshakes and writes complete immediately, which shrinks the search for larger clusters.
-    is_prompt: bool,
-    /// Every record that was ever on a disk.
-    confirmable: BTreeSet<(DiskId, u128)>,
+    completes_immediately: bool,
+    /// The hash of every record that was ever stored, with its disk.
+    stored_records: BTreeSet<(DiskId, u128)>,
+}
+
+/// Bounds on the events that may still happen.
+#[derive(Clone, Copy, Hash)]
+struct Limits {
+    wipes: u32,
+    crashes: u32,
+    /// The challenges that each member may send between restarts.
+    challenges: u64,
+}
+
+impl Limits {
+    const NO_FAULTS: Self = Self {
+        wipes: 0,
+        crashes: 0,
+        challenges: u64::MAX,
+    };
+}
+
+/// A peer's response to a handshake challenge.
+#[derive(Clone, Hash)]
+struct Handshake {
+    challenge: u64,
+    peer: MemberIdentity,
 }
 
 #[derive(Clone, Hash)]
 struct Member {
     bootstrap: Bootstrap,
-    initial_member: MemberIdentity,
+    identity: MemberIdentity,
     disk: BootstrapState,
-    writing: Option<BootstrapState>,
+    write_in_flight: Option<BootstrapState>,
     /// Handshake responses in transit.
-    handshakes: Vec<(u64, MemberIdentity)>,
+    handshakes: Vec<Handshake>,
     challenges: u64,
     /// The disk each peer last proved to have.
-    met: BTreeMap<String, DiskId>,
+    verified_disks: BTreeMap<String, DiskId>,
     /// The record with which it finished bootstrap.
     initialized: Option<BootstrapRecord>,
     errors: BTreeSet<InitialClusterError>,
 }
 
+/// A confirmation from one member to another. Members are identified by their position.
 #[derive(Hash)]
 struct Packet {
     from: usize,
@@ -56,11 +81,17 @@ struct Packet {
 /// What can happen next.
 #[derive(Clone)]
 enum Event {
-    /// The first member challenges the second, which responds.
-    Challenge(usize, usize),
-    /// A member receives its nth handshake response in transit.
-    Answer(usize, usize),
-    Arrive(Rc<Packet>),
+    /// A member challenges a peer, which responds.
+    Challenge {
+        member: usize,
+        peer: usize,
+    },
+    /// A member receives the `nth` of its handshake responses in transit.
+    Handshake {
+        member: usize,
+        nth: usize,
+    },
+    Deliver(Rc<Packet>),
     Persist(usize),
     Crash(usize),
     Wipe(usize),
@@ -69,78 +100,75 @@ enum Event {
 const NOW: Instant = Instant(1);
 
 impl World {
-    fn new(size: usize, wipes: u32, crashes: u32, challenges_max: u64) -> Self {
-        let initial_members: Vec<_> = (0..size)
-            .map(|position| initial_member(position, 0))
-            .collect();
-        let listed: BTreeSet<_> = initial_members
+    fn new(size: usize, limits: Limits) -> Self {
+        let identities: Vec<_> = (0..size).map(|position| identity(position, 0)).collect();
+        let listed: BTreeSet<_> = identities
             .iter()
-            .map(|initial_member| initial_member.name.clone())
+            .map(|identity| identity.name.clone())
             .collect();
-        let members = initial_members.into_iter().map(|initial_member| Member {
-            bootstrap: start(&initial_member, &listed, BootstrapState::default()),
-            initial_member,
+        let members = identities.into_iter().map(|identity| Member {
+            bootstrap: start(&identity, &listed, BootstrapState::default()),
+            identity,
             disk: BootstrapState::default(),
-            writing: None,
+            write_in_flight: None,
             handshakes: Vec::new(),
             challenges: 0,
-            met: BTreeMap::new(),
+            verified_disks: BTreeMap::new(),
             initialized: None,
             errors: BTreeSet::new(),
         });
         let mut world = Self {
             members: members.collect(),
             sent: BTreeMap::new(),
-            wipes_left: wipes,
-            crashes_left: crashes,
-            challenges_max,
-            is_prompt: false,
-            confirmable: BTreeSet::new(),
+            limits,
+            completes_immediately: false,
+            stored_records: BTreeSet::new(),
         };
         (0..size).for_each(|position| world.poll(position));
         world
     }
 
     /// All relevant events that can happen next.
-    fn events(&self) -> Vec<Event> {
+    fn possible_events(&self) -> Vec<Event> {
         let mut events = Vec::new();
         for (position, member) in self.members.iter().enumerate() {
             for (other, peer) in self.members.iter().enumerate() {
                 // Two responses in transit suffice to test reordering.
-                let answers = member.handshakes.iter();
-                let on_their_way = answers
-                    .filter(|(_, initial_member)| initial_member.name == peer.initial_member.name);
-                let is_new = !member
-                    .handshakes
-                    .iter()
-                    .any(|(_, initial_member)| *initial_member == peer.initial_member);
+                let in_transit = || member.handshakes.iter().map(|handshake| &handshake.peer);
+                let from_peer = in_transit().filter(|sender| sender.name == peer.identity.name);
                 if position != other
-                    && member.challenges < self.challenges_max
-                    && is_new
-                    && on_their_way.count() < 2
-                    && !self.is_met(position, other)
+                    && member.challenges < self.limits.challenges
+                    && !in_transit().any(|sender| *sender == peer.identity)
+                    && from_peer.count() < 2
+                    && !self.has_verified(position, other)
                 {
-                    events.push(Event::Challenge(position, other));
+                    events.push(Event::Challenge {
+                        member: position,
+                        peer: other,
+                    });
                 }
             }
-            events.extend((0..member.handshakes.len()).map(|nth| Event::Answer(position, nth)));
-            if member.writing.is_some() {
+            events.extend((0..member.handshakes.len()).map(|nth| Event::Handshake {
+                member: position,
+                nth,
+            }));
+            if member.write_in_flight.is_some() {
                 events.push(Event::Persist(position));
             }
-            if self.crashes_left > 0 {
+            if self.limits.crashes > 0 {
                 events.push(Event::Crash(position));
             }
-            if self.wipes_left > 0 {
+            if self.limits.wipes > 0 {
                 events.push(Event::Wipe(position));
             }
         }
-        events.extend(self.sent.values().cloned().map(Event::Arrive));
+        events.extend(self.sent.values().cloned().map(Event::Deliver));
         events
     }
 
     /// Whether `event` delivers a message that changes nothing. Most do, and this check is cheap.
-    fn is_idle(&self, event: &Event) -> bool {
-        let Event::Arrive(packet) = event else {
+    fn is_no_op(&self, event: &Event) -> bool {
+        let Event::Deliver(packet) = event else {
             return false;
         };
         let bootstrap = &self.members[packet.to].bootstrap;
@@ -150,56 +178,63 @@ impl World {
     }
 
     /// Whether `other` has already proved its current disk to `position`.
-    fn is_met(&self, position: usize, other: usize) -> bool {
-        let peer = &self.members[other].initial_member;
-        self.members[position].met.get(&peer.name) == Some(&peer.disk)
+    fn has_verified(&self, position: usize, other: usize) -> bool {
+        let peer = &self.members[other].identity;
+        self.members[position].verified_disks.get(&peer.name) == Some(&peer.disk)
     }
 
-    fn happen(&mut self, event: Event) {
+    fn apply(&mut self, event: Event) {
         let position = match event {
-            Event::Challenge(position, other) => {
-                let initial_member = self.members[other].initial_member.clone();
+            Event::Challenge {
+                member: position,
+                peer: other,
+            } => {
+                let peer = self.members[other].identity.clone();
                 let member = &mut self.members[position];
                 member.challenges += 1;
-                member.handshakes.push((member.challenges, initial_member));
-                position
-            }
-            Event::Answer(position, nth) => {
-                let member = &mut self.members[position];
-                let (challenge, initial_member) = member.handshakes.remove(nth);
-                member
-                    .met
-                    .insert(initial_member.name.clone(), initial_member.disk);
-                member.bootstrap.step(BootstrapInput::Handshake {
-                    challenge,
-                    founder: initial_member,
+                member.handshakes.push(Handshake {
+                    challenge: member.challenges,
+                    peer,
                 });
                 position
             }
-            Event::Arrive(packet) => {
+            Event::Handshake {
+                member: position,
+                nth,
+            } => {
+                let member = &mut self.members[position];
+                let Handshake { challenge, peer } = member.handshakes.remove(nth);
+                member.verified_disks.insert(peer.name.clone(), peer.disk);
+                member.bootstrap.step(BootstrapInput::Handshake {
+                    challenge,
+                    founder: peer,
+                });
+                position
+            }
+            Event::Deliver(packet) => {
                 self.members[packet.to].bootstrap.step(packet.input());
                 packet.to
             }
             Event::Persist(position) => {
                 let member = &mut self.members[position];
-                member.disk = member.writing.take().expect("only where there is a write");
+                member.disk = member.write_in_flight.take().expect("a write is in flight");
                 member.bootstrap.step(BootstrapInput::Persisted);
                 if let Some(record) = &member.disk.record {
-                    self.confirmable
-                        .insert((member.initial_member.disk, record.hash()));
+                    self.stored_records
+                        .insert((member.identity.disk, record.hash()));
                 }
                 position
             }
             Event::Crash(position) => {
-                self.crashes_left -= 1;
+                self.limits.crashes -= 1;
                 self.restart(position);
                 position
             }
             Event::Wipe(position) => {
-                let formatted = u128::from(self.wipes_left);
-                self.wipes_left -= 1;
+                let generation = u128::from(self.limits.wipes);
+                self.limits.wipes -= 1;
                 let member = &mut self.members[position];
-                member.initial_member = initial_member(position, formatted);
+                member.identity = identity(position, generation);
                 member.disk = BootstrapState::default();
                 member.initialized = None;
                 self.restart(position);
@@ -207,12 +242,15 @@ impl World {
             }
         };
         self.poll(position);
-        if self.is_prompt {
+        if self.completes_immediately {
             let member = &self.members[position];
             if !member.handshakes.is_empty() {
-                self.happen(Event::Answer(position, 0));
-            } else if member.writing.is_some() {
-                self.happen(Event::Persist(position));
+                self.apply(Event::Handshake {
+                    member: position,
+                    nth: 0,
+                });
+            } else if member.write_in_flight.is_some() {
+                self.apply(Event::Persist(position));
             }
         }
     }
@@ -220,11 +258,11 @@ impl World {
     fn restart(&mut self, position: usize) {
         let listed = (0..self.members.len()).map(name).collect();
         let member = &mut self.members[position];
-        member.bootstrap = start(&member.initial_member, &listed, member.disk.clone());
-        member.writing = None;
+        member.bootstrap = start(&member.identity, &listed, member.disk.clone());
+        member.write_in_flight = None;
         member.handshakes.clear();
         member.challenges = 0;
-        member.met.clear();
+        member.verified_disks.clear();
         member.initialized = None;
     }
 
@@ -233,8 +271,11 @@ impl World {
             let member = &mut self.members[position];
             match output {
                 BootstrapOutput::Persist(state) => {
-                    assert!(member.writing.is_none(), "two writes in flight");
-                    member.writing = Some(state);
+                    assert!(
+                        member.write_in_flight.is_none(),
+                        "only one write may be in flight"
+                    );
+                    member.write_in_flight = Some(state);
                 }
                 BootstrapOutput::Send { to, confirmation } => {
                     let on_disk = member
@@ -245,10 +286,10 @@ impl World {
                     assert_eq!(
                         confirmation.hash,
                         on_disk.hash(),
-                        "said before it is on disk"
+                        "a member confirms only the record on its disk"
                     );
-                    let to = place_of(&to);
-                    let disk = member.initial_member.disk;
+                    let to = position_of(&to);
+                    let disk = member.identity.disk;
                     let packet = Packet {
                         from: position,
                         disk,
@@ -259,7 +300,10 @@ impl World {
                 }
                 BootstrapOutput::Born(record) => {
                     assert_eq!(member.disk.record.as_ref(), Some(&record));
-                    assert!(member.disk.born, "serves before its disk knows");
+                    assert!(
+                        member.disk.born,
+                        "initialization is durable before it is reported"
+                    );
                     member.initialized = Some(record);
                 }
                 BootstrapOutput::Error(error) => {
@@ -271,33 +315,39 @@ impl World {
 
     /// Asserts that no two different clusters share a disk, and that every disk in a cluster's
     /// record has confirmed it.
-    fn check(&self) {
+    fn check_safety(&self) {
         let initialized: Vec<_> = self
             .members
             .iter()
             .filter_map(|member| member.initialized.as_ref())
             .collect();
         for record in &initialized {
-            for initial_member in &record.founders {
+            for identity in &record.founders {
                 let hash = BootstrapRecord::hash(record);
-                let confirmed = self.confirmable.contains(&(initial_member.disk, hash));
-                assert!(confirmed, "born without {}", initial_member.name);
+                let confirmed = self.stored_records.contains(&(identity.disk, hash));
+                assert!(
+                    confirmed,
+                    "initialization needs the confirmation of {}",
+                    identity.name
+                );
             }
             for other in &initialized {
-                let shares = record
+                let shares_a_disk = record
                     .founders
                     .iter()
-                    .any(|initial_member| other.names(initial_member.disk));
-                assert!(record == other || !shares, "two clusters share a disk");
+                    .any(|identity| other.names(identity.disk));
+                assert!(
+                    record == other || !shares_a_disk,
+                    "two clusters must not share a disk"
+                );
             }
         }
     }
 
     /// Hashes the state. States with equal digests behave the same.
     fn digest(&self) -> u64 {
-        let left = (self.wipes_left, self.crashes_left);
         let sent: Vec<_> = self.sent.keys().collect();
-        digest(&(&self.members, sent, left, &self.confirmable))
+        digest(&(&self.members, sent, self.limits, &self.stored_records))
     }
 }
 
@@ -322,15 +372,18 @@ fn name(position: usize) -> String {
     format!("n{position}")
 }
 
-fn place_of(name: &str) -> usize {
-    name[1..].parse().expect("n and a number")
+fn position_of(name: &str) -> usize {
+    name[1..]
+        .parse()
+        .expect("names have the form n0, n1 and so on")
 }
 
-fn initial_member(position: usize, formatted: u128) -> MemberIdentity {
+/// The identity of the member at `position`. Each wipe gives its disk another `generation`.
+fn identity(position: usize, generation: u128) -> MemberIdentity {
     MemberIdentity {
         name: name(position),
         peer_urls: Vec::new(),
-        disk: DiskId(100 * (1 + position as u128) + formatted),
+        disk: DiskId(100 * (1 + position as u128) + generation),
         key: [0; 32],
     }
 }
@@ -351,19 +404,19 @@ fn start(own: &MemberIdentity, listed: &BTreeSet<String>, state: BootstrapState)
 fn search(start: World, states_max: usize) -> usize {
     let mut rng = Rng::new(1);
     let mut seen = BTreeSet::new();
-    let mut open = vec![start];
-    while !open.is_empty() && seen.len() < states_max {
-        let nth = usize::try_from(rng.below(open.len() as u64)).expect("small");
-        let world = open.swap_remove(nth);
-        for event in world.events() {
-            if world.is_idle(&event) {
+    let mut unexplored = vec![start];
+    while !unexplored.is_empty() && seen.len() < states_max {
+        let nth = random_index(&mut rng, unexplored.len());
+        let world = unexplored.swap_remove(nth);
+        for event in world.possible_events() {
+            if world.is_no_op(&event) {
                 continue;
             }
             let mut next = world.clone();
-            next.happen(event);
+            next.apply(event);
             if seen.insert(next.digest()) {
-                next.check();
-                open.push(next);
+                next.check_safety();
+                unexplored.push(next);
             }
         }
     }
@@ -372,38 +425,62 @@ fn search(start: World, states_max: usize) -> usize {
 
 #[test]
 fn two_members_are_safe_in_every_order() {
-    let states = search(World::new(2, 1, 0, 2), usize::MAX);
+    let states = search(
+        World::new(
+            2,
+            Limits {
+                wipes: 1,
+                crashes: 0,
+                challenges: 2,
+            },
+        ),
+        usize::MAX,
+    );
     assert!(states > 5000, "only {states} states were explored");
 }
 
 #[test]
 fn three_members_are_safe_in_many_orders() {
-    let mut world = World::new(3, 1, 0, 3);
-    world.is_prompt = true;
+    let mut world = World::new(
+        3,
+        Limits {
+            wipes: 1,
+            crashes: 0,
+            challenges: 3,
+        },
+    );
+    world.completes_immediately = true;
     assert!(search(world, 8_000) >= 8_000);
 }
 
 /// Runs random events including wipes, then runs without faults until the cluster settles.
-fn random(seed: u64, size: usize, wipes: u32) -> World {
+fn run_random_schedule(seed: u64, size: usize, wipes: u32) -> World {
     let mut rng = Rng::new(seed);
-    let mut world = World::new(size, wipes, 2, u64::MAX);
+    let mut world = World::new(
+        size,
+        Limits {
+            wipes,
+            crashes: 2,
+            ..Limits::NO_FAULTS
+        },
+    );
     for _ in 0..rng.below(400) {
-        pick(&mut world, &mut rng);
-        world.check();
+        apply_random_event(&mut world, &mut rng);
+        world.check_safety();
     }
-    (world.wipes_left, world.crashes_left) = (0, 0);
+    world.limits = Limits::NO_FAULTS;
     for _ in 0..2000 {
-        pick(&mut world, &mut rng);
-        world.check();
+        apply_random_event(&mut world, &mut rng);
+        world.check_safety();
     }
     world
 }
 
-fn pick(world: &mut World, rng: &mut Rng) {
-    let mut events = world.events();
+fn apply_random_event(world: &mut World, rng: &mut Rng) {
+    let mut events = world.possible_events();
     // Keep repeated messages from crowding out the other events.
     let kind = rng.below(4);
-    let is_packet = |event: &Event| matches!(event, Event::Arrive(_));
+    let is_packet = |event: &Event| matches!(event, Event::Deliver(_));
     if events.iter().any(|event| !is_packet(event)) && kind > 0 {
         events.retain(|event| !is_packet(event));
     }
@@ -411,8 +488,8 @@ fn pick(world: &mut World, rng: &mut Rng) {
         events.retain(|event| !matches!(event, Event::Wipe(_)));
     }
     if !events.is_empty() {
-        let nth = usize::try_from(rng.below(events.len() as u64)).expect("small");
-        world.happen(events.swap_remove(nth));
+        let nth = random_index(rng, events.len());
+        world.apply(events.swap_remove(nth));
     }
 }
 
@@ -422,26 +499,30 @@ fn pick(world: &mut World, rng: &mut Rng) {
 fn every_member_initializes_or_reports_why_not() {
     let mut too_late = 0;
     for seed in 0..300 {
-        let size = 2 + usize::try_from(seed % 3).expect("small");
-        let world = random(seed, size, 1);
+        let size = 2 + usize::try_from(seed % 3).unwrap();
+        let world = run_random_schedule(seed, size, 1);
         let initialized: BTreeSet<_> = world
             .members
             .iter()
             .filter_map(|member| member.initialized.clone())
             .collect();
-        assert_eq!(initialized.len(), 1, "seed {seed}: one record");
-        let record = initialized.first().expect("one");
+        assert_eq!(
+            initialized.len(),
+            1,
+            "seed {seed}: all members agree on the record"
+        );
+        let record = initialized.first().unwrap();
         for member in &world.members {
-            if record.names(member.initial_member.disk) {
+            if record.names(member.identity.disk) {
                 assert_eq!(
                     member.initialized.as_ref(),
                     Some(record),
                     "seed {seed}: {}",
-                    member.initial_member.name
+                    member.identity.name
                 );
                 assert!(member.bootstrap.waiting_for().is_empty());
             } else {
-                let member_name = member.initial_member.name.clone();
+                let member_name = member.identity.name.clone();
                 let error = InitialClusterError::NotFounded {
                     member: member_name,
                 };
@@ -460,78 +541,99 @@ fn every_member_initializes_or_reports_why_not() {
 #[test]
 fn random_wipes_and_crashes_are_safe() {
     for seed in 1000..1200 {
-        let size = 3 + usize::try_from(seed % 2).expect("small");
-        random(seed, size, 3);
+        let size = 3 + usize::try_from(seed % 2).unwrap();
+        run_random_schedule(seed, size, 3);
     }
 }
 
 #[test]
 fn a_single_member_initializes_and_stays_initialized() {
-    let mut world = World::new(1, 0, 1, 9);
-    world.happen(Event::Persist(0));
-    world.happen(Event::Persist(0));
-    let initialized = world.members[0].initialized.clone().expect("born");
-    world.happen(Event::Crash(0));
+    let mut world = World::new(
+        1,
+        Limits {
+            crashes: 1,
+            ..Limits::NO_FAULTS
+        },
+    );
+    world.apply(Event::Persist(0));
+    world.apply(Event::Persist(0));
+    let initialized = world.members[0]
+        .initialized
+        .clone()
+        .expect("two writes initialize the member");
+    world.apply(Event::Crash(0));
     assert_eq!(
         world.members[0].initialized,
         Some(initialized),
-        "and again after a restart, with nothing to write"
+        "a restart finds the same record"
     );
-    assert!(world.members[0].writing.is_none());
+    assert!(world.members[0].write_in_flight.is_none());
 }
 
 #[test]
 fn a_single_member_initializes_after_a_crash_between_its_two_writes() {
-    let mut world = World::new(1, 0, 1, 9);
-    world.happen(Event::Persist(0));
-    world.happen(Event::Crash(0));
-    world.happen(Event::Persist(0));
+    let mut world = World::new(
+        1,
+        Limits {
+            crashes: 1,
+            ..Limits::NO_FAULTS
+        },
+    );
+    world.apply(Event::Persist(0));
+    world.apply(Event::Crash(0));
+    world.apply(Event::Persist(0));
     assert!(world.members[0].initialized.is_some());
 }
 
 #[test]
-fn missing_members_are_named() {
-    let mut world = World::new(3, 0, 0, 9);
+fn a_member_reports_which_peers_it_waits_for() {
+    let mut world = World::new(3, Limits::NO_FAULTS);
     assert_eq!(world.members[0].bootstrap.waiting_for(), ["n1", "n2"]);
-    world.happen(Event::Challenge(0, 2));
-    world.happen(Event::Answer(0, 0));
+    world.apply(Event::Challenge { member: 0, peer: 2 });
+    world.apply(Event::Handshake { member: 0, nth: 0 });
     assert_eq!(world.members[0].bootstrap.waiting_for(), ["n1"]);
-    world.happen(Event::Challenge(0, 1));
-    world.happen(Event::Answer(0, 0));
+    world.apply(Event::Challenge { member: 0, peer: 1 });
+    world.apply(Event::Handshake { member: 0, nth: 0 });
     assert_eq!(
         world.members[0].bootstrap.waiting_for(),
         ["n1", "n2"],
-        "not confirmed"
+        "neither peer has confirmed the record"
     );
 }
 
 #[test]
 fn an_older_handshake_that_ends_later_is_ignored() {
-    let mut world = World::new(2, 1, 0, 9);
-    world.happen(Event::Challenge(0, 1));
-    world.happen(Event::Wipe(1));
-    world.happen(Event::Challenge(0, 1));
-    world.happen(Event::Answer(0, 1));
-    world.happen(Event::Answer(0, 0));
-    world.happen(Event::Persist(0));
+    let mut world = World::new(
+        2,
+        Limits {
+            wipes: 1,
+            ..Limits::NO_FAULTS
+        },
+    );
+    world.apply(Event::Challenge { member: 0, peer: 1 });
+    world.apply(Event::Wipe(1));
+    world.apply(Event::Challenge { member: 0, peer: 1 });
+    world.apply(Event::Handshake { member: 0, nth: 1 });
+    world.apply(Event::Handshake { member: 0, nth: 0 });
+    world.apply(Event::Persist(0));
     let record = world.members[0]
         .disk
         .record
         .clone()
-        .expect("both are known");
-    assert!(record.names(world.members[1].initial_member.disk));
+        .expect("the member has stored a record");
+    assert!(record.names(world.members[1].identity.disk));
 }
 
 #[test]
-fn unknown_peers_and_copied_disks_are_named() {
+fn unknown_peers_and_copied_disks_are_reported() {
     let listed = BTreeSet::from([name(0), name(1), name(2)]);
-    let mut bootstrap = start(&initial_member(0, 0), &listed, BootstrapState::default());
+    let mut bootstrap = start(&identity(0, 0), &listed, BootstrapState::default());
     bootstrap.step(BootstrapInput::Handshake {
         challenge: 1,
-        founder: initial_member(7, 0),
+        founder: identity(7, 0),
     });
-    let mut copy = initial_member(1, 0);
-    copy.disk = initial_member(0, 0).disk;
+    let mut copy = identity(1, 0);
+    copy.disk = identity(0, 0).disk;
     bootstrap.step(BootstrapInput::Handshake {
         challenge: 2,
         founder: copy,
@@ -550,16 +652,16 @@ fn unknown_peers_and_copied_disks_are_named() {
 
 #[test]
 fn a_confirmation_is_repeated_until_initialization() {
-    let mut world = World::new(2, 0, 0, 9);
+    let mut world = World::new(2, Limits::NO_FAULTS);
     for event in [
-        Event::Challenge(0, 1),
-        Event::Answer(0, 0),
+        Event::Challenge { member: 0, peer: 1 },
+        Event::Handshake { member: 0, nth: 0 },
         Event::Persist(0),
     ] {
-        world.happen(event);
+        world.apply(event);
     }
     let bootstrap = &mut world.members[0].bootstrap;
-    let due = bootstrap.deadline().expect("asks again");
+    let due = bootstrap.deadline().expect("a retry is scheduled");
     assert_eq!(bootstrap.poll(Instant(due.0 - 1)), None);
     assert!(matches!(
         bootstrap.poll(due),
@@ -569,20 +671,20 @@ fn a_confirmation_is_repeated_until_initialization() {
 }
 
 #[test]
-fn made_up_disks_do_not_fill_the_memory() {
+fn errors_about_unknown_peers_are_limited_in_number() {
     let listed: BTreeSet<_> = (0..2).map(name).collect();
-    let mut bootstrap = start(&initial_member(0, 0), &listed, BootstrapState::default());
-    let mut sent = 0;
-    for formatted in 0..1000 {
-        let initial_member = initial_member(7, formatted);
+    let mut bootstrap = start(&identity(0, 0), &listed, BootstrapState::default());
+    let mut errors = 0;
+    for generation in 0..1000 {
+        let identity = identity(7, generation);
         let challenge = 1;
         bootstrap.step(BootstrapInput::Handshake {
             challenge,
-            founder: initial_member,
+            founder: identity,
         });
         while bootstrap.poll(NOW).is_some() {
-            sent += 1;
+            errors += 1;
         }
     }
-    assert_eq!(sent, 256);
+    assert_eq!(errors, 256);
 }

@@ -1,8 +1,8 @@
 //! The wire format: golden bytes for every variant, and robustness against arbitrary input.
 
 use std::fmt::Write as _;
+use std::ops::Range;
 use std::sync::Arc;
-use std::{env, fs};
 
 use proptest::prelude::*;
 use quorate_core::codec::{
@@ -26,14 +26,12 @@ use quorate_core::{
     Term, V2Index,
 };
 
-use crate::replica_set::{add, identity, urls};
+use crate::fixtures::{add_learner, command, id, identity, peer_urls, random_index};
+use crate::golden::{assert_golden, hex, testdata};
 
-fn id(term: u64, index: u64) -> LogId {
-    LogId {
-        term: Term(term),
-        index: Index(index),
-    }
-}
+/// Where a frame's header has the length of its body. The version and the tag come before it.
+const LENGTH_FIELD: Range<usize> = 2..6;
+const CHECKSUM_FIELD: Range<usize> = 6..HEADER_BYTES;
 
 fn message(body: MessageBody) -> Message {
     Message {
@@ -45,40 +43,38 @@ fn message(body: MessageBody) -> Message {
     }
 }
 
-/// One of each variant.
-fn bodies() -> Vec<(&'static str, MessageBody)> {
+/// One message of each kind in cluster format 1, with its name in the golden file.
+fn format_1_bodies() -> Vec<(&'static str, MessageBody)> {
     let matched = AppendOutcome::Matched { through: Index(9) };
     let conflict = AppendOutcome::Conflict {
         refused: Index(9),
-        hint: id(2, 5),
+        hint: id(5, 2),
     };
     let repairing = AppendOutcome::Repairing { through: Index(9) };
     let reply = |outcome| MessageBody::AppendReply { outcome, round: 4 };
     let append = MessageBody::Append {
-        previous: id(2, 6),
-        entries: payloads()
-            .into_iter()
-            .map(|(_, p)| p)
-            .zip(7..)
-            .map(entry)
+        previous: id(6, 2),
+        entries: (7..)
+            .zip(payloads())
+            .map(|(index, (_, payload))| entry(index, payload))
             .collect(),
         committed: Index(5),
         round: 4,
     };
-    let (_, numbered) = commands().pop().expect("one with a number");
+    let (_, forwarded) = commands().pop().unwrap();
     let propose = MessageBody::Propose {
         requests: vec![Forwarded {
             ticket: 300,
-            command: numbered.into(),
+            command: forwarded.into(),
         }],
     };
     vec![
-        ("PreVote", MessageBody::PreVote { last: id(2, 5) }),
+        ("PreVote", MessageBody::PreVote { last: id(5, 2) }),
         ("PreVoteReply", MessageBody::PreVoteReply { granted: true }),
         (
             "Vote",
             MessageBody::Vote {
-                last: id(2, 5),
+                last: id(5, 2),
                 transfer: true,
             },
         ),
@@ -125,7 +121,7 @@ fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
     let error = MembershipError::InvalidTransition;
     let member = MemberIdentity {
         name: "a".into(),
-        peer_urls: urls(1),
+        peer_urls: peer_urls(1),
         disk: DiskId(2),
         key: [3; 32],
     };
@@ -148,7 +144,7 @@ fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
                 disk_full: true,
             },
         ),
-        ("Membership Add", request(add(9, true))),
+        ("Membership Add", request(add_learner(9))),
         (
             "Membership Claim",
             request(MembershipChange::Claim {
@@ -168,7 +164,7 @@ fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
             "Membership UpdateUrls",
             request(MembershipChange::UpdateUrls {
                 id,
-                peer_urls: urls(8),
+                peer_urls: peer_urls(8),
             }),
         ),
         (
@@ -185,19 +181,20 @@ fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
         ),
         (
             "Append Membership",
-            append(Payload::Membership(membership.into())).body,
+            append_message(Payload::Membership(membership.into())).body,
         ),
     ]
 }
 
-fn entry((payload, index): (Payload, u64)) -> Entry {
+fn entry(index: u64, payload: Payload) -> Entry {
     Entry {
-        id: id(3, index),
+        id: id(index, 3),
         stamp: ClusterTime(1_000_000 * index),
         payload,
     }
 }
 
+/// One log entry payload of each kind, with its name in the golden file.
 fn payloads() -> Vec<(&'static str, Payload)> {
     let configuration = Configuration {
         voters: [NodeId(1), NodeId(2)].into(),
@@ -225,7 +222,7 @@ fn payloads() -> Vec<(&'static str, Payload)> {
         ),
     ];
     let commands = commands().into_iter();
-    payloads.extend(commands.map(|(name, c)| (name, Payload::Command(Arc::new(c)))));
+    payloads.extend(commands.map(|(name, command)| (name, Payload::Command(command.into()))));
     payloads
 }
 
@@ -255,16 +252,11 @@ fn commands() -> Vec<(&'static str, Command)> {
         sequence: 3,
         acked: 2,
     };
-    let passed = ClientRequest::Passed {
+    let forwarded = ClientRequest::Passed {
         id: Value::from("id"),
         since: Index(300),
     };
-    let plain = |operation| Command {
-        client: None,
-        admitted: None,
-        operation,
-    };
-    let named = |client| Command {
+    let with_request_id = |client| Command {
         client: Some(client),
         admitted: None,
         operation: put(Content::Value(value()), When::Always, None),
@@ -302,42 +294,45 @@ fn commands() -> Vec<(&'static str, Command)> {
     vec![
         (
             "Put Value Always",
-            plain(put(Content::Value(value()), When::Always, ttl)),
+            command(put(Content::Value(value()), When::Always, ttl)),
         ),
         (
             "Put Directory Missing",
-            plain(put(Content::Directory, When::Missing, None)),
+            command(put(Content::Directory, When::Missing, None)),
         ),
         (
             "Put Kept Exists",
-            plain(put(Content::Kept, When::Exists, ttl)),
+            command(put(Content::Kept, When::Exists, ttl)),
         ),
         (
             "Put Value Matches",
-            plain(put(Content::Value(value()), When::Matches(compare()), None)),
+            command(put(Content::Value(value()), When::Matches(compare()), None)),
         ),
-        ("Append", plain(Operation::Append(append))),
-        ("Delete Key", plain(delete(Scope::Key))),
+        ("Append", command(Operation::Append(append))),
+        ("Delete Key", command(delete(Scope::Key))),
         (
             "Delete EmptyDirectory",
-            plain(delete(Scope::EmptyDirectory)),
+            command(delete(Scope::EmptyDirectory)),
         ),
-        ("Delete Tree", plain(delete(Scope::Tree))),
-        ("Delete Matches", plain(delete(Scope::Matches(compare())))),
+        ("Delete Tree", command(delete(Scope::Tree))),
+        ("Delete Matches", command(delete(Scope::Matches(compare())))),
         (
             "Configure",
-            plain(Operation::Configure(Settings::default())),
+            command(Operation::Configure(Settings::default())),
         ),
-        ("Publish", plain(Operation::Publish(publish))),
-        ("Authorize", plain(Operation::Authorize(authorize))),
+        ("Publish", command(Operation::Publish(publish))),
+        ("Authorize", command(Operation::Authorize(authorize))),
         ("Admitted", admitted(None)),
         (
             "Admitted Opaque",
             admitted(Some(ClientRequest::Opaque(Value::from("id")))),
         ),
-        ("Opaque", named(ClientRequest::Opaque(Value::from("id")))),
-        ("Numbered", named(numbered)),
-        ("Passed", named(passed)),
+        (
+            "Opaque",
+            with_request_id(ClientRequest::Opaque(Value::from("id"))),
+        ),
+        ("Numbered", with_request_id(numbered)),
+        ("Passed", with_request_id(forwarded)),
     ]
 }
 
@@ -350,7 +345,7 @@ fn snapshot_frames() -> Vec<(&'static str, SnapshotFrame)> {
         bytes,
     };
     let header = SnapshotHeader {
-        last: id(3, 300),
+        last: id(300, 3),
         hash: u128::MAX,
         slices: vec![slice(2, Some(300)), slice(9, None)],
     };
@@ -397,10 +392,11 @@ fn snapshot_replies() -> Vec<(&'static str, SnapshotReply)> {
     ]
 }
 
-fn append(payload: Payload) -> Message {
+/// An append message with a single entry.
+fn append_message(payload: Payload) -> Message {
     message(MessageBody::Append {
-        previous: id(3, 6),
-        entries: [entry((payload, 7))].into(),
+        previous: id(6, 3),
+        entries: [entry(7, payload)].into(),
         committed: Index(4),
         round: 0,
     })
@@ -412,14 +408,16 @@ fn append(payload: Payload) -> Message {
 fn the_encoding_is_stable() {
     let mut text = String::new();
     let mut line = |name: &str, bytes: &[u8]| {
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        writeln!(text, "{name}: {hex}").unwrap();
+        writeln!(text, "{name}: {}", hex(bytes)).unwrap();
     };
-    for (name, body) in bodies().into_iter().chain(format_2_bodies()) {
+    for (name, body) in format_1_bodies().into_iter().chain(format_2_bodies()) {
         line(name, &encode_message(&message(body)));
     }
     for (name, payload) in payloads() {
-        line(&format!("Append {name}"), &encode_message(&append(payload)));
+        line(
+            &format!("Append {name}"),
+            &encode_message(&append_message(payload)),
+        );
     }
     for (name, frame) in snapshot_frames() {
         line(&format!("Snapshot {name}"), &encode_snapshot(&frame));
@@ -427,16 +425,12 @@ fn the_encoding_is_stable() {
     for (name, reply) in snapshot_replies() {
         line(&format!("Reply {name}"), &encode_snapshot_reply(&reply));
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/codec.txt");
-    if env::var_os("UPDATE_EXPECT").is_some() {
-        fs::write(path, &text).unwrap();
-    }
-    assert_eq!(text, fs::read_to_string(path).unwrap());
+    assert_golden(&testdata("codec.txt"), &text);
 }
 
 #[test]
 fn every_variant_round_trips() {
-    for (name, body) in bodies().into_iter().chain(format_2_bodies()) {
+    for (name, body) in format_1_bodies().into_iter().chain(format_2_bodies()) {
         let message = message(body);
         assert_eq!(
             decode_message(&encode_message(&message)),
@@ -445,7 +439,7 @@ fn every_variant_round_trips() {
         );
     }
     for (name, payload) in payloads() {
-        let append = append(payload);
+        let append = append_message(payload);
         assert_eq!(
             decode_message(&encode_message(&append)),
             Ok(append),
@@ -467,30 +461,36 @@ fn every_variant_round_trips() {
 
 #[test]
 fn every_flipped_byte_is_refused() {
-    for (name, body) in bodies() {
+    for (name, body) in format_1_bodies() {
         let bytes = encode_message(&message(body));
-        for at in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             let mut bytes = bytes.clone();
-            bytes[at] ^= 0x20;
+            bytes[offset] ^= 0x20;
             let error = decode_message(&bytes).expect_err(name);
-            match at {
-                0 => assert_eq!(error, DecodeError::Version { found: 0x21 }),
-                2..6 => assert!(error != DecodeError::Malformed, "{name} at {at}: {error}"),
-                _ => assert_eq!(error, DecodeError::Checksum, "{name} at {at}"),
+            if offset == 0 {
+                assert_eq!(error, DecodeError::Version { found: 0x21 });
+            } else if LENGTH_FIELD.contains(&offset) {
+                assert_ne!(error, DecodeError::Malformed, "{name} at {offset}");
+            } else {
+                assert_eq!(error, DecodeError::Checksum, "{name} at {offset}");
             }
         }
     }
 }
 
 #[test]
-fn every_cut_is_refused_and_a_stream_can_be_cut_into_frames() {
-    for (name, body) in bodies() {
+fn a_truncated_or_extended_frame_is_refused_but_its_length_is_known() {
+    for (name, body) in format_1_bodies() {
         let mut bytes = encode_message(&message(body));
         for length in 0..bytes.len() {
-            let cut = &bytes[..length];
-            assert_eq!(decode_message(cut), Err(DecodeError::Truncated), "{name}");
-            let known = (length >= HEADER_BYTES - 4).then_some(bytes.len());
-            assert_eq!(frame_bytes(cut), Ok(known), "{name} of {length}");
+            let truncated = &bytes[..length];
+            assert_eq!(
+                decode_message(truncated),
+                Err(DecodeError::Truncated),
+                "{name}"
+            );
+            let known = (length >= LENGTH_FIELD.end).then_some(bytes.len());
+            assert_eq!(frame_bytes(truncated), Ok(known), "{name} of {length}");
         }
         bytes.push(0);
         assert_eq!(decode_message(&bytes), Err(DecodeError::TooLong), "{name}");
@@ -499,36 +499,39 @@ fn every_cut_is_refused_and_a_stream_can_be_cut_into_frames() {
 }
 
 #[test]
-fn a_frame_has_its_kind_and_length() {
+fn a_frame_with_a_wrong_tag_length_or_version_is_refused() {
     let bytes = encode_snapshot_reply(&SnapshotReply::Received);
     let found = b'r';
     assert_eq!(decode_message(&bytes), Err(DecodeError::Tag { found }));
 
     let mut bytes = encode_message(&message(MessageBody::TimeoutNow));
     let length = u32::try_from(FRAME_BYTES_MAX - HEADER_BYTES + 1).unwrap();
-    bytes[2..6].copy_from_slice(&length.to_le_bytes());
+    bytes[LENGTH_FIELD].copy_from_slice(&length.to_le_bytes());
     assert_eq!(decode_message(&bytes), Err(DecodeError::TooLong));
-    assert_eq!(frame_bytes(&bytes[..6]), Err(DecodeError::TooLong));
+    assert_eq!(
+        frame_bytes(&bytes[..LENGTH_FIELD.end]),
+        Err(DecodeError::TooLong)
+    );
     assert_eq!(frame_bytes(&[2]), Err(DecodeError::Version { found: 2 }));
 }
 
 /// Entries with a gap or with decreasing terms never reach Raft.
 #[test]
-fn entries_that_do_not_follow_are_malformed() {
+fn entries_that_are_not_consecutive_are_malformed() {
     let entries = |ids: &[LogId]| {
         let entry = |&id| Entry {
             id,
-            ..entry((Payload::Empty, 1))
+            ..entry(1, Payload::Empty)
         };
         ids.iter().map(entry).collect()
     };
     for (previous, ids) in [
-        (id(2, 6), &[id(2, 8)][..]),
-        (id(2, 6), &[id(2, 6)]),
-        (id(2, 6), &[id(1, 7)]),
-        (id(2, 6), &[id(2, 7), id(2, 9)]),
-        (id(2, 6), &[id(3, 7), id(2, 8)]),
-        (id(2, u64::MAX), &[id(2, 0)]),
+        (id(6, 2), &[id(8, 2)][..]),
+        (id(6, 2), &[id(6, 2)]),
+        (id(6, 2), &[id(7, 1)]),
+        (id(6, 2), &[id(7, 2), id(9, 2)]),
+        (id(6, 2), &[id(7, 3), id(8, 2)]),
+        (id(u64::MAX, 2), &[id(0, 2)]),
     ] {
         let append = message(MessageBody::Append {
             previous,
@@ -541,26 +544,26 @@ fn entries_that_do_not_follow_are_malformed() {
     }
 }
 
-/// A message of random content.
-fn any_message(rng: &mut Rng) -> Message {
-    let mut pick = |from: usize| usize::try_from(rng.below(from as u64)).unwrap();
-    let (_, mut body) = bodies().swap_remove(pick(bodies().len()));
+/// A message of a random kind and term. An append gets random entries.
+fn random_message(rng: &mut Rng) -> Message {
+    let mut pick = |len| random_index(rng, len);
+    let (_, mut body) = format_1_bodies().swap_remove(pick(format_1_bodies().len()));
     if let MessageBody::Append {
         previous, entries, ..
     } = &mut body
     {
-        let mut after = *previous;
+        let mut last = *previous;
         let all = payloads();
         let count = pick(6);
-        let drawn = (0..count).map(|_| {
-            after = id(after.term.0 + pick(2) as u64, after.index.0 + 1);
+        let random_entries = (0..count).map(|_| {
+            last = id(last.index.0 + 1, last.term.0 + pick(2) as u64);
             Entry {
-                id: after,
+                id: last,
                 stamp: ClusterTime(pick(1 << 40) as u64),
                 payload: all[pick(all.len())].1.clone(),
             }
         });
-        *entries = drawn.collect();
+        *entries = random_entries.collect();
     }
     Message {
         term: Term(rng.next_u64() >> rng.below(64)),
@@ -571,7 +574,7 @@ fn any_message(rng: &mut Rng) -> Message {
 proptest! {
     #[test]
     fn encoding_round_trips(seed: u64) {
-        let message = any_message(&mut Rng::new(seed));
+        let message = random_message(&mut Rng::new(seed));
         prop_assert_eq!(decode_message(&encode_message(&message)), Ok(message));
     }
 
@@ -583,19 +586,20 @@ proptest! {
 
     /// Simulates a faulty peer: the checksum is valid, but the body is not.
     #[test]
-    fn arbitrary_bodies_never_panic(seed: u64, at: usize, with: Vec<u8>, one: bool) {
-        let message = if one {
-            append(payloads().swap_remove(at % payloads().len()).1)
+    fn arbitrary_bodies_never_panic(seed: u64, offset: usize, garbage: Vec<u8>, one_entry: bool) {
+        let message = if one_entry {
+            let (_, payload) = payloads().swap_remove(offset % payloads().len());
+            append_message(payload)
         } else {
-            any_message(&mut Rng::new(seed))
+            random_message(&mut Rng::new(seed))
         };
         let mut bytes = encode_message(&message);
-        let at = HEADER_BYTES + at % (bytes.len() - HEADER_BYTES);
-        for (byte, with) in bytes[at..].iter_mut().zip(with) {
-            *byte = with;
+        let offset = HEADER_BYTES + offset % (bytes.len() - HEADER_BYTES);
+        for (byte, replacement) in bytes[offset..].iter_mut().zip(garbage) {
+            *byte = replacement;
         }
         let sum = crc(&bytes);
-        bytes[6..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
+        bytes[CHECKSUM_FIELD].copy_from_slice(&sum.to_le_bytes());
         if let Ok(message) = decode_message(&bytes) {
             prop_assert_eq!(decode_message(&encode_message(&message)), Ok(message));
         }
@@ -604,7 +608,9 @@ proptest! {
 
 /// An independent, bitwise CRC-32C (RFC 3720).
 fn crc(frame: &[u8]) -> u32 {
-    let covered = frame[..6].iter().chain(&frame[HEADER_BYTES..]);
+    let covered = frame[..CHECKSUM_FIELD.start]
+        .iter()
+        .chain(&frame[HEADER_BYTES..]);
     !covered.fold(u32::MAX, |sum, &byte| {
         (0..8).fold(sum ^ u32::from(byte), |sum, _| {
             if sum & 1 == 1 {

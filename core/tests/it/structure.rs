@@ -7,6 +7,7 @@ use crate::tidy::{files, root, sources};
 
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
+/// Returns the identifier at the start of `text`.
 fn identifier(text: &str) -> &str {
     let mut words = text
         .trim_start()
@@ -50,11 +51,7 @@ fn imports(package: &str) -> Imports {
             .filter_map(|part| part.to_str())
             .filter(|part| *part != "mod")
             .collect();
-        // A folder with a `main.rs` is a crate of its own.
-        if parts.contains(&"tests")
-            || matches!(parts[0], "lib" | "main" | "testing")
-            || src.join(parts[0]).join("main.rs").exists()
-        {
+        if parts.contains(&"tests") || matches!(parts[0], "lib" | "main" | "testing") {
             continue;
         }
         let lines = text
@@ -74,6 +71,7 @@ fn imports(package: &str) -> Imports {
     imports
 }
 
+/// Searches depth-first from module `next`, which was reached through `path`.
 fn find_cycle<'a>(imports: &'a Imports, path: &[&'a str], next: &'a str) -> Option<String> {
     if let Some(start) = path.iter().position(|module| *module == next) {
         return Some(format!("{} -> {next}", path[start..].join(" -> ")));
@@ -103,7 +101,17 @@ fn the_cycle_check_sees_grouped_imports() {
 #[test]
 fn top_level_modules_have_no_import_cycles() {
     let mut problems = BTreeSet::new();
-    for package in ["server", "runtime", "core"] {
+    for package in [
+        "server",
+        "server/ctl",
+        "server/load",
+        "server/backup",
+        "server/client",
+        "runtime",
+        "runtime/tls",
+        "core",
+        "sim",
+    ] {
         let imports = imports(package);
         assert!(imports.len() > 1, "no modules found in {package}");
         for (module, names) in &imports {
@@ -126,6 +134,7 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
     page.split("```").step_by(2).flat_map(str::lines)
 }
 
+/// Whether `page` has a heading that `#anchor` links to.
 fn has_anchor(page: &str, anchor: &str) -> bool {
     prose(page)
         .filter(|line| line.starts_with('#'))
@@ -192,16 +201,17 @@ fn cited_documents_are_in_the_repository() {
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
+/// Each guarantee cites simulator properties as `<sup>ID</sup>`, or a test in a footnote.
 #[test]
 fn guarantees_name_properties_and_tests_that_exist() {
     let read = |name| fs::read_to_string(root().join("docs").join(name)).expect("a page");
     let (page, simulation) = (read("guarantees.md"), read("simulation.md"));
     let sources: Vec<_> = sources().collect();
-    let is_in = |directory: &str, text: &str| {
+    let occurs_in = |directory: &str, text: &str| {
         let mut files = sources
             .iter()
-            .filter(|it| it.0.starts_with(root().join(directory)));
-        files.any(|it| it.1.contains(text))
+            .filter(|(path, _)| path.starts_with(root().join(directory)));
+        files.any(|(_, source)| source.contains(text))
     };
     let rows = simulation.lines().filter_map(|line| line.split('|').nth(1));
     let listed: BTreeSet<_> = rows.flat_map(|ids| ids.split(',')).map(str::trim).collect();
@@ -214,7 +224,7 @@ fn guarantees_name_properties_and_tests_that_exist() {
     for id in ids {
         assert!(listed.contains(id), "simulation.md does not list {id}");
         assert!(
-            is_in("sim/src", &format!("\"{id}\"")),
+            occurs_in("sim/src", &format!("\"{id}\"")),
             "no checker reports {id}"
         );
     }
@@ -225,6 +235,6 @@ fn guarantees_name_properties_and_tests_that_exist() {
     {
         let note = page.split(&format!("\n[^{label}]: `")).nth(1);
         let test = identifier(note.unwrap_or_else(|| panic!("no footnote {label}")));
-        assert!(is_in("", &format!("fn {test}()")), "no test {test}");
+        assert!(occurs_in("", &format!("fn {test}()")), "no test {test}");
     }
 }

@@ -11,7 +11,7 @@ pub(crate) fn root() -> PathBuf {
         .to_owned()
 }
 
-/// All tracked files; all files outside `target` where there is no git.
+/// All files that git tracks or, without git, all files outside `target`.
 pub(crate) fn files() -> Vec<PathBuf> {
     let listed = Command::new("git")
         .args(["ls-files"])
@@ -49,6 +49,7 @@ fn walk(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
+/// The path and text of each Rust file.
 pub(crate) fn sources() -> impl Iterator<Item = (PathBuf, String)> {
     let rust = files()
         .into_iter()
@@ -76,7 +77,7 @@ fn lines_are_short_and_without_tabs() {
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn sources_have_no_markers_of_unfinished_work() {
     let marks = [
         concat!("FIX", "ME"),
         concat!("TO", "DO"),
@@ -90,7 +91,7 @@ fn nothing_is_left_for_later() {
 }
 
 #[test]
-fn core_is_without_the_standard_library() {
+fn core_does_not_use_the_standard_library() {
     let core = root().join("core/src");
     for (path, text) in sources().filter(|(path, _)| path.starts_with(&core)) {
         // Unit tests come last in a file and may use `std`.

@@ -89,6 +89,7 @@ mod tests {
             end => *range.key <= *key && (end == [0] || key < end),
         };
         let count = ranges.len();
+        // Every combination of three grants, split between two roles.
         for n in 0..count.pow(3) {
             let [a, b, c] = [n, n / count, n / count / count].map(|n| &ranges[n % count]);
             let sets = [[a, b], [c, c]].map(|role| RangeSet::new(role.into_iter()));
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_stay_below_the_slash() {
+    fn v2_patterns_grant_only_keys_that_start_with_a_slash() {
         let range = |key: &[u8], end: &[u8]| Some(Grant::new(key, end, true, false));
         for (pattern, expected) in [
             ("*", range(b"/", b"0")),

@@ -111,13 +111,18 @@ mod tests {
 
     #[test]
     fn the_safe_index_exceeds_lost_writes_and_earlier_recoveries() {
-        let at = |seconds| EPOCH + Duration::from_secs(seconds);
+        let wall_time = |seconds| EPOCH + Duration::from_secs(seconds);
         for index in [0, 5_000, 1 << 45] {
-            let first = safe_index(index, at(100_000), at(100_060));
+            let first = safe_index(index, wall_time(100_000), wall_time(100_060));
             assert!(first >= index + BUMP_MIN + 60 * 100_000);
-            assert!(safe_index(index, at(100_000), at(100_070)) >= first + 10 * 100_000);
+            assert!(
+                safe_index(index, wall_time(100_000), wall_time(100_070)) >= first + 10 * 100_000
+            );
             // A clock that was reset still gives the minimum.
-            assert_eq!(safe_index(index, at(9), Duration::ZERO), index + BUMP_MIN);
+            assert_eq!(
+                safe_index(index, wall_time(9), Duration::ZERO),
+                index + BUMP_MIN
+            );
         }
     }
 

@@ -76,12 +76,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_contains_its_keys_and_few_others() {
+    fn the_filter_has_no_false_negatives_and_few_false_positives() {
         let hash = |n: u32| KeyFilter::hash(&n.to_be_bytes());
         let hashes: Vec<_> = (0..10_000).map(hash).collect();
         let filter = KeyFilter::new(&hashes);
         assert!(hashes.iter().all(|&hash| filter.may_contain(hash)));
-        let others = (10_000..20_000).filter(|&n| filter.may_contain(hash(n)));
-        assert!(others.count() < 100);
+        let false_positives = (10_000..20_000).filter(|&n| filter.may_contain(hash(n)));
+        assert!(false_positives.count() < 100);
     }
 }

@@ -204,7 +204,7 @@ impl Outcome {
     }
 
     /// Computes the reply. A returned view speeds up later pages if it is passed to
-    /// [`Replica::cache_v3`](crate::Replica::cache_v3).
+    /// [`Input::CacheView`](crate::replica::Input::CacheView).
     pub fn evaluate(
         self,
         load: impl FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,

@@ -1,231 +1,208 @@
-//! Member-local policies: deferred removals, lazy listings, the quota, eviction, the first index.
+//! A member's local policy: removals in steps, listings, the quota, history eviction, and the
+//! first v2 indexes.
 
 use std::num::NonZeroUsize;
 
-use quorate_core::Policy;
-use quorate_core::store::{ClientRequest, Delete, Publish, Scope, slices_to_evict};
+use quorate_core::replica::{Input, ReplyBody};
+use quorate_core::store::{
+    Command, Consistency, Content, Operation, Publish, Refusal, Settings, When, slices_to_evict,
+};
+use quorate_core::{ClusterTime, Config, Duration, EndReason, NodeId, V2Index, WatchId};
 
-use super::*;
+use crate::fixtures::{
+    command, delete_tree, millis, refusal, seconds, set, set_sized, v2_put, with_id,
+};
+use crate::harness::{EndedWatch, Member};
 
-fn path(text: &str) -> Path {
-    Path::new(text.as_bytes()).expect("a clean path")
+const TTL: Duration = seconds(1);
+
+/// Why a directory is removed.
+#[derive(Clone, Copy, PartialEq)]
+enum Removal {
+    Delete,
+    Expiry,
 }
 
-fn set(key: &str, bytes: usize) -> Operation {
-    Operation::Put(Put {
-        path: path(key),
-        content: Content::Value(vec![b'x'; bytes].into()),
-        when: When::Always,
-        ttl: None,
-    })
+fn mkdir(key: &str, ttl: Option<Duration>) -> Command {
+    v2_put(key, Content::Directory, When::Missing, ttl)
 }
 
-fn mkdir(key: &str, ttl: Option<Duration>) -> Operation {
-    Operation::Put(Put {
-        path: path(key),
-        content: Content::Directory,
-        when: When::Missing,
-        ttl,
-    })
-}
-
-fn delete(key: &str) -> Operation {
-    Operation::Delete(Delete {
-        path: path(key),
-        scope: Scope::Tree,
-    })
-}
-
-fn propose(request: u64, client: Option<ClientRequest>, operation: Operation) -> Input {
-    let command = Command {
-        client,
-        admitted: None,
-        operation,
-    };
-    Input::Propose {
-        request: RequestId(request),
-        command,
-    }
-}
-
-fn watch(id: u64, key: &str, since: Option<u64>, credit: u32) -> Input {
-    let filter = Filter {
-        path: path(key),
-        recursive: true,
-    };
-    Input::Watch {
-        watch: WatchId(id),
-        filter,
-        since: since.map(V2Index),
-        credit,
-    }
-}
-
-impl Solo {
-    fn enable(&mut self, change: impl FnOnce(&mut Policy)) {
-        let mut policy = Policy::default();
-        change(&mut policy);
-        self.replica.set_policy(policy);
-    }
-
-    fn write(&mut self, operation: Operation) -> Result<Body, RequestError> {
-        self.step(propose(u64::MAX, None, operation));
-        self.answers.remove(&RequestId(u64::MAX)).expect("a reply")
-    }
-
-    /// Handles one input and its outputs, but no deferred work.
-    fn one_round(&mut self, input: Input) {
-        self.replica.step(self.now, input);
-        while let Some(output) = self.replica.poll(self.now) {
-            self.handle(output);
-        }
-    }
-}
-
-fn is_over_quota(result: &Result<Body, RequestError>) -> bool {
-    let Err(RequestError::Store { error, .. }) = result else {
-        return false;
-    };
-    matches!(error.reason, Refusal::QuotaExceeded { .. })
+#[track_caller]
+fn assert_over_quota(member: &mut Member, command: Command) {
+    let error = member
+        .write(command)
+        .expect_err("the write exceeds the quota");
+    assert!(matches!(refusal(error), Refusal::QuotaExceeded { .. }));
 }
 
 #[test]
-fn writes_are_answered_while_a_large_removal_is_being_recorded() {
-    for expires in [false, true] {
-        let mut solo = Solo::new(Config::default());
-        solo.enable(|policy| policy.removal_step = NonZeroUsize::new(10));
-        solo.write(mkdir("/big", Some(SECOND))).unwrap();
-        for n in 0..1000 {
-            solo.write(set(&format!("/big/{n}"), 1)).unwrap();
+fn writes_complete_while_a_large_removal_is_being_recorded() {
+    for removal in [Removal::Delete, Removal::Expiry] {
+        let mut member = Member::single(Config::default());
+        member.update_policy(|policy| policy.removal_step = NonZeroUsize::new(10));
+        member.write(mkdir("/big", Some(TTL))).unwrap();
+        for number in 0..1000 {
+            member.write(set(&format!("/big/{number}"))).unwrap();
         }
-        solo.step(watch(1, "/big/999", None, 9));
-        if expires {
-            solo.now = solo.now + SECOND + SECOND / 20;
-            solo.one_round(Input::Deadline);
-        } else {
-            solo.one_round(propose(1, None, delete("/big")));
+        let (before_removal, during_removal) = (WatchId(1), WatchId(2));
+        member.watch(before_removal, "/big/999", None, 9);
+        member.settle();
+        match removal {
+            Removal::Delete => _ = member.propose(delete_tree("/big")),
+            Removal::Expiry => {
+                member.advance_clock(TTL + millis(50));
+                member.input(Input::Deadline);
+            }
         }
-        assert_eq!(solo.replica.store().key_count(), 0);
-        solo.one_round(watch(2, "/big", None, 9));
-        solo.one_round(propose(2, None, set("/big/999", 1)));
-        assert_eq!(solo.changed_at(2), V2Index(1003));
-        assert!(solo.replica.store().has_backlog());
+        member.poll();
+        assert_eq!(member.store().key_count(), 0);
 
-        solo.turns = 0;
-        solo.run();
-        assert!(solo.turns >= 90, "recorded in {} steps", solo.turns);
-        let events: Vec<_> = solo.events.iter().map(|(id, at)| (id.0, at.0)).collect();
-        assert_eq!(events, [(1, 1002), (1, 1003), (2, 1003)]);
-        let store = solo.replica.store();
-        assert_eq!(store.hash(), store.recompute_hash());
+        member.watch(during_removal, "/big", None, 9);
+        member.poll();
+        let write = member.propose(set("/big/999"));
+        member.poll();
+        assert_eq!(member.changed_index(write), V2Index(1003));
+        assert!(member.store().has_backlog());
+
+        let steps = member.settle();
+        assert!(
+            steps >= 90,
+            "1000 keys must take about 100 steps, not {steps}"
+        );
+        let expected = [
+            (before_removal, V2Index(1002)),
+            (before_removal, V2Index(1003)),
+            (during_removal, V2Index(1003)),
+        ];
+        assert_eq!(member.outputs.v2_events, expected);
+        assert_eq!(member.store().hash(), member.store().recompute_hash());
     }
 }
 
+/// The TTLs below a removed directory stay queued until an expiry discards them.
 #[test]
 fn expiry_skips_orphaned_leases_in_steps_with_the_same_result() {
-    for expires in [false, true] {
-        let [stepped, at_once] = [NonZeroUsize::new(10), None].map(|step| {
-            let mut solo = Solo::new(Config::default());
-            solo.enable(|policy| policy.removal_step = step);
-            let children = (0..2500).map(|n| format!("/big/{n}"));
-            let first = ["/big".to_owned()].into_iter();
-            for key in first.chain(children).chain(["/big0".to_owned()]) {
-                solo.write(mkdir(&key, Some(SECOND))).unwrap();
+    let queued_ttls = |member: &Member| member.store().due_from(ClusterTime::ZERO).count();
+    for removal in [Removal::Delete, Removal::Expiry] {
+        let [in_steps, at_once] = [NonZeroUsize::new(10), None].map(|removal_step| {
+            let mut member = Member::single(Config::default());
+            member.update_policy(|policy| policy.removal_step = removal_step);
+            member.write(mkdir("/big", Some(TTL))).unwrap();
+            for number in 0..2500 {
+                member
+                    .write(mkdir(&format!("/big/{number}"), Some(TTL)))
+                    .unwrap();
             }
-            if !expires {
-                solo.one_round(propose(1, None, delete("/big")));
+            member.write(mkdir("/big0", Some(TTL))).unwrap();
+            if removal == Removal::Delete {
+                member.propose(delete_tree("/big"));
+                member.poll();
             }
-            solo.now = solo.now + SECOND + SECOND / 20;
-            let queued = |solo: &Solo| {
-                solo.replica
-                    .store()
-                    .due_from(quorate_core::ClusterTime::ZERO)
-                    .count()
-            };
+
+            member.advance_clock(TTL + millis(50));
             for _ in 0..2 {
-                let before = queued(&solo);
-                solo.one_round(Input::Deadline);
-                let skipped = before - queued(&solo);
+                let before = queued_ttls(&member);
+                member.input(Input::Deadline);
+                member.poll();
+                let skipped = before - queued_ttls(&member);
                 assert!(
-                    step.is_none() || (1000..1100).contains(&skipped),
-                    "{skipped} in one step"
+                    removal_step.is_none() || (1000..1100).contains(&skipped),
+                    "a step must skip about 1000 TTLs, not {skipped}"
                 );
             }
-            // Succeeds only if it is applied after the expiry.
-            solo.write(mkdir("/big0", None)).unwrap();
-            assert_eq!(queued(&solo), 0);
-            let store = solo.replica.store();
+            member
+                .write(mkdir("/big0", None))
+                .expect("the old directory has expired first");
+            assert_eq!(queued_ttls(&member), 0);
+            let store = member.store();
             (store.applied(), store.revision(), store.hash())
         });
-        assert_eq!(stepped, at_once);
+        assert_eq!(in_steps, at_once);
     }
 }
 
 #[test]
 fn a_listing_is_unaffected_by_later_writes() {
-    let mut solo = Solo::new(Config::default());
-    solo.enable(|policy| policy.lazy_listings = true);
+    let mut member = Member::single(Config::default());
     for key in ["/d/a/x", "/d/a!", "/d/_hidden/x", "/d/`", "/d0"] {
-        solo.write(set(key, 1)).unwrap();
+        member.write(set(key)).unwrap();
     }
-    solo.get(1, "/d", Consistency::Linearizable);
-    let listing = solo.replica.take_listing(RequestId(1)).expect("a listing");
-    solo.write(delete("/d")).unwrap();
+    let read = member.read("/d", Consistency::Linearizable);
+    member.settle();
+    let Ok(ReplyBody::Found {
+        children: Some(listing),
+        ..
+    }) = member.result(read)
+    else {
+        panic!("expected a directory listing");
+    };
+    member.write(delete_tree("/d")).unwrap();
     let paths: Vec<_> = listing.map(|node| node.path.to_string()).collect();
     assert_eq!(paths, ["/d/`", "/d/a", "/d/a!"]);
 }
 
 #[test]
 fn above_the_quota_only_growth_is_refused() {
-    let mut solo = Solo::new(Config::default());
-    let id = || Some(ClientRequest::Opaque("id".into()));
-    solo.step(propose(1, id(), set("/a", 9000)));
-    solo.enable(|policy| policy.quota_bytes = Some(2000));
-    for growth in [set("/b", 0), set("/a", 9001), mkdir("/d", None)] {
-        assert!(is_over_quota(&solo.write(growth)));
+    let mut member = Member::single(Config::default());
+    let first_write = with_id("id", set_sized("/a", 9000));
+    member.write(first_write.clone()).unwrap();
+    member.update_policy(|policy| policy.quota_bytes = Some(2000));
+    for growth in [set_sized("/b", 0), set_sized("/a", 9001), mkdir("/d", None)] {
+        assert_over_quota(&mut member, growth);
     }
-    solo.write(set("/a", 9000)).expect("the same size");
-    solo.write(set("/a", 5000)).expect("smaller");
-    solo.step(propose(2, id(), set("/a", 9000)));
-    assert_eq!(solo.changed_at(2), V2Index(1), "a retry gets its response");
-    solo.write(delete("/a")).unwrap();
+    member
+        .write(set_sized("/a", 9000))
+        .expect("a value of the same size is accepted");
+    member
+        .write(set_sized("/a", 5000))
+        .expect("a smaller value is accepted");
+    let retry = member.propose(first_write);
+    member.settle();
+    assert_eq!(
+        member.changed_index(retry),
+        V2Index(1),
+        "a retry gets its stored response"
+    );
+    member.write(delete_tree("/a")).unwrap();
 
-    // The root, the implied parent and the key fill the quota to the byte.
-    let fits = 2000 - 3 * 128 - "/".len() - "/d".len() - "/d/k".len();
-    assert!(is_over_quota(&solo.write(set("/d/k", fits + 1))));
-    solo.write(set("/d/k", fits)).unwrap();
-    assert_eq!(solo.replica.store().live_bytes(), 2000);
+    // The root, the implied parent and the key cost 128 bytes each, plus their paths.
+    let largest_value = 2000 - 3 * 128 - "/".len() - "/d".len() - "/d/k".len();
+    assert_over_quota(&mut member, set_sized("/d/k", largest_value + 1));
+    member.write(set_sized("/d/k", largest_value)).unwrap();
+    assert_eq!(member.store().live_bytes(), 2000);
 }
 
 #[test]
 fn writes_in_flight_count_against_the_quota() {
-    let mut solo = Solo::new(Config::default());
-    solo.enable(|policy| policy.quota_bytes = Some(2000));
-    solo.replica
-        .step(solo.now, propose(1, None, set("/a", 1000)));
-    assert!(is_over_quota(&solo.write(set("/b", 1000))));
-    solo.write(set("/b", 500)).expect("the reservation ended");
+    let mut member = Member::single(Config::default());
+    member.update_policy(|policy| policy.quota_bytes = Some(2000));
+    member.propose(set_sized("/a", 1000));
+    assert_over_quota(&mut member, set_sized("/b", 1000));
+    member
+        .write(set_sized("/b", 500))
+        .expect("a completed write is not counted twice");
 }
 
 #[test]
 fn large_events_use_more_watch_credit() {
-    let mut solo = Solo::new(Config::default());
-    solo.enable(|policy| policy.watch_credit_bytes = NonZeroUsize::new(100));
-    solo.step(watch(1, "/", None, 8));
+    let mut member = Member::single(Config::default());
+    member.update_policy(|policy| policy.watch_credit_bytes = NonZeroUsize::new(100));
+    member.watch(WatchId(1), "/", None, 8);
     for key in ["/a", "/b", "/c", "/d"] {
-        solo.write(set(key, 500)).unwrap();
+        member.write(set_sized(key, 500)).unwrap();
     }
-    assert_eq!(solo.events.len(), 2);
-    solo.step(Input::Credit {
+    assert_eq!(member.outputs.v2_events.len(), 2);
+    member.input(Input::Credit {
         watch: WatchId(1),
         events: 6,
     });
-    assert_eq!(solo.events.len(), 3);
+    member.settle();
+    assert_eq!(member.outputs.v2_events.len(), 3);
 }
 
 #[test]
 fn evicted_history_is_reported_as_cleared() {
-    let mut solo = Solo::new(Config {
+    let mut member = Member::single(Config {
         history_hot_bytes: 0,
         ..Config::default()
     });
@@ -233,64 +210,90 @@ fn evicted_history_is_reported_as_cleared() {
         slice_bytes: 1,
         ..Settings::default()
     };
-    solo.write(Operation::Configure(settings)).unwrap();
+    member
+        .write(command(Operation::Configure(settings)))
+        .unwrap();
     for _ in 0..5 {
-        solo.write(set("/a", 1)).unwrap();
+        member.write(set("/a")).unwrap();
     }
-    solo.pass(Config::default().checkpoint_interval);
-    assert_eq!(solo.checkpoints.len(), 1);
-    let hash = solo.replica.store().hash();
-    solo.replica.history_evicted(V2Index(3));
-    solo.step(watch(1, "/", Some(3), 9));
-    let oldest = V2Index(4);
-    assert_eq!(solo.ended, [(WatchId(1), EndReason::Cleared { oldest })]);
-    assert_eq!(solo.replica.store().hash(), hash);
+    member.run_for(Config::default().checkpoint_interval);
+    assert_eq!(member.outputs.checkpoints.len(), 1);
+    let hash = member.store().hash();
+
+    member.input(Input::HistoryEvicted {
+        through: V2Index(3),
+    });
+    member.watch(WatchId(1), "/", Some(V2Index(3)), 9);
+    member.settle();
+    let expected = EndedWatch {
+        watch: WatchId(1),
+        reason: EndReason::Cleared { oldest: V2Index(4) },
+        resume: V2Index(3),
+    };
+    assert_eq!(member.outputs.ended_watches, [expected]);
+    assert_eq!(
+        member.store().hash(),
+        hash,
+        "eviction does not change the replicated state"
+    );
 }
 
 #[test]
 fn under_disk_pressure_a_large_delete_is_checkpointed_at_once() {
-    let mut solo = Solo::new(Config {
+    let mut member = Member::single(Config {
         checkpoint_bytes: 10_000,
         ..Config::default()
     });
-    solo.write(set("/a", 10_000)).unwrap();
-    solo.write(delete("/a")).unwrap();
-    assert_eq!(solo.checkpoints.len(), 1);
-    solo.replica.set_disk_pressure(true);
-    solo.run();
-    assert_eq!(solo.checkpoints.len(), 2);
-    solo.write(set("/a", 1)).unwrap();
-    assert_eq!(solo.checkpoints.len(), 2, "small changes still wait");
+    member.write(set_sized("/a", 10_000)).unwrap();
+    member.write(delete_tree("/a")).unwrap();
+    assert_eq!(member.outputs.checkpoints.len(), 1);
+    member.input(Input::DiskPressure(true));
+    member.settle();
+    assert_eq!(member.outputs.checkpoints.len(), 2);
+    member.write(set("/a")).unwrap();
+    assert_eq!(
+        member.outputs.checkpoints.len(),
+        2,
+        "small changes still wait"
+    );
 }
 
 #[test]
 fn no_more_history_is_evicted_than_needed() {
-    for (free, expected) in [(100, 0), (99, 1), (90, 1), (89, 2), (0, 3)] {
-        assert_eq!(slices_to_evict([10, 20, 30], free, 100), expected, "{free}");
+    let (slice_bytes, needed_bytes) = ([10, 20, 30], 100);
+    for (free_bytes, expected) in [(100, 0), (99, 1), (90, 1), (89, 2), (0, 3)] {
+        let evicted = slices_to_evict(slice_bytes, free_bytes, needed_bytes);
+        assert_eq!(evicted, expected, "with {free_bytes} bytes free");
     }
 }
 
+/// The reservation creates and deletes a hidden directory, so that clients start at index 3.
 #[test]
 fn only_a_new_cluster_reserves_the_first_indexes() {
-    let publish = Operation::Publish(Publish {
-        member: quorate_core::NodeId(1),
-        name: "solo".into(),
+    let publish = command(Operation::Publish(Publish {
+        member: NodeId(1),
+        name: "m1".into(),
         client_urls: vec![],
-    });
-    let interrupted = mkdir("/_quorate_bootstrap", None);
-    for (earlier, first) in [
+    }));
+    let interrupted_reservation = mkdir("/_quorate_bootstrap", None);
+    for (earlier_write, expected_index) in [
         (None, 3),
-        (Some(interrupted), 3),
+        (Some(interrupted_reservation), 3),
         (Some(publish), 1),
-        (Some(set("/a", 1)), 2),
+        (Some(set("/a")), 2),
     ] {
-        let mut solo = Solo::new(Config::default());
-        if let Some(operation) = earlier {
-            solo.write(operation).unwrap();
+        let mut member = Member::single(Config::default());
+        if let Some(command) = earlier_write {
+            member.write(command).unwrap();
         }
-        solo.enable(|policy| policy.reserve_first_indexes = true);
-        solo.put(1, "/a", None);
-        assert_eq!(solo.changed_at(1), V2Index(first));
-        assert_eq!(solo.replica.store().snapshot().nodes().count(), 2);
+        member.update_policy(|policy| policy.reserve_first_indexes = true);
+        let write = member.propose(set("/a"));
+        member.settle();
+        assert_eq!(member.changed_index(write), V2Index(expected_index));
+        assert_eq!(
+            member.store().snapshot().nodes().count(),
+            2,
+            "only / and /a exist"
+        );
     }
 }

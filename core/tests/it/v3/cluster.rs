@@ -1,47 +1,58 @@
-//! v3 requests through replicas.
+//! v3 requests in a cluster: keepalives, long deletes, paged reads and compaction.
 
 use quorate_core::membership::ClusterFormat;
-use quorate_core::{AutoCompaction, Config, Input, NodeId, Policy, RequestError, RequestId};
+use quorate_core::replica::{Input, ReplyBody};
+use quorate_core::store::v3::{
+    Error, KeyRange, KeyValue, Op, Outcome, Put, Range, Reply, Request, SortBy, Txn, View,
+};
+use quorate_core::store::{self as v2, Operation};
+use quorate_core::{AutoCompaction, Duration, NodeId, RequestError};
 
-use super::*;
+use super::requests::{delete, format_reply, keys, put, put_with_lease, read_all_at, txn};
+use super::test_store::TestStore;
+use crate::fixtures::{command, millis, path, refusal, set};
+use crate::harness::{Cluster, Completion, Member, PendingRequest};
 
-impl ReplicaSet {
-    fn submit(&mut self, at: NodeId, request: Request) -> RequestId {
-        let (now, id) = (self.now, self.next_request());
-        self.replica(at).submit_v3(now, id, request.into(), None);
-        id
+impl Cluster {
+    fn submit_v3(&mut self, member: NodeId, request: Request) -> PendingRequest {
+        self.submit(member, |member| member.call(request))
     }
 
-    fn outcome(&mut self, at: NodeId, id: RequestId) -> Outcome {
-        self.reply(id).unwrap();
-        self.replica(at).take_v3(id).unwrap()
+    /// Waits for the reply to a v3 request, which still has to be evaluated.
+    fn outcome(&mut self, request: PendingRequest) -> Outcome {
+        let body = self.reply(request).unwrap().body;
+        let ReplyBody::V3(outcome) = body else {
+            panic!("expected a v3 outcome: {body:?}");
+        };
+        outcome
     }
 
-    fn call(&mut self, at: NodeId, request: Request) -> Result<Reply, Error> {
-        let id = self.submit(at, request);
-        in_memory(self.outcome(at, id)).0
+    fn v3_result(&mut self, request: PendingRequest) -> Result<Reply, Error> {
+        let (result, _view) = evaluate(self.outcome(request));
+        result
     }
 
-    fn enable(&mut self, at: NodeId, change: impl FnOnce(&mut Policy)) {
-        let mut policy = Policy::default();
-        change(&mut policy);
-        self.replica(at).set_policy(policy);
+    fn call(&mut self, member: NodeId, request: Request) -> Result<Reply, Error> {
+        let request = self.submit_v3(member, request);
+        self.v3_result(request)
     }
 
-    fn fill(&mut self, at: NodeId, value: &str) {
+    /// Sets the keys `k00` to `k99` to `value`, in one revision.
+    fn put_100_keys(&mut self, member: NodeId, value: &str) {
         let puts = (0..100).map(|number| put(&format!("k{number:02}"), value));
-        self.call(at, Request::Kv(txn(puts))).unwrap();
+        self.call(member, Request::Kv(txn(puts))).unwrap();
     }
 }
 
-fn in_memory(outcome: Outcome) -> (Result<Reply, Error>, Option<View>) {
-    outcome.evaluate(|id| panic!("slice {id} is in memory"))
+/// Evaluates an outcome whose history is all in memory.
+fn evaluate(outcome: Outcome) -> (Result<Reply, Error>, Option<View>) {
+    outcome.evaluate(|id| panic!("slice {id} must be in memory"))
 }
 
 #[test]
-fn nothing_enters_the_log_before_activation() {
-    let mut cluster = ReplicaSet::with(1, ClusterFormat::V2, Config::default(), &Store::new());
-    let [leader] = cluster.roles();
+fn before_v3_is_activated_its_requests_are_refused_without_a_log_entry() {
+    let mut cluster = Cluster::with_format(1, ClusterFormat::V2);
+    let [leader] = cluster.leader_first();
     let last = cluster.replica(leader).raft().last();
     for request in [
         Request::Kv(put("a", "")),
@@ -55,8 +66,8 @@ fn nothing_enters_the_log_before_activation() {
 
 #[test]
 fn keepalives_share_an_entry_and_outlast_the_leader() {
-    let mut cluster = ReplicaSet::new(3);
-    let [leader, follower, _] = cluster.roles();
+    let mut cluster = Cluster::new(3);
+    let [leader, follower, _] = cluster.leader_first();
     assert_eq!(
         cluster.call(follower, Request::Grant { id: 2, ttl: 0 }),
         Ok(Reply::Lease { id: 2, ttl: 2 })
@@ -65,77 +76,77 @@ fn keepalives_share_an_entry_and_outlast_the_leader() {
         .call(follower, Request::Grant { id: 1, ttl: 10 })
         .unwrap();
     cluster
-        .call(follower, Request::Kv(leased("a", "", 1)))
+        .call(follower, Request::Kv(put_with_lease("a", "", 1)))
         .unwrap();
-    cluster.run(Duration::from_secs(8));
+    cluster.run_for(Duration::from_secs(8));
     let last = cluster.replica(leader).raft().last().index;
+    // Lease 2 has expired, so its keepalive reports a TTL of 0.
     let requests = [(1, 10), (2, 0), (1, 10)].map(|(id, ttl)| {
         (
-            cluster.submit(follower, Request::KeepAlive(id)),
+            cluster.submit_v3(follower, Request::KeepAlive(id)),
             Reply::Lease { id, ttl },
         )
     });
     for (request, expected) in requests {
-        assert_eq!(
-            in_memory(cluster.outcome(follower, request)).0,
-            Ok(expected)
-        );
+        assert_eq!(cluster.v3_result(request), Ok(expected));
     }
     assert_eq!(cluster.replica(leader).raft().last().index, last.next());
     cluster.stop(leader);
-    for (seconds, keys) in [(10, 1), (2, 0)] {
-        cluster.run(Duration::from_secs(seconds));
-        assert_eq!(cluster.replica(follower).store().key_count(), keys);
+    for (seconds, key_count) in [(10, 1), (2, 0)] {
+        cluster.run_for(Duration::from_secs(seconds));
+        assert_eq!(cluster.store(follower).key_count(), key_count);
     }
 }
 
 #[test]
 fn a_keepalive_waits_at_most_ten_milliseconds_behind_a_batch() {
-    let mut cluster = ReplicaSet::new(3);
-    let [leader, ..] = cluster.roles::<3>();
-    let (start, last) = (cluster.now, cluster.replica(leader).raft().last().index);
-    let proposed_by = |cluster: &mut ReplicaSet, millis| {
-        let replica = cluster.replica(leader);
-        while replica
-            .poll(start + Duration::from_millis(millis))
-            .is_some()
-        {}
-        replica.raft().last().index.0 - last.0
+    let mut cluster = Cluster::new(3);
+    let [leader, ..] = cluster.leader_first::<3>();
+    // Only the leader runs, so its first batch stays uncommitted.
+    let member = cluster.member(leader);
+    member.write_completion = Completion::Manual;
+    let start = member.replica.raft().last().index;
+    let entries_after = |member: &mut Member, wait| {
+        member.advance_clock(wait);
+        member.poll();
+        member.replica.raft().last().index.0 - start.0
     };
-    cluster.submit(leader, Request::KeepAlive(1));
-    assert_eq!(proposed_by(&mut cluster, 0), 1);
-    cluster.submit(leader, Request::KeepAlive(2));
-    assert_eq!(proposed_by(&mut cluster, 9), 1);
-    assert_eq!(proposed_by(&mut cluster, 10), 2);
+    member.call(Request::KeepAlive(1));
+    assert_eq!(entries_after(member, millis(0)), 1);
+    member.call(Request::KeepAlive(2));
+    assert_eq!(entries_after(member, millis(9)), 1);
+    assert_eq!(entries_after(member, millis(1)), 2);
 }
 
 #[test]
 fn a_cancelled_keepalive_does_not_fail_the_others_in_its_batch() {
-    let mut cluster = ReplicaSet::new(3);
-    let [leader, follower, _] = cluster.roles();
+    let mut cluster = Cluster::new(3);
+    let [leader, follower, _] = cluster.leader_first();
     cluster
         .call(leader, Request::Grant { id: 1, ttl: 10 })
         .unwrap();
-    for at in [leader, follower] {
-        let [first, second] = [1, 1].map(|id| cluster.submit(at, Request::KeepAlive(id)));
-        cluster.exchange();
-        cluster.step(at, Input::Cancel { request: first });
-        assert_eq!(cluster.reply(first), Err(RequestError::Dropped));
-        let renewed = in_memory(cluster.outcome(at, second)).0;
+    for member in [leader, follower] {
+        let [first, second] = [1, 1].map(|id| cluster.submit_v3(member, Request::KeepAlive(id)));
+        cluster.exchange_messages();
+        cluster.input(member, Input::Cancel { request: first.id });
+        assert_eq!(cluster.result(first), Err(RequestError::Dropped));
+        let renewed = cluster.v3_result(second);
         assert_eq!(renewed, Ok(Reply::Lease { id: 1, ttl: 10 }));
     }
 }
 
 #[test]
 fn a_long_delete_keeps_the_leader_and_shows_no_partial_state() {
-    let mut cluster = ReplicaSet::new(3);
-    let [leader, ..] = cluster.roles::<3>();
-    cluster.fill(leader, "");
-    cluster.enable(leader, |it| it.removal_step = 2.try_into().ok());
+    let mut cluster = Cluster::new(3);
+    let [leader, ..] = cluster.leader_first::<3>();
+    cluster.put_100_keys(leader, "");
+    cluster
+        .member(leader)
+        .update_policy(|policy| policy.removal_step = 2.try_into().ok());
     let term = cluster.replica(leader).status().term;
-    cluster.submit(leader, Request::Kv(delete("k", "l")));
-    cluster.run(Duration::from_secs(5));
-    assert!(cluster.replica(leader).store().is_mid_entry());
+    cluster.submit_v3(leader, Request::Kv(delete("k", "l")));
+    cluster.run_for(Duration::from_secs(5));
+    assert!(cluster.store(leader).is_mid_entry());
     let reads = [(0, "[] of 0"), (2, "[] of 100")].map(|(revision, expected)| {
         let range = Range {
             revision,
@@ -144,47 +155,47 @@ fn a_long_delete_keeps_the_leader_and_shows_no_partial_state() {
             ..KeyRange::all().into()
         };
         (
-            cluster.submit(leader, Request::Kv(Op::Range(range))),
+            cluster.submit_v3(leader, Request::Kv(Op::Range(range))),
             expected,
         )
     });
-    while cluster.replica(leader).store().has_backlog() {
-        cluster.step(leader, Input::Deadline);
-        cluster.run(Duration::from_millis(100));
+    while cluster.store(leader).has_backlog() {
+        cluster.input(leader, Input::Deadline);
+        cluster.run_for(Duration::from_millis(100));
     }
     for (read, expected) in reads {
-        assert_eq!(
-            show_reply(&in_memory(cluster.outcome(leader, read)).0.unwrap()),
-            expected
-        );
+        assert_eq!(format_reply(&cluster.v3_result(read).unwrap()), expected);
     }
     assert_eq!(cluster.replica(leader).status().term, term);
 }
 
 #[test]
-fn a_read_announces_the_memory_of_its_result() {
-    let mut cluster = ReplicaSet::new(1);
-    let [leader] = cluster.roles();
+fn a_read_estimates_the_memory_of_its_result_before_it_is_evaluated() {
+    let mut cluster = Cluster::new(1);
+    let [leader] = cluster.leader_first();
     // A small read of the current keys would be evaluated at once.
-    (0..2).for_each(|_| cluster.fill(leader, "v"));
+    (0..2).for_each(|_| cluster.put_100_keys(leader, "v"));
     for (limit, returned) in [(0, 100), (10, 10)] {
         let range = Range {
             revision: 2,
             limit,
             ..keys("k", "l").into()
         };
-        let request = cluster.submit(leader, Request::Kv(Op::Range(range)));
-        let announced = cluster.outcome(leader, request).evaluation_bytes();
+        let request = cluster.submit_v3(leader, Request::Kv(Op::Range(range)));
+        let estimate = cluster.outcome(request).evaluation_bytes();
         let needed = returned * size_of::<KeyValue>();
-        assert!((needed..2 * needed).contains(&announced), "{announced}");
+        assert!(
+            (needed..2 * needed).contains(&estimate),
+            "{estimate} must be close to {needed}"
+        );
     }
 }
 
 #[test]
 fn sorted_ranges_in_one_transaction_share_their_temporary_memory() {
-    let mut cluster = ReplicaSet::new(1);
-    let [leader] = cluster.roles();
-    (0..2).for_each(|_| cluster.fill(leader, "v"));
+    let mut cluster = Cluster::new(1);
+    let [leader] = cluster.leader_first();
+    (0..2).for_each(|_| cluster.put_100_keys(leader, "v"));
     let oldest = Op::Range(Range {
         revision: 2,
         limit: 1,
@@ -196,64 +207,106 @@ fn sorted_ranges_in_one_transaction_share_their_temporary_memory() {
             success: vec![oldest.clone(); count],
             ..Txn::default()
         };
-        let request = cluster.submit(leader, Request::Kv(Op::Txn(txn)));
-        cluster.outcome(leader, request).evaluation_bytes()
+        let request = cluster.submit_v3(leader, Request::Kv(Op::Txn(txn)));
+        cluster.outcome(request).evaluation_bytes()
     });
     assert_eq!(many - one, 49 * size_of::<KeyValue>());
 }
 
 #[test]
-fn later_pages_need_no_history() {
-    let mut cluster = ReplicaSet::new(1);
-    let [leader] = cluster.roles();
-    cluster.fill(leader, "old");
-    for (idle, from, revision, is_cached) in [
-        (0, 0, 0, true),
-        (0, 10, 2, true),
-        (7, 20, 2, false),
-        (0, 30, 2, true),
-        (0, 5, 2, false),
+fn later_pages_are_served_from_a_cached_view() {
+    struct Page {
+        idle_seconds: u64,
+        from: usize,
+        revision: i64,
+        is_cheap: bool,
+    }
+    let mut cluster = Cluster::new(1);
+    let [leader] = cluster.leader_first();
+    cluster.put_100_keys(leader, "old");
+    for Page {
+        idle_seconds,
+        from,
+        revision,
+        is_cheap,
+    } in [
+        // The first page reads the current revision, and leaves a view for the second.
+        Page {
+            idle_seconds: 0,
+            from: 0,
+            revision: 0,
+            is_cheap: true,
+        },
+        Page {
+            idle_seconds: 0,
+            from: 10,
+            revision: 2,
+            is_cheap: true,
+        },
+        // An unused view expires, and is rebuilt from history.
+        Page {
+            idle_seconds: 70,
+            from: 20,
+            revision: 2,
+            is_cheap: false,
+        },
+        Page {
+            idle_seconds: 0,
+            from: 30,
+            revision: 2,
+            is_cheap: true,
+        },
+        // The rebuilt view does not cover earlier keys.
+        Page {
+            idle_seconds: 0,
+            from: 5,
+            revision: 2,
+            is_cheap: false,
+        },
     ] {
-        (0..idle).for_each(|_| cluster.run(Duration::from_secs(10)));
+        cluster.run_for(Duration::from_secs(idle_seconds));
         let range = Range {
             revision,
             limit: 1,
             ..keys(&format!("k{from:02}"), "l").into()
         };
-        let request = cluster.submit(leader, Request::Kv(Op::Range(range)));
-        let outcome = cluster.outcome(leader, request);
-        assert_eq!(outcome.is_cheap(), is_cached, "from {from}");
-        cluster.fill(leader, "new");
-        let ((reply, view), now) = (in_memory(outcome), cluster.now);
+        let request = cluster.submit_v3(leader, Request::Kv(Op::Range(range)));
+        let outcome = cluster.outcome(request);
+        assert_eq!(outcome.is_cheap(), is_cheap, "from {from}");
+        cluster.put_100_keys(leader, "new");
+        let (reply, view) = evaluate(outcome);
         assert_eq!(
-            show_reply(&reply.unwrap()),
+            format_reply(&reply.unwrap()),
             format!("[k{from:02}=old@2/2/1]+ of {}", 100 - from)
         );
         if let Some(view) = view {
-            cluster.replica(leader).cache_v3(now, view);
+            cluster.input(leader, Input::CacheView(Box::new(view)));
         }
     }
 }
 
 #[test]
 fn cleanup_works_on_a_full_disk_and_over_the_quota() {
-    for is_full in [true, false] {
-        let mut cluster = ReplicaSet::new(1);
-        let [leader] = cluster.roles();
-        cluster.fill(leader, "");
+    // The member has either a full disk or a quota of one byte.
+    for is_disk_full in [true, false] {
+        let mut cluster = Cluster::new(1);
+        let [leader] = cluster.leader_first();
+        cluster.put_100_keys(leader, "");
         cluster
             .call(leader, Request::Grant { id: 1, ttl: 60 })
             .unwrap();
-        cluster.step(leader, Input::DiskFull(is_full));
-        cluster.enable(leader, |it| it.quota_bytes = (!is_full).then_some(1));
+        cluster.input(leader, Input::DiskFull(is_disk_full));
+        cluster
+            .member(leader)
+            .update_policy(|policy| policy.quota_bytes = (!is_disk_full).then_some(1));
         for request in [
             Request::Kv(txn([put("a", "")])),
             Request::Grant { id: 2, ttl: 60 },
         ] {
-            let id = cluster.submit(leader, request);
+            let id = cluster.submit_v3(leader, request);
             assert_eq!(
                 cluster.reply(id).unwrap_err() == RequestError::DiskFull,
-                is_full
+                is_disk_full
             );
         }
         for request in [
@@ -270,24 +323,27 @@ fn cleanup_works_on_a_full_disk_and_over_the_quota() {
 #[test]
 fn automatic_compaction_keeps_the_configured_history() {
     let periodic = AutoCompaction::Periodic(Duration::from_secs(10));
-    for (mode, floors) in [(periodic, [0, 4]), (AutoCompaction::Revisions(1), [3, 3])] {
-        let mut cluster = ReplicaSet::new(3);
-        let [leader, follower, _] = cluster.roles();
-        (0..3).for_each(|_| cluster.fill(leader, ""));
-        cluster.enable(leader, |it| it.auto_compaction = Some(mode));
-        for floor in floors {
-            cluster.run(Duration::from_secs(9));
-            assert_eq!(cluster.replica(follower).store().v3_floor(), floor);
-            cluster.fill(leader, "");
+    for (mode, oldest_revisions) in [(periodic, [0, 4]), (AutoCompaction::Revisions(1), [3, 3])] {
+        let mut cluster = Cluster::new(3);
+        let [leader, follower, _] = cluster.leader_first();
+        (0..3).for_each(|_| cluster.put_100_keys(leader, ""));
+        cluster
+            .member(leader)
+            .update_policy(|policy| policy.auto_compaction = Some(mode));
+        for oldest in oldest_revisions {
+            cluster.run_for(Duration::from_secs(9));
+            assert_eq!(cluster.store(follower).v3_floor(), oldest);
+            cluster.put_100_keys(leader, "");
         }
     }
 }
 
 #[test]
 fn one_view_may_exceed_the_cache_limit() {
-    let mut cluster = ReplicaSet::new(1);
-    let [leader] = cluster.roles();
-    let (now, mut db) = (cluster.now, Fixture::new());
+    let mut cluster = Cluster::new(1);
+    let [leader] = cluster.leader_first();
+    // A separate store builds a view of 140 MiB at revision 2.
+    let mut db = TestStore::new();
     let value = v2::Value::from(vec![0; 2 << 20]);
     db.run(txn((0..70).map(|key| {
         Op::Put(Put {
@@ -298,40 +354,31 @@ fn one_view_may_exceed_the_cache_limit() {
     })))
     .unwrap();
     db.run(delete("\0", "\0")).unwrap();
-    let (_, view) = in_memory(db.store.read_v3(&Request::Kv(all_at(2)).into()));
-    (0..2).for_each(|_| cluster.fill(leader, ""));
-    cluster.replica(leader).cache_v3(now, view.unwrap());
-    let request = cluster.submit(leader, Request::Kv(all_at(2)));
-    assert!(cluster.outcome(leader, request).is_cheap());
+    let (_, view) = evaluate(db.store.read_v3(&Request::Kv(read_all_at(2)).into()));
+    (0..2).for_each(|_| cluster.put_100_keys(leader, ""));
+    cluster.input(leader, Input::CacheView(Box::new(view.unwrap())));
+    let request = cluster.submit_v3(leader, Request::Kv(read_all_at(2)));
+    assert!(cluster.outcome(request).is_cheap());
 }
 
 #[test]
 fn before_activation_a_guarded_refresh_reaches_a_key_but_not_a_directory() {
-    let mut cluster = ReplicaSet::with(1, ClusterFormat::V2, Config::default(), &Store::new());
-    let [leader] = cluster.roles();
-    let mut write = |operation| {
-        let command = Command {
-            client: None,
-            admitted: None,
-            operation,
+    let mut cluster = Cluster::with_format(1, ClusterFormat::V2);
+    let [leader] = cluster.leader_first();
+    let refresh = |key| {
+        let put = v2::Put {
+            path: path(key),
+            content: v2::Content::Kept,
+            when: v2::When::Exists,
+            ttl: Some(Duration::from_secs(60)),
         };
-        cluster.write(leader, command)
+        command(Operation::Guarded {
+            directory: false,
+            write: v2::GuardedWrite::Put(put),
+        })
     };
-    let put = |path: &str, content, when| v2::Put {
-        path: Path::new(path.as_bytes()).unwrap(),
-        content,
-        when,
-        ttl: Some(Duration::from_secs(60)),
-    };
-    let refresh = |path| Operation::Guarded {
-        directory: false,
-        write: v2::GuardedWrite::Put(put(path, v2::Content::Kept, v2::When::Exists)),
-    };
-    let create = put("/cfg/k", v2::Content::Value("v".into()), v2::When::Always);
-    write(Operation::Put(create)).unwrap();
-    write(refresh("/cfg/k")).unwrap();
-    let Err(RequestError::Store { error, .. }) = write(refresh("/cfg")) else {
-        panic!("the directory got a TTL");
-    };
-    assert_eq!(error.reason, v2::Refusal::NotAKey(Path::new(b"/cfg")));
+    cluster.write(leader, set("/cfg/k")).unwrap();
+    cluster.write(leader, refresh("/cfg/k")).unwrap();
+    let error = cluster.write(leader, refresh("/cfg")).unwrap_err();
+    assert_eq!(refusal(error), v2::Refusal::NotAKey(Some(path("/cfg"))));
 }

@@ -1,71 +1,70 @@
-//! Activation, compaction, retention, and the flow control of watches.
+//! v3 history: revisions of older v2 keys, compaction, retention, and the flow control of watches.
+//! Keys are written as `key=value@create_revision/mod_revision/version`.
 
-use super::*;
+use quorate_core::WatchId;
+use quorate_core::raft::Payload;
+use quorate_core::store::v3::{Error, KeyRange, Relation, Reply, Request, Target};
+use quorate_core::store::{Content, Settings, Store, When};
+
+use super::requests::{delete, format_kvs, keys, put, read_all_at, txn, txn_if};
+use super::test_store::{STREAM, TestStore};
+use crate::fixtures::{seconds, set_value, v2_put};
 
 #[test]
-fn old_keys_derive_their_revisions_at_activation() {
-    let mut db = Fixture::of(Store::new());
-    db.v2(v2_set("/a", "1"));
-    db.v2(v2_set("/b", "2"));
-    assert_eq!(db.run(all_at(0)), Err(Error::NotCapable));
-    db.activate();
-    db.watch(1, KeyRange::all(), 3, 1);
-    db.v2(v2_set("/a", "3"));
+fn existing_v2_keys_get_revisions_when_v3_is_activated() {
+    let mut db = TestStore::from_store(Store::new());
+    db.write(set_value("/a", "1"));
+    db.write(set_value("/b", "2"));
+    assert_eq!(db.run(read_all_at(0)), Err(Error::NotCapable));
+    db.activate_v3();
+    db.watch(WatchId(1), KeyRange::all(), 3, 1);
+    db.write(set_value("/a", "3"));
     db.restart();
-    assert_eq!(db.updates(), ["created 3", "/a=3@2/4/2"]);
-    assert_eq!(show_kvs(&db.kvs(3)), "/a=1@2/2/1 /b=2@3/3/1");
-    assert_eq!(db.run(all_at(2)), Err(Error::Compacted));
+    assert_eq!(db.watch_updates(), ["created 3", "/a=3@2/4/2"]);
+    assert_eq!(format_kvs(&db.kvs_at(3)), "/a=1@2/2/1 /b=2@3/3/1");
+    assert_eq!(db.run(read_all_at(2)), Err(Error::Compacted));
 }
 
 #[test]
 fn after_a_restart_only_the_first_read_of_an_absent_key_loads_every_slice() {
-    let mut db = Fixture::new();
-    db.v2(Operation::Configure(Settings {
-        slice_bytes: 1024,
-        ..Settings::default()
-    }));
-    db.run(put("gone", "old")).unwrap();
+    let mut db = TestStore::new();
+    db.configure(|settings| settings.slice_bytes = 1024);
+    db.run(put("deleted", "old")).unwrap();
     let revision = db.store.v3_revision();
     for number in 0..200 {
         db.run(put(&format!("k{number}"), "value")).unwrap();
     }
-    db.run(delete("gone", "")).unwrap();
+    db.run(delete("deleted", "")).unwrap();
     for number in 0..50 {
         db.run(put(&format!("k{number}"), "other")).unwrap();
     }
     db.restart();
-    let read = |key: &str| {
-        let range = Range {
-            revision,
-            ..keys(key, "").into()
-        };
-        let (call, mut loads) = (Request::Kv(Op::Range(range)).into(), 0);
-        let (reply, _) = db.store.read_v3(&call).evaluate(|id| {
-            loads += 1;
-            Ok(db.slices[&id].clone())
-        });
-        let Ok(Reply::Kv(OpResult::Range { kvs, .. })) = reply else {
-            panic!("{reply:?}")
-        };
-        (kvs.len(), loads)
-    };
-    let (found, slices) = read("absent");
+    // The first read rebuilds the key filter of each slice.
+    let first = db.read_key_at("absent", revision);
+    assert!(first.kv.is_none());
     assert!(
-        found == 0 && slices >= 10,
-        "{found} keys from {slices} slices"
+        first.slices_loaded >= 10,
+        "only {} slices were loaded",
+        first.slices_loaded
     );
-    for (key, expected) in [("absent", 0), ("also absent", 0), ("gone", 1)] {
-        let (found, loads) = read(key);
+    for (key, exists, loads_max) in [
+        ("absent", false, 1),
+        ("also absent", false, 1),
+        ("deleted", true, 2),
+    ] {
+        let read = db.read_key_at(key, revision);
+        assert_eq!(read.kv.is_some(), exists, "{key}");
         assert!(
-            found == expected && loads <= expected + 1,
-            "{key}: {found}, {loads}"
+            read.slices_loaded <= loads_max,
+            "{key} must not need {} slices",
+            read.slices_loaded
         );
     }
 }
 
 #[test]
 fn compaction_keeps_the_deletes_of_its_own_revision() {
-    let mut db = Fixture::new();
+    let mut db = TestStore::new();
     db.run(put("a", "1")).unwrap();
     db.run(delete("a", "")).unwrap();
     for (revision, expected) in [
@@ -76,42 +75,45 @@ fn compaction_keeps_the_deletes_of_its_own_revision() {
         assert_eq!(db.call(Request::Compact(revision)), expected);
         db.restart();
     }
-    db.watch(1, KeyRange::all(), 2, 1);
-    db.watch(2, KeyRange::all(), 3, 1);
+    db.watch(WatchId(1), KeyRange::all(), 2, 1);
+    db.watch(WatchId(2), KeyRange::all(), 3, 1);
     assert_eq!(
-        db.updates(),
+        db.watch_updates(),
         ["created 3", "compacted 3", "created 3", "a=@0/3/0"]
     );
-    assert_eq!(db.store.oldest().0, 1);
+    assert_eq!(
+        db.store.oldest().0,
+        1,
+        "v3 compaction leaves v2 history alone"
+    );
 }
 
 #[test]
 fn the_newest_revision_outlives_the_age_limit_but_not_endless_refreshes() {
-    let mut db = Fixture::new();
-    db.v2(Operation::Configure(Settings {
-        slice_bytes: 1,
-        history_bytes: 1000,
-        ..Settings::default()
-    }));
+    let mut db = TestStore::new();
+    db.configure(|settings| {
+        settings.slice_bytes = 1;
+        settings.history_bytes = 1000;
+    });
     db.run(put("/a", "1")).unwrap();
     db.run(put("/a", "2")).unwrap();
     db.now = db.now + 2 * Settings::default().history_age;
     db.apply(Payload::Empty);
     db.restart();
     assert_eq!((db.store.v3_floor(), db.store.oldest().0), (3, 3));
-    db.watch(1, KeyRange::all(), 3, 1);
-    assert_eq!(db.updates(), ["created 3", "/a=2@2/3/2"]);
+    db.watch(WatchId(1), KeyRange::all(), 3, 1);
+    assert_eq!(db.watch_updates(), ["created 3", "/a=2@2/3/2"]);
     for _ in 0..100 {
-        db.v2(v2_put("/a", v2::Content::Kept, v2::When::Exists, Some(9)));
+        db.write(v2_put("/a", Content::Kept, When::Exists, Some(seconds(9))));
     }
     assert!(db.store.history_bytes() <= 1000);
-    assert_eq!(show_kvs(&db.kvs(3)), "/a=2@2/3/2");
+    assert_eq!(format_kvs(&db.kvs_at(3)), "/a=2@2/3/2");
 }
 
 #[test]
 fn progress_waits_for_a_watch_without_credit() {
-    let mut db = Fixture::new();
-    db.watch(1, keys("a", "c"), 0, 1);
+    let mut db = TestStore::new();
+    db.watch(WatchId(1), keys("a", "c"), 0, 1);
     for op in [
         txn([put("a", ""), put("b", "")]),
         put("a", ""),
@@ -119,26 +121,26 @@ fn progress_waits_for_a_watch_without_credit() {
     ] {
         db.run(op).unwrap();
     }
-    db.watches.request_progress_v3(0);
+    db.watches.request_progress_v3(STREAM);
     db.watches.progress(&db.store, WatchId(1));
-    assert_eq!(db.updates(), ["created 1", "a=@2/2/1 b=@2/2/1"]);
+    assert_eq!(db.watch_updates(), ["created 1", "a=@2/2/1 b=@2/2/1"]);
     db.watches.credit(&db.store, WatchId(1), 1 << 20);
-    assert_eq!(db.updates(), ["a=@2/3/2", "progress 4"]);
-    db.watch(2, keys("a", ""), 6, 1);
-    db.watches.request_progress_v3(0);
-    assert_eq!(db.updates(), ["created 4"]);
+    assert_eq!(db.watch_updates(), ["a=@2/3/2", "progress 4"]);
+    db.watch(WatchId(2), keys("a", ""), 6, 1);
+    db.watches.request_progress_v3(STREAM);
+    assert_eq!(db.watch_updates(), ["created 4"]);
 }
 
 #[test]
 fn a_large_revision_reaches_the_watchers_of_both_apis() {
-    let mut db = Fixture::new();
+    let mut db = TestStore::new();
     for number in 0..20_000 {
         db.run(put(&format!("/{number:05}"), "")).unwrap();
     }
     db.watch_v2();
-    db.watch(1, keys("/00007", "/00009"), 0, 1);
+    db.watch(WatchId(1), keys("/00007", "/00009"), 0, 1);
     db.store.defer_removals(1.try_into().ok());
-    db.run(when(
+    db.run(txn_if(
         KeyRange::all(),
         Relation::Less,
         Target::Mod(20_001),
@@ -153,13 +155,13 @@ fn a_large_revision_reaches_the_watchers_of_both_apis() {
     db.run(delete("/", "0")).unwrap();
     db.store.finish_backlog();
     assert_eq!(
-        db.updates(),
+        db.watch_updates(),
         ["created 20001", "/00007=@0/20002/0 /00008=@0/20002/0"]
     );
     assert!(
         db.v2_events
             .iter()
-            .map(|it| it.id.index().0)
+            .map(|event| event.id.index().0)
             .eq(20_001..=40_000)
     );
 }

@@ -1,13 +1,39 @@
-//! Keys, transactions, leases and imports on one store.
+//! Keys, transactions, leases and imports on one store. [`super::requests::format_reply`]
+//! explains the expected strings.
 
+use quorate_core::WatchId;
 use quorate_core::codec::{decode_frame, encode_frame};
+use quorate_core::raft::Payload;
+use quorate_core::store::v3::{
+    DEPTH_MAX, Error, KEY_BYTES_MAX, KeyRange, KeyValue, Op, Put, Range, Relation, Reply, Request,
+    SortBy, Target,
+};
+use quorate_core::store::{ClientRequest, Command, Content, When};
 
-use super::*;
+use super::requests::{
+    delete, format_kvs, keys, put, put_with_lease, read_all_at, txn, txn_if, v3_command,
+};
+use super::test_store::TestStore;
+use crate::fixtures::{millis, seconds, v2_put};
+use crate::golden::{assert_golden, testdata};
+
+/// The command for a client's request number `sequence`, whose response the store caches.
+fn numbered_command(sequence: u64, request: Request) -> Command {
+    let id = ClientRequest::Numbered {
+        client: 7,
+        sequence,
+        acked: 0,
+    };
+    Command {
+        client: Some(id),
+        ..v3_command(request)
+    }
+}
 
 #[test]
-fn requests_take_the_revisions_of_etcd() {
-    let is_new = |key| when(keys(key, ""), Relation::Equal, Target::Create(0), vec![]);
-    let page = |sort_by, descending, max_create_revision| {
+fn requests_create_the_same_revisions_as_in_etcd() {
+    let is_new = |key| txn_if(keys(key, ""), Relation::Equal, Target::Create(0), vec![]);
+    let first_key = |sort_by, descending, max_create_revision| {
         Op::Range(Range {
             limit: 1,
             sort_by,
@@ -16,18 +42,18 @@ fn requests_take_the_revisions_of_etcd() {
             ..KeyRange::all().into()
         })
     };
-    let mut db = Fixture::new();
+    let mut db = TestStore::new();
     for (op, expected) in [
         (put("b", "1"), "put 2"),
         (put("b", "1"), "put 3"),
         (delete("z", "a"), "delete 3 []"),
         (
-            txn([put("/a", "2"), is_new("/a"), all_at(0), all_at(2)]),
+            txn([put("/a", "2"), is_new("/a"), read_all_at(0), read_all_at(2)]),
             "true(put 4, true(), [/a=2@4/4/1 b=1@2/3/2] of 2, [b=1@2/2/1] of 1)",
         ),
         (is_new("/a"), "false()"),
         (
-            when(
+            txn_if(
                 keys("x", ""),
                 Relation::NotEqual,
                 Target::Value("1".into()),
@@ -36,15 +62,15 @@ fn requests_take_the_revisions_of_etcd() {
             "false()",
         ),
         (
-            when(KeyRange::all(), Relation::Less, Target::Version(2), vec![]),
+            txn_if(KeyRange::all(), Relation::Less, Target::Version(2), vec![]),
             "false()",
         ),
-        (page(SortBy::Key, false, 0), "[/a=2@4/4/1]+ of 2"),
-        (page(SortBy::Key, true, 0), "[b=1@2/3/2]+ of 2"),
-        (page(SortBy::Create, true, 3), "[b=1@2/3/2] of 2"),
+        (first_key(SortBy::Key, false, 0), "[/a=2@4/4/1]+ of 2"),
+        (first_key(SortBy::Key, true, 0), "[b=1@2/3/2]+ of 2"),
+        (first_key(SortBy::Create, true, 3), "[b=1@2/3/2] of 2"),
         (delete("\0", "\0"), "delete 5 [/a=2@4/4/1 b=1@2/3/2]"),
         (
-            txn([put("b", "3"), all_at(0)]),
+            txn([put("b", "3"), read_all_at(0)]),
             "true(put 6, [b=3@6/6/1] of 1)",
         ),
     ] {
@@ -54,14 +80,14 @@ fn requests_take_the_revisions_of_etcd() {
 
 #[test]
 fn a_refused_transaction_changes_nothing() {
-    let mut db = Fixture::new();
+    let mut db = TestStore::new();
     for (second, error) in [
         (put("a", ""), Error::DuplicateKey),
         (txn([delete("0", "b")]), Error::DuplicateKey),
         (put("", ""), Error::EmptyKey),
         (put(&"k".repeat(KEY_BYTES_MAX + 1), ""), Error::KeyTooLong),
-        (txn(vec![all_at(0); 127]), Error::TooManyOps),
-        (leased("b", "", 9), Error::LeaseNotFound),
+        (txn(vec![read_all_at(0); 127]), Error::TooManyOps),
+        (put_with_lease("b", "", 9), Error::LeaseNotFound),
         (
             Op::Put(Put {
                 key: "b".into(),
@@ -70,7 +96,7 @@ fn a_refused_transaction_changes_nothing() {
             }),
             Error::KeyNotFound,
         ),
-        (all_at(2), Error::FutureRevision),
+        (read_all_at(2), Error::FutureRevision),
     ] {
         assert_eq!(db.run(txn([put("a", "1"), second])), Err(error));
         assert_eq!((db.store.v3_revision(), db.store.key_count()), (1, 0));
@@ -78,23 +104,23 @@ fn a_refused_transaction_changes_nothing() {
 }
 
 #[test]
-fn overlapping_ranges_cannot_multiply_the_store() {
-    let mut db = Fixture::new();
+fn repeated_ranges_in_one_transaction_cannot_exceed_the_response_limit() {
+    let mut db = TestStore::new();
     let value = "v".repeat(1 << 20);
-    // The first size is read while a write is applied, and the second afterwards.
+    // A write reads 30 keys while it is applied, and 40 keys later from a snapshot.
     for count in [30, 40] {
         for key in 0..count {
             db.run(put(&key.to_string(), &value)).unwrap();
         }
         let mut call = |ops| db.call(Request::Kv(txn(ops))).map(drop);
-        let (few, many) = (vec![all_at(0); 7], vec![all_at(0); 10]);
+        let (few, many) = (vec![read_all_at(0); 7], vec![read_all_at(0); 10]);
         let write = vec![put("written", "")];
         assert_eq!(call(few.clone()), Ok(()));
         assert_eq!(call([few, write.clone()].concat()), Ok(()));
         assert_eq!(call(many.clone()), Err(Error::ResponseTooLarge));
         assert_eq!(call([many, write].concat()), Err(Error::ResultLost));
     }
-    assert_eq!(db.kvs(0).pop().unwrap().version, 4);
+    assert_eq!(db.kvs_at(0).pop().unwrap().version, 4);
 }
 
 #[test]
@@ -108,8 +134,8 @@ fn nesting_is_limited_in_validation_and_in_decoding() {
 }
 
 #[test]
-fn a_lease_takes_only_its_current_keys_along() {
-    let mut db = Fixture::new();
+fn revoking_a_lease_deletes_only_the_keys_still_attached_to_it() {
+    let mut db = TestStore::new();
     // The same bits as the ID of a v2 TTL.
     let id = i64::MIN + 4;
     db.call(Request::Grant { id, ttl: 5 }).unwrap();
@@ -117,11 +143,13 @@ fn a_lease_takes_only_its_current_keys_along() {
         db.call(Request::Grant { id, ttl: 5 }),
         Err(Error::LeaseExists)
     );
-    db.run(txn(["/a", "/b", "c"].map(|key| leased(key, "1", id))))
-        .unwrap();
-    db.v2(v2_put("/b", v2::Content::Kept, v2::When::Exists, Some(9)));
+    db.run(txn(
+        ["/a", "/b", "c"].map(|key| put_with_lease(key, "1", id))
+    ))
+    .unwrap();
+    db.write(v2_put("/b", Content::Kept, When::Exists, Some(seconds(9))));
     db.restart();
-    db.now = db.now + Duration::from_millis(1500);
+    db.now = db.now + millis(1500);
     db.apply(Payload::Empty);
     let keys = vec!["/a".into(), "c".into()];
     assert_eq!(
@@ -133,41 +161,36 @@ fn a_lease_takes_only_its_current_keys_along() {
         })
     );
     db.call(Request::Revoke(id)).unwrap();
-    assert_eq!(show_kvs(&db.kvs(4)), "/b=1@2/3/2");
+    assert_eq!(format_kvs(&db.kvs_at(4)), "/b=1@2/3/2");
     assert_eq!(db.call(Request::Revoke(id)), Err(Error::LeaseNotFound));
 }
 
 #[test]
-fn a_retry_gets_the_first_branch_and_revision() {
-    let mut db = Fixture::new();
-    let create = when(
+fn a_retry_gets_the_original_result_unless_that_had_values() {
+    let mut db = TestStore::new();
+    let create = txn_if(
         keys("a", ""),
         Relation::Equal,
         Target::Version(0),
         vec![put("a", "1")],
     );
-    for (sequence, op, is_kept) in [(1, create, true), (2, delete("a", ""), false)] {
-        let mut command = command(Operation::V3(Box::new(Request::Kv(op).into())));
-        command.client = Some(v2::ClientRequest::Numbered {
-            client: 7,
-            sequence,
-            acked: 0,
-        });
-        let payload = Payload::Command(command.into());
-        let first = db.apply(payload.clone()).unwrap().unwrap();
-        db.restart();
-        assert_eq!(
-            db.apply(payload).unwrap(),
-            is_kept.then_some(first).ok_or(Error::ResultLost)
-        );
-    }
+    let create = numbered_command(1, Request::Kv(create));
+    let original = db.write(create.clone()).unwrap().unwrap();
+    db.restart();
+    assert_eq!(db.write(create), Some(Ok(original)));
+
+    // This result has the deleted value, which the store does not cache.
+    let delete = numbered_command(2, Request::Kv(delete("a", "")));
+    db.write(delete.clone()).unwrap().unwrap();
+    db.restart();
+    assert_eq!(db.write(delete), Some(Err(Error::ResultLost)));
     assert_eq!(db.store.v3_revision(), 3);
 }
 
 #[test]
 fn an_import_keeps_revisions_and_ends_open_watches() {
-    let mut db = Fixture::new();
-    db.watch(1, KeyRange::all(), 0, 1);
+    let mut db = TestStore::new();
+    db.watch(WatchId(1), KeyRange::all(), 0, 1);
     let kv = KeyValue {
         key: "/a/b".into(),
         create_revision: 40,
@@ -181,20 +204,17 @@ fn an_import_keeps_revisions_and_ends_open_watches() {
     };
     assert_eq!(db.call(import(69)), Err(Error::InvalidImport));
     db.call(import(100)).unwrap();
-    assert_eq!(db.updates(), ["created 1", "compacted 101"]);
+    assert_eq!(db.watch_updates(), ["created 1", "compacted 101"]);
     db.restart();
     db.run(put("/a/b", "x")).unwrap();
-    assert_eq!(db.kvs(101), [kv]);
-    assert_eq!(show_kvs(&db.kvs(0)), "/a/b=x@40/102/10");
+    assert_eq!(db.kvs_at(101), [kv]);
+    assert_eq!(format_kvs(&db.kvs_at(0)), "/a/b=x@40/102/10");
 }
 
 #[test]
 fn stored_encodings_do_not_change() {
-    let mut db = Fixture::new();
-    db.v2(Operation::Configure(Settings {
-        slice_bytes: 150,
-        ..Settings::default()
-    }));
+    let mut db = TestStore::new();
+    db.configure(|settings| settings.slice_bytes = 150);
     let targets = [
         Target::Version(1),
         Target::Create(2),
@@ -202,7 +222,7 @@ fn stored_encodings_do_not_change() {
         Target::Value("v".into()),
         Target::Lease(4),
     ];
-    let compares = targets.map(|it| when(keys("a", "b"), Relation::Less, it, vec![]));
+    let compares = targets.map(|target| txn_if(keys("a", "b"), Relation::Less, target, vec![]));
     let mut text = String::new();
     for (sequence, request) in (1..).zip([
         Request::Import {
@@ -211,32 +231,20 @@ fn stored_encodings_do_not_change() {
         },
         Request::Grant { id: -1, ttl: 9 },
         Request::Kv(txn([
-            leased("/a/b", "1", -1),
+            put_with_lease("/a/b", "1", -1),
             put("\0v3", "2"),
             put("c", "3"),
             txn(compares),
         ])),
-        Request::Kv(txn([delete("c", "d"), all_at(7)])),
+        Request::Kv(txn([delete("c", "d"), read_all_at(7)])),
         Request::Renew(vec![-1, 2]),
         Request::Revoke(2),
         Request::Compact(7),
         Request::Kv(put("\0v3", "4")),
     ]) {
-        let mut command = command(Operation::V3(Box::new(request.into())));
-        command.client = Some(v2::ClientRequest::Numbered {
-            client: 7,
-            sequence,
-            acked: 0,
-        });
+        let command = numbered_command(sequence, request);
         text += &format!("command {}\n", encode_frame(0, &command).escape_ascii());
-        db.apply(Payload::Command(command.into()));
+        db.write(command);
     }
-    for (key, row) in db.store.encode() {
-        text += &format!("row {} {}\n", key.escape_ascii(), row.escape_ascii());
-    }
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/v3.txt");
-    if std::env::var_os("UPDATE_EXPECT").is_some() {
-        std::fs::write(file, &text).unwrap();
-    }
-    assert_eq!(text, std::fs::read_to_string(file).unwrap());
+    assert_golden(&testdata("v3.txt"), &(text + &db.format_rows()));
 }

@@ -1,19 +1,32 @@
 //! Both APIs on the same keys: all views of the store must agree.
 
+use std::collections::BTreeMap;
+
+use quorate_core::raft::Payload;
 use quorate_core::rng::Rng;
-use quorate_core::store::backup;
+use quorate_core::store::v3::{
+    Error, KeyRange, KeyValue, Op, Put, Request, WatchEvent, WatchUpdate,
+};
+use quorate_core::store::{Audience, Content, Path, When, backup};
+use quorate_core::{ClusterTime, WatchId};
 
-use super::*;
+use super::requests::{
+    delete, format_kvs, keys, put, put_with_lease, read_all_at, txn, v3_command,
+};
+use super::test_store::TestStore;
+use crate::fixtures::{delete_tree, path, random_index, seconds, set_value, v2_put};
 
+/// Keys that are also v2 paths.
 const PATHS: [&str; 7] = ["/a", "/a/b", "/a/b/c", "/a/b/d", "/a/c", "/a!", "/b/c"];
-const OTHERS: [&str; 6] = ["\0", "\0cluster", "/", "/a/", "/a//b", "z"];
+/// Keys that only v3 can use.
+const V3_ONLY_KEYS: [&str; 6] = ["\0", "\0cluster", "/", "/a/", "/a//b", "z"];
 
 fn pick<T: Clone>(rng: &mut Rng, items: &[T]) -> T {
-    items[usize::try_from(rng.below(items.len() as u64)).unwrap()].clone()
+    items[random_index(rng, items.len())].clone()
 }
 
 fn random_op(rng: &mut Rng) -> Op {
-    let names = [&PATHS[..], &PATHS, &OTHERS].concat();
+    let names = [&PATHS[..], &PATHS, &V3_ONLY_KEYS].concat();
     let key = pick(rng, &names);
     match rng.below(12) {
         0 => delete(key, pick(rng, &names)),
@@ -23,8 +36,8 @@ fn random_op(rng: &mut Rng) -> Op {
             ignore_lease: true,
             ..Put::default()
         }),
-        4 => all_at(rng.below(20).cast_signed()),
-        _ => leased(key, &rng.below(99).to_string(), pick(rng, &[0, 0, 1, -1])),
+        4 => read_all_at(rng.below(20).cast_signed()),
+        _ => put_with_lease(key, &rng.below(99).to_string(), pick(rng, &[0, 0, 1, -1])),
     }
 }
 
@@ -37,25 +50,26 @@ fn random_payload(rng: &mut Rng, now: ClusterTime) -> Payload {
                 until: now,
             };
         }
-        1 | 2 => return payload(v2_delete(key)),
+        1 | 2 => return Payload::Command(delete_tree(key).into()),
         3..=6 => {
             let content = pick(
                 rng,
                 &[
-                    v2::Content::Value("v2".into()),
-                    v2::Content::Directory,
-                    v2::Content::Kept,
+                    Content::Value("v2".into()),
+                    Content::Directory,
+                    Content::Kept,
                 ],
             );
-            let when = pick(rng, &[v2::When::Always, v2::When::Exists]);
-            return payload(v2_put(key, content, when, pick(rng, &[None, Some(3)])));
+            let when = pick(rng, &[When::Always, When::Exists]);
+            let ttl = pick(rng, &[None, Some(seconds(3))]);
+            return Payload::Command(v2_put(key, content, when, ttl).into());
         }
         7 | 8 => Request::Grant { id, ttl: 20 },
         9 => pick(rng, &[Request::Revoke(id), Request::Renew(vec![id])]),
         10..=13 => Request::Kv(txn([random_op(rng), random_op(rng), random_op(rng)])),
         _ => Request::Kv(random_op(rng)),
     };
-    payload(Operation::V3(Box::new(request.into())))
+    Payload::Command(v3_command(request).into())
 }
 
 /// Replays a watch and compares the result with the state at every revision.
@@ -66,10 +80,11 @@ fn check_v3_watch(
 ) {
     let (mut mirror, mut events) = (BTreeMap::new(), events.into_iter().peekable());
     for (&revision, state) in states {
-        while let Some(event) = events.next_if(|it| it.kv.mod_revision <= revision) {
-            let old = match event.is_delete {
-                true => mirror.remove(&event.kv.key),
-                false => mirror.insert(event.kv.key.clone(), event.kv),
+        while let Some(event) = events.next_if(|event| event.kv.mod_revision <= revision) {
+            let old = if event.is_delete {
+                mirror.remove(&event.kv.key)
+            } else {
+                mirror.insert(event.kv.key.clone(), event.kv)
             };
             assert_eq!(old, event.prev_kv);
         }
@@ -81,10 +96,11 @@ fn check_v3_watch(
     }
 }
 
-fn check_v2_watch(db: &Fixture) {
+/// Replays the v2 watch and compares the result with a listing.
+fn check_v2_watch(db: &TestStore) {
     let mut mirror = BTreeMap::<Path, _>::new();
     for event in &db.v2_events {
-        assert_eq!(event.audience, v2::Audience::Everyone);
+        assert_eq!(event.audience, Audience::Everyone);
         mirror.remove(&event.path);
         if event.action.removes() {
             mirror.retain(|path, _| path.below(&event.path).is_none());
@@ -92,11 +108,12 @@ fn check_v2_watch(db: &Fixture) {
             mirror.insert(event.path.clone(), value.clone());
         }
     }
-    let listing = db.store.list(&Path::root(), true).unwrap().1.unwrap();
+    let (_, listing) = db.store.list(&Path::root(), true).unwrap();
+    let listing = listing.unwrap();
     assert_eq!(
         mirror,
         listing
-            .filter_map(|it| Some((it.path, it.node.value?)))
+            .filter_map(|child| Some((child.path, child.node.value?)))
             .collect()
     );
 }
@@ -111,22 +128,21 @@ fn reads_watches_checkpoints_and_backups_agree_however_the_work_is_divided() {
     ];
     for seed in 0..100 {
         let mut rng = Rng::new(seed);
+        // Both stores apply the same entries: `db` at once, and `stepped` in the smallest steps.
         let [mut db, mut stepped] = [(); 2].map(|()| {
-            let mut db = Fixture::new();
-            db.v2(Operation::Configure(Settings {
-                slice_bytes: 600,
-                ..Settings::default()
-            }));
+            let mut db = TestStore::new();
+            db.configure(|settings| settings.slice_bytes = 600);
             db.watch_v2();
             db
         });
         stepped.store.defer_removals(1.try_into().ok());
         for (id, range) in (0..).zip(&ranges) {
-            stepped.watch(id, range.clone(), 0, u32::MAX);
+            stepped.watch(WatchId(id), range.clone(), 0, u32::MAX);
         }
+        // The keys at each revision.
         let mut states = BTreeMap::new();
         for step in 1..=150 {
-            db.now = db.now + Duration::from_secs(1);
+            db.now = db.now + seconds(1);
             stepped.now = db.now;
             let payload = random_payload(&mut rng, db.now);
             assert_eq!(
@@ -134,7 +150,7 @@ fn reads_watches_checkpoints_and_backups_agree_however_the_work_is_divided() {
                 stepped.apply(payload),
                 "seed {seed}"
             );
-            let state = db.kvs(0);
+            let state = db.kvs_at(0);
             assert_eq!(
                 *states
                     .entry(db.store.v3_revision())
@@ -143,24 +159,24 @@ fn reads_watches_checkpoints_and_backups_agree_however_the_work_is_divided() {
             );
             if step % 10 == 0 {
                 db.restart();
-                db.notifications();
+                db.poll_watches();
                 check_v2_watch(&db);
             }
         }
         stepped.restart();
         assert_eq!(db.tables, stepped.tables, "seed {seed}");
         for (&revision, state) in &states {
-            assert_eq!(db.kvs(revision), *state, "seed {seed}");
+            assert_eq!(db.kvs_at(revision), *state, "seed {seed}");
         }
         for (id, range) in (0..).zip(&ranges) {
-            db.watch(id, range.clone(), 1, u32::MAX);
+            db.watch(WatchId(id), range.clone(), 1, u32::MAX);
         }
-        for notifications in [db.notifications(), stepped.notifications()] {
+        for notifications in [db.poll_watches(), stepped.poll_watches()] {
             for (id, range) in (0..).zip(&ranges) {
                 let mut events = Vec::new();
                 for notification in notifications
                     .iter()
-                    .filter(|it| it.watch == Some(WatchId(id)))
+                    .filter(|notification| notification.watch == Some(WatchId(id)))
                 {
                     if let WatchUpdate::Events(batch) = &notification.update {
                         events.extend(batch.events());
@@ -174,36 +190,41 @@ fn reads_watches_checkpoints_and_backups_agree_however_the_work_is_divided() {
     }
 }
 
-fn check_restore(db: &mut Fixture) {
+/// Restores a backup of `db`, and checks its keys and its raised revision.
+fn check_restore(db: &mut TestStore) {
     let (index, revision) = (db.store.revision().0, db.store.v3_revision());
     let records = Vec::from_iter(db.store.snapshot().into_backup());
-    let mut restored = Fixture::of(backup::load(index, records.clone()).unwrap());
+    let mut restored = TestStore::from_store(backup::load(index, records.clone()).unwrap());
     assert_eq!(
         Vec::from_iter(restored.store.snapshot().into_backup()),
         records
     );
+    // Raising the index a second time changes nothing.
     for _ in 0..2 {
         restored.store.advance_restored(index + 1000);
         restored.restart();
         assert_eq!(restored.store.v3_revision(), revision + 1000);
     }
-    assert_eq!(restored.kvs(0), db.kvs(0));
-    assert_eq!(restored.run(all_at(revision + 999)), Err(Error::Compacted));
+    assert_eq!(restored.kvs_at(0), db.kvs_at(0));
+    assert_eq!(
+        restored.run(read_all_at(revision + 999)),
+        Err(Error::Compacted)
+    );
 }
 
 #[test]
-fn a_directory_shadows_a_key_until_it_vanishes() {
-    let mut db = Fixture::new();
+fn a_directory_hides_a_key_with_the_same_path_from_v2_while_it_exists() {
+    let mut db = TestStore::new();
     db.watch_v2();
-    db.v2(v2_set("/a", "1"));
+    db.write(set_value("/a", "1"));
     db.run(put("/a/b/c", "2")).unwrap();
     db.run(put("/a", "3")).unwrap();
     db.run(delete("/a/b/c", "")).unwrap();
-    db.notifications();
+    db.poll_watches();
     let events = db
         .v2_events
         .iter()
-        .map(|it| format!("{} {} {}", it.id.index(), it.action, it.path));
+        .map(|event| format!("{} {} {}", event.id.index(), event.action, event.path));
     assert_eq!(
         Vec::from_iter(events),
         [
@@ -214,19 +235,19 @@ fn a_directory_shadows_a_key_until_it_vanishes() {
             "6 set /a"
         ]
     );
-    assert_eq!(show_kvs(&db.kvs(5)), "/a=3@2/4/2");
+    assert_eq!(format_kvs(&db.kvs_at(5)), "/a=3@2/4/2");
 }
 
 #[test]
-fn v2_keeps_the_directories_it_writes_into_and_spares_keys_without_a_path() {
-    let mut db = Fixture::new();
+fn v2_keeps_the_directories_it_writes_into_and_does_not_delete_v3_only_keys() {
+    let mut db = TestStore::new();
     db.run(txn([put("/a/b/c", ""), put("/a//c", "")])).unwrap();
-    db.v2(v2_set("/a/b/c", ""));
+    db.write(set_value("/a/b/c", ""));
     db.run(delete("/a/b/c", "")).unwrap();
     assert!(db.store.get(&path("/a/b"), false).is_ok());
-    db.v2(v2_delete("/a"));
+    db.write(delete_tree("/a"));
     assert_eq!(
-        (db.store.v3_revision(), &*show_kvs(&db.kvs(0))),
+        (db.store.v3_revision(), &*format_kvs(&db.kvs_at(0))),
         (4, "/a//c=@2/2/1")
     );
 }

@@ -1,25 +1,20 @@
-//! A purge deletes every file that holds an old entry, including recycled ones.
+//! A purge deletes every file that holds an old entry, including recycled ones. `Wal::purge`
+//! takes the index of the purge's entry, and the first index that no checkpoint covers.
 
-use quorate_core::wal::LogPurge;
+use quorate_core::raft::{Entry, Payload};
+use quorate_core::wal::{Files, LogPurge, MemoryFiles, Wal};
+use quorate_core::{ClusterTime, HardState, Index, LogId, Term, Write};
 
-use super::*;
+use super::model::{TINY_LIMITS, new_wal};
+use crate::fixtures::set_value;
 
-fn append(wal: &mut Wal<MemoryFiles>, term: u64, index: u64, value: &str) {
-    let operation = Operation::Put(Put {
-        path: Path::root().child(b"key"),
-        content: Content::Value(value.repeat(20).as_str().into()),
-        when: When::Always,
-        ttl: None,
-    });
+/// Appends one entry whose value repeats `text`.
+fn append(wal: &mut Wal<MemoryFiles>, term: u64, index: u64, text: &str) {
     let (term, index) = (Term(term), Index(index));
     let entry = Entry {
         id: LogId { term, index },
         stamp: ClusterTime::ZERO,
-        payload: Payload::Command(Arc::new(Command {
-            client: None,
-            admitted: None,
-            operation,
-        })),
+        payload: Payload::Command(set_value("/key", text.repeat(20).as_str()).into()),
     };
     let write = Write {
         seq: wal.persisted().next(),
@@ -35,13 +30,13 @@ fn has_secret(files: &MemoryFiles) -> bool {
     files.list().unwrap().iter().any(|name| {
         let mut bytes = vec![0; files.len(name).unwrap().try_into().unwrap()];
         files.read_at(name, 0, &mut bytes).unwrap();
-        bytes.windows(6).any(|it| it == b"secret")
+        bytes.windows(6).any(|window| window == b"secret")
     })
 }
 
 /// A log whose live, ready and spare segments all hold the secret.
-fn used_log() -> Wal<MemoryFiles> {
-    let mut wal = Wal::create(MemoryFiles::default(), TINY, 0).unwrap();
+fn log_with_secrets() -> Wal<MemoryFiles> {
+    let mut wal = new_wal();
     for index in 1..=40 {
         append(&mut wal, 1, index, "secret");
         wal.trim(Index(index.saturating_sub(8))).unwrap();
@@ -51,7 +46,7 @@ fn used_log() -> Wal<MemoryFiles> {
 
 #[test]
 fn a_purge_waits_for_a_checkpoint_and_recycles_no_old_file() {
-    let mut wal = used_log();
+    let mut wal = log_with_secrets();
     append(&mut wal, 1, 41, "later");
     assert_eq!(
         wal.purge(Index(40), Index(41)),
@@ -64,7 +59,7 @@ fn a_purge_waits_for_a_checkpoint_and_recycles_no_old_file() {
     assert!(has_secret(wal.files()));
     assert_eq!(wal.purge(Index(40), Index(42)), Ok(LogPurge::Done));
     assert!(!has_secret(wal.files()));
-    let (_, recovered) = Wal::recover(wal.into_files(), TINY).unwrap();
+    let (_, recovered) = Wal::recover(wal.into_files(), TINY_LIMITS).unwrap();
     assert_eq!(
         (recovered.start.index, recovered.entries.len()),
         (Index(41), 18)
@@ -73,7 +68,7 @@ fn a_purge_waits_for_a_checkpoint_and_recycles_no_old_file() {
 
 #[test]
 fn a_purge_does_not_wait_for_an_entry_that_was_overwritten() {
-    let mut wal = used_log();
+    let mut wal = log_with_secrets();
     (41..=43).for_each(|index| append(&mut wal, 1, index, "uncommitted"));
     assert_eq!(
         wal.purge(Index(40), Index(41)),
@@ -82,6 +77,6 @@ fn a_purge_does_not_wait_for_an_entry_that_was_overwritten() {
     append(&mut wal, 2, 41, "later");
     assert_eq!(wal.purge(Index(40), Index(42)), Ok(LogPurge::Done));
     assert!(!has_secret(wal.files()));
-    let (wal, _) = Wal::recover(wal.into_files(), TINY).unwrap();
+    let (wal, _) = Wal::recover(wal.into_files(), TINY_LIMITS).unwrap();
     assert_eq!((wal.last().term, wal.last().index), (Term(2), Index(41)));
 }

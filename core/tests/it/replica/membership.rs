@@ -2,43 +2,50 @@
 
 use quorate_core::membership::MembershipChange::{Add, Claim, Promote, Remove, UpdateUrls};
 use quorate_core::membership::{ClusterFormat, MembershipError as Error};
-use quorate_core::raft::{Configuration, MessageBody, Payload};
+use quorate_core::raft::{Configuration, MessageBody};
+use quorate_core::replica::Input;
 use quorate_core::store::Store;
-use quorate_core::{Config, DiskId, Duration, Index, Input, NodeId, RequestError};
+use quorate_core::{Config, DiskId, Duration, Index, NodeId, RequestError};
 
-use crate::cluster::Cluster;
-use crate::peers::set;
-use crate::replica_set::{ReplicaSet, add, identity, reason, urls};
+use crate::fixtures::{add_learner, add_voter, identity, membership_error, peer_urls, set};
+use crate::harness::{Cluster, SentMessage, Setup};
 
-const SETTLE: Duration = Duration::from_secs(3);
+/// Long enough for an election, and for every member to learn its result.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-/// One configuration that keeps the log, and one with which every lagging member needs a snapshot.
-fn configs() -> [Config; 2] {
-    let trimming = Config {
+/// Two setups for cluster format 2: in the first, lagging members catch up from the log, and in the
+/// second they need a snapshot.
+fn log_and_snapshot_setups() -> [Setup; 2] {
+    let keeps_no_log = Config {
         checkpoint_bytes: 1,
         log_bytes_max: 0,
         ..Config::default()
     };
-    [Config::default(), trimming]
+    [Config::default(), keeps_no_log].map(|config| Setup {
+        config,
+        ..Setup::with_format(ClusterFormat::V2)
+    })
 }
 
-fn format_1(count: u64) -> ReplicaSet {
-    let mut cluster = ReplicaSet::with(count, ClusterFormat::V1, Config::default(), &Store::new());
+/// A cluster of the first release, with one key.
+fn format_1_cluster(size: u64) -> Cluster {
+    let mut cluster = Cluster::with_format(size, ClusterFormat::V1);
     let leader = cluster.leader();
-    cluster.write(leader, set("/old", None)).unwrap();
+    cluster.write(leader, set("/old")).unwrap();
     cluster
 }
 
-fn restart_as(cluster: &mut ReplicaSet, id: NodeId, format: ClusterFormat) {
-    cluster.node(id).options.format_max = format;
+/// Restarts a member as a version that supports at most `format`.
+fn restart_as(cluster: &mut Cluster, id: NodeId, format: ClusterFormat) {
+    cluster.member(id).options.format_max = format;
     cluster.restart(id);
-    cluster.run(SETTLE);
+    cluster.run_for(SETTLE_TIME);
 }
 
 /// Asserts that exactly these members vote, accept writes, and hold the same state.
-fn assert_voters(cluster: &mut ReplicaSet, voters: &[NodeId]) {
+fn assert_voters(cluster: &mut Cluster, voters: &[NodeId]) {
     for &id in voters {
-        cluster.write(id, set("/check", None)).unwrap();
+        cluster.write(id, set("/check")).unwrap();
     }
     let hash = cluster.replica(voters[0]).store().recompute_hash();
     let expected = Configuration::of(voters.iter().copied());
@@ -52,8 +59,8 @@ fn assert_voters(cluster: &mut ReplicaSet, voters: &[NodeId]) {
 
 #[test]
 fn a_new_cluster_activates_the_latest_format_with_its_second_entry() {
-    for count in [1, 3] {
-        let mut cluster = ReplicaSet::new(count);
+    for size in [1, 3] {
+        let cluster = Cluster::new(size);
         for id in cluster.running() {
             let store = cluster.replica(id).store();
             assert_eq!(store.cluster_format(), ClusterFormat::V3);
@@ -65,47 +72,48 @@ fn a_new_cluster_activates_the_latest_format_with_its_second_entry() {
 
 #[test]
 fn activation_waits_until_every_member_runs_the_new_version() {
-    let mut cluster = format_1(3);
-    let [a, b, c] = cluster.roles();
+    let mut cluster = format_1_cluster(3);
+    let [a, b, c] = cluster.leader_first();
     restart_as(&mut cluster, a, ClusterFormat::V2);
     restart_as(&mut cluster, b, ClusterFormat::V2);
     // While it is down, b could be rolled back.
     cluster.stop(b);
-    cluster.run(SETTLE);
+    cluster.run_for(SETTLE_TIME);
     restart_as(&mut cluster, c, ClusterFormat::V2);
     restart_as(&mut cluster, b, ClusterFormat::V1);
-    for (_, _, message) in &cluster.sent {
-        let body = &message.body;
-        assert!(!matches!(
+    for sent in &cluster.sent {
+        let body = &sent.message.body;
+        let needs_format_2 = matches!(
             body,
             MessageBody::Heartbeat { .. } | MessageBody::Membership(_)
-        ));
+        );
+        assert!(!needs_format_2, "an old member cannot decode {body}");
     }
     for id in [a, b, c] {
         assert_eq!(
-            cluster.change(id, add(9, false)),
+            cluster.change(id, add_voter(9)),
             Err(Error::UpgradeRequired)
         );
         assert_eq!(cluster.replica(id).required_format(), ClusterFormat::V1);
     }
     restart_as(&mut cluster, b, ClusterFormat::V2);
-    assert_eq!(cluster.change(b, add(9, false)), Ok(()));
+    assert_eq!(cluster.change(b, add_voter(9)), Ok(()));
 }
 
 #[test]
 fn lost_members_of_a_format_1_cluster_can_be_replaced() {
-    let mut cluster = format_1(5);
-    let [a, b, c, d, e] = cluster.roles();
+    let mut cluster = format_1_cluster(5);
+    let [a, b, c, d, e] = cluster.leader_first();
     cluster.stop(d);
     cluster.stop(e);
     for id in [a, b, c] {
         restart_as(&mut cluster, id, ClusterFormat::V2);
     }
-    let [_, follower, _] = cluster.roles();
+    let [_, follower, _] = cluster.leader_first();
     cluster.change(follower, Remove { id: d }).unwrap();
     assert_eq!(cluster.replica(a).required_format(), ClusterFormat::V1);
     cluster.change(follower, Remove { id: e }).unwrap();
-    let new = cluster.join(9, false);
+    let new = cluster.join(add_voter(9));
     assert_voters(&mut cluster, &[a, b, c, new]);
     assert_eq!(
         cluster.change(new, Remove { id: d }),
@@ -114,12 +122,12 @@ fn lost_members_of_a_format_1_cluster_can_be_replaced() {
 }
 
 #[test]
-fn a_cluster_grows_from_one_member_and_survives_it() {
-    for config in configs() {
-        let mut cluster = ReplicaSet::with(1, ClusterFormat::V2, config, &Store::new());
+fn a_cluster_grows_from_one_member_and_survives_its_removal() {
+    for setup in log_and_snapshot_setups() {
+        let mut cluster = Cluster::with_setup(1, &setup);
         let first = cluster.leader();
-        cluster.write(first, set("/kept", None)).unwrap();
-        let [a, b, c, d] = [11, 12, 13, 14].map(|number| cluster.join(number, false));
+        cluster.write(first, set("/kept")).unwrap();
+        let [a, b, c, d] = [11, 12, 13, 14].map(|number| cluster.join(add_voter(number)));
         assert_voters(&mut cluster, &[first, a, b, c, d]);
         let start = cluster.now;
         for id in [a, first] {
@@ -142,34 +150,34 @@ fn a_cluster_grows_from_one_member_and_survives_it() {
 
 #[test]
 fn a_member_rejoins_after_all_the_peers_it_knew_were_replaced() {
-    for config in configs() {
-        let trims = config.log_bytes_max == 0;
-        let mut cluster = ReplicaSet::with(3, ClusterFormat::V2, config, &Store::new());
-        let [a, b, stale] = cluster.roles();
+    for setup in log_and_snapshot_setups() {
+        let needs_snapshot = setup.config.log_bytes_max == 0;
+        let mut cluster = Cluster::with_setup(3, &setup);
+        let [a, b, stale] = cluster.leader_first();
         cluster.stop(stale);
-        let [c, d] = [11, 12].map(|number| cluster.join(number, false));
+        let [c, d] = [11, 12].map(|number| cluster.join(add_voter(number)));
         for id in [a, b] {
             cluster.change(c, Remove { id }).unwrap();
             cluster.stop(id);
         }
-        cluster.snapshots = 0;
+        cluster.snapshots_sent = 0;
         cluster.restart(stale);
         assert_voters(&mut cluster, &[c, d, stale]);
-        assert_eq!(cluster.snapshots > 0, trims);
+        assert_eq!(cluster.snapshots_sent > 0, needs_snapshot);
     }
 }
 
 #[test]
 fn members_removed_while_down_find_out_without_causing_an_election() {
-    let mut cluster = ReplicaSet::new(3);
-    let [leader, _, voter] = cluster.roles();
+    let mut cluster = Cluster::new(3);
+    let [leader, _, voter] = cluster.leader_first();
     let term = cluster.replica(leader).status().term;
-    for id in [cluster.join(9, true), voter] {
+    for id in [cluster.join(add_learner(9)), voter] {
         cluster.stop(id);
         cluster.change(leader, Remove { id }).unwrap();
         cluster.restart(id);
         assert!(!cluster.replica(id).is_removed());
-        cluster.run(SETTLE);
+        cluster.run_for(SETTLE_TIME);
         assert!(cluster.replica(id).is_removed());
     }
     assert_eq!(cluster.replica(leader).status().term, term);
@@ -177,9 +185,9 @@ fn members_removed_while_down_find_out_without_causing_an_election() {
 
 #[test]
 fn a_permanent_learner_is_promoted_only_on_request_and_while_it_runs() {
-    let mut cluster = ReplicaSet::new(1);
-    let (leader, id) = (cluster.leader(), cluster.join(9, true));
-    cluster.run(SETTLE);
+    let mut cluster = Cluster::new(1);
+    let (leader, id) = (cluster.leader(), cluster.join(add_learner(9)));
+    cluster.run_for(SETTLE_TIME);
     assert!(cluster.replica(id).membership().is_learner(id));
     cluster.stop(id);
     assert_eq!(
@@ -193,40 +201,41 @@ fn a_permanent_learner_is_promoted_only_on_request_and_while_it_runs() {
 
 #[test]
 fn invalid_changes_are_refused_with_their_reason() {
-    let mut cluster = ReplicaSet::new(1);
-    let (leader, learner) = (cluster.leader(), cluster.join(8, true));
-    let [gone, id, unknown] = [7, 9, 10].map(NodeId);
-    for change in [add(7, false), Remove { id: gone }, add(9, false)] {
+    let mut cluster = Cluster::new(1);
+    let (leader, learner) = (cluster.leader(), cluster.join(add_learner(8)));
+    let [removed, unstarted, unknown] = [7, 9, 10].map(NodeId);
+    for change in [add_voter(7), Remove { id: removed }, add_voter(9)] {
         cluster.change(learner, change).unwrap();
     }
-    let claim = |id, name, disk| {
-        let mut identity = identity(name);
+    // A claim of `id` by a process with the name of member `number`, and the given disk.
+    let claim = |id, number, disk| {
+        let mut identity = identity(number);
         identity.disk = DiskId(disk);
         Claim { id, identity }
     };
     let update = |id, peer_urls| UpdateUrls { id, peer_urls };
-    let url_exists = Error::PeerUrlExists(urls(1).remove(0));
+    let url_exists = Error::PeerUrlExists(peer_urls(1).remove(0));
     let before = cluster.replica(leader).membership().clone();
     for (change, error) in [
-        (add(0, true), Error::InvalidMember),
-        (add(7, true), Error::IdExists(gone)),
-        (add(10, false), Error::UnstartedMember(id)),
+        (add_learner(0), Error::InvalidMember),
+        (add_learner(7), Error::IdExists(removed)),
+        (add_voter(10), Error::UnstartedMember(unstarted)),
         (
             Add {
                 id: unknown,
-                peer_urls: urls(1),
+                peer_urls: peer_urls(1),
                 learner: false,
             },
             url_exists.clone(),
         ),
-        (update(id, urls(1)), url_exists),
-        (update(id, vec![]), Error::InvalidMember),
-        (update(gone, urls(7)), Error::Removed(gone)),
+        (update(unstarted, peer_urls(1)), url_exists),
+        (update(unstarted, vec![]), Error::InvalidMember),
+        (update(removed, peer_urls(7)), Error::Removed(removed)),
         (claim(learner, 8, 99), Error::AlreadyClaimed(learner)),
         (claim(leader, 1, 99), Error::AlreadyClaimed(leader)),
-        (claim(id, 1, 99), Error::NameExists("m1".into())),
-        (claim(id, 9, 8), Error::IdExists(learner)),
-        (Promote { id }, Error::LearnerNotReady(id)),
+        (claim(unstarted, 1, 99), Error::NameExists("m1".into())),
+        (claim(unstarted, 9, 8), Error::IdExists(learner)),
+        (Promote { id: unstarted }, Error::LearnerNotReady(unstarted)),
         (Promote { id: leader }, Error::NotALearner(leader)),
         (Remove { id: leader }, Error::LastVoter),
         (Remove { id: unknown }, Error::NotFound(unknown)),
@@ -239,8 +248,8 @@ fn invalid_changes_are_refused_with_their_reason() {
 
 #[test]
 fn a_removal_that_depends_on_a_member_that_just_stopped_is_refused() {
-    let mut cluster = ReplicaSet::new(3);
-    let [leader, up, down] = cluster.roles();
+    let mut cluster = Cluster::new(3);
+    let [leader, up, down] = cluster.leader_first();
     cluster.stop(down);
     for id in [leader, up] {
         let unavailable = vec![down];
@@ -255,72 +264,68 @@ fn a_removal_that_depends_on_a_member_that_just_stopped_is_refused() {
 
 #[test]
 fn duplicates_of_decided_requests_have_no_effect() {
-    let mut cluster = ReplicaSet::new(3);
-    let [leader, id, _] = cluster.roles();
-    cluster
-        .change(
-            id,
-            UpdateUrls {
-                id,
-                peer_urls: urls(9),
-            },
-        )
-        .unwrap();
-    cluster.change(id, add(9, true)).unwrap_err();
-    cluster
-        .change(
-            leader,
-            UpdateUrls {
-                id,
-                peer_urls: urls(8),
-            },
-        )
-        .unwrap();
+    let mut cluster = Cluster::new(3);
+    let [leader, id, _] = cluster.leader_first();
+    let use_urls_of = |number| UpdateUrls {
+        id,
+        peer_urls: peer_urls(number),
+    };
+    cluster.change(id, use_urls_of(9)).unwrap();
+    // This is refused only because the URL is taken, which the next change undoes.
+    cluster.change(id, add_learner(9)).unwrap_err();
+    cluster.change(leader, use_urls_of(8)).unwrap();
     let before = cluster.replica(leader).membership().clone();
-    for (from, to, message) in cluster.sent.clone() {
-        cluster.step(to, Input::Receive { from, message });
+    for SentMessage { from, to, message } in cluster.sent.clone() {
+        cluster.input(
+            to,
+            Input::Receive {
+                from,
+                message: message.into(),
+            },
+        );
     }
-    cluster.run(SETTLE);
+    cluster.run_for(SETTLE_TIME);
     assert_eq!(*cluster.replica(leader).membership(), before);
     assert_eq!(
         cluster.replica(leader).peer_directory().peers[&id].peer_urls,
-        urls(8)
+        peer_urls(8)
     );
 }
 
 #[test]
 fn a_removal_completes_whenever_the_leader_crashes() {
     for (steps, removes_leader) in (0..10).flat_map(|steps| [(steps, false), (steps, true)]) {
-        let mut cluster = ReplicaSet::new(3);
-        let [leader, asked, other] = cluster.roles();
+        let mut cluster = Cluster::new(3);
+        let [leader, requester, other] = cluster.leader_first();
         let (id, kept) = if removes_leader {
             (leader, other)
         } else {
             (other, leader)
         };
-        let request = cluster.begin_change(asked, Remove { id });
+        let request = cluster.submit_change(requester, Remove { id });
         for _ in 0..steps {
-            cluster.exchange();
+            cluster.exchange_messages();
         }
         cluster.restart(leader);
-        assert_eq!(cluster.reply(request), Ok(()), "after {steps} steps");
-        assert_voters(&mut cluster, &[asked, kept]);
+        assert_eq!(cluster.result(request), Ok(()), "after {steps} steps");
+        assert_voters(&mut cluster, &[requester, kept]);
     }
 }
 
 #[test]
-fn the_only_holder_of_its_own_removal_still_campaigns() {
-    let mut cluster = ReplicaSet::new(2);
-    let [leader, other] = cluster.roles();
-    cluster.begin_change(leader, Remove { id: leader });
-    assert!((0..20).any(|_| {
-        cluster.exchange();
+fn a_member_campaigns_if_only_its_own_log_has_the_end_of_its_removal() {
+    let mut cluster = Cluster::new(2);
+    let [leader, other] = cluster.leader_first();
+    cluster.submit_change(leader, Remove { id: leader });
+    let has_appended_removal = (0..20).any(|_| {
+        cluster.exchange_messages();
         !cluster
             .replica(leader)
             .raft()
             .configuration()
             .contains(leader)
-    }));
+    });
+    assert!(has_appended_removal);
     cluster.restart(leader);
     cluster.restart(other);
     assert!(cluster.replica(other).raft().configuration().is_joint());
@@ -328,37 +333,12 @@ fn the_only_holder_of_its_own_removal_still_campaigns() {
 }
 
 #[test]
-fn raft_refuses_unsafe_configurations() {
-    let mut cluster = Cluster::new(3, 0);
-    cluster.elect(1);
-    let mut propose = |voters: &[u64], outgoing: &[u64]| {
-        let mut next = Configuration::of(voters.iter().copied().map(NodeId));
-        next.outgoing.extend(outgoing.iter().copied().map(NodeId));
-        cluster.settle();
-        let now = cluster.now;
-        let raft = cluster.raft_mut(NodeId(1)).unwrap();
-        raft.propose(now, Payload::Configuration(next.into()))
-            .map(drop)
-            .map_err(reason)
-    };
-    let refused = Err(Error::InvalidTransition);
-    assert_eq!(propose(&[1], &[]), refused);
-    assert_eq!(propose(&[], &[]), refused);
-    assert_eq!(propose(&[], &[1, 2, 3]), refused);
-    assert_eq!(propose(&[1], &[1]), refused);
-    assert_eq!(propose(&[1], &[1, 2, 3]), Ok(()));
-    assert_eq!(propose(&[2], &[]), refused);
-    assert_eq!(propose(&[1], &[]), Ok(()));
-    assert_eq!(propose(&[], &[]), refused);
-}
-
-#[test]
 fn a_detached_store_starts_a_new_cluster_that_can_grow() {
-    let mut old = ReplicaSet::new(3);
-    let [leader, survivor, _] = old.roles();
-    old.write(leader, set("/kept", None)).unwrap();
+    let mut old = Cluster::new(3);
+    let [leader, survivor, _] = old.leader_first();
+    old.write(leader, set("/kept")).unwrap();
     let mut store = Store::new();
-    for entry in &old.node(survivor).saved.entries {
+    for entry in &old.member(survivor).durable.entries {
         store.replay(entry);
     }
     assert_eq!(store.hash(), old.replica(leader).store().hash());
@@ -368,23 +348,29 @@ fn a_detached_store_starts_a_new_cluster_that_can_grow() {
         (None, ClusterFormat::V3)
     );
 
-    let mut cluster = ReplicaSet::with(1, ClusterFormat::V3, Config::default(), &store);
-    let voters = [cluster.leader(), cluster.join(9, false)];
+    let mut cluster = Cluster::with_setup(
+        1,
+        &Setup {
+            store,
+            ..Setup::with_format(ClusterFormat::V3)
+        },
+    );
+    let voters = [cluster.leader(), cluster.join(add_voter(9))];
     assert_voters(&mut cluster, &voters);
     assert_eq!(cluster.replica(voters[1]).store().key_count(), 2);
 }
 
 #[test]
 fn leadership_moves_only_to_an_available_voter() {
-    let mut cluster = ReplicaSet::new(3);
-    let [leader, up, down] = cluster.roles();
-    let learner = cluster.join(9, true);
+    let mut cluster = Cluster::new(3);
+    let [leader, up, down] = cluster.leader_first();
+    let learner = cluster.join(add_learner(9));
     cluster.stop(down);
-    cluster.run(SETTLE);
+    cluster.run_for(SETTLE_TIME);
     let now = cluster.now;
     let progress = cluster.replica(leader).member_progress(now);
     assert!(progress[&up].is_caught_up && !progress[&down].is_active);
-    let mut transfer = |at, to| cluster.replica(at).transfer_leadership(now, to);
+    let mut transfer = |member, to| cluster.transfer_leadership(member, to);
     assert_eq!(
         transfer(up, up),
         Err(RequestError::NotLeader {
@@ -392,11 +378,11 @@ fn leadership_moves_only_to_an_available_voter() {
         })
     );
     assert_eq!(
-        transfer(leader, down).map_err(reason),
+        transfer(leader, down).map_err(membership_error),
         Err(Error::Unavailable(down))
     );
     assert_eq!(
-        transfer(leader, learner).map_err(reason),
+        transfer(leader, learner).map_err(membership_error),
         Err(Error::NotAVoter(learner))
     );
     assert_eq!(transfer(leader, up), Ok(()));

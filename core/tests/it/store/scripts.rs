@@ -1,73 +1,30 @@
-//! Golden scripts of the store, in `testdata/store/*.txt`. Commands stand above `---` and their
-//! expected output below it. `UPDATE_EXPECT=1 cargo test` rewrites the output; review the diff.
-//! Each command is one log entry, and `sleep` advances cluster time before the next one.
+//! Runs the store's scenarios in `testdata/store`. Each write is one log entry, and `sleep`
+//! advances cluster time before the next one.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::path::PathBuf;
-use std::{env, fs};
+use std::fs;
 
 use quorate_core::store::{
     Append, ClientRequest, Command, Compare, Content, Delete, Filter, HistoryLost, Operation, Path,
     Put, Scope, Settings, SliceEvents, SliceId, Store, Tree, Value, WatchOutput, Watches, When,
 };
-use quorate_core::{ClusterTime, Duration, Index, LogId, Term, V2Index, WatchId};
+use quorate_core::{ClusterTime, Duration, Index, LogId, V2Index, WatchId};
 
-macro_rules! scripts {
-    ($($name:ident),* $(,)?) => {
-        $(#[test]
-        fn $name() {
-            check(stringify!($name));
-        })*
+use crate::fixtures::{self, id};
+use crate::golden::{assert_script, testdata};
 
-        /// Fails if a script file has no test.
-        #[test]
-        fn every_script_is_played() {
-            let mut found: Vec<_> = fs::read_dir(folder())
-                .expect("the scripts are here")
-                .map(|entry| entry.expect("the folder is readable").file_name())
-                .collect();
-            found.sort();
-            let mut played = vec![$(concat!(stringify!($name), ".txt")),*];
-            played.sort_unstable();
-            assert_eq!(found, played);
-        }
-    };
-}
-
-scripts! {
-    compare, directories, expiry, hidden, history, in_order, refresh, requests, set_and_delete,
-    watches, watches_and_history,
-}
-
-fn folder() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/store")
-}
-
-fn check(name: &str) {
-    let file = folder().join(name).with_extension("txt");
-    let text = fs::read_to_string(&file).expect("the script is readable");
-    let mut player = ScriptRunner::new();
-    let mut played = String::new();
-    for block in text.split("\n\n") {
-        let (commands, _) = block.split_once("\n---").unwrap_or((block, ""));
-        let commands = commands.trim_matches('\n');
-        if !played.is_empty() {
-            played.push('\n');
-        }
-        let answers: String = commands.lines().map(|line| player.play(line)).collect();
-        writeln!(played, "{commands}").expect("a string takes everything");
-        if commands.lines().any(|line| !line.starts_with('#')) {
-            write!(played, "---\n{answers}").expect("a string takes everything");
-        }
-    }
-    if env::var_os("UPDATE_EXPECT").is_some() {
-        fs::write(&file, played).expect("the script is writable");
-    } else {
-        assert_eq!(text, played, "{name}: UPDATE_EXPECT=1 rewrites it");
+#[test]
+fn scripts_produce_their_expected_output() {
+    let files: Vec<_> = fs::read_dir(testdata("store")).unwrap().collect();
+    assert!(!files.is_empty(), "testdata/store must contain scripts");
+    for file in files {
+        let mut runner = ScriptRunner::new();
+        assert_script(&file.unwrap().path(), |command| runner.run_command(command));
     }
 }
 
+/// A store and its watches, with a disk for closed history slices.
 struct ScriptRunner {
     store: Store,
     watches: Watches,
@@ -75,7 +32,7 @@ struct ScriptRunner {
     disk: BTreeMap<SliceId, SliceEvents>,
 }
 
-/// A line of a script: a verb, its operands, and `name=value` options behind them.
+/// A line of a script: a verb, its operands, and `name=value` options after them.
 struct Line<'a> {
     verb: &'a str,
     operands: Vec<&'a str>,
@@ -108,15 +65,12 @@ impl<'a> Line<'a> {
 
     fn number(&self, option: &str) -> Option<u64> {
         let text = self.options.get(option)?;
-        Some(text.parse().expect("a number"))
+        Some(text.parse().expect("the value is a number"))
     }
 
-    /// `/path`, `/path=value` is a key; `/path/` a directory.
+    /// The first operand's path. `/path` and `/path=value` name a key, and `/path/` a directory.
     fn path(&self) -> Path {
-        let name = self.operands[0]
-            .split('=')
-            .next()
-            .expect("split yields one");
+        let name = self.operands[0].split('=').next().unwrap();
         path(name)
     }
 
@@ -200,7 +154,7 @@ impl<'a> Line<'a> {
             "delete" if self.has("dir") => delete(Scope::EmptyDirectory),
             "delete" => delete(Scope::Key),
             "settings" => Operation::Configure(self.settings()),
-            other => panic!("no verb is called {other}"),
+            other => panic!("unknown command: {other}"),
         }
     }
 
@@ -226,33 +180,32 @@ impl<'a> Line<'a> {
 impl ScriptRunner {
     fn new() -> Self {
         let store = Store::new();
+        let (watches_max, scan_max, cold_slices_max) = (3, 2, 4);
         Self {
-            watches: Watches::new(3, 2, 4, &store),
+            watches: Watches::new(watches_max, scan_max, cold_slices_max, &store),
             store,
             clock: ClusterTime::ZERO,
             disk: BTreeMap::new(),
         }
     }
 
-    fn play(&mut self, text: &str) -> String {
-        if text.starts_with('#') {
-            return String::new();
-        }
+    /// Runs one command, and returns its result followed by the outputs of the watches.
+    fn run_command(&mut self, text: &str) -> String {
         let line = Line::parse(text);
         let mut out = String::new();
         match line.verb {
             "sleep" => self.clock = self.clock + duration(line.operands[0]),
             "get" => match self.store.get(&line.path(), line.has("recursive")) {
-                Ok(tree) => show(&mut out, &tree, 0),
-                Err(error) => say(&mut out, format_args!("{error} ({})", error.revision)),
+                Ok(tree) => write_tree(&mut out, &tree, 0),
+                Err(error) => write_line(&mut out, format_args!("{error} ({})", error.revision)),
             },
             "expire" => {
                 let limit = line.number("limit").unwrap_or(100);
                 let limit = u32::try_from(limit).expect("a small limit");
-                let id = self.next();
+                let id = self.next_id();
                 let before = self.store.revision();
                 let count = self.store.expire(id, self.clock, limit, self.clock);
-                say(&mut out, format_args!("{before} + {count}"));
+                write_line(&mut out, format_args!("{before} + {count}"));
             }
             "watch" => {
                 let filter = Filter {
@@ -261,31 +214,32 @@ impl ScriptRunner {
                 };
                 let since = line.number("from").map(V2Index);
                 let credit = credit(line.number("credit").unwrap_or(100));
-                let watch = watch(line.operands[0]);
+                let watch = watch_id(line.operands[0]);
                 self.watches.open(&self.store, watch, filter, since, credit);
             }
             "credit" => {
-                let events = credit(line.operands[1].parse().expect("a number"));
+                let events = credit(line.operands[1].parse().expect("the value is a number"));
                 self.watches
-                    .credit(&self.store, watch(line.operands[0]), events);
+                    .credit(&self.store, watch_id(line.operands[0]), events);
             }
-            "progress" => self.watches.progress(&self.store, watch(line.operands[0])),
-            "unwatch" => self.watches.unwatch(watch(line.operands[0])),
+            "progress" => self
+                .watches
+                .progress(&self.store, watch_id(line.operands[0])),
+            "unwatch" => self.watches.unwatch(watch_id(line.operands[0])),
             "checkpoint" => self.checkpoint(&mut out),
-            // Deletes all slices from the disk.
-            "lose" => self.disk.clear(),
+            "delete-slices" => self.disk.clear(),
             "history" => {
                 let (store, bytes) = (&self.store, self.store.history_bytes());
                 let oldest = store.oldest();
-                let some = if bytes > 0 { "some" } else { "no" };
+                let amount = if bytes > 0 { "some" } else { "no" };
                 let slices: Vec<_> = store
                     .slices()
                     .map(|info| format!("{}..={}", info.id.index(), info.last_index))
                     .collect();
                 let slices = slices.join(" ");
-                say(
+                write_line(
                     &mut out,
-                    format_args!("from {oldest}, closed [{slices}], {some} bytes"),
+                    format_args!("from {oldest}, closed [{slices}], {amount} bytes"),
                 );
             }
             _ => {
@@ -294,28 +248,27 @@ impl ScriptRunner {
                     admitted: None,
                     operation: line.operation(),
                 };
-                let id = self.next();
+                let id = self.next_id();
                 match self.store.apply(id, self.clock, &command) {
                     Ok(applied) => {
-                        let again = if applied.replay { " (again)" } else { "" };
+                        let suffix = if applied.replay { " (retry)" } else { "" };
                         match applied.event {
-                            Some(event) => say(&mut out, format_args!("{event}{again}")),
-                            None => say(&mut out, format_args!("done{again}")),
+                            Some(event) => write_line(&mut out, format_args!("{event}{suffix}")),
+                            None => write_line(&mut out, format_args!("done{suffix}")),
                         }
                     }
-                    Err(error) => say(&mut out, format_args!("{error} ({})", error.revision)),
+                    Err(error) => {
+                        write_line(&mut out, format_args!("{error} ({})", error.revision))
+                    }
                 }
             }
         }
-        self.watch_on(&mut out);
+        self.poll_watches(&mut out);
         out
     }
 
-    fn next(&self) -> LogId {
-        LogId {
-            term: Term(1),
-            index: Index(self.store.applied().index.0 + 1),
-        }
+    fn next_id(&self) -> LogId {
+        id(self.store.applied().index.0 + 1, 1)
     }
 
     /// Writes a checkpoint and drops the closed slices from memory.
@@ -325,35 +278,37 @@ impl ScriptRunner {
             self.disk.insert(slice.info.id, slice.events.clone());
         }
         self.store.checkpointed(changes.applied, 0);
-        say(
+        write_line(
             out,
             format_args!("{} closed slices written", changes.closed.len()),
         );
     }
 
-    fn watch_on(&mut self, out: &mut String) {
+    fn poll_watches(&mut self, out: &mut String) {
         loop {
             match self.watches.poll(&self.store) {
                 None if self.watches.has_work() => {}
                 None => break,
-                Some(WatchOutput::Watching { watch }) => say(out, format_args!("{watch} begins")),
+                Some(WatchOutput::Watching { watch }) => {
+                    write_line(out, format_args!("{watch} begins"))
+                }
                 Some(WatchOutput::Notify { watches, event }) => {
                     let names: Vec<_> = watches.iter().map(ToString::to_string).collect();
-                    say(out, format_args!("{} <- {event}", names.join(" ")));
+                    write_line(out, format_args!("{} <- {event}", names.join(" ")));
                 }
                 Some(WatchOutput::Progress { watch, next }) => {
-                    say(out, format_args!("{watch} was told of all below {next}"));
+                    write_line(out, format_args!("{watch} has all events below {next}"));
                 }
                 Some(WatchOutput::End {
                     watch,
                     reason,
                     resume,
-                }) => say(
+                }) => write_line(
                     out,
                     format_args!("{watch} ends: {reason:?}, resume at {resume}"),
                 ),
                 Some(WatchOutput::ReadHistory { slice }) => {
-                    say(out, format_args!("read slice {slice}"));
+                    write_line(out, format_args!("read slice {slice}"));
                     let events = self.disk.get(&slice).cloned().ok_or(HistoryLost);
                     self.watches.history_read(&self.store, slice, events);
                 }
@@ -362,12 +317,12 @@ impl ScriptRunner {
     }
 }
 
-fn say(out: &mut String, description: std::fmt::Arguments<'_>) {
-    writeln!(out, "{description}").expect("a string takes everything");
+fn write_line(out: &mut String, description: std::fmt::Arguments<'_>) {
+    writeln!(out, "{description}").unwrap();
 }
 
-fn show(out: &mut String, tree: &Tree, depth: usize) {
-    say(
+fn write_tree(out: &mut String, tree: &Tree, depth: usize) {
+    write_line(
         out,
         format_args!(
             "{:indent$}{} {}",
@@ -378,7 +333,7 @@ fn show(out: &mut String, tree: &Tree, depth: usize) {
         ),
     );
     for child in &tree.children {
-        show(out, child, depth + 1);
+        write_tree(out, child, depth + 1);
     }
 }
 
@@ -388,12 +343,14 @@ fn path(text: &str) -> Path {
     } else {
         text.trim_end_matches('/')
     };
-    Path::new(text.as_bytes()).expect("a clean path")
+    fixtures::path(text)
 }
 
-fn watch(text: &str) -> WatchId {
-    let number = text.strip_prefix('h').expect("watches are called h1, h2 …");
-    WatchId(number.parse().expect("a number"))
+fn watch_id(text: &str) -> WatchId {
+    let number = text
+        .strip_prefix('h')
+        .expect("watches are named h1, h2 and so on");
+    WatchId(number.parse().expect("the value is a number"))
 }
 
 fn credit(number: u64) -> u32 {

@@ -14,37 +14,48 @@ use quorate_core::store::{
 };
 use quorate_core::{ChangeId, ClusterTime, LeaseId, V2Index};
 
-/// A command's response: its event if any, the v2 index after it, and whether it was a retry.
-pub(crate) type Answer = Result<(Option<Event>, V2Index, bool), StoreError>;
+pub(super) type Response = Result<Success, StoreError>;
+
+/// The response to a command that the store has accepted.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Success {
+    pub(super) event: Option<Event>,
+    /// The v2 index after the command.
+    pub(super) index: V2Index,
+    /// Whether this is the cached response to an earlier request with the same ID.
+    pub(super) is_retry: bool,
+}
 
 #[derive(Clone, Debug)]
-pub(crate) struct Model {
+pub(super) struct Model {
     root: Node,
-    counter: u64,
+    /// The v2 index of the last change.
+    last_index: u64,
     clock: ClusterTime,
     settings: Settings,
+    /// The oldest v2 index that history retains.
     oldest: u64,
-    /// The v2 index before the last entry.
-    before: u64,
+    index_before_entry: u64,
     /// All v2 events. Index i is at position i - 1.
-    happened: Vec<ModelEvent>,
-    /// The stored responses, oldest first.
-    answers: Vec<CachedResponse>,
+    events: Vec<ModelEvent>,
+    /// The cached responses, oldest first.
+    responses: Vec<CachedResponse>,
     /// The highest entry index of an evicted response to an opaque ID.
-    forgotten: u64,
+    last_evicted_entry: u64,
     /// For each session, the last number that was acknowledged or evicted.
-    dropped: BTreeMap<u64, u64>,
-    entries: u64,
+    sessions: BTreeMap<u64, u64>,
+    /// The log index of the last entry.
+    last_entry: u64,
     auth: Auth,
 }
 
 /// Users and roles, and the entry that changed them last.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Auth {
-    pub(crate) changed: u64,
-    pub(crate) enabled: bool,
-    pub(crate) users: BTreeMap<String, User>,
-    pub(crate) roles: BTreeMap<String, Role>,
+pub(super) struct Auth {
+    pub(super) changed: u64,
+    pub(super) enabled: bool,
+    pub(super) users: BTreeMap<String, User>,
+    pub(super) roles: BTreeMap<String, Role>,
 }
 
 #[derive(Clone, Debug)]
@@ -52,7 +63,7 @@ struct Node {
     created: ChangeId,
     modified: ChangeId,
     lease: Option<Lease>,
-    inside: NodeContent,
+    content: NodeContent,
 }
 
 #[derive(Clone, Debug)]
@@ -64,17 +75,17 @@ enum NodeContent {
 #[derive(Clone, Debug)]
 struct ModelEvent {
     event: Event,
-    /// Which paths existed below the removed node.
-    gone: Vec<Path>,
+    /// For a removal, the paths that existed below the node.
+    removed_descendants: Vec<Path>,
 }
 
 #[derive(Clone, Debug)]
 struct CachedResponse {
     request: ClientRequest,
     /// The index of its entry.
-    at: u64,
+    entry: u64,
     stamp: ClusterTime,
-    answer: Answer,
+    response: Response,
 }
 
 impl Node {
@@ -83,13 +94,13 @@ impl Node {
             created: id,
             modified: id,
             lease,
-            inside: NodeContent::Children(BTreeMap::new()),
+            content: NodeContent::Children(BTreeMap::new()),
         }
     }
 
     fn state(&self) -> NodeState {
         NodeState {
-            value: match &self.inside {
+            value: match &self.content {
                 NodeContent::Value(value) => Some(value.clone()),
                 NodeContent::Children(_) => None,
             },
@@ -100,20 +111,20 @@ impl Node {
     }
 
     fn children(&mut self) -> &mut BTreeMap<Vec<u8>, Self> {
-        match &mut self.inside {
+        match &mut self.content {
             NodeContent::Children(children) => children,
             NodeContent::Value(_) => panic!("a key has no children"),
         }
     }
 
     fn is_directory(&self) -> bool {
-        matches!(self.inside, NodeContent::Children(_))
+        matches!(self.content, NodeContent::Children(_))
     }
 
     /// Visits this node and its descendants.
     fn walk(&self, path: &Path, visit: &mut impl FnMut(&Path, &Self)) {
         visit(path, self);
-        if let NodeContent::Children(children) = &self.inside {
+        if let NodeContent::Children(children) = &self.content {
             for (name, child) in children {
                 child.walk(&path.child(name), visit);
             }
@@ -121,43 +132,37 @@ impl Node {
     }
 }
 
-impl Default for Model {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 impl Model {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             root: Node::directory(ChangeId::ZERO, None),
-            counter: 0,
+            last_index: 0,
             clock: ClusterTime::ZERO,
             settings: Settings::default(),
             oldest: 1,
-            before: 0,
-            happened: Vec::new(),
-            answers: Vec::new(),
-            forgotten: 0,
-            dropped: BTreeMap::new(),
-            entries: 0,
+            index_before_entry: 0,
+            events: Vec::new(),
+            responses: Vec::new(),
+            last_evicted_entry: 0,
+            sessions: BTreeMap::new(),
+            last_entry: 0,
             auth: Auth::default(),
         }
     }
 
-    pub(crate) fn apply(&mut self, stamp: ClusterTime, command: &Command) -> Answer {
-        self.begin(stamp);
-        let answer = match &command.client {
-            None => self.perform(command),
-            Some(request) => self.perform_once(request, command),
+    pub(super) fn apply(&mut self, stamp: ClusterTime, command: &Command) -> Response {
+        self.begin_entry(stamp);
+        let response = match &command.client {
+            None => self.execute(command),
+            Some(request) => self.execute_once(request, command),
         };
-        self.forget();
-        answer
+        self.enforce_limits();
+        response
     }
 
-    pub(crate) fn expire(&mut self, stamp: ClusterTime, limit: u32, until: ClusterTime) -> u32 {
-        self.begin(stamp);
-        let revision = V2Index(self.counter + 1);
+    pub(super) fn expire(&mut self, stamp: ClusterTime, limit: u32, until: ClusterTime) -> u32 {
+        self.begin_entry(stamp);
+        let revision = V2Index(self.last_index + 1);
         let mut expired = 0;
         while expired < limit
             && let Some(path) = self.next_due(until)
@@ -169,60 +174,60 @@ impl Model {
             self.remove(&path, id, Action::Expire);
             expired += 1;
         }
-        self.forget();
+        self.enforce_limits();
         expired
     }
 
-    pub(crate) fn skip(&mut self, stamp: ClusterTime) {
-        self.begin(stamp);
-        self.forget();
+    pub(super) fn skip(&mut self, stamp: ClusterTime) {
+        self.begin_entry(stamp);
+        self.enforce_limits();
     }
 
-    fn begin(&mut self, stamp: ClusterTime) {
+    fn begin_entry(&mut self, stamp: ClusterTime) {
         self.clock = stamp;
-        self.entries += 1;
-        self.before = self.counter;
+        self.last_entry += 1;
+        self.index_before_entry = self.last_index;
     }
 
-    pub(crate) fn auth(&self) -> &Auth {
+    pub(super) fn auth(&self) -> &Auth {
         &self.auth
     }
 
-    pub(crate) fn get(&self, path: &Path, recursive: bool) -> Result<Tree, StoreError> {
-        match self.look(path) {
-            Ok(node) => Ok(show(path, node, true, recursive)),
+    pub(super) fn get(&self, path: &Path, recursive: bool) -> Result<Tree, StoreError> {
+        match self.find(path) {
+            Ok(node) => Ok(to_tree(path, node, if recursive { usize::MAX } else { 1 })),
             Err(refusal) => Err(self.refuse(refusal)),
         }
     }
 
-    /// All events from index `since` on that a watch on `path` is to see.
-    pub(crate) fn watch(&self, path: &Path, recursive: bool, since: V2Index) -> Vec<Event> {
-        let from_there = self
-            .happened
+    /// All events from index `since` on that a watch on `path` receives.
+    pub(super) fn watch(&self, path: &Path, recursive: bool, since: V2Index) -> Vec<Event> {
+        let events = self
+            .events
             .iter()
-            .filter(|it| it.event.id.index() >= since);
-        from_there
-            .filter(|it| is_for(it, path, recursive))
-            .map(|it| it.event.clone())
+            .filter(|recorded| recorded.event.id.index() >= since);
+        events
+            .filter(|recorded| matches_watch(recorded, path, recursive))
+            .map(|recorded| recorded.event.clone())
             .collect()
     }
 
     /// The v2 event of this index.
-    pub(crate) fn event(&self, index: V2Index) -> Option<&Event> {
-        let at = usize::try_from(index.0.checked_sub(1)?).ok()?;
-        self.happened.get(at).map(|it| &it.event)
+    pub(super) fn event(&self, index: V2Index) -> Option<&Event> {
+        let position = usize::try_from(index.0.checked_sub(1)?).ok()?;
+        self.events.get(position).map(|recorded| &recorded.event)
     }
 
-    pub(crate) fn revision(&self) -> V2Index {
-        V2Index(self.counter)
+    pub(super) fn revision(&self) -> V2Index {
+        V2Index(self.last_index)
     }
 
     /// The oldest index that the count limit retains.
-    pub(crate) fn oldest(&self) -> V2Index {
+    pub(super) fn oldest(&self) -> V2Index {
         V2Index(self.oldest)
     }
 
-    pub(crate) fn next_deadline(&self) -> Option<ClusterTime> {
+    pub(super) fn next_deadline(&self) -> Option<ClusterTime> {
         let mut deadlines = Vec::new();
         self.root.walk(&Path::root(), &mut |_, node| {
             deadlines.extend(node.lease.map(|lease| lease.deadline));
@@ -230,7 +235,8 @@ impl Model {
         deadlines.into_iter().min()
     }
 
-    fn perform_once(&mut self, request: &ClientRequest, command: &Command) -> Answer {
+    /// Executes a command with a request ID, unless its response is cached or has been evicted.
+    fn execute_once(&mut self, request: &ClientRequest, command: &Command) -> Response {
         if let &ClientRequest::Numbered {
             client,
             sequence,
@@ -239,7 +245,7 @@ impl Model {
         {
             // A client cannot have received the response to this request or a later one.
             let acked = acked.min(sequence.saturating_sub(1));
-            self.answers.retain(|kept| match kept.request {
+            self.responses.retain(|cached| match cached.request {
                 ClientRequest::Numbered {
                     client: other,
                     sequence,
@@ -247,62 +253,73 @@ impl Model {
                 } => other != client || sequence > acked,
                 ClientRequest::Opaque(_) | ClientRequest::Passed { .. } => true,
             });
-            let dropped = self.dropped.entry(client).or_default();
-            *dropped = acked.max(*dropped);
+            let last_expired = self.sessions.entry(client).or_default();
+            *last_expired = acked.max(*last_expired);
         }
         // In an idle store, an outdated response to an opaque ID may not have been evicted yet.
         let (clock, age) = (self.clock, self.settings.request_age);
-        let is_over = |kept: &CachedResponse| {
-            !is_numbered(request) && same(&kept.request, request) && clock.since(kept.stamp) > age
+        let is_outdated = |cached: &CachedResponse| {
+            !is_numbered(request)
+                && is_same_request(&cached.request, request)
+                && clock.since(cached.stamp) > age
         };
-        if let Some(position) = self.answers.iter().position(is_over) {
-            self.forgotten = self.forgotten.max(self.answers.remove(position).at);
+        if let Some(position) = self.responses.iter().position(is_outdated) {
+            self.last_evicted_entry = self
+                .last_evicted_entry
+                .max(self.responses.remove(position).entry);
         }
-        let mut answers = self.answers.iter();
-        if let Some(position) = answers.position(|kept| same(&kept.request, request)) {
-            let answer = self.answers[position].answer.clone();
+        let mut responses = self.responses.iter();
+        if let Some(position) =
+            responses.position(|cached| is_same_request(&cached.request, request))
+        {
+            let response = self.responses[position].response.clone();
             if !is_numbered(request) {
                 // A retry resets the response's age.
-                self.answers.remove(position);
-                self.keep(request, answer.clone());
+                self.responses.remove(position);
+                self.cache_response(request, response.clone());
             }
-            return answer.map(|(event, revision, _)| (event, revision, true));
+            return response.map(|success| Success {
+                is_retry: true,
+                ..success
+            });
         }
         if let ClientRequest::Passed { since, .. } = request
-            && self.forgotten > since.0
+            && self.last_evicted_entry > since.0
         {
             return Err(self.refuse(Refusal::Expired));
         }
         if let ClientRequest::Numbered {
             client, sequence, ..
         } = request
-            && *sequence <= self.dropped[client]
+            && *sequence <= self.sessions[client]
         {
             return Err(self.refuse(Refusal::Expired));
         }
-        if !self.admits(command) {
+        if !self.is_authorization_current(command) {
             return Err(self.refuse(Refusal::AuthChanged));
         }
-        let answer = self.perform(command);
-        self.keep(request, answer.clone());
-        answer
+        let response = self.execute(command);
+        self.cache_response(request, response.clone());
+        response
     }
 
-    fn keep(&mut self, request: &ClientRequest, answer: Answer) {
-        self.answers.push(CachedResponse {
+    fn cache_response(&mut self, request: &ClientRequest, response: Response) {
+        self.responses.push(CachedResponse {
             request: request.clone(),
-            at: self.entries,
+            entry: self.last_entry,
             stamp: self.clock,
-            answer,
+            response,
         });
     }
 
-    fn admits(&self, command: &Command) -> bool {
-        command.admitted.is_none_or(|at| at.0 == self.auth.changed)
+    fn is_authorization_current(&self, command: &Command) -> bool {
+        command
+            .admitted
+            .is_none_or(|index| index.0 == self.auth.changed)
     }
 
-    fn perform(&mut self, command: &Command) -> Answer {
-        if !self.admits(command) {
+    fn execute(&mut self, command: &Command) -> Response {
+        if !self.is_authorization_current(command) {
             return Err(self.refuse(Refusal::AuthChanged));
         }
         let event = match &command.operation {
@@ -321,13 +338,17 @@ impl Model {
             }
         };
         match event {
-            Ok(event) => Ok((event, self.revision(), false)),
+            Ok(event) => Ok(Success {
+                event,
+                index: self.revision(),
+                is_retry: false,
+            }),
             Err(refusal) => Err(self.refuse(refusal)),
         }
     }
 
     fn authorize(&mut self, edits: &[AuthEdit]) {
-        self.auth.changed = self.entries;
+        self.auth.changed = self.last_entry;
         for edit in edits.iter().cloned() {
             match edit {
                 AuthEdit::Enabled(enabled) => self.auth.enabled = enabled,
@@ -344,7 +365,7 @@ impl Model {
         if put.path.is_root() {
             return Err(Refusal::RootIsReadOnly);
         }
-        let found = self.look(&put.path).cloned();
+        let found = self.find(&put.path).cloned();
         let (action, keeps_creation) = match (&put.when, &found) {
             (When::Always, Ok(node)) if node.is_directory() => {
                 return Err(Refusal::NotAKey(Some(put.path.clone())));
@@ -382,11 +403,11 @@ impl Model {
             }
             return Ok(self.renew_directory(put, lease, audience));
         }
-        let inside = match (&put.content, &old) {
+        let content = match (&put.content, &old) {
             (Content::Value(value), _) => NodeContent::Value(value.clone()),
             (Content::Directory, _) if keeps_creation => NodeContent::Value(Value::from("")),
             (Content::Directory, _) => NodeContent::Children(BTreeMap::new()),
-            (Content::Kept, Some(node)) => node.inside.clone(),
+            (Content::Kept, Some(node)) => node.content.clone(),
             (Content::Kept, None) => NodeContent::Value(Value::from("")),
         };
         let node = Node {
@@ -396,12 +417,12 @@ impl Model {
             },
             modified: id,
             lease,
-            inside,
+            content,
         };
         let state = node.state();
-        self.place(&put.path, node, id);
+        self.insert(&put.path, node, id);
         let previous = old.map(|node| node.state());
-        Ok(self.happen(id, action, audience, &put.path, state, previous, Vec::new()))
+        Ok(self.record_event(id, action, audience, &put.path, state, previous, Vec::new()))
     }
 
     /// The event shows the directory as modified; the directory itself does not.
@@ -413,7 +434,7 @@ impl Model {
         let mut state = node.state();
         state.modified = id;
         let previous = Some(previous);
-        self.happen(
+        self.record_event(
             id,
             Action::Update,
             audience,
@@ -425,7 +446,7 @@ impl Model {
     }
 
     fn append(&mut self, append: &Append) -> Result<Event, Refusal> {
-        let name = format!("{:020}", self.counter + 1);
+        let name = format!("{:020}", self.last_index + 1);
         let content = match &append.value {
             Some(value) => Content::Value(value.clone()),
             None => Content::Directory,
@@ -441,13 +462,13 @@ impl Model {
     fn delete(&mut self, delete: &Delete) -> Result<Event, Refusal> {
         let path = &delete.path;
         if let Scope::Matches(compare) = &delete.scope {
-            check_equal(path, self.look(path)?, compare)?;
+            check_equal(path, self.find(path)?, compare)?;
             return Ok(self.remove(path, self.next_id(), Action::CompareAndDelete));
         }
         if path.is_root() {
             return Err(Refusal::RootIsReadOnly);
         }
-        if let NodeContent::Children(children) = &self.look(path)?.inside {
+        if let NodeContent::Children(children) = &self.find(path)?.content {
             if delete.scope == Scope::Key {
                 return Err(Refusal::NotAKey(Some(path.clone())));
             }
@@ -459,12 +480,12 @@ impl Model {
     }
 
     fn remove(&mut self, path: &Path, id: ChangeId, action: Action) -> Event {
-        let parent = path.parent().expect("the root stays");
+        let parent = path.parent().expect("the root is read-only");
         let siblings = self.node_mut(&parent).children();
-        let node = siblings.remove(path.name()).expect("the node was seen");
-        let mut gone = Vec::new();
-        node.walk(path, &mut |path, _| gone.push(path.clone()));
-        gone.remove(0);
+        let node = siblings.remove(path.name()).expect("the node exists");
+        let mut removed_descendants = Vec::new();
+        node.walk(path, &mut |path, _| removed_descendants.push(path.clone()));
+        removed_descendants.remove(0);
         let state = NodeState {
             value: (!node.is_directory()).then(|| Value::from("")),
             created: node.created,
@@ -472,7 +493,15 @@ impl Model {
             lease: None,
         };
         let previous = Some(node.state());
-        self.happen(id, action, Audience::Everyone, path, state, previous, gone)
+        self.record_event(
+            id,
+            action,
+            Audience::Everyone,
+            path,
+            state,
+            previous,
+            removed_descendants,
+        )
     }
 
     /// The overdue node with the earliest deadline.
@@ -488,54 +517,61 @@ impl Model {
         due.into_iter().min().map(|(_, _, path)| path)
     }
 
-    /// Numbered requests have limits of their own.
-    fn forget_answers(&mut self, numbered: bool) {
-        let is_of = |kept: &CachedResponse| numbered == is_numbered(&kept.request);
+    /// Evicts the oldest cached responses of one kind. Each kind has its own limits.
+    fn evict_responses(&mut self, is_of_kind: fn(&ClientRequest) -> bool) {
+        let matches = |cached: &CachedResponse| is_of_kind(&cached.request);
         for _ in 0..Settings::FORGOTTEN_PER_ENTRY_MAX {
-            let Some(first) = self.answers.iter().position(is_of) else {
+            let Some(first) = self.responses.iter().position(matches) else {
                 break;
             };
-            let count = self.answers.iter().filter(|kept| is_of(kept)).count();
-            let old = self.clock.since(self.answers[first].stamp) > self.settings.request_age;
-            if !old && count as u64 <= self.settings.requests_max {
+            let count = self
+                .responses
+                .iter()
+                .filter(|cached| matches(cached))
+                .count();
+            let is_expired =
+                self.clock.since(self.responses[first].stamp) > self.settings.request_age;
+            if !is_expired && count as u64 <= self.settings.requests_max {
                 break;
             }
-            let first = self.answers.remove(first);
+            let first = self.responses.remove(first);
             if let ClientRequest::Numbered {
                 client, sequence, ..
             } = first.request
             {
-                let dropped = self.dropped.get_mut(&client).expect("it has a session");
-                *dropped = sequence.max(*dropped);
+                let last_expired = self
+                    .sessions
+                    .get_mut(&client)
+                    .expect("the client has a session");
+                *last_expired = sequence.max(*last_expired);
             } else {
-                self.forgotten = self.forgotten.max(first.at);
+                self.last_evicted_entry = self.last_evicted_entry.max(first.entry);
             }
         }
     }
 
     /// Enforces the limits after each entry, evicting the oldest items first.
-    fn forget(&mut self) {
-        for numbered in [false, true] {
-            self.forget_answers(numbered);
-        }
+    fn enforce_limits(&mut self) {
+        self.evict_responses(|request| !is_numbered(request));
+        self.evict_responses(is_numbered);
         let window = self.settings.history_events;
-        if window > 0 && self.counter + 1 > window {
-            let by_count = self.counter + 1 - window;
-            self.oldest = self.oldest.max(by_count.min(self.before + 1));
+        if window > 0 && self.last_index + 1 > window {
+            let by_count = self.last_index + 1 - window;
+            self.oldest = self.oldest.max(by_count.min(self.index_before_entry + 1));
         }
     }
 
-    fn look(&self, path: &Path) -> Result<&Node, Refusal> {
-        let mut at = Path::root();
+    fn find(&self, path: &Path) -> Result<&Node, Refusal> {
+        let mut visited = Path::root();
         let mut node = &self.root;
         for name in names(path) {
-            let NodeContent::Children(children) = &node.inside else {
-                return Err(Refusal::NotADirectory(at));
+            let NodeContent::Children(children) = &node.content else {
+                return Err(Refusal::NotADirectory(visited));
             };
-            at = at.child(name);
+            visited = visited.child(name);
             node = children
                 .get(name)
-                .ok_or_else(|| Refusal::NotFound(at.clone()))?;
+                .ok_or_else(|| Refusal::NotFound(visited.clone()))?;
         }
         Ok(node)
     }
@@ -543,14 +579,14 @@ impl Model {
     fn node_mut(&mut self, path: &Path) -> &mut Node {
         let mut node = &mut self.root;
         for name in names(path) {
-            node = node.children().get_mut(name).expect("the node was seen");
+            node = node.children().get_mut(name).expect("the node exists");
         }
         node
     }
 
     /// Inserts a node, creating its missing ancestors.
-    fn place(&mut self, path: &Path, new: Node, id: ChangeId) {
-        let parent = path.parent().expect("the root stays");
+    fn insert(&mut self, path: &Path, new: Node, id: ChangeId) {
+        let parent = path.parent().expect("the root is read-only");
         let mut node = &mut self.root;
         for name in names(&parent) {
             let missing = || Node::directory(id, None);
@@ -561,13 +597,13 @@ impl Model {
 
     fn lease(&self, ttl: Option<Duration>) -> Option<Lease> {
         ttl.map(|granted| Lease {
-            id: LeaseId(LeaseId::PRIVATE.0 | (self.counter + 1)),
+            id: LeaseId(LeaseId::PRIVATE.0 | (self.last_index + 1)),
             granted,
             deadline: self.clock + granted,
         })
     }
 
-    fn happen(
+    fn record_event(
         &mut self,
         id: ChangeId,
         action: Action,
@@ -575,7 +611,7 @@ impl Model {
         path: &Path,
         node: NodeState,
         previous: Option<NodeState>,
-        gone: Vec<Path>,
+        removed_descendants: Vec<Path>,
     ) -> Event {
         let event = Event {
             id,
@@ -586,18 +622,18 @@ impl Model {
             node,
             previous,
         };
-        self.counter += 1;
+        self.last_index += 1;
         assert_eq!(id.index(), self.revision());
-        self.happened.push(ModelEvent {
+        self.events.push(ModelEvent {
             event: event.clone(),
-            gone,
+            removed_descendants,
         });
         event
     }
 
     fn next_id(&self) -> ChangeId {
         ChangeId {
-            revision: V2Index(self.counter + 1),
+            revision: V2Index(self.last_index + 1),
             sub: 0,
         }
     }
@@ -618,7 +654,7 @@ fn is_numbered(request: &ClientRequest) -> bool {
     matches!(request, ClientRequest::Numbered { .. })
 }
 
-fn same(one: &ClientRequest, other: &ClientRequest) -> bool {
+fn is_same_request(one: &ClientRequest, other: &ClientRequest) -> bool {
     match (one, other) {
         (
             ClientRequest::Opaque(one) | ClientRequest::Passed { id: one, .. },
@@ -639,51 +675,50 @@ fn same(one: &ClientRequest, other: &ClientRequest) -> bool {
 }
 
 fn check_equal(path: &Path, node: &Node, compare: &Compare) -> Result<(), Refusal> {
-    let NodeContent::Value(found) = &node.inside else {
+    let NodeContent::Value(found) = &node.content else {
         return Err(Refusal::NotAKey((!path.is_root()).then(|| path.clone())));
     };
-    let mut failed = (None, None);
-    if let Some(value) = &compare.value
-        && value != found
-    {
-        failed.0 = Some((value.clone(), found.clone()));
+    let found_index = node.modified.index();
+    let wrong_value = compare.value.clone().filter(|expected| expected != found);
+    let wrong_index = compare.modified.filter(|&expected| expected != found_index);
+    if wrong_value.is_none() && wrong_index.is_none() {
+        return Ok(());
     }
-    if let Some(index) = compare.modified
-        && index != node.modified.index()
-    {
-        failed.1 = Some((index, node.modified.index()));
-    }
-    match failed {
-        (None, None) => Ok(()),
-        (value, modified) => Err(Refusal::CompareFailed { value, modified }),
-    }
+    Err(Refusal::CompareFailed {
+        value: wrong_value.map(|expected| (expected, found.clone())),
+        modified: wrong_index.map(|expected| (expected, found_index)),
+    })
 }
 
 fn is_hidden(name: &[u8]) -> bool {
     name.first() == Some(&b'_')
 }
 
-fn is_for(happened: &ModelEvent, path: &Path, recursive: bool) -> bool {
-    let ModelEvent { event, gone } = happened;
+/// Whether a watch on `path` receives this event.
+fn matches_watch(recorded: &ModelEvent, path: &Path, recursive: bool) -> bool {
+    let ModelEvent {
+        event,
+        removed_descendants,
+    } = recorded;
     if event.audience != Audience::Everyone {
         return false;
     }
     let (watched, changed): (Vec<_>, Vec<_>) =
         (names(path).collect(), names(&event.path).collect());
-    let is_it = watched == changed;
-    let is_above = changed.len() > watched.len() && changed.starts_with(&watched);
-    let sees =
-        recursive && is_above && !changed[watched.len()..].iter().any(|name| is_hidden(name));
-    is_it || sees || gone.contains(path)
+    let is_visible_descendant = changed
+        .strip_prefix(&watched[..])
+        .is_some_and(|below| !below.iter().any(|name| is_hidden(name)));
+    watched == changed || (recursive && is_visible_descendant) || removed_descendants.contains(path)
 }
 
-fn show(path: &Path, node: &Node, expand: bool, recursive: bool) -> Tree {
+/// The node with its visible descendants, down to `depth` levels below it.
+fn to_tree(path: &Path, node: &Node, depth: usize) -> Tree {
     let mut children = Vec::new();
-    if let NodeContent::Children(inside) = &node.inside
-        && expand
+    if let NodeContent::Children(nodes) = &node.content
+        && depth > 0
     {
-        for (name, child) in inside.iter().filter(|(name, _)| !is_hidden(name)) {
-            children.push(show(&path.child(name), child, recursive, recursive));
+        for (name, child) in nodes.iter().filter(|(name, _)| !is_hidden(name)) {
+            children.push(to_tree(&path.child(name), child, depth - 1));
         }
     }
     // For siblings, path order equals name order.

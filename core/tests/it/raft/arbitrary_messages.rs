@@ -6,28 +6,29 @@ use quorate_core::rng::Rng;
 use quorate_core::time::{ClusterTime, Duration};
 use quorate_core::{Index, LogId, NodeId, Term};
 
-use crate::cluster::Cluster;
+use super::cluster::RaftCluster;
 
 #[test]
-fn no_message_makes_it_panic() {
+fn no_message_causes_a_panic() {
     for seed in 0..400 {
         let mut rng = Rng::new(seed);
-        let mut cluster = Cluster::new(3, 0);
+        let mut cluster = RaftCluster::new(3, 0);
         cluster.members.retain(|&node, _| node == NodeId(1));
         for _ in 0..400 {
-            step(&mut cluster, &mut rng);
+            random_step(&mut cluster, &mut rng);
         }
     }
 }
 
-fn step(cluster: &mut Cluster, rng: &mut Rng) {
+/// Gives n1 one random event: a local one, or a message from n2 or n3.
+fn random_step(cluster: &mut RaftCluster, rng: &mut Rng) {
     let now = cluster.now;
-    let own = cluster.raft(1).hard_state().term.0;
+    let current_term = cluster.raft(1).hard_state().term.0;
     match rng.below(20) {
         0 => {
-            cluster.pass(Duration::from_millis(rng.below(1500)));
+            cluster.advance_clock(Duration::from_millis(rng.below(1500)));
             let now = cluster.now;
-            cluster.raft_mut(NodeId(1)).expect("runs").tick(now);
+            cluster.raft_mut(1).tick(now);
         }
         1..4 => drop(cluster.poll(NodeId(1))),
         4..6 => drop(cluster.persist(NodeId(1))),
@@ -35,45 +36,42 @@ fn step(cluster: &mut Cluster, rng: &mut Rng) {
         7 => drop(cluster.read(1, rng.below(9))),
         8 => {
             let to = NodeId(rng.below(4));
-            cluster.raft_mut(NodeId(1)).expect("runs").transfer(now, to);
+            cluster.raft_mut(1).transfer(now, to);
         }
         9 => {
             let is_full = rng.below(2) == 0;
-            cluster
-                .raft_mut(NodeId(1))
-                .expect("runs")
-                .disk_full(now, is_full);
+            cluster.raft_mut(1).disk_full(now, is_full);
         }
         10 => {
             let below = Index(rng.below(10));
-            let raft = cluster.raft_mut(NodeId(1)).expect("runs");
+            let raft = cluster.raft_mut(1);
             raft.trim(below);
             raft.unreachable(NodeId(2));
         }
         _ => {
             // Prefer the current term, because messages of older terms are ignored.
-            let term = (own + rng.below(3)).saturating_sub(rng.below(2));
+            let term = (current_term + rng.below(3)).saturating_sub(rng.below(2));
             let term = if rng.below(500) == 0 {
                 u64::MAX - rng.below(2)
             } else {
                 term
             };
             let last = cluster.raft(1).last();
-            cluster.inject(2 + rng.below(2), 1, term, any_body(rng, last, term));
+            cluster.inject(2 + rng.below(2), 1, term, random_body(rng, last, term));
         }
     }
 }
 
-fn any_body(rng: &mut Rng, last: LogId, term: u64) -> MessageBody {
+fn random_body(rng: &mut Rng, last: LogId, term: u64) -> MessageBody {
     match rng.below(12) {
         0 => MessageBody::PreVote {
-            last: any_id(rng, last),
+            last: random_id(rng, last),
         },
         1 => MessageBody::PreVoteReply {
             granted: rng.below(2) == 0,
         },
         2 => MessageBody::Vote {
-            last: any_id(rng, last),
+            last: random_id(rng, last),
             transfer: rng.below(2) == 0,
         },
         3 => MessageBody::VoteReply {
@@ -81,8 +79,8 @@ fn any_body(rng: &mut Rng, last: LogId, term: u64) -> MessageBody {
         },
         4 => MessageBody::TimeoutNow,
         5..8 => {
-            let through = any_id(rng, last).index;
-            let hint = any_id(rng, last);
+            let through = random_id(rng, last).index;
+            let hint = random_id(rng, last);
             let outcome = match rng.below(4) {
                 0 | 1 => AppendOutcome::Matched { through },
                 2 => AppendOutcome::Conflict {
@@ -97,12 +95,12 @@ fn any_body(rng: &mut Rng, last: LogId, term: u64) -> MessageBody {
             }
         }
         _ => {
-            let previous = any_id(rng, last);
+            let previous = random_id(rng, last);
             let mut id = previous;
             let entries = (0..rng.below(4))
-                .map(|_| any_entry(rng, &mut id, term))
+                .map(|_| random_entry(rng, &mut id, term))
                 .collect();
-            let committed = any_id(rng, last).index;
+            let committed = random_id(rng, last).index;
             MessageBody::Append {
                 previous,
                 entries,
@@ -113,8 +111,8 @@ fn any_body(rng: &mut Rng, last: LogId, term: u64) -> MessageBody {
     }
 }
 
-/// Near the end of the log, mostly.
-fn any_id(rng: &mut Rng, last: LogId) -> LogId {
+/// An entry ID that is usually at or near `last`, and sometimes extreme.
+fn random_id(rng: &mut Rng, last: LogId) -> LogId {
     let index = (last.index.0 + rng.below(2)).saturating_sub(rng.below(4));
     let term = (last.term.0 + rng.below(2)).saturating_sub(rng.below(2));
     match rng.below(30) {
@@ -131,9 +129,10 @@ fn any_id(rng: &mut Rng, last: LogId) -> LogId {
     }
 }
 
-fn any_entry(rng: &mut Rng, id: &mut LogId, term: u64) -> Entry {
-    let skip = u64::from(rng.below(40) == 0);
-    id.index = Index(id.index.0.saturating_add(1 + skip));
+/// An entry that usually follows `id` correctly. Advances `id` to it.
+fn random_entry(rng: &mut Rng, id: &mut LogId, term: u64) -> Entry {
+    let gap = u64::from(rng.below(40) == 0);
+    id.index = Index(id.index.0.saturating_add(1 + gap));
     id.term = if rng.below(4) == 0 {
         Term(rng.below(term.max(1)) + 1)
     } else {

@@ -1,0 +1,193 @@
+//! Short constructors for the values that many tests need.
+
+use std::collections::BTreeMap;
+
+use quorate_core::membership::{Identity, MembershipChange, MembershipError};
+use quorate_core::raft::{AppendOutcome, Entry, MessageBody};
+use quorate_core::rng::Rng;
+use quorate_core::store::{
+    Changes, ClientRequest, Command, Content, Delete, Operation, Path, Put, Refusal, Scope, Value,
+    When,
+};
+use quorate_core::{DiskId, Duration, Index, LogId, NodeId, RequestError, Term};
+
+pub(crate) const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+pub(crate) const fn millis(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// A random position in a list of `len` items.
+pub(crate) fn random_index(rng: &mut Rng, len: usize) -> usize {
+    usize::try_from(rng.below(len as u64)).unwrap()
+}
+
+/// The ID of the log entry at `index` in `term`, which scripts print as `index@term`.
+pub(crate) const fn id(index: u64, term: u64) -> LogId {
+    LogId {
+        term: Term(term),
+        index: Index(index),
+    }
+}
+
+/// The ID of the entry that follows `last` in the same term.
+pub(crate) const fn next_id(last: LogId) -> LogId {
+    id(last.index.0 + 1, last.term.0)
+}
+
+/// A leader's request to append `entries` after `previous`.
+pub(crate) fn append(previous: LogId, entries: &[Entry], committed: u64) -> MessageBody {
+    MessageBody::Append {
+        previous,
+        entries: entries.into(),
+        committed: Index(committed),
+        round: 0,
+    }
+}
+
+/// A follower's reply that it has stored the leader's log up to index `through`.
+pub(crate) const fn matched(through: u64) -> MessageBody {
+    matched_in_round(through, 0)
+}
+
+/// Like [`matched`], but also acknowledges the leader's read round `round`.
+pub(crate) const fn matched_in_round(through: u64, round: u64) -> MessageBody {
+    let outcome = AppendOutcome::Matched {
+        through: Index(through),
+    };
+    MessageBody::AppendReply { outcome, round }
+}
+
+/// A follower's reply that its log differs at index `refused`, and may agree up to `hint`.
+pub(crate) const fn conflict(refused: u64, hint: LogId) -> MessageBody {
+    let outcome = AppendOutcome::Conflict {
+        refused: Index(refused),
+        hint,
+    };
+    MessageBody::AppendReply { outcome, round: 0 }
+}
+
+pub(crate) fn path(text: &str) -> Path {
+    Path::new(text.as_bytes()).expect("the path is valid")
+}
+
+/// A command without a client request ID.
+pub(crate) const fn command(operation: Operation) -> Command {
+    Command {
+        client: None,
+        admitted: None,
+        operation,
+    }
+}
+
+/// Gives `command` a client request ID, which makes its retries idempotent.
+pub(crate) fn with_id(id: &str, command: Command) -> Command {
+    Command {
+        client: Some(ClientRequest::Opaque(id.into())),
+        ..command
+    }
+}
+
+/// A v2 put in its general form.
+pub(crate) fn v2_put(key: &str, content: Content, when: When, ttl: Option<Duration>) -> Command {
+    command(Operation::Put(Put {
+        path: path(key),
+        content,
+        when,
+        ttl,
+    }))
+}
+
+/// Sets a v2 key to a one-byte value.
+pub(crate) fn set(key: &str) -> Command {
+    set_value(key, "x")
+}
+
+pub(crate) fn set_value(key: &str, value: impl Into<Value>) -> Command {
+    v2_put(key, Content::Value(value.into()), When::Always, None)
+}
+
+/// Sets a v2 key to a value of `bytes` bytes.
+pub(crate) fn set_sized(key: &str, bytes: usize) -> Command {
+    set_value(key, vec![b'x'; bytes])
+}
+
+pub(crate) fn set_with_ttl(key: &str, ttl: Duration) -> Command {
+    v2_put(key, Content::Value("x".into()), When::Always, Some(ttl))
+}
+
+pub(crate) fn delete_key(key: &str) -> Command {
+    command(Operation::Delete(Delete {
+        path: path(key),
+        scope: Scope::Key,
+    }))
+}
+
+/// Deletes a v2 key, or a directory with its contents.
+pub(crate) fn delete_tree(key: &str) -> Command {
+    command(Operation::Delete(Delete {
+        path: path(key),
+        scope: Scope::Tree,
+    }))
+}
+
+/// The encoded rows of a store's checkpoints, by key.
+pub(crate) type Tables = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// Writes the rows of a checkpoint to `tables`.
+pub(crate) fn write_checkpoint(tables: &mut Tables, changes: &Changes) {
+    for (key, row) in changes.encode() {
+        match row {
+            Some(row) => tables.insert(key, row),
+            None => tables.remove(&key),
+        };
+    }
+}
+
+/// The peer URLs of member `number`.
+pub(crate) fn peer_urls(number: u64) -> Vec<String> {
+    vec![format!("http://m{number}:2380")]
+}
+
+/// The name, disk and key of member `number`.
+pub(crate) fn identity(number: u64) -> Identity {
+    Identity::new(format!("m{number}"), DiskId(number.into()), [7; 32])
+}
+
+/// Adds member `number`, which becomes a voter once it has caught up.
+pub(crate) fn add_voter(number: u64) -> MembershipChange {
+    MembershipChange::Add {
+        id: NodeId(number),
+        peer_urls: peer_urls(number),
+        learner: false,
+    }
+}
+
+/// Adds member `number`, which stays a learner until it is promoted.
+pub(crate) fn add_learner(number: u64) -> MembershipChange {
+    MembershipChange::Add {
+        id: NodeId(number),
+        peer_urls: peer_urls(number),
+        learner: true,
+    }
+}
+
+/// The reason for which the store refused a request. Panics on any other error.
+#[track_caller]
+pub(crate) fn refusal(error: RequestError) -> Refusal {
+    let RequestError::Store { error, .. } = error else {
+        panic!("expected a refusal by the store: {error}");
+    };
+    error.reason
+}
+
+/// The reason for which a membership request was refused. Panics on any other error.
+pub(crate) fn membership_error(error: RequestError) -> MembershipError {
+    let refusal = refusal(error);
+    let Refusal::Membership(reason) = refusal else {
+        panic!("expected a membership error: {refusal:?}");
+    };
+    reason
+}

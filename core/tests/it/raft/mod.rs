@@ -1,0 +1,10 @@
+//! Tests of the Raft state machine alone, without a store.
+
+mod arbitrary_messages;
+mod cluster;
+mod cluster_time;
+mod invalid_messages;
+mod paper;
+mod random_faults;
+mod repair;
+mod scripts;

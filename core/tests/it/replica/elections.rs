@@ -1,0 +1,106 @@
+//! Unusual votes and terms, and a leader that gives up leadership.
+
+use quorate_core::raft::MessageBody;
+use quorate_core::replica::Input;
+use quorate_core::{Config, LogId, Term};
+
+use crate::fixtures::{append, conflict, id, matched, set};
+use crate::harness::{Completion, Member};
+
+const VOTE_GRANTED: MessageBody = MessageBody::VoteReply { granted: true };
+const VOTE_REJECTED: MessageBody = MessageBody::VoteReply { granted: false };
+
+/// A candidate for term 1. Its own vote is not durable, so it has not requested any votes yet.
+fn candidate_with_unsynced_vote() -> Member {
+    let mut member = Member::first_of(3);
+    member.start_campaign();
+    member.write_completion = Completion::Manual;
+    member.receive(2, 1, MessageBody::PreVoteReply { granted: true });
+    member
+}
+
+/// A correct peer cannot reply to a request that was not sent yet. Such votes must not elect a
+/// member whose term is not durable.
+#[test]
+fn unrequested_votes_do_not_count() {
+    let mut member = candidate_with_unsynced_vote();
+    member.receive(2, 1, VOTE_GRANTED);
+    member.deliver(3, 1, VOTE_GRANTED);
+    assert_eq!(member.replica.status().leader, None);
+    assert_eq!(member.outputs.faults.len(), 2);
+}
+
+/// A peer rejects a request of an older term with its own, later term. That is neither a protocol
+/// violation nor its reply to this term's request.
+#[test]
+fn the_rejection_of_an_older_vote_request_is_ignored() {
+    let mut member = candidate_with_unsynced_vote();
+    member.deliver(2, 1, VOTE_REJECTED);
+    member.write_completion = Completion::Immediate;
+    member.complete_write();
+    member.receive(2, 1, VOTE_REJECTED);
+    member.deliver(2, 1, VOTE_GRANTED);
+    assert_eq!(member.outputs.faults, []);
+    assert!(member.replica.raft().is_leader());
+}
+
+/// Adopting the term would leave none for further elections, and would spread it to all peers.
+#[test]
+fn an_implausibly_high_term_is_not_adopted() {
+    let mut member = Member::first_of(3);
+    member.poll();
+    member.deliver(2, u64::MAX >> 1, VOTE_REJECTED);
+    assert_eq!(member.outputs.faults.len(), 1);
+    assert_eq!(member.replica.status().term, Term(0));
+    member.deliver(2, 1 << 32, VOTE_REJECTED);
+    assert_eq!(
+        member.replica.status().term,
+        Term(1 << 32),
+        "this term is plausible"
+    );
+}
+
+/// The rejection may arrive after the sender has become leader again, with a shorter log. It
+/// therefore names index 1, which every leader has.
+#[test]
+fn an_append_from_an_older_term_is_rejected_at_index_1() {
+    let mut member = Member::first_of_recovered(3, |recovered| recovered.hard_state.term = Term(7));
+    member.deliver(2, 3, append(id(40, 2), &[], 0));
+    let reply = &member.outputs.messages[0].message;
+    assert_eq!(
+        (reply.term, &reply.body),
+        (Term(7), &conflict(1, LogId::ZERO))
+    );
+}
+
+/// A leader with a stalled disk commits only through its peers, so it should step aside.
+#[test]
+fn a_leader_with_a_stalled_disk_transfers_leadership() {
+    let mut member = Member::leader_of(3);
+    member.write_completion = Completion::Manual;
+    let write = member.propose(set("/a"));
+    member.poll();
+    let run_heartbeats = |member: &mut Member, count| {
+        for _ in 0..count {
+            member.advance_clock(Config::default().heartbeat_interval);
+            member.receive(2, 1, matched(2));
+            member.receive(3, 1, matched(2));
+            member.input(Input::Deadline);
+            member.poll();
+        }
+    };
+    let has_transferred = |member: &Member| member.outputs.count_sent(&MessageBody::TimeoutNow) > 0;
+
+    run_heartbeats(&mut member, 9);
+    assert_eq!(
+        member.outputs.results(),
+        [(write, Ok(()))],
+        "the two peers are a quorum"
+    );
+    assert!(
+        !has_transferred(&member),
+        "a stall below an election timeout is tolerated"
+    );
+    run_heartbeats(&mut member, 2);
+    assert!(has_transferred(&member));
+}

@@ -1,0 +1,16 @@
+//! Tests of the whole replica, through `handle_input` and `poll_output`.
+
+mod availability;
+mod checkpoints;
+mod compat;
+mod elections;
+mod expiry;
+mod forwarding;
+mod membership;
+mod outages;
+mod policy;
+mod read_index;
+mod requests;
+mod shutdown;
+mod snapshots;
+mod watches;

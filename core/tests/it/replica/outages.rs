@@ -1,0 +1,122 @@
+//! TTLs across outages and leader changes, and the remaining times that members report.
+
+use quorate_core::raft::MessageBody;
+use quorate_core::replica::Input;
+use quorate_core::store::Consistency;
+use quorate_core::{Duration, NodeId, V2Index};
+
+use crate::fixtures::{millis, path, seconds, set, set_with_ttl};
+use crate::harness::Cluster;
+
+/// The remaining TTL of `/key` that a linearizable read at `member` reports, if the key exists.
+fn remaining_ttl(cluster: &mut Cluster, member: NodeId) -> Option<Duration> {
+    let now = cluster.read(member).unwrap().header.now;
+    let key = cluster.store(member).get(&path("/key"), false).ok()?;
+    Some(key.node.lease?.deadline.since(now))
+}
+
+fn make_leader(cluster: &mut Cluster, id: NodeId) {
+    let leader = cluster.leader();
+    cluster.transfer_leadership(leader, id).unwrap();
+    cluster.run_for(millis(100));
+    assert_eq!(cluster.leader(), id);
+}
+
+/// Has `candidate` win the vote of `peer` now, before any election timer fires.
+fn force_election(cluster: &mut Cluster, candidate: NodeId, peer: NodeId) {
+    let message = cluster
+        .replica(peer)
+        .raft()
+        .message_to(candidate, MessageBody::TimeoutNow);
+    cluster.input(
+        candidate,
+        Input::Receive {
+            from: peer,
+            message: message.into(),
+        },
+    );
+    assert_eq!(cluster.leader(), candidate);
+}
+
+/// Writes `/key` with a TTL, and stops all members five seconds later, before any checkpoint.
+/// Returns the members with the former leader first.
+fn stop_all_with_ttl(cluster: &mut Cluster, ttl: Duration) -> [NodeId; 3] {
+    let members @ [leader, _, _] = cluster.leader_first();
+    cluster.write(leader, set_with_ttl("/key", ttl)).unwrap();
+    cluster.run_for(seconds(5));
+    for id in members {
+        cluster.stop(id);
+    }
+    members
+}
+
+#[test]
+fn a_ttl_survives_when_members_return_one_after_another() {
+    let mut cluster = Cluster::new(3);
+    let [_, first, second] = stop_all_with_ttl(&mut cluster, seconds(15));
+    cluster.restart(first);
+    cluster.run_for(seconds(35));
+    cluster.restart(second);
+    force_election(&mut cluster, first, second);
+    assert!(remaining_ttl(&mut cluster, first) > Some(seconds(8)));
+    // The first member saw most of the outage, so the grace period is the whole TTL.
+    cluster.run_for(seconds(15));
+    assert!(remaining_ttl(&mut cluster, second).is_some());
+    cluster.run_for(seconds(2));
+    assert_eq!(remaining_ttl(&mut cluster, second), None);
+}
+
+#[test]
+fn the_grace_period_after_a_restart_survives_a_leadership_transfer() {
+    let mut cluster = Cluster::new(3);
+    for id in stop_all_with_ttl(&mut cluster, seconds(7)) {
+        cluster.restart(id);
+    }
+    let [_, follower, _] = cluster.leader_first();
+    make_leader(&mut cluster, follower);
+    cluster.run_for(seconds(5));
+    assert!(remaining_ttl(&mut cluster, follower).is_some());
+    cluster.run_for(seconds(2));
+    assert_eq!(remaining_ttl(&mut cluster, follower), None);
+}
+
+#[test]
+fn a_new_ttl_is_reported_in_full_after_a_restarted_member_becomes_leader() {
+    for earlier_write in [set("/other"), set_with_ttl("/other", seconds(600))] {
+        let mut cluster = Cluster::new(3);
+        let members @ [leader, restarted, _] = cluster.leader_first();
+        cluster.write(leader, earlier_write).unwrap();
+        cluster.run_for(millis(45_700));
+        // Each member reports a cluster time that is ahead of the last log entry.
+        for id in members {
+            assert_eq!(remaining_ttl(&mut cluster, id), None);
+        }
+        cluster.restart(restarted);
+        cluster.run_for(millis(120));
+        make_leader(&mut cluster, restarted);
+        let ttl = seconds(30);
+        cluster.write(restarted, set_with_ttl("/key", ttl)).unwrap();
+        for id in members {
+            assert_eq!(remaining_ttl(&mut cluster, id), Some(ttl), "at member {id}");
+        }
+    }
+}
+
+#[test]
+fn a_follower_with_a_fast_clock_reports_a_new_ttl_in_full() {
+    let mut cluster = Cluster::new(3);
+    let [leader, follower, _] = cluster.leader_first();
+    // The follower serves one read with the gain of an idle hour, on a clock that is 0.1% fast.
+    let member = cluster.member(follower);
+    member.advance_clock(millis(3_600));
+    member.read(
+        "/",
+        Consistency::Local {
+            at_least: V2Index::ZERO,
+        },
+    );
+
+    let ttl = seconds(5);
+    cluster.write(leader, set_with_ttl("/key", ttl)).unwrap();
+    assert_eq!(remaining_ttl(&mut cluster, follower), Some(ttl));
+}

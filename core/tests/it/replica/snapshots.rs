@@ -1,0 +1,478 @@
+//! Snapshots as seen by one member: first as the receiving follower, then as the sending leader.
+
+use quorate_core::raft::{AppendOutcome, MessageBody};
+use quorate_core::replica::Input;
+use quorate_core::store::{Operation, Settings, Store};
+use quorate_core::{Config, EndReason, Index, LogId, RequestError, Term, V2Index, WatchId};
+
+use crate::fixtures::{append, command, conflict, id, matched, set, set_sized, with_id};
+use crate::harness::{Completion, EndedWatch, Member, entry};
+
+/// A leader's store at index `last` of term 1. The last entry is the initial configuration, and
+/// each earlier one sets a key.
+fn store_at(last: u64) -> Store {
+    let mut store = Store::new();
+    for index in 1..last {
+        store.replay(&entry(index, 1));
+    }
+    let configuration = Member::first_of(3).replica.status().configuration;
+    store.reconfigure(id(last, 1), entry(last, 1).stamp, &configuration.into());
+    store
+}
+
+/// Member 1 of three, which follows member 2 in term 1 and has applied two entries.
+fn follower() -> Member {
+    Member::first_of(3).into_follower(2)
+}
+
+fn deliver_snapshot(member: &mut Member, store: Store) {
+    member.input(Input::SnapshotReceived {
+        store: Box::new(store),
+    });
+    member.poll();
+}
+
+/// The index that the member's last append reply acknowledged, if any.
+fn acknowledged(member: &Member) -> Option<Index> {
+    let last_outcome = member.outputs.message_bodies().rev().find_map(|body| {
+        let MessageBody::AppendReply { outcome, .. } = body else {
+            return None;
+        };
+        Some(outcome)
+    });
+    match last_outcome? {
+        AppendOutcome::Matched { through } => Some(*through),
+        AppendOutcome::Conflict { .. } | AppendOutcome::Repairing { .. } => None,
+    }
+}
+
+/// Asserts which snapshot the write in flight installs, and how many entries it has.
+#[track_caller]
+fn assert_write_in_flight(member: &Member, install: Option<LogId>, entries: usize) {
+    let write = member
+        .write_in_flight
+        .as_ref()
+        .expect("a write is in flight");
+    assert_eq!((write.install, write.entries.len()), (install, entries));
+}
+
+#[test]
+fn a_snapshot_replaces_the_store_and_the_log() {
+    let mut member = follower();
+    member.write_completion = Completion::Manual;
+    deliver_snapshot(&mut member, store_at(9));
+    let status = member.replica.status();
+    assert_eq!(
+        (status.applied, status.last, status.first),
+        (id(9, 1), id(9, 1), Index(10))
+    );
+    assert_eq!(status.state_hash, store_at(9).hash());
+    assert_write_in_flight(&member, Some(id(9, 1)), 0);
+    assert_eq!(
+        acknowledged(&member),
+        None,
+        "the snapshot is not durable yet"
+    );
+
+    member.complete_write();
+    member.poll();
+    assert_eq!(acknowledged(&member), Some(Index(9)));
+    member.deliver(2, 1, append(id(9, 1), &[entry(10, 1)], 10));
+    assert_eq!(member.replica.status().applied, id(10, 1));
+    assert_eq!(member.outputs.snapshots_dropped, []);
+}
+
+/// A cluster whose configuration never changed has none in its log.
+#[test]
+fn a_snapshot_without_a_configuration_keeps_the_initial_voters() {
+    let mut member = follower();
+    let mut store = Store::new();
+    for index in 1..=8 {
+        store.skip(id(index, 1), entry(index, 1).stamp);
+    }
+    deliver_snapshot(&mut member, store);
+    let status = member.replica.status();
+    assert_eq!(status.applied, id(8, 1));
+    assert_eq!(status.configuration, member.durable.birth.configuration());
+}
+
+/// Entries that follow a snapshot may arrive before it is on disk.
+#[test]
+fn later_entries_are_written_after_the_snapshot() {
+    let mut member = follower();
+    member.write_completion = Completion::Manual;
+    member.deliver(2, 1, append(id(2, 1), &[entry(3, 1)], 2));
+    deliver_snapshot(&mut member, store_at(9));
+    member.deliver(2, 1, append(id(9, 1), &[entry(10, 1)], 10));
+    assert_write_in_flight(&member, None, 1);
+
+    for (install, entries) in [(Some(id(9, 1)), 0), (None, 1)] {
+        member.complete_write();
+        member.poll();
+        assert_write_in_flight(&member, install, entries);
+        assert!(
+            acknowledged(&member) <= Some(Index(9)),
+            "entry 10 is not durable yet"
+        );
+    }
+    let writes = &member.outputs.writes;
+    assert!(
+        writes
+            .windows(2)
+            .all(|pair| pair[1].seq == pair[0].seq.next())
+    );
+}
+
+#[test]
+fn a_snapshot_that_is_not_ahead_is_dropped() {
+    let mut member = follower();
+    deliver_snapshot(&mut member, store_at(2));
+    assert_eq!(member.outputs.snapshots_dropped, [id(2, 1)]);
+    assert_eq!(member.replica.status().applied, id(2, 1));
+    assert!(member.outputs.writes.is_empty());
+}
+
+/// Raft figure 13, step 6: the log has the snapshot's entries, but they were not known to be
+/// committed.
+#[test]
+fn a_snapshot_of_entries_in_the_log_only_commits_them() {
+    let mut member = follower();
+    let entries: Vec<_> = (3..=9).map(|index| entry(index, 1)).collect();
+    member.deliver(2, 1, append(id(2, 1), &entries, 2));
+    deliver_snapshot(&mut member, store_at(6));
+    let status = member.replica.status();
+    assert_eq!((status.applied, status.last), (id(6, 1), id(9, 1)));
+    assert_eq!(member.outputs.snapshots_dropped, [id(6, 1)]);
+}
+
+#[test]
+fn a_snapshot_replaces_conflicting_entries() {
+    let mut member = follower();
+    let uncommitted: Vec<_> = (3..=20).map(|index| entry(index, 2)).collect();
+    member.deliver(3, 2, append(id(2, 1), &uncommitted, 2));
+    deliver_snapshot(&mut member, store_at(9));
+    let status = member.replica.status();
+    assert_eq!((status.applied, status.last), (id(9, 1), id(9, 1)));
+    assert_eq!(status.persisted, Index(9));
+}
+
+/// The tables on disk must not mix the checkpoint and the snapshot.
+#[test]
+fn a_snapshot_waits_for_the_checkpoint_in_flight() {
+    let mut member = follower();
+    member.checkpoint_completion = Completion::Manual;
+    member.advance_clock(Config::default().checkpoint_interval);
+    member.poll();
+    deliver_snapshot(&mut member, store_at(9));
+    assert_eq!(member.replica.status().applied, id(2, 1));
+    member.complete_checkpoint();
+    member.poll();
+    assert_eq!(member.replica.status().applied, id(9, 1));
+}
+
+/// Property W10.
+#[test]
+fn a_watch_continues_with_the_history_in_a_snapshot() {
+    let mut member = follower();
+    member.watch(WatchId(1), "/", None, 100);
+    member.poll();
+    deliver_snapshot(&mut member, store_at(9));
+    assert_eq!(member.outputs.ended_watches, []);
+    let expected: Vec<_> = (3..=8).map(|index| (WatchId(1), V2Index(index))).collect();
+    assert_eq!(member.outputs.v2_events, expected);
+}
+
+#[test]
+fn a_watch_ends_if_the_history_in_a_snapshot_starts_too_late() {
+    let mut member = follower();
+    member.watch(WatchId(1), "/", None, 100);
+    member.poll();
+    let mut store = store_at(9);
+    let settings = Settings {
+        history_events: 2,
+        ..Settings::default()
+    };
+    let shorten_history = command(Operation::Configure(settings));
+    for index in 10..30 {
+        store
+            .apply(id(index, 1), entry(index, 1).stamp, &shorten_history)
+            .unwrap();
+    }
+    let (resume, oldest) = (V2Index(3), store.oldest());
+    assert!(oldest > resume, "the snapshot lacks the watch's next event");
+
+    deliver_snapshot(&mut member, store);
+    let expected = EndedWatch {
+        watch: WatchId(1),
+        reason: EndReason::Cleared { oldest },
+        resume,
+    };
+    assert_eq!(member.outputs.ended_watches, [expected]);
+}
+
+/// A deposed leader cannot tell whether its proposal is in the snapshot.
+#[test]
+fn a_snapshot_hides_the_outcome_of_a_proposal() {
+    let mut member = Member::leader_of(3);
+    let write = member.propose(set("/key"));
+    member.poll();
+    member.deliver(3, 2, append(id(40, 2), &[], 0));
+    deliver_snapshot(&mut member, store_at(9));
+    assert_eq!(
+        member.outputs.results(),
+        [(write, Err(RequestError::Dropped))]
+    );
+}
+
+/// A proposal with a request ID waits to be forwarded again. It may be in the snapshot, so its
+/// outcome is unknown if the wait ends early.
+#[test]
+fn a_snapshot_hides_the_outcome_of_a_proposal_with_an_id() {
+    enum EndOfWait {
+        Cancellation,
+        Shutdown,
+    }
+    for end in [EndOfWait::Cancellation, EndOfWait::Shutdown] {
+        let mut member = Member::leader_of(3);
+        let request = member.propose(with_id("id", set("/key")));
+        member.poll();
+        // The member steps down for a later term, which has no leader to forward the write to.
+        member.deliver(3, 2, MessageBody::PreVoteReply { granted: false });
+        deliver_snapshot(&mut member, store_at(9));
+        assert_eq!(member.outputs.results(), []);
+        assert_eq!(member.outputs.forwarded(), []);
+        match end {
+            EndOfWait::Cancellation => member.input(Input::Cancel { request }),
+            EndOfWait::Shutdown => {
+                member.input(Input::Shutdown);
+                member.advance_clock(2 * Config::default().election_timeout);
+                member.input(Input::Deadline);
+            }
+        }
+        member.poll();
+        assert_eq!(
+            member.outputs.results(),
+            [(request, Err(RequestError::Dropped))]
+        );
+    }
+}
+
+// The remaining tests run the leader of term 2. One follower is current, and the other lags.
+
+const CURRENT: u64 = 2;
+const LAGGING: u64 = 3;
+
+/// The last entry of the leader's checkpoint. Its log starts after this.
+const CHECKPOINT: LogId = id(50, 1);
+
+/// A leader that has just requested a snapshot for the lagging follower.
+fn leader_with_lagging_follower() -> Member {
+    configured_leader_with_lagging_follower(Config::default())
+}
+
+fn configured_leader_with_lagging_follower(config: Config) -> Member {
+    let mut leader = Member::first_of_configured(3, config, |recovered| {
+        for index in 1..=CHECKPOINT.index.0 {
+            recovered.store.skip(id(index, 1), entry(index, 1).stamp);
+        }
+        recovered.log_start = CHECKPOINT;
+        recovered.hard_state.term = Term(1);
+    });
+    leader.win_election(&[CURRENT], 2);
+    leader.acknowledge_all(CURRENT);
+    report_lag(&mut leader);
+    leader
+}
+
+/// The lagging follower rejects an append, and reports that its log ends at index 3.
+fn report_lag(leader: &mut Member) {
+    leader.deliver(LAGGING, 2, conflict(CHECKPOINT.index.0, id(3, 1)));
+}
+
+/// Lets a heartbeat interval pass, in which only the current follower responds.
+fn heartbeat(leader: &mut Member) {
+    leader.advance_clock(Config::default().heartbeat_interval);
+    leader.input(Input::Deadline);
+    leader.deliver(CURRENT, 2, matched(51));
+}
+
+fn start_transfer(leader: &mut Member) {
+    leader.input(Input::SnapshotStarted {
+        to: leader.node_id(LAGGING),
+        last: CHECKPOINT,
+    });
+}
+
+fn complete_transfer(leader: &mut Member) {
+    leader.input(Input::SnapshotSent {
+        to: leader.node_id(LAGGING),
+        last: CHECKPOINT,
+        delivered: true,
+    });
+}
+
+fn fail_transfer(leader: &mut Member) {
+    leader.input(Input::SnapshotSent {
+        to: leader.node_id(LAGGING),
+        last: CHECKPOINT,
+        delivered: false,
+    });
+}
+
+fn snapshots_requested(leader: &Member) -> usize {
+    leader.outputs.snapshots_to_send.len()
+}
+
+/// Commits one and a half times as much log as the leader retains for lagging followers.
+fn overflow_retained_log(leader: &mut Member) {
+    const VALUE_BYTES: usize = 1 << 20;
+    let write = set_sized("/a", VALUE_BYTES);
+    for _ in 0..Config::default().log_bytes_max / VALUE_BYTES * 3 / 2 {
+        leader.propose(write.clone());
+        leader.acknowledge_all(CURRENT);
+    }
+}
+
+#[test]
+fn a_lagging_follower_gets_a_second_snapshot_only_after_a_failure() {
+    let mut leader = leader_with_lagging_follower();
+    assert_eq!(snapshots_requested(&leader), 1);
+    start_transfer(&mut leader);
+    heartbeat(&mut leader);
+    report_lag(&mut leader);
+    assert_eq!(
+        snapshots_requested(&leader),
+        1,
+        "the first transfer is still running"
+    );
+    fail_transfer(&mut leader);
+    for _ in 0..3 {
+        heartbeat(&mut leader);
+        assert_eq!(
+            snapshots_requested(&leader),
+            1,
+            "a silent follower may be down"
+        );
+    }
+    report_lag(&mut leader);
+    assert_eq!(snapshots_requested(&leader), 2);
+}
+
+#[test]
+fn a_late_response_causes_no_second_snapshot() {
+    let mut leader = leader_with_lagging_follower();
+    leader.deliver(LAGGING, 2, matched(3));
+    heartbeat(&mut leader);
+    report_lag(&mut leader);
+    assert_eq!(snapshots_requested(&leader), 1);
+}
+
+#[test]
+fn replication_continues_after_a_snapshot() {
+    let mut leader = leader_with_lagging_follower();
+    start_transfer(&mut leader);
+    complete_transfer(&mut leader);
+    leader.outputs.clear();
+    leader.poll();
+    let lagging = leader.node_id(LAGGING);
+    let sent = leader
+        .outputs
+        .messages
+        .iter()
+        .find(|sent| sent.to == lagging)
+        .unwrap();
+    let MessageBody::Append {
+        previous, entries, ..
+    } = &sent.message.body
+    else {
+        panic!("expected an append: {sent:?}");
+    };
+    assert_eq!((*previous, entries.len()), (CHECKPOINT, 1));
+    assert_eq!(snapshots_requested(&leader), 0);
+}
+
+/// Under heavy writes, a snapshot transfer outlasts the log normally retained for lagging peers.
+#[test]
+fn entries_after_a_snapshot_are_retained_until_sent() {
+    let mut leader = leader_with_lagging_follower();
+    start_transfer(&mut leader);
+    overflow_retained_log(&mut leader);
+    let first_needed = CHECKPOINT.index.next();
+    assert_eq!(
+        leader.replica.status().first,
+        first_needed,
+        "the transfer prevents trimming"
+    );
+
+    complete_transfer(&mut leader);
+    leader.poll();
+    let mut acknowledged = CHECKPOINT.index;
+    while acknowledged < leader.replica.status().last.index {
+        let sent_indexes = leader.outputs.message_bodies().filter_map(|body| {
+            let MessageBody::Append { entries, .. } = body else {
+                return None;
+            };
+            entries.last().map(|entry| entry.id.index)
+        });
+        acknowledged = sent_indexes.max().expect("the leader sends more entries");
+        leader.outputs.clear();
+        heartbeat(&mut leader);
+        leader.deliver(LAGGING, 2, matched(acknowledged.0));
+        assert_eq!(
+            snapshots_requested(&leader),
+            0,
+            "the entries after {acknowledged} are retained"
+        );
+    }
+    overflow_retained_log(&mut leader);
+    assert!(
+        leader.replica.status().first > first_needed,
+        "the follower has caught up, so the log is trimmed"
+    );
+}
+
+/// Otherwise the snapshots of a large store would repeat for as long as clients write.
+#[test]
+fn the_log_retained_for_a_snapshot_grows_with_the_store_until_space_is_short() {
+    const VALUE_BYTES: usize = 8 << 10;
+    const KEYS: usize = 100;
+    let overwrite = |leader: &mut Member, count: usize| {
+        for key in (0..KEYS).cycle().take(count) {
+            leader.propose(set_sized(&format!("/{key}"), VALUE_BYTES));
+            leader.acknowledge_all(CURRENT);
+        }
+    };
+    for is_disk_short in [false, true] {
+        let mut leader = configured_leader_with_lagging_follower(Config {
+            log_bytes_max: 8 * VALUE_BYTES,
+            checkpoint_bytes: 4 * VALUE_BYTES,
+            ..Config::default()
+        });
+        overwrite(&mut leader, KEYS);
+        let (to, last) = (leader.node_id(LAGGING), leader.store().applied());
+        leader.input(Input::SnapshotStarted { to, last });
+        overwrite(&mut leader, KEYS);
+        assert!(leader.replica.status().first <= last.index.next());
+
+        if is_disk_short {
+            leader.input(Input::DiskPressure(true));
+            leader.poll();
+        } else {
+            overwrite(&mut leader, 4 * KEYS);
+        }
+        assert!(leader.replica.status().first > last.index.next());
+    }
+}
+
+/// Replies take longer than a heartbeat interval, and the log is trimmed between heartbeats.
+#[test]
+fn the_rejection_of_an_append_from_before_trimming_starts_a_snapshot() {
+    let mut leader = leader_with_lagging_follower();
+    fail_transfer(&mut leader);
+    overflow_retained_log(&mut leader);
+    heartbeat(&mut leader);
+    assert!(leader.replica.status().first > CHECKPOINT.index.next());
+    leader.outputs.clear();
+    report_lag(&mut leader);
+    assert_eq!(snapshots_requested(&leader), 1);
+}

@@ -1,0 +1,513 @@
+//! Compares the store with the reference model on random entries: responses, events, reads, expiry
+//! and the history window. Watches lag, read slices from disk and survive reloads. After every
+//! entry, the incremental hash is checked against a full recomputation.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use quorate_core::store::{
+    Changes, Command, Delete, Event, Filter, HistoryLost, Operation, Path, Scope, SliceEvents,
+    SliceId, Store, WatchOutput, Watches,
+};
+use quorate_core::{ClusterTime, Duration, EndReason, Index, LogId, V2Index, WatchId};
+
+use super::model::{Model, Success};
+use super::strategies::{command, names, path};
+use crate::fixtures::{Tables, id, write_checkpoint};
+
+/// Events scanned per poll. It is low so that watches take turns.
+const SCAN_MAX: usize = 3;
+const COLD_SLICES_MAX: usize = 2;
+const WATCHES_MAX: usize = 6;
+
+#[derive(Clone, Debug)]
+enum Step {
+    Apply(Command),
+    /// Applies a command authorized under either the current or the initial users and roles.
+    ApplyAuthorized {
+        is_current: bool,
+        command: Command,
+    },
+    /// Expires at most `limit` keys that were due `lag_nanos` before the entry's stamp.
+    Expire {
+        limit: u32,
+        lag_nanos: u64,
+    },
+    EmptyEntry,
+    Get {
+        path: Path,
+        recursive: bool,
+    },
+    /// Opens a watch `back` indexes in the past, or in the future if that is negative.
+    Watch {
+        filter: Filter,
+        back: Option<i64>,
+        credit: u32,
+    },
+    /// `nth` selects one of the open watches, here and in the next two steps.
+    Credit {
+        nth: usize,
+        events: u32,
+    },
+    Progress {
+        nth: usize,
+    },
+    Unwatch {
+        nth: usize,
+    },
+    /// Begins a checkpoint, unless one is in flight.
+    BeginCheckpoint,
+    EndCheckpoint(CheckpointOutcome),
+    /// Reloads the store from disk.
+    Reload,
+    /// Makes slice reads fail during this step.
+    FailSliceReads,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum CheckpointOutcome {
+    Succeeded,
+    Failed,
+    /// The checkpoint is reported as failed, but its rows have reached the disk.
+    FailedAfterWriting,
+}
+
+fn filter() -> impl Strategy<Value = Filter> {
+    (path(), any::<bool>()).prop_map(|(path, recursive)| Filter { path, recursive })
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let checkpoint_outcome = prop_oneof![
+        2 => Just(CheckpointOutcome::Succeeded),
+        1 => Just(CheckpointOutcome::Failed),
+        1 => Just(CheckpointOutcome::FailedAfterWriting),
+    ];
+    prop_oneof![
+        20 => command().prop_map(Step::Apply),
+        10 => (prop::bool::weighted(0.8), command())
+            .prop_map(|(is_current, command)| Step::ApplyAuthorized { is_current, command }),
+        3 => (0..4_u32, 0..3_000_000_000_u64)
+            .prop_map(|(limit, lag_nanos)| Step::Expire { limit, lag_nanos }),
+        1 => Just(Step::EmptyEntry),
+        5 => (path(), any::<bool>()).prop_map(|(path, recursive)| Step::Get { path, recursive }),
+        3 => (filter(), proptest::option::of(-3..30_i64), 0..4_u32)
+            .prop_map(|(filter, back, credit)| Step::Watch { filter, back, credit }),
+        4 => (0..WATCHES_MAX, 1..5_u32).prop_map(|(nth, events)| Step::Credit { nth, events }),
+        2 => (0..WATCHES_MAX).prop_map(|nth| Step::Progress { nth }),
+        1 => (0..WATCHES_MAX).prop_map(|nth| Step::Unwatch { nth }),
+        3 => Just(Step::BeginCheckpoint),
+        3 => checkpoint_outcome.prop_map(Step::EndCheckpoint),
+        1 => Just(Step::Reload),
+        1 => Just(Step::FailSliceReads),
+    ]
+}
+
+/// A watch's parameters and the events that it has received.
+struct Watcher {
+    filter: Filter,
+    since: V2Index,
+    credit: u32,
+    received: Vec<Event>,
+}
+
+/// A member's store, watches and disk, and the model.
+struct Harness {
+    store: Store,
+    watches: Watches,
+    model: Model,
+    tables: Tables,
+    slices: BTreeMap<SliceId, SliceEvents>,
+    checkpoint_in_flight: Option<Changes>,
+    watchers: BTreeMap<WatchId, Watcher>,
+    next_watch: u64,
+    requested_slices: Vec<SliceId>,
+    slice_reads_fail: bool,
+}
+
+impl Harness {
+    fn new() -> Self {
+        let mut store = Store::new();
+        let watches = Watches::new(WATCHES_MAX, SCAN_MAX, COLD_SLICES_MAX, &store);
+        let mut harness = Self {
+            model: Model::new(),
+            tables: BTreeMap::new(),
+            slices: BTreeMap::new(),
+            checkpoint_in_flight: None,
+            watchers: BTreeMap::new(),
+            next_watch: 0,
+            requested_slices: Vec::new(),
+            slice_reads_fail: false,
+            watches,
+            store: store.clone(),
+        };
+        let changes = store.take_changes();
+        harness.write(&changes);
+        harness.store = store;
+        harness
+    }
+
+    fn step(&mut self, seconds: u64, step: Step) {
+        let stamp = self.store.clock() + Duration::from_secs(seconds);
+        let id = id(self.store.applied().index.0 + 1, 1);
+        match step {
+            Step::Apply(command) => self.apply(id, stamp, &command),
+            Step::ApplyAuthorized {
+                is_current,
+                mut command,
+            } => {
+                let current = self.store.auth().changed();
+                command.admitted = Some(if is_current { current } else { Index(0) });
+                self.apply(id, stamp, &command);
+            }
+            Step::Expire { limit, lag_nanos } => {
+                let until = ClusterTime(stamp.0.saturating_sub(lag_nanos));
+                assert_eq!(
+                    self.store.expire(id, stamp, limit, until),
+                    self.model.expire(stamp, limit, until)
+                );
+            }
+            Step::EmptyEntry => {
+                self.store.skip(id, stamp);
+                self.model.skip(stamp);
+            }
+            Step::Get { path, recursive } => {
+                let expected = self.model.get(&path, recursive);
+                assert_eq!(self.store.get(&path, recursive), expected);
+            }
+            Step::Watch {
+                filter,
+                back,
+                credit,
+            } => self.open_watch(filter, back, credit),
+            Step::Credit { nth, events } => {
+                if let Some((&watch, watcher)) = self.watchers.iter_mut().nth(nth) {
+                    watcher.credit += events;
+                    self.watches.credit(&self.store, watch, events);
+                }
+            }
+            Step::Progress { nth } => {
+                if let Some((&watch, _)) = self.watchers.iter().nth(nth) {
+                    self.watches.progress(&self.store, watch);
+                }
+            }
+            Step::Unwatch { nth } => {
+                if let Some((&watch, _)) = self.watchers.iter().nth(nth) {
+                    self.watchers.remove(&watch);
+                    self.watches.unwatch(watch);
+                }
+            }
+            Step::BeginCheckpoint => self.begin_checkpoint(),
+            Step::EndCheckpoint(outcome) => self.end_checkpoint(outcome),
+            Step::Reload => self.reload(),
+            Step::FailSliceReads => self.slice_reads_fail = true,
+        }
+        self.check_against_model();
+        self.poll_watches();
+        self.slice_reads_fail = false;
+    }
+
+    fn apply(&mut self, id: LogId, stamp: ClusterTime, command: &Command) {
+        let expected = self.model.apply(stamp, command);
+        let found = self.store.apply(id, stamp, command);
+        let found = found.map(|applied| Success {
+            event: applied.event.as_deref().cloned(),
+            index: applied.revision,
+            is_retry: applied.replay,
+        });
+        assert_eq!(found, expected, "{command:?}");
+    }
+
+    fn open_watch(&mut self, filter: Filter, back: Option<i64>, credit: u32) {
+        self.next_watch += 1;
+        let watch = WatchId(self.next_watch);
+        let now = self.store.revision();
+        let since = back.map(|back| V2Index(now.0.saturating_add_signed(1 - back)));
+        let start = since.unwrap_or(now.next());
+        self.watches
+            .open(&self.store, watch, filter.clone(), since, credit);
+        let watcher = Watcher {
+            filter,
+            since: start,
+            credit,
+            received: Vec::new(),
+        };
+        self.watchers.insert(watch, watcher);
+    }
+
+    fn begin_checkpoint(&mut self) {
+        if self.checkpoint_in_flight.is_none() {
+            self.checkpoint_in_flight = Some(self.store.take_changes());
+        }
+    }
+
+    fn end_checkpoint(&mut self, outcome: CheckpointOutcome) {
+        let Some(changes) = self.checkpoint_in_flight.take() else {
+            return;
+        };
+        if outcome != CheckpointOutcome::Failed {
+            self.write(&changes);
+        }
+        if outcome == CheckpointOutcome::Succeeded {
+            self.store.checkpointed(changes.applied, 0);
+            let kept: Vec<_> = changes.slices.iter().map(|info| info.id).collect();
+            self.slices.retain(|id, _| kept.contains(id));
+        } else {
+            self.store.merge_back(changes);
+        }
+    }
+
+    fn write(&mut self, changes: &Changes) {
+        for slice in &changes.closed {
+            assert!(slice.info.describes(&slice.events));
+            self.slices.insert(slice.info.id, slice.events.clone());
+        }
+        let keys = changes.encode().map(|(key, _)| key);
+        assert!(
+            keys.is_sorted_by(|a, b| a < b),
+            "a checkpoint's rows are in key order"
+        );
+        write_checkpoint(&mut self.tables, changes);
+        let loaded = Store::load(&self.tables).expect("the checkpoint loads");
+        assert_eq!(loaded.hash(), changes.hash);
+        assert_eq!(loaded.recompute_hash(), changes.hash);
+        for info in loaded.slices() {
+            assert!(info.describes(&self.slices[&info.id]));
+        }
+    }
+
+    /// Restarts without losing anything, as if the log were replayed after the checkpoint.
+    fn reload(&mut self) {
+        self.end_checkpoint(CheckpointOutcome::Failed);
+        self.begin_checkpoint();
+        self.end_checkpoint(CheckpointOutcome::Succeeded);
+        self.store = Store::load(&self.tables).expect("the checkpoint loads");
+        self.watches.replaced(&self.store);
+    }
+
+    fn check_against_model(&self) {
+        let (store, model) = (&self.store, &self.model);
+        assert_eq!(store.hash(), store.recompute_hash());
+        assert_eq!(store.revision(), model.revision());
+        assert_eq!(store.oldest(), model.oldest());
+        assert_eq!(store.next_deadline(), model.next_deadline());
+        self.check_auth();
+        let newest = store.event(store.revision()).map(|event| &**event);
+        assert!(newest.is_none() || newest == model.event(model.revision()));
+    }
+
+    fn check_auth(&self) {
+        let (auth, expected) = (self.store.auth(), self.model.auth());
+        assert_eq!(auth.changed().0, expected.changed);
+        assert_eq!(auth.is_enabled(), expected.enabled);
+        let users = auth.users().iter();
+        assert!(
+            users
+                .map(|(name, user)| (name, &**user))
+                .eq(&expected.users)
+        );
+        let roles = auth.roles().iter();
+        assert!(
+            roles
+                .map(|(name, role)| (name, &**role))
+                .eq(&expected.roles)
+        );
+    }
+
+    /// Handles the watches' outputs until they are idle.
+    fn poll_watches(&mut self) {
+        loop {
+            match self.watches.poll(&self.store) {
+                Some(output) => self.check_watch_output(output),
+                None if self.watches.has_work() => {}
+                None if self.requested_slices.is_empty() => break,
+                None => {
+                    let slice = self.requested_slices.remove(0);
+                    let events = self.slices.get(&slice).cloned();
+                    let events = events.filter(|_| !self.slice_reads_fail).ok_or(HistoryLost);
+                    self.watches.history_read(&self.store, slice, events);
+                }
+            }
+        }
+        for (watch, watcher) in &self.watchers {
+            let all = self.expected_events(watcher, V2Index(u64::MAX));
+            // A watch with credit left must have received everything.
+            assert!(
+                watcher.credit == 0 || watcher.received.len() == all.len(),
+                "{watch} has credit, so it must have all its events"
+            );
+            assert_eq!(
+                watcher.received,
+                all[..watcher.received.len()],
+                "{watch} must get the model's events"
+            );
+        }
+        assert_eq!(self.watches.len(), self.watchers.len());
+    }
+
+    fn check_watch_output(&mut self, output: WatchOutput) {
+        match output {
+            WatchOutput::Watching { watch } => assert!(self.watchers.contains_key(&watch)),
+            WatchOutput::Notify { watches, event } => {
+                assert_eq!(self.model.event(event.id.index()), Some(&*event));
+                for watch in watches {
+                    let watcher = self
+                        .watchers
+                        .get_mut(&watch)
+                        .expect("events go to an open watch");
+                    assert!(watcher.credit > 0, "{watch} needs credit for an event");
+                    watcher.credit -= 1;
+                    watcher.received.push((*event).clone());
+                }
+            }
+            WatchOutput::Progress { watch, next } => {
+                let watcher = &self.watchers[&watch];
+                let expected = self.expected_events(watcher, next);
+                assert_eq!(
+                    watcher.received, expected,
+                    "{watch} must have all events below {next}"
+                );
+            }
+            WatchOutput::End {
+                watch,
+                reason,
+                resume,
+            } => {
+                let watcher = self
+                    .watchers
+                    .remove(&watch)
+                    .expect("only an open watch ends");
+                let expected = self.expected_events(&watcher, resume);
+                match reason {
+                    EndReason::Cleared { oldest } => {
+                        assert_eq!(oldest, self.store.oldest());
+                        assert!(
+                            resume < oldest,
+                            "{watch} is cleared only if history lacks its events"
+                        );
+                        assert_eq!(
+                            watcher.received, expected,
+                            "{watch} must resume after its last event"
+                        );
+                    }
+                    EndReason::HistoryLost => {
+                        assert!(self.slice_reads_fail);
+                        assert_eq!(
+                            watcher.received, expected,
+                            "{watch} must resume after its last event"
+                        );
+                    }
+                    EndReason::Busy => assert!(self.watchers.len() >= WATCHES_MAX),
+                    EndReason::Stopping => panic!("this test never shuts down"),
+                }
+            }
+            WatchOutput::ReadHistory { slice } => {
+                assert!(
+                    !self.requested_slices.contains(&slice),
+                    "{slice} must be requested only once"
+                );
+                self.requested_slices.push(slice);
+            }
+        }
+    }
+
+    /// The events below `end` that the model expects a watch to receive.
+    fn expected_events(&self, watcher: &Watcher, end: V2Index) -> Vec<Event> {
+        let Filter { path, recursive } = &watcher.filter;
+        let mut all = self.model.watch(path, *recursive, watcher.since);
+        all.retain(|event| event.id.index() < end);
+        all
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(400))]
+
+    #[test]
+    fn the_store_matches_the_model(steps in vec((0..3_u64, step()), 1..80)) {
+        let mut harness = Harness::new();
+        for (seconds, step) in steps {
+            harness.step(seconds, step);
+        }
+    }
+}
+
+/// A log entry for the test of deferred removals.
+#[derive(Clone, Debug)]
+enum RemovalEntry {
+    Command(Command),
+    /// A command, after which a watch opens.
+    CommandThenWatch(Command, Filter),
+    Expire,
+    RenewTtls,
+}
+
+fn removal_entry() -> impl Strategy<Value = RemovalEntry> {
+    let delete_tree = (command(), names()).prop_map(|(command, name)| {
+        let path = Path::root().child(name.as_bytes());
+        Command {
+            operation: Operation::Delete(Delete {
+                path,
+                scope: Scope::Tree,
+            }),
+            ..command
+        }
+    });
+    prop_oneof![
+        8 => command().prop_map(RemovalEntry::Command),
+        1 => delete_tree.prop_map(RemovalEntry::Command),
+        1 => (command(), filter())
+            .prop_map(|(command, filter)| RemovalEntry::CommandThenWatch(command, filter)),
+        1 => Just(RemovalEntry::Expire),
+        1 => Just(RemovalEntry::RenewTtls),
+    ]
+}
+
+/// Applies each entry the given seconds after the previous one. Returns everything that clients or
+/// the disk could observe.
+fn observe(
+    entries: &[(u64, RemovalEntry)],
+    removal_step: Option<NonZeroUsize>,
+) -> impl PartialEq + std::fmt::Debug {
+    let mut store = Store::new();
+    store.defer_removals(removal_step);
+    let mut watches = Watches::new(WATCHES_MAX, SCAN_MAX, COLD_SLICES_MAX, &store);
+    let mut after_each_entry = Vec::new();
+    for (index, (seconds, entry)) in (1..).zip(entries) {
+        let (id, stamp) = (id(index, 1), store.clock() + Duration::from_secs(*seconds));
+        let mut response = None;
+        match entry {
+            RemovalEntry::Command(command) | RemovalEntry::CommandThenWatch(command, _) => {
+                response = Some(store.apply(id, stamp, command));
+            }
+            RemovalEntry::Expire => _ = store.expire(id, stamp, 3, stamp),
+            RemovalEntry::RenewTtls => store.grant_anew(id, stamp, ClusterTime::ZERO),
+        }
+        watches.applied(&store);
+        if let RemovalEntry::CommandThenWatch(_, filter) = entry
+            && watches.len() < WATCHES_MAX
+        {
+            watches.open(&store, WatchId(index), filter.clone(), None, u32::MAX);
+        }
+        let rows: Vec<_> = store.snapshot().rows().collect();
+        after_each_entry.push((response, rows, store.live_bytes()));
+    }
+    while store.has_backlog() {
+        store.work_off_backlog(|store| watches.applied(store));
+    }
+    let events: Vec<_> = std::iter::from_fn(|| watches.poll(&store))
+        .filter(|output| !matches!(output, WatchOutput::Watching { .. }))
+        .collect();
+    let checkpoint: Vec<_> = store.take_changes().encode().collect();
+    (after_each_entry, events, checkpoint)
+}
+
+proptest! {
+    /// However far history lags, responses, watch events and checkpoints are those of a store that
+    /// finishes every entry at once.
+    #[test]
+    fn deferring_removals_changes_no_result(entries in vec((0..2_u64, removal_entry()), 1..150)) {
+        assert_eq!(observe(&entries, NonZeroUsize::new(1)), observe(&entries, None));
+    }
+}

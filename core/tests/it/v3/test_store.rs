@@ -1,0 +1,250 @@
+//! A store with its watches and an in-memory disk, for tests that need no replica.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::iter::from_fn;
+use std::sync::Arc;
+
+use quorate_core::raft::{Entry, Payload};
+use quorate_core::store::v3::{
+    Error, KeyRange, KeyValue, Notification, Op, OpResult, Outcome, Range, Reply, Request, Watch,
+    WatchUpdate,
+};
+use quorate_core::store::{
+    Command, Event, Filter, Operation, Path, Settings, SliceEvents, SliceId, Store, WatchOutput,
+    Watches,
+};
+use quorate_core::{ClusterTime, WatchId};
+
+use super::requests::{format_kvs, format_reply, keys, read_all_at, v3_command};
+use crate::fixtures::{Tables, command, next_id, write_checkpoint};
+use crate::harness::Cluster;
+
+/// The stream of all v3 watches.
+pub(super) const STREAM: u64 = 0;
+
+/// etcd's default limit on the operations in a transaction.
+const TXN_OPS_MAX: usize = 128;
+
+pub(super) struct TestStore {
+    pub(super) store: Store,
+    pub(super) watches: Watches,
+    /// The stamp of the next entry.
+    pub(super) now: ClusterTime,
+    pub(super) tables: Tables,
+    /// The closed history slices on disk.
+    pub(super) slices: BTreeMap<SliceId, SliceEvents>,
+    /// What the watch of [`watch_v2`](Self::watch_v2) has received.
+    pub(super) v2_events: Vec<Arc<Event>>,
+}
+
+/// The result of reading one key at a past revision.
+pub(super) struct HistoricalRead {
+    pub(super) kv: Option<KeyValue>,
+    pub(super) slices_loaded: usize,
+}
+
+impl TestStore {
+    /// An empty store with v3 activated.
+    pub(super) fn new() -> Self {
+        let mut db = Self::from_store(Store::new());
+        db.activate_v3();
+        db
+    }
+
+    pub(super) fn from_store(store: Store) -> Self {
+        let (watches_max, scan_max, cold_slices_max) = (64, 4, 2);
+        Self {
+            watches: Watches::new(watches_max, scan_max, cold_slices_max, &store),
+            now: store.clock(),
+            tables: store.encode().collect(),
+            slices: BTreeMap::new(),
+            v2_events: Vec::new(),
+            store,
+        }
+    }
+
+    /// Applies the membership entry that raises the cluster format to one with v3.
+    pub(super) fn activate_v3(&mut self) {
+        let mut cluster = Cluster::new(1);
+        let leader = cluster.leader();
+        self.apply(Payload::Membership(
+            cluster.replica(leader).membership().clone(),
+        ));
+    }
+
+    pub(super) fn next_entry(&self, payload: Payload) -> Entry {
+        Entry {
+            id: next_id(self.store.applied()),
+            stamp: self.now,
+            payload,
+        }
+    }
+
+    /// Applies a log entry. Returns its result if it is a v3 write.
+    pub(super) fn apply(&mut self, payload: Payload) -> Option<Result<Reply, Error>> {
+        let (last, entry) = (self.store.applied(), self.next_entry(payload));
+        while !self.store.prepare(&entry) {
+            assert_eq!(
+                self.store.applied(),
+                last,
+                "a partly applied entry does not count"
+            );
+            self.store
+                .work_off_backlog(|store| self.watches.applied(store));
+        }
+        self.store.replay(&entry);
+        self.watches.applied(&self.store);
+        self.store.take_v3().map(|outcome| self.evaluate(outcome))
+    }
+
+    /// Applies a command. Returns its result if it is a v3 write.
+    pub(super) fn write(&mut self, command: Command) -> Option<Result<Reply, Error>> {
+        self.apply(Payload::Command(command.into()))
+    }
+
+    /// Applies settings that differ from the default as `change` says.
+    pub(super) fn configure(&mut self, change: impl FnOnce(&mut Settings)) {
+        let mut settings = Settings::default();
+        change(&mut settings);
+        self.write(command(Operation::Configure(settings)));
+    }
+
+    /// Validates and executes a v3 request.
+    pub(super) fn call(&mut self, request: Request) -> Result<Reply, Error> {
+        request.validate(TXN_OPS_MAX)?;
+        if request.is_write() {
+            self.write(v3_command(request))
+                .expect("a v3 write has a result")
+        } else {
+            self.evaluate(self.store.read_v3(&request.into()))
+        }
+    }
+
+    /// Executes a key-value request, and formats its reply with [`format_reply`].
+    pub(super) fn run(&mut self, op: Op) -> Result<String, Error> {
+        self.call(Request::Kv(op)).map(|reply| format_reply(&reply))
+    }
+
+    /// All keys at `revision`, where 0 means the current one.
+    pub(super) fn kvs_at(&mut self, revision: i64) -> Vec<KeyValue> {
+        let reply = self.call(Request::Kv(read_all_at(revision)));
+        let Ok(Reply::Kv(OpResult::Range { kvs, count, .. })) = reply else {
+            panic!("revision {revision} must be readable: {reply:?}")
+        };
+        assert_eq!(count, kvs.len() as i64);
+        kvs
+    }
+
+    pub(super) fn read_key_at(&self, key: &str, revision: i64) -> HistoricalRead {
+        let range = Range {
+            revision,
+            ..keys(key, "").into()
+        };
+        let outcome = self.store.read_v3(&Request::Kv(Op::Range(range)).into());
+        let mut slices_loaded = 0;
+        let (reply, _) = outcome.evaluate(|id| {
+            slices_loaded += 1;
+            Ok(self.slices[&id].clone())
+        });
+        let Ok(Reply::Kv(OpResult::Range { mut kvs, .. })) = reply else {
+            panic!("revision {revision} must be readable: {reply:?}")
+        };
+        assert!(kvs.len() <= 1, "the range has only one key");
+        HistoricalRead {
+            kv: kvs.pop(),
+            slices_loaded,
+        }
+    }
+
+    fn evaluate(&self, outcome: Outcome) -> Result<Reply, Error> {
+        let (result, _view) = outcome.evaluate(|id| Ok(self.slices[&id].clone()));
+        result
+    }
+
+    /// Writes a checkpoint, and drops the closed history slices from memory.
+    pub(super) fn checkpoint(&mut self) {
+        let changes = self.store.take_changes();
+        for slice in &changes.closed {
+            self.slices.insert(slice.info.id, slice.events.clone());
+        }
+        write_checkpoint(&mut self.tables, &changes);
+        assert_eq!(self.store.hash(), self.store.recompute_hash());
+        self.store.checkpointed(changes.applied, 0);
+    }
+
+    /// Writes a checkpoint, and replaces the store with one that is loaded from it.
+    pub(super) fn restart(&mut self) {
+        self.checkpoint();
+        self.store = Store::load(&self.tables).unwrap();
+        self.watches.replaced(&self.store);
+    }
+
+    /// The store's encoded rows, one per line, for a golden file.
+    pub(super) fn format_rows(&self) -> String {
+        let mut text = String::new();
+        for (key, row) in self.store.encode() {
+            writeln!(text, "row {} {}", key.escape_ascii(), row.escape_ascii()).unwrap();
+        }
+        text
+    }
+
+    /// Opens a v3 watch. Any positive credit suffices for one revision.
+    pub(super) fn watch(
+        &mut self,
+        watch: WatchId,
+        keys: KeyRange,
+        start_revision: i64,
+        credit_bytes: u32,
+    ) {
+        let filter = Watch {
+            keys,
+            start_revision,
+            ..Watch::default()
+        };
+        self.watches
+            .open_v3(&self.store, STREAM, watch, filter, credit_bytes);
+    }
+
+    /// Opens a v2 watch of all keys.
+    pub(super) fn watch_v2(&mut self) {
+        let filter = Filter {
+            path: Path::root(),
+            recursive: true,
+        };
+        self.watches
+            .open(&self.store, WatchId(99), filter, None, u32::MAX);
+    }
+
+    /// Runs the watches until they are idle. Collects v2 events, and returns the v3 notifications.
+    pub(super) fn poll_watches(&mut self) -> Vec<Notification> {
+        let mut notifications = Vec::new();
+        loop {
+            let output = self.watches.poll(&self.store);
+            notifications.extend(from_fn(|| self.watches.poll_v3(&self.store)));
+            match output {
+                Some(WatchOutput::ReadHistory { slice }) => {
+                    let events = self.slices[&slice].clone();
+                    self.watches.history_read(&self.store, slice, Ok(events));
+                }
+                Some(WatchOutput::Notify { event, .. }) => self.v2_events.push(event),
+                None if !self.watches.has_work() => return notifications,
+                _ => {}
+            }
+        }
+    }
+
+    /// Like [`poll_watches`](Self::poll_watches), but returns each notification as text.
+    pub(super) fn watch_updates(&mut self) -> Vec<String> {
+        let format = |notification: Notification| match notification.update {
+            WatchUpdate::Created { revision } => format!("created {revision}"),
+            WatchUpdate::Events(batch) => {
+                format_kvs(&Vec::from_iter(batch.events().map(|event| event.kv)))
+            }
+            WatchUpdate::Progress { revision } => format!("progress {revision}"),
+            WatchUpdate::Compacted { compact_revision } => format!("compacted {compact_revision}"),
+            WatchUpdate::Ended(reason) => format!("{reason:?}"),
+        };
+        self.poll_watches().into_iter().map(format).collect()
+    }
+}
