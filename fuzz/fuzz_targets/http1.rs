@@ -1,4 +1,4 @@
-//! libFuzzer over [`quorate_fuzz::http1`].
+//! The libFuzzer entry point for [`quorate_fuzz::http1`]. It is empty outside `cargo fuzz`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

@@ -1,4 +1,4 @@
-//! libFuzzer over [`quorate_fuzz::store`].
+//! The libFuzzer entry point for [`quorate_fuzz::store`]. It is empty outside `cargo fuzz`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

@@ -1,4 +1,4 @@
-//! libFuzzer over [`quorate_fuzz::v3`].
+//! The libFuzzer entry point for [`quorate_fuzz::v3`]. It is empty outside `cargo fuzz`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

@@ -10,25 +10,30 @@ use quorate_core::{Index, LogId};
 /// Checks that arbitrary bytes decode or are rejected without a panic, and that encoding
 /// round-trips.
 pub fn codec(data: &[u8]) {
-    any_bytes(data);
+    check_decoding(data);
     // Wrap the bytes in a valid frame, so that they get past the checksum to the decoder.
-    any_bytes(&framed(TAG_MESSAGE, data));
+    check_decoding(&valid_frame(TAG_MESSAGE, data));
     // Running out of input is not a failure.
-    let _ = round_trip(&mut Unstructured::new(data));
+    let _ = check_round_trip(&mut Unstructured::new(data));
 }
 
-fn any_bytes(bytes: &[u8]) {
-    let whole = frame_bytes(bytes);
+/// Checks that whatever decodes as a message also round-trips.
+fn check_decoding(bytes: &[u8]) {
+    let frame_length = frame_bytes(bytes);
     if let Ok(message) = decode_message(bytes) {
-        assert_eq!(whole, Ok(Some(bytes.len())), "a frame of another length");
+        assert_eq!(
+            frame_length,
+            Ok(Some(bytes.len())),
+            "a decoded frame has its announced length"
+        );
         assert_eq!(decode_message(&encode_message(&message)), Ok(message));
     }
 }
 
 /// A frame with a valid header and checksum around any `body`.
-fn framed(tag: u8, body: &[u8]) -> Vec<u8> {
+fn valid_frame(tag: u8, body: &[u8]) -> Vec<u8> {
     let mut frame = vec![VERSION, tag];
-    let length = u32::try_from(body.len()).expect("fuzzed bytes are few");
+    let length = u32::try_from(body.len()).expect("a fuzz input is below 4 GiB");
     frame.extend_from_slice(&length.to_le_bytes());
     let sum = crc32c::crc32c_append(crc32c::crc32c(&frame), body);
     frame.extend_from_slice(&sum.to_le_bytes());
@@ -37,27 +42,28 @@ fn framed(tag: u8, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-fn round_trip(u: &mut Unstructured<'_>) -> Result<()> {
-    let (position, mask): (usize, u8) = u.arbitrary()?;
-    let mut message = Message::arbitrary(u)?;
+/// Generates a message, and checks its encoding.
+fn check_round_trip(input: &mut Unstructured<'_>) -> Result<()> {
+    let (position, mask): (usize, u8) = input.arbitrary()?;
+    let mut message = Message::arbitrary(input)?;
     if let MessageBody::Append {
         previous, entries, ..
     } = &mut message.body
     {
-        *entries = in_a_row(previous, entries);
+        *entries = make_consecutive(previous, entries);
     }
     let bytes = encode_message(&message);
-    broken(&bytes, position, mask);
+    check_corruption_is_rejected(&bytes, position, mask);
     assert_eq!(decode_message(&bytes), Ok(message));
     Ok(())
 }
 
 /// Renumbers the entries to follow `previous` consecutively, as [`Entries`] requires.
-fn in_a_row(previous: &mut LogId, entries: &Entries) -> Entries {
-    // Leaves room above for the indexes of the entries.
+fn make_consecutive(previous: &mut LogId, entries: &Entries) -> Entries {
+    // Halve the index, so that those of the entries cannot overflow.
     previous.index.0 >>= 1;
     let mut last = *previous;
-    let follow = |entry: &Entry| {
+    let renumber = |entry: &Entry| {
         last = LogId {
             term: last.term.max(entry.id.term),
             index: Index(last.index.0 + 1),
@@ -67,14 +73,18 @@ fn in_a_row(previous: &mut LogId, entries: &Entries) -> Entries {
             ..entry.clone()
         }
     };
-    entries.iter().map(follow).collect()
+    entries.iter().map(renumber).collect()
 }
 
 /// Checks that a truncated, extended or corrupted frame is rejected.
-fn broken(frame: &[u8], position: usize, mask: u8) {
+fn check_corruption_is_rejected(frame: &[u8], position: usize, mask: u8) {
     let position = position % frame.len();
-    let cut = decode_message(&frame[..position]).err();
-    assert_eq!(cut, Some(DecodeError::Truncated), "cut to {position} bytes");
+    let error = decode_message(&frame[..position]).err();
+    assert_eq!(
+        error,
+        Some(DecodeError::Truncated),
+        "truncated to {position} bytes"
+    );
     let mut bytes = frame.to_vec();
     bytes.push(mask);
     assert_eq!(decode_message(&bytes), Err(DecodeError::TooLong));
@@ -83,7 +93,7 @@ fn broken(frame: &[u8], position: usize, mask: u8) {
     let error = decode_message(&bytes).err();
     assert!(
         error.is_some(),
-        "byte {position} of {} changed",
+        "a change in byte {position} of {} must be detected",
         frame.len()
     );
     if position >= HEADER_BYTES {

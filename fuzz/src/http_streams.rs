@@ -13,13 +13,18 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEAD_BYTES: usize = 9;
+/// The type of a frame that starts a header block.
 const HEADERS: u8 = 1;
 
 /// Separates the requests in an input of [`http1`].
 const SEPARATOR: u8 = 0x1e;
 
-/// Two bytes choose the sizes of the client's writes and the server's reads. Requests follow, each
-/// sent after the response to the previous one. Then the client closes its sending side.
+/// Checks that the HTTP/1 adapter only escapes request lines, and holds back the end of the input
+/// until the response is written.
+///
+/// The first two bytes of `data` choose the sizes of the client's writes and the server's reads.
+/// Requests follow, each sent after the response to the previous one. Then the client closes its
+/// sending side.
 pub fn http1(data: &[u8]) {
     let Some((&sizes, requests)) = data.split_first_chunk() else {
         return;
@@ -49,6 +54,7 @@ pub fn http1(data: &[u8]) {
     }
 }
 
+/// Percent-encodes the bytes that hyper rejects in a request line.
 fn escape(line: &[u8]) -> Vec<u8> {
     let escape = |&byte: &u8| {
         if byte.is_ascii() && !b"\"<>`#".contains(&byte) {
@@ -61,24 +67,29 @@ fn escape(line: &[u8]) -> Vec<u8> {
 }
 
 fn check_that_eof_waits_for_the_response(stream: &mut LenientStream<Socket<'_, '_>>) {
-    let woken = Arc::new(Flag::default());
+    let woken = Arc::new(WakeFlag::default());
     let waker = Waker::from(Arc::clone(&woken));
     let context = &mut Context::from_waker(&waker);
-    let answering = stream.turn().answer();
+    let response_guard = stream.turn().answer();
     let mut stream = Pin::new(stream);
     let mut bytes = [0];
     let buffer = &mut ReadBuf::new(&mut bytes);
     assert!(stream.as_mut().poll_read(context, buffer).is_pending());
-    drop(answering);
+    drop(response_guard);
     assert!(stream.as_mut().poll_read(context, buffer).is_pending());
     assert!(stream.as_mut().poll_flush(context).is_ready());
-    assert!(woken.0.load(Ordering::Relaxed), "the reader would hang");
+    assert!(
+        woken.0.load(Ordering::Relaxed),
+        "the flush must wake the reader"
+    );
     assert!(stream.poll_read(context, buffer).is_ready());
     assert!(buffer.filled().is_empty());
 }
 
-/// Two bytes choose the sizes of the client's writes and the server's reads. The frames that follow
-/// the preface are the rest.
+/// Checks that the HTTP/2 adapter only replaces invalid authorities, however its input is split.
+///
+/// The first two bytes of `data` choose the sizes of the client's writes and the server's reads.
+/// The rest is the frames that follow the connection preface.
 pub fn http2(data: &[u8]) {
     let Some((&sizes, frames)) = data.split_first_chunk() else {
         return;
@@ -94,17 +105,23 @@ pub fn http2(data: &[u8]) {
     let split = rewrite(&input, write_size, read_size);
     assert_eq!(
         split, output,
-        "the result depends on how the input is split"
+        "the result must not depend on how the input is split"
     );
 
     let mut sent = frames;
-    let mut received = output.strip_prefix(PREFACE).expect("the same preface");
+    let mut received = output
+        .strip_prefix(PREFACE)
+        .expect("the preface is unchanged");
     while let Some(frame) = take_frame(&mut sent) {
         check_frame(frame, take_frame(&mut received).expect("no frame is lost"));
     }
-    assert!(sent.starts_with(received), "an incomplete frame changed");
+    assert!(
+        sent.starts_with(received),
+        "an incomplete frame must be unchanged"
+    );
 }
 
+/// Splits off the first frame, if it is complete.
 fn take_frame<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let &[a, b, c] = bytes.first_chunk()?;
     bytes.split_off(..FRAME_HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize)
@@ -115,9 +132,9 @@ fn check_frame(sent: &[u8], received: &[u8]) {
     if sent == received {
         return;
     }
-    assert_eq!(sent[3], HEADERS, "another type of frame changed");
-    assert!(received.len() <= sent.len(), "a frame grew");
-    // After the length.
+    assert_eq!(sent[3], HEADERS, "only a HEADERS frame may change");
+    assert!(received.len() <= sent.len(), "a frame must not grow");
+    // Skip the three bytes of the length.
     let (sent, received) = (&sent[3..], &received[3..]);
     let is_replaced_at = |start: usize| {
         let (before, after) = received.split_at(start);
@@ -136,7 +153,8 @@ fn check_frame(sent: &[u8], received: &[u8]) {
     );
 }
 
-/// Judges the text of a string only if it is short and not Huffman-coded.
+/// Whether `string` is one HPACK string that may be an invalid authority. The text is examined only
+/// if it is short and not Huffman-coded.
 fn is_invalid_authority(string: &[u8]) -> bool {
     match string {
         [] => false,
@@ -160,20 +178,23 @@ fn read_all(stream: &mut (impl AsyncRead + Unpin), read_size: usize) -> Vec<u8> 
             .map(|result| result.expect("the socket never fails"))
             .is_pending();
         if is_pending {
-            assert!(buffer.filled().is_empty(), "a pending read returned data");
+            assert!(
+                buffer.filled().is_empty(),
+                "a pending read must return no data"
+            );
         } else if buffer.filled().is_empty() {
             return all;
         }
         all.extend_from_slice(buffer.filled());
     }
-    panic!("the input never ends");
+    panic!("the adapter never reports the end of the input");
 }
 
 /// Delivers its input in pieces, with a pause after each, and discards its output.
 struct Socket<'a, 'b> {
     unread: &'a RefCell<&'b [u8]>,
     piece_size: usize,
-    pauses: bool,
+    pauses_next_read: bool,
 }
 
 impl<'a, 'b> Socket<'a, 'b> {
@@ -181,7 +202,7 @@ impl<'a, 'b> Socket<'a, 'b> {
         Self {
             unread,
             piece_size,
-            pauses: false,
+            pauses_next_read: false,
         }
     }
 }
@@ -192,14 +213,14 @@ impl AsyncRead for Socket<'_, '_> {
         _: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if std::mem::take(&mut self.pauses) {
+        if std::mem::take(&mut self.pauses_next_read) {
             return Poll::Pending;
         }
         let unread = *self.unread.borrow();
         let length = unread.len().min(self.piece_size).min(buffer.remaining());
         buffer.put_slice(&unread[..length]);
         self.unread.replace(&unread[length..]);
-        self.pauses = length > 0;
+        self.pauses_next_read = length > 0;
         Poll::Ready(Ok(()))
     }
 }
@@ -223,9 +244,9 @@ impl AsyncWrite for Socket<'_, '_> {
 }
 
 #[derive(Default)]
-struct Flag(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for Flag {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }

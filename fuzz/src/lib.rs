@@ -1,7 +1,7 @@
 //! Fuzz targets as plain functions. libFuzzer calls them with generated input, and `cargo test`
 //! with the saved corpora.
 //!
-//! | target | input | must hold |
+//! | Target | Input | Checked property |
 //! |---|---|---|
 //! | [`codec()`] | valid and corrupt frames | nothing panics; decoding undoes encoding |
 //! | [`wal()`] | writes, crashes, corruption | synced data is recovered, or its loss reported |
@@ -13,14 +13,15 @@
 //! | [`http2()`] | a connection, in pieces | only invalid authorities change, however it is split |
 //! | [`backup()`], [`etcd()`], [`export()`] | files to import | what is accepted round-trips |
 //!
-//! A target reports failure by panicking. Changing a target can change the meaning of its corpus;
-//! regenerate it with `cargo fuzz run <target>` if coverage drops.
+//! A target reports failure by panicking. Types that derive `Arbitrary` are decoded by the position
+//! of their variants and fields, so reordering those changes the meaning of a corpus. Regenerate it
+//! with `cargo fuzz run <target>` then.
 #![forbid(unsafe_code)]
 
 mod codec;
 mod http_streams;
 mod import;
-mod numbers;
+mod narrow;
 mod raft;
 mod store;
 mod v2;
@@ -36,7 +37,7 @@ pub use v2::v2;
 pub use v3::v3;
 pub use wal::wal;
 
-/// A target: its name, which is that of its corpus, and its body.
+/// A target's name, which is also the name of its corpus, and its function.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// The targets that take random bytes. The others need a valid input to start from.

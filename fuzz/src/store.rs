@@ -1,4 +1,5 @@
-//! The store, and a second one that is loaded from its checkpoints now and then.
+//! Fuzzes the store and its watches. A second store applies the same entries, but is sometimes
+//! reloaded from a checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,10 +13,10 @@ use quorate_core::store::{
 };
 use quorate_core::{ClusterTime, LogId, Term, V2Index, WatchId};
 
-use crate::numbers::{near, small};
+use crate::narrow::{narrow_command, small_number};
 
 /// The maximum number of actions per input.
-const ACTS_MAX: usize = 400;
+const ACTIONS_MAX: usize = 400;
 
 /// The maximum number of open watches.
 const WATCHES_MAX: usize = 8;
@@ -24,8 +25,8 @@ const WATCHES_MAX: usize = 8;
 /// rows, that a store loaded from a checkpoint behaves identically, and that each watch gets its
 /// events in order and within its credit.
 pub fn store(data: &[u8]) {
-    let mut u = Unstructured::new(data);
-    let _ = Harness::new().run(&mut u);
+    let mut input = Unstructured::new(data);
+    let _ = Harness::new().run(&mut input);
 }
 
 /// One fuzzed action.
@@ -33,9 +34,9 @@ pub fn store(data: &[u8]) {
 enum Action {
     /// A log entry is applied, `millis` after the previous one.
     Apply { millis: u16, entry: Entry },
-    /// A checkpoint is taken; it succeeds at once, or fails when the next one is due.
-    Checkpoint { done: bool, hot_bytes: u16 },
-    /// The second store is loaded from what was saved.
+    /// A checkpoint is taken. A failure is reported only when the next checkpoint starts.
+    Checkpoint { succeeds: bool, hot_bytes: u16 },
+    /// The second store is reloaded from the last checkpoint and the log.
     Load,
     /// A key is read.
     Get { path: Path, recursive: bool },
@@ -45,39 +46,53 @@ enum Action {
         since: Option<u64>,
         credit: u8,
     },
-    /// More credit for a watch.
+    /// A watch gets more credit.
     Credit { watch: u8, events: u8 },
     /// A watcher requests a progress notification.
     Progress { watch: u8 },
-    /// A watcher leaves.
+    /// A watch is closed.
     Unwatch { watch: u8 },
-    /// The requested history slices are read, or fail to be.
-    Read { found: bool },
+    /// The pending reads of history slices succeed or fail.
+    ReadHistory { succeeds: bool },
 }
 
-/// What the store takes from the log.
+/// The content of a log entry.
 #[derive(Debug, Arbitrary)]
 enum Entry {
     Command(Command),
-    Again,
-    Expire { limit: u8, early: u32 },
+    /// The previous command once more, as a client's retry.
+    Retry,
+    /// Expires keys that were due `lag_nanos` before the entry's stamp.
+    Expire {
+        limit: u8,
+        lag_nanos: u32,
+    },
     Reconfigure(Configuration),
-    Skip { terms: u8 },
+    /// An empty entry, possibly of a later term.
+    Skip {
+        terms: u8,
+    },
+}
+
+struct LogEntry {
+    id: LogId,
+    stamp: ClusterTime,
+    entry: Entry,
 }
 
 struct Harness {
     store: Store,
     /// A store with the same entries applied, but loaded from a checkpoint along the way.
-    loaded: Store,
-    /// What was applied since the last checkpoint that succeeded.
-    log: Vec<(LogId, ClusterTime, Entry)>,
+    reloaded: Store,
+    /// The entries since the last checkpoint that succeeded.
+    log: Vec<LogEntry>,
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
     slices: BTreeMap<SliceId, SliceEvents>,
-    failed: Option<Changes>,
+    failed_checkpoint: Option<Changes>,
     watches: Watches,
     watchers: BTreeMap<WatchId, Watcher>,
     next_watch: WatchId,
-    reading: Vec<SliceId>,
+    requested_slices: Vec<SliceId>,
     last_command: Option<Command>,
 }
 
@@ -85,6 +100,7 @@ struct Harness {
 struct Watcher {
     filter: Filter,
     credit: u64,
+    /// The lowest index that the next event may have.
     next: V2Index,
 }
 
@@ -92,40 +108,42 @@ impl Harness {
     fn new() -> Self {
         let store = Store::new();
         Self {
-            loaded: store.clone(),
+            reloaded: store.clone(),
             log: Vec::new(),
             rows: BTreeMap::new(),
             slices: BTreeMap::new(),
-            failed: None,
+            failed_checkpoint: None,
             watches: Watches::new(WATCHES_MAX, 3, 2, &store),
             watchers: BTreeMap::new(),
             next_watch: WatchId(1),
-            reading: Vec::new(),
+            requested_slices: Vec::new(),
             last_command: None,
             store,
         }
     }
 
-    fn run(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        for _ in 0..ACTS_MAX {
-            if u.is_empty() {
+    fn run(&mut self, input: &mut Unstructured<'_>) -> Result<()> {
+        for _ in 0..ACTIONS_MAX {
+            if input.is_empty() {
                 break;
             }
-            let act = u.arbitrary()?;
-            self.act(act);
-            self.check();
+            self.perform(input.arbitrary()?);
+            self.check_invariants();
         }
         Ok(())
     }
 
-    fn act(&mut self, act: Action) {
-        match act {
+    fn perform(&mut self, action: Action) {
+        match action {
             Action::Apply { millis, entry } => self.apply(millis, entry),
-            Action::Checkpoint { done, hot_bytes } => self.checkpoint(done, hot_bytes.into()),
+            Action::Checkpoint {
+                succeeds,
+                hot_bytes,
+            } => self.checkpoint(succeeds, hot_bytes.into()),
             Action::Load => self.load(),
             Action::Get { path, recursive } => {
                 let found = self.store.get(&path, recursive);
-                assert_eq!(found, self.loaded.get(&path, recursive), "{path}");
+                assert_eq!(found, self.reloaded.get(&path, recursive), "{path}");
             }
             Action::Watch {
                 filter,
@@ -149,10 +167,10 @@ impl Harness {
                 self.watchers.remove(&watch);
                 self.watches.unwatch(watch);
             }
-            Action::Read { found } => {
-                for slice in std::mem::take(&mut self.reading) {
+            Action::ReadHistory { succeeds } => {
+                for slice in std::mem::take(&mut self.requested_slices) {
                     let events = self.slices.get(&slice).cloned();
-                    let events = events.filter(|_| found).ok_or(HistoryLost);
+                    let events = events.filter(|_| succeeds).ok_or(HistoryLost);
                     self.watches.history_read(&self.store, slice, events);
                 }
             }
@@ -166,10 +184,10 @@ impl Harness {
         id.term = id.term.max(Term(1));
         match &mut entry {
             Entry::Command(command) => {
-                near(command);
+                narrow_command(command);
                 self.last_command = Some(command.clone());
             }
-            Entry::Again => {
+            Entry::Retry => {
                 let Some(command) = self.last_command.clone() else {
                     return;
                 };
@@ -180,25 +198,25 @@ impl Harness {
         }
         let stamp = self.store.clock() + Duration::from_millis(u64::from(millis % 2048));
         let outcome = apply(&mut self.store, id, stamp, &entry);
-        assert_eq!(apply(&mut self.loaded, id, stamp, &entry), outcome);
+        assert_eq!(apply(&mut self.reloaded, id, stamp, &entry), outcome);
         self.watches.applied(&self.store);
-        self.log.push((id, stamp, entry));
+        self.log.push(LogEntry { id, stamp, entry });
     }
 
-    fn checkpoint(&mut self, done: bool, hot_bytes: usize) {
-        if let Some(changes) = self.failed.take() {
+    fn checkpoint(&mut self, succeeds: bool, hot_bytes: usize) {
+        if let Some(changes) = self.failed_checkpoint.take() {
             self.store.merge_back(changes);
         }
         let changes = self.store.take_changes();
         let rows = changes.encode().count();
-        assert_eq!(changes.len(), rows, "encodes another number of rows");
-        if !done {
-            self.failed = Some(changes);
+        assert_eq!(changes.len(), rows, "`len` counts the encoded rows");
+        if !succeeds {
+            self.failed_checkpoint = Some(changes);
             return;
         }
         let mut last = None;
         for (key, row) in changes.encode() {
-            assert!(last < Some(key.clone()), "rows out of order");
+            assert!(last < Some(key.clone()), "rows are in key order");
             last = Some(key.clone());
             match row {
                 Some(row) => self.rows.insert(key, row),
@@ -206,12 +224,19 @@ impl Harness {
             };
         }
         for slice in &changes.closed {
-            assert!(slice.info.describes(&slice.events), "another slice");
+            assert!(
+                slice.info.describes(&slice.events),
+                "a slice matches its description"
+            );
             self.slices.insert(slice.info.id, slice.events.clone());
         }
         let kept: BTreeSet<SliceId> = changes.slices.iter().map(|slice| slice.id).collect();
         self.slices.retain(|id, _| kept.contains(id));
-        assert_eq!(self.slices.len(), kept.len(), "a slice was never written");
+        assert_eq!(
+            self.slices.len(),
+            kept.len(),
+            "every listed slice has been written"
+        );
         assert_eq!(changes.hash, self.store.hash());
         self.store.checkpointed(changes.applied, hot_bytes);
         self.log.clear();
@@ -222,19 +247,23 @@ impl Harness {
         if self.rows.is_empty() {
             return;
         }
-        let mut loaded = Store::load(&self.rows).expect("what was saved can be loaded");
-        assert_eq!(loaded.recompute_hash(), loaded.hash(), "a wrong hash");
-        for (id, stamp, entry) in &self.log {
+        let mut reloaded = Store::load(&self.rows).expect("the checkpoint loads");
+        assert_eq!(
+            reloaded.recompute_hash(),
+            reloaded.hash(),
+            "the incremental hash matches the rows"
+        );
+        for LogEntry { id, stamp, entry } in &self.log {
             // The result was compared when the entry was first applied.
-            let _ = apply(&mut loaded, *id, *stamp, entry);
+            let _ = apply(&mut reloaded, *id, *stamp, entry);
         }
-        self.loaded = loaded;
+        self.reloaded = reloaded;
     }
 
     fn watch(&mut self, filter: Filter, since: Option<u64>, credit: u8) {
         let watch = self.next_watch;
         self.next_watch = watch.next();
-        let since = since.map(|index| V2Index(small(index)));
+        let since = since.map(|index| V2Index(small_number(index)));
         let watcher = Watcher {
             filter: filter.clone(),
             credit: credit.into(),
@@ -250,46 +279,74 @@ impl Harness {
         loop {
             match self.watches.poll(&self.store) {
                 Some(WatchOutput::Watching { watch }) => {
-                    assert!(self.watchers.contains_key(&watch), "{watch} is not open");
+                    assert!(self.watchers.contains_key(&watch), "{watch} must be open");
                 }
                 Some(WatchOutput::Notify { watches, event }) => {
-                    assert!(!watches.is_empty(), "an event without watches");
+                    assert!(!watches.is_empty(), "an event has at least one watch");
                     for watch in watches {
-                        let watcher = self.watchers.get_mut(&watch).expect("an open watch");
-                        assert!(watcher.credit > 0, "{watch} has no credit");
-                        assert!(watcher.next <= event.id.index(), "{watch} sees the past");
+                        let watcher = self.watchers.get_mut(&watch).expect("the watch is open");
+                        assert!(watcher.credit > 0, "{watch} needs credit for an event");
+                        assert!(
+                            watcher.next <= event.id.index(),
+                            "{watch} must get its events in order"
+                        );
                         let path = &watcher.filter.path;
-                        let is_near = event.path == *path
+                        let is_related = event.path == *path
                             || event.path.below(path).is_some()
                             || path.below(&event.path).is_some();
-                        assert!(is_near, "{watch} watches {path}, not {}", event.path);
+                        assert!(
+                            is_related,
+                            "{watch} on {path} must not get an event for {}",
+                            event.path
+                        );
                         watcher.credit -= 1;
                         watcher.next = event.id.index().next();
                     }
                 }
                 Some(WatchOutput::Progress { watch, next }) => {
-                    let watcher = self.watchers.get_mut(&watch).expect("an open watch");
-                    assert!(watcher.next <= next, "{watch} goes back to {next}");
+                    let watcher = self.watchers.get_mut(&watch).expect("the watch is open");
+                    assert!(
+                        watcher.next <= next,
+                        "the progress of {watch} must not fall to {next}"
+                    );
                     watcher.next = next;
                 }
                 Some(WatchOutput::End { watch, .. }) => {
-                    assert!(self.watchers.remove(&watch).is_some(), "{watch} ends twice");
+                    assert!(
+                        self.watchers.remove(&watch).is_some(),
+                        "{watch} must end only once"
+                    );
                 }
-                Some(WatchOutput::ReadHistory { slice }) => self.reading.push(slice),
+                Some(WatchOutput::ReadHistory { slice }) => self.requested_slices.push(slice),
                 None if self.watches.has_work() => {}
                 None => return,
             }
         }
     }
 
-    fn check(&self) {
+    fn check_invariants(&self) {
         let hash = self.store.hash();
-        assert_eq!(hash, self.store.recompute_hash(), "a wrong hash");
-        assert_eq!(hash, self.loaded.hash(), "the reloaded store diverged");
-        assert_eq!(self.watches.len(), self.watchers.len(), "watches are lost");
+        assert_eq!(
+            hash,
+            self.store.recompute_hash(),
+            "the incremental hash matches the rows"
+        );
+        assert_eq!(
+            hash,
+            self.reloaded.hash(),
+            "the reloaded store has the same state"
+        );
+        assert_eq!(
+            self.watches.len(),
+            self.watchers.len(),
+            "every watch stays open until it ends"
+        );
         let (oldest, revision) = (self.store.oldest(), self.store.revision());
-        assert!(oldest <= revision.next(), "history begins in the future");
-        assert_eq!(self.store.next_deadline(), self.loaded.next_deadline());
+        assert!(
+            oldest <= revision.next(),
+            "history starts at the next index at the latest"
+        );
+        assert_eq!(self.store.next_deadline(), self.reloaded.next_deadline());
     }
 }
 
@@ -302,13 +359,13 @@ fn apply(store: &mut Store, id: LogId, stamp: ClusterTime, entry: &Entry) -> Out
             let applied = store.apply(id, stamp, command);
             return applied.map(Some).map_err(|error| format!("{error:?}"));
         }
-        Entry::Again => unreachable!("replaced by what it repeats"),
-        Entry::Expire { limit, early } => {
-            let until = ClusterTime(stamp.0.saturating_sub(u64::from(*early)));
+        Entry::Retry => unreachable!("a retry is replaced by its command"),
+        Entry::Expire { limit, lag_nanos } => {
+            let until = ClusterTime(stamp.0.saturating_sub(u64::from(*lag_nanos)));
             let expired = store.expire(id, stamp, u32::from(*limit), until);
             assert!(
                 expired <= u32::from(*limit),
-                "{expired} expired, of {limit}"
+                "{expired} keys exceed the limit of {limit}"
             );
         }
         Entry::Reconfigure(configuration) => {

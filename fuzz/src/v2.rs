@@ -16,16 +16,16 @@ const VALUE_BYTES_MAX: usize = 64;
 pub fn v2(data: &[u8]) {
     let mut lines = data.splitn(5, |&b| b == b'\n');
     let mut line = || lines.next().unwrap_or_default();
-    let (path, query, method, kind, form) = (line(), line(), line(), line(), line());
-    read_path(path);
+    let (path, query, method, content_type, form) = (line(), line(), line(), line(), line());
+    check_path(path);
     let method = Method::from_bytes(method).unwrap_or(Method::PUT);
-    match params::is_form(&method, Some(kind)) {
-        Ok(is_form) => read_params(&method, query, is_form.then_some(form)),
+    match params::is_form(&method, Some(content_type)) {
+        Ok(is_form) => check_params(&method, query, is_form.then_some(form)),
         Err(error) => check_error(&error),
     }
-    read_params(&method, query, Some(form));
-    if let Ok(media) = mime::parse(kind) {
-        assert!(!media.is_empty() && media.len() <= kind.len());
+    check_params(&method, query, Some(form));
+    if let Ok(media) = mime::parse(content_type) {
+        assert!(!media.is_empty() && media.len() <= content_type.len());
     }
     let mut text = Vec::new();
     json::string(&mut text, form);
@@ -34,30 +34,42 @@ pub fn v2(data: &[u8]) {
 
 /// Checks that path encoding round-trips, that cleaning is idempotent, and that a clean path is a
 /// valid key unless it is too long.
-fn read_path(raw: &[u8]) {
-    let mut written = Vec::new();
-    path::encode(raw, &mut written);
-    let read = path::decode(&written).expect("what was encoded can be decoded");
-    assert_eq!(read, raw, "another path");
+fn check_path(raw: &[u8]) {
+    let mut encoded = Vec::new();
+    path::encode(raw, &mut encoded);
+    let round_tripped = path::decode(&encoded).expect("an encoded path decodes");
+    assert_eq!(round_tripped, raw);
     let Ok(decoded) = path::decode(raw) else {
         return;
     };
     assert!(decoded.len() <= raw.len());
     let clean = path::cleaned(&decoded).unwrap_or_else(|| decoded.to_vec());
-    assert_eq!(path::cleaned(&clean), None, "cleaned, and not clean");
+    assert_eq!(
+        path::cleaned(&clean),
+        None,
+        "cleaning a path twice changes nothing"
+    );
     let key = clean.strip_suffix(b"/").filter(|key| !key.is_empty());
     let key = key.unwrap_or(&clean);
-    let names = key.split(|&byte| byte == b'/').count() - 1;
-    let is_short = key.len() <= Path::BYTES_MAX && names <= Path::NAMES_MAX;
-    let fits = is_short && names * key.len() <= Path::WAY_MAX;
-    assert_eq!(Path::new(key).is_some(), fits, "clean, and no key");
+    let depth = key.split(|&byte| byte == b'/').count() - 1;
+    let is_short = key.len() <= Path::BYTES_MAX && depth <= Path::NAMES_MAX;
+    let fits = is_short && depth * key.len() <= Path::WAY_MAX;
+    assert_eq!(
+        Path::new(key).is_some(),
+        fits,
+        "a clean path is a key unless it is too long"
+    );
 }
 
-fn read_params(method: &Method, query: &[u8], form: Option<&[u8]>) {
-    let read = Params::read(method, query, form, VALUE_BYTES_MAX);
-    match &read {
+/// Checks the parsed parameters, and that moving the form into the query does not change them.
+fn check_params(method: &Method, query: &[u8], form: Option<&[u8]>) {
+    let parsed = Params::read(method, query, form, VALUE_BYTES_MAX);
+    match &parsed {
         Ok(params) => {
-            assert!(params.value.len() <= VALUE_BYTES_MAX, "a value too long");
+            assert!(
+                params.value.len() <= VALUE_BYTES_MAX,
+                "the value respects its limit"
+            );
             assert_ne!(params.prev_value.as_deref(), Some(&b""[..]));
             assert!(!params.wait || method == Method::GET);
         }
@@ -65,10 +77,17 @@ fn read_params(method: &Method, query: &[u8], form: Option<&[u8]>) {
     }
     // The form takes precedence over the query, as it would if both were joined in that order.
     let joined = [form.unwrap_or_default(), query].join(&b'&');
-    let again = Params::read(method, &joined, None, VALUE_BYTES_MAX);
-    assert_eq!(again.is_ok(), read.is_ok(), "refused in another place");
-    if let (Ok(again), Ok(read)) = (again, read) {
-        assert_eq!(again, read, "something else in another place");
+    let from_query = Params::read(method, &joined, None, VALUE_BYTES_MAX);
+    assert_eq!(
+        from_query.is_ok(),
+        parsed.is_ok(),
+        "the form and the query accept the same parameters"
+    );
+    if let (Ok(from_query), Ok(parsed)) = (from_query, parsed) {
+        assert_eq!(
+            from_query, parsed,
+            "parameters mean the same in the form and in the query"
+        );
     }
 }
 
@@ -78,5 +97,9 @@ fn check_error(error: &Error) {
 
 fn check_json(text: &[u8]) {
     let parsed: Result<Json, _> = serde_json::from_slice(text);
-    assert!(parsed.is_ok(), "no JSON: {}", text.escape_ascii());
+    assert!(
+        parsed.is_ok(),
+        "expected valid JSON: {}",
+        text.escape_ascii()
+    );
 }

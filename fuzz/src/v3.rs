@@ -29,16 +29,17 @@ const TXN_OPS_MAX: usize = 128;
 /// refused one changes no key. Reads, watches, checkpoints and backups agree with the keys that
 /// each revision had.
 pub fn v3(data: &[u8]) {
-    let mut member = Member::new();
+    let mut harness = Harness::new();
     for record in data.split(|&byte| byte == SEPARATOR).take(RECORDS_MAX) {
         let mut fields = record.splitn(2, |&byte| byte == b' ');
         let (name, body) = (fields.next(), fields.next());
-        member.receive(name.unwrap_or_default(), body.unwrap_or_default());
+        harness.handle_record(name.unwrap_or_default(), body.unwrap_or_default());
     }
-    member.check_saved_state();
+    harness.check_saved_state();
 }
 
-struct Member {
+/// Two stores that apply the same entries, and the expected keys.
+struct Harness {
     store: Store,
     /// Applies the same entries in the smallest steps.
     stepped: Store,
@@ -46,7 +47,7 @@ struct Member {
     states: BTreeMap<i64, Vec<KeyValue>>,
 }
 
-impl Member {
+impl Harness {
     fn new() -> Self {
         let store = backup::load(0, [Record::Revision(1)]).expect("an empty v3 store");
         let mut stepped = store.clone();
@@ -58,7 +59,8 @@ impl Member {
         }
     }
 
-    fn receive(&mut self, name: &[u8], body: &[u8]) {
+    /// Decodes and executes one record. An invalid one is skipped.
+    fn handle_record(&mut self, name: &[u8], body: &[u8]) {
         if let Some(operation) = v2_write(name, body) {
             self.commit(payload(operation));
         }
@@ -67,7 +69,11 @@ impl Member {
         };
         let transcoded = method.transcode(body);
         if transcoded.is_some() && body.starts_with(b"{") {
-            assert_eq!(method.transcode_first(body), transcoded, "in a stream");
+            assert_eq!(
+                method.transcode_first(body),
+                transcoded,
+                "a message decodes alike in a stream"
+            );
         }
         let message = transcoded.unwrap_or_else(|| body.to_vec().into());
         if let Some(watch) = method.watch(message.clone()) {
@@ -78,7 +84,7 @@ impl Member {
             && let Ok(Reply::Kv(result)) = self.run(request)
         {
             let json = method.to_json(result).expect("an encodable response");
-            assert!(serde_json::from_slice::<Json>(&json).is_ok_and(|it| it.is_object()));
+            assert!(serde_json::from_slice::<Json>(&json).is_ok_and(|json| json.is_object()));
         }
     }
 
@@ -94,9 +100,12 @@ impl Member {
         let is_import = matches!(request, Request::Import { .. });
         let reply = self.commit(payload(Operation::V3(Box::new(request.into()))));
         let reply = reply.expect("a v3 write has an outcome");
-        let taken = self.store.v3_revision() - before;
+        let new_revisions = self.store.v3_revision() - before;
         let is_applied = matches!(reply, Ok(_) | Err(Error::ResultLost));
-        assert!(taken == 0 || is_applied && (taken == 1 || is_import));
+        assert!(
+            new_revisions == 0 || is_applied && (new_revisions == 1 || is_import),
+            "only an applied write takes a revision, and only an import takes several"
+        );
         self.commit(Payload::Expire {
             limit: 1,
             until: self.store.clock(),
@@ -129,10 +138,14 @@ impl Member {
         let all = Request::Kv(Op::Range(KeyRange::all().into()));
         let Ok(Reply::Kv(OpResult::Range { kvs, .. })) = evaluate(self.store.read_v3(&all.into()))
         else {
-            panic!("the current keys are unreadable");
+            panic!("the current keys must be readable");
         };
         let known = self.states.entry(self.store.v3_revision());
-        assert_eq!(*known.or_insert(kvs.clone()), kvs, "a revision has changed");
+        assert_eq!(
+            *known.or_insert(kvs.clone()),
+            kvs,
+            "keys change only with a new revision"
+        );
         reply
     }
 
@@ -145,7 +158,11 @@ impl Member {
 
     fn check_range(&self, range: &Range, reply: &Result<Reply, Error>) {
         let current = self.store.v3_revision();
-        let revision = Some(range.revision).filter(|&it| it > 0).unwrap_or(current);
+        let revision = if range.revision > 0 {
+            range.revision
+        } else {
+            current
+        };
         if revision > current {
             return assert_eq!(*reply, Err(Error::FutureRevision));
         }
@@ -160,18 +177,24 @@ impl Member {
         };
         let mut expected: Vec<_> = self.keys_at(&range.keys, revision).cloned().collect();
         assert_eq!(usize::try_from(*count), Ok(expected.len()));
-        let is_within = |it, min, max| it >= min && (max == 0 || it <= max);
+        let is_within = |revision, min, max| revision >= min && (max == 0 || revision <= max);
         expected.retain(|kv| {
-            let created = (range.min_create_revision, range.max_create_revision);
-            let modified = (range.min_mod_revision, range.max_mod_revision);
             !range.count_only
-                && is_within(kv.create_revision, created.0, created.1)
-                && is_within(kv.mod_revision, modified.0, modified.1)
+                && is_within(
+                    kv.create_revision,
+                    range.min_create_revision,
+                    range.max_create_revision,
+                )
+                && is_within(
+                    kv.mod_revision,
+                    range.min_mod_revision,
+                    range.max_mod_revision,
+                )
         });
         for kv in expected.iter_mut().filter(|_| range.keys_only) {
             kv.value = Value::default();
         }
-        let limit = usize::try_from(range.limit).ok().filter(|&it| it > 0);
+        let limit = usize::try_from(range.limit).ok().filter(|&limit| limit > 0);
         assert_eq!(kvs.len(), expected.len().min(limit.unwrap_or(usize::MAX)));
         assert_eq!(*more, kvs.len() < expected.len());
         assert!(kvs.iter().all(|kv| expected.contains(kv)), "{range:?}");
@@ -202,7 +225,11 @@ impl Member {
         }
         assert_eq!(is_compacted, start < store.v3_floor());
         for event in &events {
-            let is_filtered = [watch.no_put, watch.no_delete][usize::from(event.is_delete)];
+            let is_filtered = if event.is_delete {
+                watch.no_delete
+            } else {
+                watch.no_put
+            };
             assert!(!is_filtered && event.kv.mod_revision >= start);
         }
         // An import has no events, and takes the revision at the floor.
@@ -222,6 +249,7 @@ impl Member {
         assert!(mirror.values().eq(self.keys_at(&watch.keys, current)));
     }
 
+    /// Checks the state hashes, and that a checkpoint and a backup restore the store.
     fn check_saved_state(&mut self) {
         self.stepped.finish_backlog();
         let hash = self.store.recompute_hash();
@@ -263,5 +291,6 @@ fn payload(operation: Operation) -> Payload {
 
 /// No checkpoint is completed, so all history is in memory.
 fn evaluate(outcome: Outcome) -> Result<Reply, Error> {
-    outcome.evaluate(|_| Err(HistoryLost)).0
+    let (result, _view) = outcome.evaluate(|_| Err(HistoryLost));
+    result
 }

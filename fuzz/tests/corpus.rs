@@ -1,8 +1,8 @@
-//! Every target over what libFuzzer once found worth keeping, and over bytes from a fixed seed.
+//! Runs the targets that accept any bytes on their saved corpora, and on random inputs.
 
 #![expect(
     clippy::print_stdout,
-    reason = "captured, and shown of a test that fails"
+    reason = "the output of a failed test names the failing input"
 )]
 
 use std::fs;
@@ -12,26 +12,27 @@ use std::time::{Duration, Instant};
 use quorate_core::rng::Rng;
 use quorate_fuzz::{TARGETS, Target};
 
-/// Inputs from the seed, for each target.
-const INVENTED: usize = 400;
+/// The number of random inputs for each target.
+const RANDOM_INPUTS: usize = 400;
 
-/// Beyond this a slow machine stops inventing.
+/// The time after which a slow machine skips a target's remaining random inputs.
 const TIME_MAX: Duration = Duration::from_secs(2);
 
 #[test]
-fn corpora() {
+fn every_saved_input_passes() {
     for (name, target) in TARGETS {
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("corpus")
             .join(name);
-        let files = fs::read_dir(&corpus).unwrap_or_else(|e| panic!("{}: {e}", corpus.display()));
+        let files =
+            fs::read_dir(&corpus).unwrap_or_else(|error| panic!("{}: {error}", corpus.display()));
         let mut paths: Vec<_> = files
             .map(|file| file.expect("a readable entry").path())
             .collect();
         paths.sort();
-        assert!(!paths.is_empty(), "{name} has no corpus");
+        assert!(!paths.is_empty(), "{name} must have a corpus");
         for path in paths {
-            // Captured, and so shown of a test that fails: the last one is the culprit.
+            // If the test fails, the last path in its output is the failing input.
             println!("{}", path.display());
             target(&fs::read(&path).expect("a readable file"));
         }
@@ -39,39 +40,39 @@ fn corpora() {
 }
 
 #[test]
-fn codec() {
-    invent("codec");
+fn codec_passes_random_inputs() {
+    run_random_inputs("codec");
 }
 
 #[test]
-fn wal() {
-    invent("wal");
+fn wal_passes_random_inputs() {
+    run_random_inputs("wal");
 }
 
 #[test]
-fn raft() {
-    invent("raft");
+fn raft_passes_random_inputs() {
+    run_random_inputs("raft");
 }
 
 #[test]
-fn store() {
-    invent("store");
+fn store_passes_random_inputs() {
+    run_random_inputs("store");
 }
 
 #[test]
-fn v2() {
-    invent("v2");
+fn v2_passes_random_inputs() {
+    run_random_inputs("v2");
 }
 
-fn invent(name: &str) {
+fn run_random_inputs(name: &str) {
     let (_, target): Target = TARGETS
         .into_iter()
-        .find(|(n, _)| *n == name)
-        .expect("a target");
-    let began = Instant::now();
+        .find(|(candidate, _)| *candidate == name)
+        .expect("the target exists");
+    let start = Instant::now();
     let mut rng = Rng::new(0x5eed);
-    for round in 0..INVENTED {
-        if began.elapsed() > TIME_MAX {
+    for round in 0..RANDOM_INPUTS {
+        if start.elapsed() > TIME_MAX {
             break;
         }
         let length = usize::try_from(rng.below(4096)).expect("a small number");

@@ -1,5 +1,5 @@
-//! The file parsers, HTTP streams and v3 requests over their corpora, and over seeded mutations of
-//! them. Random bytes would not get past the first header.
+//! Runs the targets that need structured input on their corpora, and on random mutations of them.
+//! Random bytes would not get past the first header.
 
 use std::fs;
 use std::path::Path;
@@ -7,25 +7,29 @@ use std::path::Path;
 use quorate::v3::fuzzing::Method;
 use quorate_core::rng::Rng;
 
-fn mutate(name: &str, target: fn(&[u8]), rounds: usize) {
+/// Runs `target` on each file of corpus `name`, and on about `rounds` mutations in all. A mutation
+/// replaces up to three bytes.
+fn run_mutations(name: &str, target: fn(&[u8]), rounds: usize) {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("corpus")
         .join(name);
-    let files: Vec<_> = fs::read_dir(corpus).expect("a corpus").collect();
+    let files: Vec<_> = fs::read_dir(corpus).expect("the corpus exists").collect();
     let rounds = rounds / files.len();
     for file in files {
-        let original = fs::read(file.expect("an entry").path()).expect("a file");
+        let original =
+            fs::read(file.expect("the corpus can be listed").path()).expect("the file is readable");
         target(&original);
-        // Most of a database page is unused.
-        let used: Vec<usize> = (0..original.len())
-            .filter(|&at| original[at] != 0)
+        // Mutate only nonzero bytes, because most of a database page is unused.
+        let offsets: Vec<usize> = (0..original.len())
+            .filter(|&offset| original[offset] != 0)
             .collect();
         let mut rng = Rng::new(1);
-        for _ in 0..rounds.min(used.len() * 256) {
+        for _ in 0..rounds.min(offsets.len() * 256) {
             let mut data = original.clone();
             for _ in 0..=rng.below(3) {
-                let at = usize::try_from(rng.below(used.len() as u64)).expect("an offset");
-                data[used[at]] = rng.next_u64().to_le_bytes()[0];
+                let choice = usize::try_from(rng.below(offsets.len() as u64))
+                    .expect("the choice fits usize");
+                data[offsets[choice]] = rng.next_u64().to_le_bytes()[0];
             }
             target(&data);
         }
@@ -33,53 +37,60 @@ fn mutate(name: &str, target: fn(&[u8]), rounds: usize) {
 }
 
 #[test]
-fn backup() {
-    mutate("backup", quorate_fuzz::backup, 3000);
+fn backup_passes_mutated_inputs() {
+    run_mutations("backup", quorate_fuzz::backup, 3000);
 }
 
 #[test]
-fn etcd() {
-    mutate("etcd", quorate_fuzz::etcd, 1000);
+fn etcd_passes_mutated_inputs() {
+    run_mutations("etcd", quorate_fuzz::etcd, 1000);
 }
 
 #[test]
-fn export() {
-    mutate("export", quorate_fuzz::export, 3000);
+fn export_passes_mutated_inputs() {
+    run_mutations("export", quorate_fuzz::export, 3000);
 }
 
 #[test]
-fn http1() {
-    mutate("http1", quorate_fuzz::http1, 10_000);
+fn http1_passes_mutated_inputs() {
+    run_mutations("http1", quorate_fuzz::http1, 10_000);
 }
 
 #[test]
-fn http2() {
-    mutate("http2", quorate_fuzz::http2, 10_000);
+fn http2_passes_mutated_inputs() {
+    run_mutations("http2", quorate_fuzz::http2, 10_000);
 }
 
 #[test]
-fn v3() {
-    mutate("v3", quorate_fuzz::v3, 300);
+fn v3_passes_mutated_inputs() {
+    run_mutations("v3", quorate_fuzz::v3, 300);
 }
 
 /// The target skips what it cannot decode, so an outdated corpus would test nothing.
 #[test]
 fn the_v3_corpus_has_valid_requests_in_both_formats() {
-    let mut counts = [0; 2];
+    const RECORD_SEPARATOR: u8 = 0x1e;
+    let (mut json, mut protobuf) = (0, 0);
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/v3");
-    for file in fs::read_dir(corpus).expect("a corpus") {
-        let data = fs::read(file.expect("an entry").path()).expect("a file");
-        for record in data.split(|&byte| byte == 0x1e) {
+    for file in fs::read_dir(corpus).expect("the corpus exists") {
+        let data =
+            fs::read(file.expect("the corpus can be listed").path()).expect("the file is readable");
+        for record in data.split(|&byte| byte == RECORD_SEPARATOR) {
             let Some(body) = record.strip_prefix(b"Txn ") else {
                 continue;
             };
             let method = Method::find(b"Txn").expect("a known method");
-            let messages = [method.transcode(body), Some(body.to_vec().into())];
-            for (count, message) in counts.iter_mut().zip(messages) {
-                let request = message.and_then(|message| method.request(message));
-                *count += usize::from(request.is_some_and(|it| it.validate(128).is_ok()));
-            }
+            let is_valid = |message| {
+                method
+                    .request(message)
+                    .is_some_and(|request| request.validate(128).is_ok())
+            };
+            json += usize::from(method.transcode(body).is_some_and(is_valid));
+            protobuf += usize::from(is_valid(body.to_vec().into()));
         }
     }
-    assert!(counts.iter().all(|&count| count >= 10), "{counts:?}");
+    assert!(
+        json >= 10 && protobuf >= 10,
+        "too few transactions: {json} JSON, {protobuf} protobuf"
+    );
 }

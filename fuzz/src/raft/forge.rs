@@ -1,25 +1,16 @@
-//! Forges well-formed but hostile peer messages.
+//! Forges the messages of a faulty peer. Terms and indexes are moved close to the receiver's, so
+//! that a message is not simply rejected as outdated or out of range.
 
 use quorate_core::raft::{AppendOutcome, Entry, Message, MessageBody, Payload, Raft};
 use quorate_core::{Index, LogId, NodeId, Term};
 
 use super::member::Member;
-use crate::numbers::near;
+use crate::narrow::{below, narrow_command, stays_huge};
 
-/// Makes an arbitrary message plausible to member `at`, and returns it with its sender.
-pub(super) fn forge(
-    members: &[Member],
-    at: usize,
-    from: NodeId,
-    message: Message,
-) -> (NodeId, Message) {
-    let (victim, bootstrap) = (&members[at], members[at].bootstrap());
-    let raft = victim.replica().raft();
-    let node_index = usize::try_from(from.0 % 8).expect("below eight");
-    let from = bootstrap
-        .nodes()
-        .nth(node_index % 4)
-        .map_or(from, |(node, _)| node);
+/// Makes an arbitrary message plausible to `receiver`, and returns it with its sender.
+pub(super) fn forge(receiver: &Member, from: NodeId, message: Message) -> (NodeId, Message) {
+    let (bootstrap, raft) = (receiver.bootstrap(), receiver.replica().raft());
+    let from = receiver.narrow_node_id(from);
     let disk_of = |node| {
         bootstrap
             .founder(node)
@@ -39,7 +30,7 @@ pub(super) fn forge(
         Message {
             birth: bootstrap.hash(),
             from_disk: disk_of(from).unwrap_or(message.from_disk),
-            to_disk: disk_of(raft.id()).expect("the victim is a member"),
+            to_disk: disk_of(raft.id()).expect("the receiver is a member"),
             term,
             body,
         }
@@ -60,12 +51,11 @@ fn make_plausible(body: &mut MessageBody, raft: &Raft) {
         } => {
             *previous = near_id(*previous, raft);
             *committed = near_index(*committed, raft);
-            *round = near_number(*round, 2);
-            let entries_of_one_log = follow(*previous, entries, raft);
-            *entries = entries_of_one_log.into();
+            *round = below(*round, 2);
+            *entries = consecutive_entries(*previous, entries, raft).into();
         }
         MessageBody::AppendReply { outcome, round } => {
-            *round = near_number(*round, 2);
+            *round = below(*round, 2);
             match outcome {
                 AppendOutcome::Matched { through } | AppendOutcome::Repairing { through } => {
                     *through = near_index(*through, raft);
@@ -79,7 +69,7 @@ fn make_plausible(body: &mut MessageBody, raft: &Raft) {
         MessageBody::Propose { requests } => {
             for request in requests {
                 let mut command = (*request.command).clone();
-                near(&mut command);
+                narrow_command(&mut command);
                 request.command = command.into();
             }
         }
@@ -96,9 +86,9 @@ fn make_plausible(body: &mut MessageBody, raft: &Raft) {
         } => {
             *committed = near_index(*committed, raft);
             *drain = near_index(*drain, raft);
-            *round = near_number(*round, 2);
+            *round = below(*round, 2);
         }
-        MessageBody::HeartbeatReply { round, .. } => *round = near_number(*round, 2),
+        MessageBody::HeartbeatReply { round, .. } => *round = below(*round, 2),
         MessageBody::ReadIndexReply { index, .. } => *index = near_index(*index, raft),
         MessageBody::PreVoteReply { .. }
         | MessageBody::VoteReply { .. }
@@ -108,26 +98,26 @@ fn make_plausible(body: &mut MessageBody, raft: &Raft) {
     }
 }
 
-/// Entries that could validly follow `previous`. Some match the victim's log and some do not.
-fn follow(previous: LogId, entries: &[Entry], raft: &Raft) -> Vec<Entry> {
+/// Entries that could validly follow `previous`. Some match the receiver's log and some do not.
+fn consecutive_entries(previous: LogId, entries: &[Entry], raft: &Raft) -> Vec<Entry> {
     let mut last = previous;
     let mut stamp = raft.entry(previous.index).map(|entry| entry.stamp);
     let mut log = Vec::new();
     for entry in entries {
         let index = Index(last.index.0.saturating_add(1));
-        let own = raft.entry(index).filter(|own| own.id.term >= last.term);
-        let entry = match own {
-            Some(own) if !entry.stamp.0.is_multiple_of(4) => own.clone(),
+        let existing = raft
+            .entry(index)
+            .filter(|existing| existing.id.term >= last.term);
+        let entry = match existing {
+            Some(existing) if !entry.stamp.0.is_multiple_of(4) => existing.clone(),
             Some(_) | None => {
                 let term = near_term(entry.id.term, raft).max(last.term).max(Term(1));
-                let mut stamp_after = stamp.unwrap_or_default();
-                stamp_after.0 = stamp_after
-                    .0
-                    .saturating_add(near_number(entry.stamp.0, 1 << 30));
+                let mut next_stamp = stamp.unwrap_or_default();
+                next_stamp.0 = next_stamp.0.saturating_add(below(entry.stamp.0, 1 << 30));
                 Entry {
                     id: LogId { term, index },
-                    stamp: stamp_after,
-                    payload: near_payload(&entry.payload),
+                    stamp: next_stamp,
+                    payload: narrow_payload(&entry.payload),
                 }
             }
         };
@@ -138,11 +128,11 @@ fn follow(previous: LogId, entries: &[Entry], raft: &Raft) -> Vec<Entry> {
     log
 }
 
-fn near_payload(payload: &Payload) -> Payload {
+fn narrow_payload(payload: &Payload) -> Payload {
     match payload {
         Payload::Command(command) => {
             let mut command = (**command).clone();
-            near(&mut command);
+            narrow_command(&mut command);
             Payload::Command(command.into())
         }
         Payload::Empty
@@ -153,16 +143,16 @@ fn near_payload(payload: &Payload) -> Payload {
     }
 }
 
-/// An entry of the victim's log, or one near it.
+/// An entry of the receiver's log, or one near it.
 fn near_id(raw: LogId, raft: &Raft) -> LogId {
     let index = near_index(raw.index, raft);
-    let own = if index == raft.log_start().index {
+    let existing = if index == raft.log_start().index {
         Some(raft.log_start())
     } else {
         raft.entry(index).map(|entry| entry.id)
     };
-    match own {
-        Some(own) if !raw.term.0.is_multiple_of(4) => own,
+    match existing {
+        Some(existing) if !raw.term.0.is_multiple_of(4) => existing,
         Some(_) | None => LogId {
             term: near_term(raw.term, raft),
             index,
@@ -170,22 +160,20 @@ fn near_id(raw: LogId, raft: &Raft) -> LogId {
     }
 }
 
+/// An index from seven before to four after the end of the receiver's log.
 fn near_index(raw: Index, raft: &Raft) -> Index {
-    if raw.0 >> 60 == 0xf {
+    if stays_huge(raw.0) {
         return raw;
     }
     let end = raft.last().index.0 + 4;
     Index(end.saturating_sub(raw.0 % 12))
 }
 
+/// A term from one before to two after the receiver's.
 fn near_term(raw: Term, raft: &Raft) -> Term {
-    if raw.0 >> 60 == 0xf {
+    if stays_huge(raw.0) {
         return raw;
     }
     let end = raft.hard_state().term.0.saturating_add(2);
     Term(end.saturating_sub(raw.0 % 6 % 4))
-}
-
-const fn near_number(raw: u64, below: u64) -> u64 {
-    if raw >> 60 == 0xf { raw } else { raw % below }
 }

@@ -1,5 +1,6 @@
-//! Replicas that are stepped and polled in any order.
+//! Fuzzes a cluster of replicas, which get inputs and are polled in any order.
 
+mod disk;
 mod forge;
 mod member;
 
@@ -16,7 +17,7 @@ use quorate_core::{
 use member::Member;
 
 /// The maximum number of actions per input. Bugs show early, and a target must be fast.
-const ACTS_MAX: usize = 600;
+const ACTIONS_MAX: usize = 600;
 
 /// The maximum number of messages in flight. Older ones are dropped.
 const PACKETS_MAX: usize = 64;
@@ -27,40 +28,80 @@ const PACKETS_MAX: usize = 64;
 /// are forged, it also checks that each term has one leader, that all members apply the same
 /// entries, and that no peer is reported as faulty.
 pub fn raft(data: &[u8]) {
-    let mut u = Unstructured::new(data);
+    let mut input = Unstructured::new(data);
     // Running out of input just ends the run.
-    let _ = World::new(&mut u).and_then(|mut world| world.run(&mut u));
+    let _ = Cluster::new(&mut input).and_then(|mut cluster| cluster.run(&mut input));
 }
 
-/// One fuzzed action.
+/// One fuzzed action. `member` and `packet` are positions, which wrap around.
 #[derive(Debug, Arbitrary)]
 enum Action {
     /// A member handles an input.
-    Step { at: u8, input: Input },
+    Input { member: u8, input: Input },
     /// A driver polls up to `times` times.
-    Poll { at: u8, times: u8 },
-    /// The write in flight is on disk.
-    Persist { at: u8 },
-    /// A message arrives, and perhaps will again.
-    Deliver { packet: u8, again: bool },
+    Poll { member: u8, times: u8 },
+    /// The write in flight completes.
+    Persist { member: u8 },
+    /// A message arrives. If it is duplicated, a copy stays in flight.
+    Deliver { packet: u8, is_duplicated: bool },
     /// A message is lost.
-    Lose { packet: u8 },
+    Drop { packet: u8 },
     /// A forged message arrives.
-    Forge { at: u8, from: NodeId, body: Message },
+    Forge {
+        member: u8,
+        from: NodeId,
+        message: Message,
+    },
     /// Time passes.
-    Pass { millis: u16 },
+    AdvanceTime { millis: u16 },
     /// The checkpoint in flight ends.
-    EndCheckpoint { at: u8, done: bool },
-    /// A slice of history is read back, or is lost.
-    ReadHistory { at: u8, found: bool },
+    EndCheckpoint { member: u8, succeeds: bool },
+    /// A read of a history slice succeeds or fails.
+    ReadHistory { member: u8, succeeds: bool },
     /// A member restarts after a power cut, possibly with a corrupt log.
-    Restart { at: u8, damaged: u8 },
+    Restart { member: u8, corrupt_entries: u8 },
     /// Pending disk jobs and messages complete, for several rounds.
     Settle { rounds: u8 },
     /// A requested snapshot transfer succeeds or fails.
-    Snapshot { at: u8, fate: u8 },
+    Snapshot { member: u8, outcome: u8 },
     /// An operator requests a membership change. Added members never start.
-    ChangeMembership { at: u8, change: MembershipChange },
+    ChangeMembership {
+        member: u8,
+        change: MembershipChange,
+    },
+}
+
+/// Whether the members receive only what their peers have really sent.
+#[derive(Clone, Copy, PartialEq)]
+enum Peers {
+    Correct,
+    /// Messages may be forged.
+    Faulty,
+}
+
+/// How a snapshot transfer ends.
+#[derive(Clone, Copy, PartialEq)]
+enum Transfer {
+    NeverStarts,
+    Interrupted,
+    Completes,
+}
+
+impl From<u8> for Transfer {
+    fn from(raw: u8) -> Self {
+        match raw % 4 {
+            0 => Self::NeverStarts,
+            1 => Self::Interrupted,
+            _ => Self::Completes,
+        }
+    }
+}
+
+/// A member's state after it has applied an entry.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct AppliedState {
+    entry: LogId,
+    hash: u128,
 }
 
 /// A message in flight.
@@ -72,23 +113,26 @@ struct Packet {
 }
 
 /// The members and the network.
-struct World {
+struct Cluster {
     members: Vec<Member>,
     packets: Vec<Packet>,
     now: Instant,
-    /// No message is forged.
-    is_honest: bool,
+    peers: Peers,
     /// IDs that may have been claimed, and may therefore be sent messages.
     claimed: BTreeSet<NodeId>,
     leaders: BTreeMap<Term, NodeId>,
-    /// The entry applied at each index, and the resulting state hash.
-    applied: BTreeMap<Index, (LogId, u128)>,
+    /// The state at each index, as the first member to reach it had it.
+    applied: BTreeMap<Index, AppliedState>,
 }
 
-impl World {
-    fn new(u: &mut Unstructured<'_>) -> Result<Self> {
-        let is_honest = u.arbitrary()?;
-        let count = if u.ratio(1_u8, 8_u8)? { 1 } else { 3 };
+impl Cluster {
+    fn new(input: &mut Unstructured<'_>) -> Result<Self> {
+        let peers = if input.arbitrary()? {
+            Peers::Correct
+        } else {
+            Peers::Faulty
+        };
+        let count = if input.ratio(1_u8, 8_u8)? { 1 } else { 3 };
         let initial_members = (1..=count).map(|disk: u8| MemberIdentity {
             name: format!("m{disk}"),
             peer_urls: Vec::new(),
@@ -97,74 +141,87 @@ impl World {
         });
         let bootstrap = BootstrapRecord::new("fuzz".into(), initial_members.collect());
         let now = Instant(1);
-        let members = bootstrap.nodes().zip(u.arbitrary::<[u64; 3]>()?);
+        let members = bootstrap.nodes().zip(input.arbitrary::<[u64; 3]>()?);
         let members = members.map(|((node, _), seed)| Member::new(&bootstrap, node, seed, now));
         Ok(Self {
             members: members.collect(),
             packets: Vec::new(),
             now,
-            is_honest,
+            peers,
             claimed: BTreeSet::new(),
             leaders: BTreeMap::new(),
             applied: BTreeMap::new(),
         })
     }
 
-    fn run(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        for _ in 0..ACTS_MAX {
-            if u.is_empty() {
+    fn run(&mut self, input: &mut Unstructured<'_>) -> Result<()> {
+        for _ in 0..ACTIONS_MAX {
+            if input.is_empty() {
                 break;
             }
-            let act = u.arbitrary()?;
-            self.act(act);
-            if self.is_honest {
+            self.perform(input.arbitrary()?);
+            if self.peers == Peers::Correct {
                 self.check_agreement();
             }
         }
         Ok(())
     }
 
-    fn act(&mut self, act: Action) {
+    fn perform(&mut self, action: Action) {
         let now = self.now;
-        match act {
-            Action::Step { at, input } => self.member(at).step(now, input),
-            Action::ChangeMembership { at, change } => {
-                let change = self.member(at).likely(change);
+        match action {
+            Action::Input { member, input } => self.member(member).handle_fuzzed_input(now, input),
+            Action::ChangeMembership { member, change } => {
+                let change = self.member(member).narrow_change(change);
                 if let MembershipChange::Claim { id, .. } = change {
                     self.claimed.insert(id);
                 }
-                self.member(at).change_membership(now, change);
+                self.member(member).change_membership(now, change);
             }
-            Action::Poll { at, times } => {
-                let at = self.place(at);
-                self.poll(at, times.into());
+            Action::Poll { member, times } => {
+                let member = self.position(member);
+                self.poll(member, times.into());
             }
-            Action::Persist { at } => self.member(at).persist(now),
-            Action::Deliver { packet, again } => {
+            Action::Persist { member } => self.member(member).persist(now),
+            Action::Deliver {
+                packet,
+                is_duplicated,
+            } => {
                 if let Some(packet) = self.take_packet(packet) {
-                    if again {
+                    if is_duplicated {
                         self.packets.push(packet.clone());
                     }
                     self.deliver(packet);
                 }
             }
-            Action::Lose { packet } => {
+            Action::Drop { packet } => {
                 self.take_packet(packet);
             }
-            Action::Forge { at, from, body } => {
-                if !self.is_honest {
-                    let at = self.place(at);
-                    let (from, message) = forge::forge(&self.members, at, from, body);
-                    self.members[at].receive(now, from, message);
+            Action::Forge {
+                member,
+                from,
+                message,
+            } => {
+                if self.peers == Peers::Faulty {
+                    let member = self.position(member);
+                    let (from, message) = forge::forge(&self.members[member], from, message);
+                    self.members[member].receive(now, from, message);
                 }
             }
-            Action::Pass { millis } => self.now = now + Duration::from_millis(millis.into()),
-            Action::EndCheckpoint { at, done } => self.member(at).end_checkpoint(now, done),
-            Action::ReadHistory { at, found } => self.member(at).read_history(now, found),
-            Action::Restart { at, damaged } => self.member(at).restart(now, damaged % 4),
-            Action::Snapshot { at, fate } => {
-                let at = self.place(at);
-                self.snapshot(at, fate);
+            Action::AdvanceTime { millis } => self.now = now + Duration::from_millis(millis.into()),
+            Action::EndCheckpoint { member, succeeds } => {
+                self.member(member).end_checkpoint(now, succeeds)
+            }
+            Action::ReadHistory { member, succeeds } => {
+                self.member(member).read_history(now, succeeds)
+            }
+            Action::Restart {
+                member,
+                corrupt_entries,
+            } => self.member(member).restart(now, corrupt_entries % 4),
+            Action::Snapshot { member, outcome } => {
+                let member = self.position(member);
+                self.transfer_snapshot(member, outcome.into());
             }
             Action::Settle { rounds } => {
                 for _ in 0..rounds % 8 {
@@ -177,12 +234,12 @@ impl World {
     /// Advances time by 100 ms and completes all pending disk jobs and messages.
     fn settle(&mut self) {
         self.now = self.now + Duration::from_millis(100);
-        for at in 0..self.members.len() {
-            self.poll(at, usize::MAX);
-            self.members[at].persist(self.now);
-            self.members[at].read_history(self.now, true);
-            self.poll(at, usize::MAX);
-            self.snapshot(at, u8::MAX);
+        for member in 0..self.members.len() {
+            self.poll(member, usize::MAX);
+            self.members[member].persist(self.now);
+            self.members[member].read_history(self.now, true);
+            self.poll(member, usize::MAX);
+            self.transfer_snapshot(member, Transfer::Completes);
         }
         for packet in std::mem::take(&mut self.packets) {
             self.deliver(packet);
@@ -190,12 +247,11 @@ impl World {
     }
 
     /// Polls a member until it is idle, at most `times` times.
-    fn poll(&mut self, at: usize, times: usize) {
+    fn poll(&mut self, member: usize, times: usize) {
         for _ in 0..times {
-            let Some(sent) = self.members[at].poll(self.now, self.is_honest) else {
+            if !self.members[member].poll(self.now, self.peers, &mut self.packets) {
                 break;
-            };
-            self.packets.extend(sent);
+            }
         }
         let excess = self.packets.len().saturating_sub(PACKETS_MAX);
         self.packets.drain(..excess);
@@ -204,39 +260,35 @@ impl World {
     fn deliver(&mut self, packet: Packet) {
         let Packet { from, to, message } = packet;
         let now = self.now;
-        let receiver = self.members.iter_mut().find(|member| member.id() == to);
+        let receiver = self.members.iter_mut().find(|receiver| receiver.id() == to);
         match receiver {
             Some(receiver) => receiver.receive(now, from, message),
             None => assert!(
-                !self.is_honest || self.claimed.contains(&to),
-                "{to} is not a member"
+                self.peers == Peers::Faulty || self.claimed.contains(&to),
+                "messages go only to members, but {to} is none"
             ),
         }
     }
 
-    /// Runs one of the snapshot transfers that member `at` requested. One in four never starts, and
-    /// one in four is interrupted.
-    fn snapshot(&mut self, at: usize, fate: u8) {
+    /// Runs one of the snapshot transfers that `member` has requested, if there is one.
+    fn transfer_snapshot(&mut self, member: usize, transfer: Transfer) {
         let now = self.now;
-        let Some((to, snapshot)) = self.members[at].take_wanted() else {
+        let Some((to, snapshot)) = self.members[member].take_snapshot_to_send() else {
             return;
         };
         let last = snapshot.last;
-        let starts = !fate.is_multiple_of(4);
-        let sender = &mut self.members[at];
-        if starts {
-            sender.driver(now, Input::SnapshotStarted { to, last });
+        if transfer != Transfer::NeverStarts {
+            self.members[member].handle_input(now, Input::SnapshotStarted { to, last });
         }
-        let receiver = self.members.iter_mut().find(|member| member.id() == to);
-        let delivered = starts
-            && fate % 4 != 1
+        let receiver = self.members.iter_mut().find(|receiver| receiver.id() == to);
+        let delivered = transfer == Transfer::Completes
             && receiver.is_some_and(|receiver| receiver.receive_snapshot(now, snapshot));
         let sent = Input::SnapshotSent {
             to,
             last,
             delivered,
         };
-        self.members[at].driver(now, sent);
+        self.members[member].handle_input(now, sent);
     }
 
     fn take_packet(&mut self, packet: u8) -> Option<Packet> {
@@ -244,25 +296,30 @@ impl World {
         (count > 0).then(|| self.packets.remove(usize::from(packet) % count))
     }
 
-    fn place(&self, at: u8) -> usize {
-        usize::from(at) % self.members.len()
+    fn position(&self, member: u8) -> usize {
+        usize::from(member) % self.members.len()
     }
 
-    fn member(&mut self, at: u8) -> &mut Member {
-        let at = self.place(at);
-        &mut self.members[at]
+    fn member(&mut self, member: u8) -> &mut Member {
+        let member = self.position(member);
+        &mut self.members[member]
     }
 
-    /// Election Safety and State Machine Safety (Raft figure 3).
+    /// Checks Election Safety and State Machine Safety (Raft figure 3).
     fn check_agreement(&mut self) {
         for member in &self.members {
-            if let Some(term) = member.leads() {
+            let (raft, store) = (member.replica().raft(), member.replica().store());
+            if raft.is_leader() {
+                let term = raft.hard_state().term;
                 let leader = *self.leaders.entry(term).or_insert(member.id());
-                assert_eq!(leader, member.id(), "two leaders of term {term}");
+                assert_eq!(leader, member.id(), "term {term} must have only one leader");
             }
-            let state = member.state();
-            let first = *self.applied.entry(state.0.index).or_insert(state);
-            assert_eq!(first, state, "members differ at {}", state.0.index);
+            let state = AppliedState {
+                entry: store.applied(),
+                hash: store.hash(),
+            };
+            let first = *self.applied.entry(state.entry.index).or_insert(state);
+            assert_eq!(first, state, "members must agree at each applied index");
         }
     }
 }

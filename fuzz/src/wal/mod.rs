@@ -1,51 +1,69 @@
 //! Fuzzes the WAL with crashes, full disks and corruption.
 
-mod ruin;
-mod state;
+mod corruption;
+mod model;
 
 use arbitrary::{Arbitrary, Result, Unstructured};
 use quorate_core::wal::{MemoryFiles, Recovered, Wal, WalError, WalLimits, metadata_file, slice};
 use quorate_core::{ChangeId, Index, LogId, V2Index};
 
-use ruin::Corrupt;
-use state::{State, WriteKind};
+use corruption::{Corruption, Recovery, corrupt_and_recover};
+use model::{Model, WriteSpec};
 
-/// The maximum numbers of actions per log, and of corruptions in each of the two final rounds.
-const ACTS_MAX: usize = 48;
-const CORRUPTIONS_MAX: u8 = 3;
+/// The maximum number of actions per input.
+const ACTIONS_MAX: usize = 48;
 
-/// The number of trailing input bytes that drive the steps after the first corruption. Earlier
-/// actions may have used them too.
-const LATER_BYTES: usize = 96;
+/// The maximum number of corruptions in each of the two final rounds.
+const CORRUPTIONS_MAX: usize = 3;
 
-/// Checks that recovery returns the synced data, reports corruption or fails, but never returns
-/// wrong data.
+/// How many bytes at the end of the input describe a [`SecondRound`]. The actions may have used
+/// them too.
+const SECOND_ROUND_BYTES: usize = 96;
+
+/// What follows the first round of corruption.
+#[derive(Debug, Arbitrary)]
+struct SecondRound {
+    corruptions: [Corruption; CORRUPTIONS_MAX],
+    /// The writes between the two rounds. `None` is a seal.
+    earlier_writes: [Option<WriteSpec>; 3],
+}
+
+/// Runs arbitrary operations and crashes on a log, and then corrupts it twice. Checks that recovery
+/// returns the synced data, reports corruption or fails, but never returns wrong data.
 pub fn wal(data: &[u8]) {
-    any_files(data);
-    let mut u = Unstructured::new(data);
-    // Running out of input ends the actions. The final corruption checks still run.
-    let corruptions = u.arbitrary::<[Corrupt; CORRUPTIONS_MAX as usize]>();
-    let Ok(mut life) = Harness::new(&mut u) else {
+    check_arbitrary_files(data);
+    let mut input = Unstructured::new(data);
+    let first_round = input.arbitrary::<[Corruption; CORRUPTIONS_MAX]>();
+    let Ok(mut harness) = Harness::new(&mut input) else {
         return;
     };
-    let _ = life.run(&mut u);
-    let mut later = Unstructured::new(&data[data.len().saturating_sub(LATER_BYTES)..]);
-    if let (Ok(corruptions), Ok(more), Ok(writes)) =
-        (corruptions, later.arbitrary(), later.arbitrary())
-    {
-        let more: [Corrupt; CORRUPTIONS_MAX as usize] = more;
-        let writes: [Option<WriteKind>; 3] = writes;
-        let counts = data.first().copied().unwrap_or(0);
-        let count = |counts: u8| usize::from(counts % (CORRUPTIONS_MAX + 1));
-        if ruin::examine(&mut life, &corruptions[..count(counts)], &writes) {
-            let more = &more[..count(counts / (CORRUPTIONS_MAX + 1))];
-            ruin::examine(&mut life, more, &[const { Some(WriteKind::long()) }; 2]);
-        }
+    // Running out of input ends the actions. The final corruption checks still run.
+    let _ = harness.run(&mut input);
+
+    let mut tail = Unstructured::new(&data[data.len().saturating_sub(SECOND_ROUND_BYTES)..]);
+    let (Ok(first_round), Ok(second_round)) = (first_round, SecondRound::arbitrary(&mut tail))
+    else {
+        return;
+    };
+    // The first byte selects how many of each round's corruptions happen.
+    let (selector, choices) = (
+        usize::from(data.first().copied().unwrap_or(0)),
+        CORRUPTIONS_MAX + 1,
+    );
+    let corruptions = &first_round[..selector % choices];
+    let recovery = corrupt_and_recover(&mut harness, corruptions, &second_round.earlier_writes);
+    if recovery == Recovery::Succeeded {
+        let corruptions = &second_round.corruptions[..selector / choices % choices];
+        corrupt_and_recover(
+            &mut harness,
+            corruptions,
+            &[const { Some(WriteSpec::large()) }; 2],
+        );
     }
 }
 
 /// Checks that corrupt and arbitrary files are rejected without a panic.
-fn any_files(data: &[u8]) {
+fn check_arbitrary_files(data: &[u8]) {
     let id = ChangeId {
         revision: V2Index(1),
         sub: 0,
@@ -53,8 +71,8 @@ fn any_files(data: &[u8]) {
     let mut files = MemoryFiles::new();
     slice::write(&mut files, id, &[data, data]).expect("the disk has space");
     metadata_file::store(&mut files, "version", data).expect("the disk has space");
-    let records = slice::read(&files, id).expect("it was just written");
-    assert!(records.iter().eq([data, data]), "another slice");
+    let records = slice::read(&files, id).expect("the slice is intact");
+    assert!(records.iter().eq([data, data]), "the slice round-trips");
     assert_eq!(metadata_file::load(&files, "version").as_deref(), Ok(data));
 
     let names = [slice::file_name(id), "version".into()];
@@ -64,13 +82,14 @@ fn any_files(data: &[u8]) {
     }
     assert!(
         slice::read(&files, id).is_err(),
-        "a slice with a changed byte"
+        "a corrupt slice must be rejected"
     );
     assert!(
         metadata_file::load(&files, "version").is_err(),
-        "a file with a changed byte"
+        "a corrupt metadata file must be rejected"
     );
 
+    // Replace the contents of each of the log's files with `data`.
     for name in ["wal.segments", "wal.seals", "wal.0000000001"] {
         files.lose(name);
         metadata_file::store(&mut files, name, &[]).expect("the disk has space");
@@ -82,30 +101,45 @@ fn any_files(data: &[u8]) {
     }
     assert!(
         Wal::recover(files, WalLimits::default()).is_err(),
-        "a log of anything"
+        "arbitrary bytes must not pass for a log"
     );
 }
 
 /// One fuzzed operation on the log.
 #[derive(Debug, Arbitrary)]
 enum Action {
-    Append { writes: [Option<WriteKind>; 4] },
+    /// Appends up to four writes as one batch.
+    Append {
+        writes: [Option<WriteSpec>; 4],
+    },
     Seal,
-    Trim { below: u8 },
-    Reset { skip: u8 },
+    /// Trims all but the last `keep` entries.
+    Trim {
+        keep: u8,
+    },
+    /// Restarts the log after a snapshot that ends up to three entries beyond it.
+    Reset {
+        skip: u8,
+    },
+    /// Preallocates segments.
     Prepare,
+    /// Only recovers the log, as every action does first.
     Reopen,
-    Fill { spare: u16 },
+    /// Appends a large write to a disk with only `free_bytes` left.
+    Fill {
+        free_bytes: u16,
+    },
 }
 
-/// A power cut after `after` file operations. The bits of `kept` select which unsynced changes
-/// survive.
+/// A crash during an action.
 #[derive(Debug, Arbitrary)]
-struct Cut {
-    after: u8,
-    kept: u64,
-    /// Only the process dies.
-    gently: bool,
+struct Crash {
+    /// How many file operations succeed before it.
+    after_operations: u8,
+    /// After a power loss, these bits select in turn which unsynced changes survive.
+    survivors: u64,
+    /// Whether only the process dies, so that all unsynced changes stay readable.
+    keeps_power: bool,
 }
 
 /// A log and its expected contents.
@@ -113,47 +147,48 @@ struct Harness {
     limits: WalLimits,
     files: MemoryFiles,
     /// Every state that has been durable, in order. Never empty.
-    states: Vec<State>,
+    states: Vec<Model>,
     /// Whether the log is sealed, so that even the loss of its last write must be detected.
     is_sealed: bool,
 }
 
 impl Harness {
-    fn new(u: &mut Unstructured<'_>) -> Result<Self> {
+    fn new(input: &mut Unstructured<'_>) -> Result<Self> {
         let segment_bytes = WalLimits::SEGMENT_BYTES_MIN.next_multiple_of(8);
         let limits = WalLimits {
-            segment_bytes: segment_bytes + u.int_in_range(0..=256_u64)? * 8,
-            ready_segments: u.int_in_range(1..=2)?,
-            spare_segments: u.int_in_range(0..=2)?,
+            segment_bytes: segment_bytes + input.int_in_range(0..=256_u64)? * 8,
+            ready_segments: input.int_in_range(1..=2)?,
+            spare_segments: input.int_in_range(0..=2)?,
         };
         let mut files = MemoryFiles::new();
         drop(Wal::create(&mut files, limits, 0).expect("the disk has space"));
         Ok(Self {
             limits,
             files,
-            states: vec![State::default()],
+            states: vec![Model::default()],
             is_sealed: false,
         })
     }
 
-    fn run(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        for _ in 0..ACTS_MAX {
-            if u.is_empty() {
+    fn run(&mut self, input: &mut Unstructured<'_>) -> Result<()> {
+        for _ in 0..ACTIONS_MAX {
+            if input.is_empty() {
                 break;
             }
-            let (act, cut): (Action, Option<Cut>) = (u.arbitrary()?, u.arbitrary()?);
-            self.act(&act, cut);
+            let (action, crash) = (input.arbitrary()?, input.arbitrary()?);
+            self.perform(&action, crash);
         }
         Ok(())
     }
 
-    fn act(&mut self, act: &Action, cut: Option<Cut>) {
+    /// Performs `action`, recovers if it fails, and updates the model.
+    fn perform(&mut self, action: &Action, crash: Option<Crash>) {
         self.files
-            .fail_after(cut.as_ref().map(|cut| cut.after.into()));
+            .fail_after(crash.as_ref().map(|crash| crash.after_operations.into()));
         let mut allowed = vec![self.last().clone()];
-        let done = self.attempt(act, &mut allowed);
+        let result = self.attempt(action, &mut allowed);
         self.files.set_capacity(None);
-        match done {
+        match result {
             Ok(()) => {
                 self.files.fail_after(None);
                 self.states.extend(allowed.drain(1..));
@@ -162,45 +197,48 @@ impl Harness {
                 self.files.fail_after(None);
                 // Some of the writes may have fit.
                 let found = self.recover();
-                self.came_to(&allowed, &found);
+                self.adopt_recovered_state(&allowed, &found);
             }
             Err(WalError::File { .. } | WalError::Failed) => {
-                let cut = cut.expect("no file fails by itself");
+                let crash = crash.expect("file operations fail only in a crash");
                 self.files.fail_after(None);
-                if !cut.gently {
-                    let mut kept = cut.kept;
+                if !crash.keeps_power {
+                    let mut survivors = crash.survivors;
                     self.files.crash(|| {
-                        kept = kept.rotate_left(1);
-                        kept & 1 == 1
+                        survivors = survivors.rotate_left(1);
+                        survivors & 1 == 1
                     });
                 }
                 let found = self.recover();
-                self.came_to(&allowed, &found);
+                self.adopt_recovered_state(&allowed, &found);
             }
             Err(error) => panic!("{error}"),
         }
     }
 
-    /// Performs `act`, and adds the states that an interruption may leave to `allowed`.
+    /// Performs `action`, and adds the states that an interruption may leave to `allowed`.
     fn attempt(
         &mut self,
-        act: &Action,
-        allowed: &mut Vec<State>,
+        action: &Action,
+        allowed: &mut Vec<Model>,
     ) -> std::result::Result<(), WalError> {
         let state = self.last().clone();
         let end = state.last().index.0;
         let (mut wal, recovered) = Wal::recover(&mut self.files, self.limits)?;
-        assert!(state.is_in(&recovered), "reopened: {recovered:#?}");
+        assert!(
+            state.matches(&recovered),
+            "the reopened log must match the model: {recovered:#?}"
+        );
         assert_eq!((&recovered.damage, recovered.held), (&None, None));
         wal.resume()?;
         // A new segment may not record that the previous one was sealed.
         let was_sealed = std::mem::take(&mut self.is_sealed);
-        match act {
+        match action {
             Action::Append { writes } => {
                 let mut batch = Vec::new();
-                for kind in writes.iter().flatten() {
-                    let mut next = allowed.last().expect("never none").clone();
-                    batch.push(next.write(kind));
+                for spec in writes.iter().flatten() {
+                    let mut next = allowed.last().expect("there is always a state").clone();
+                    batch.push(next.write(spec));
                     allowed.push(next);
                 }
                 wal.append_all(&batch)?;
@@ -213,8 +251,8 @@ impl Harness {
                 wal.append(&seal)?;
                 self.is_sealed = true;
             }
-            Action::Trim { below } => {
-                wal.trim(Index(end.saturating_sub((*below).into()) + 1))?;
+            Action::Trim { keep } => {
+                wal.trim(Index(end.saturating_sub((*keep).into()) + 1))?;
                 self.is_sealed = was_sealed;
             }
             Action::Reset { skip } => {
@@ -224,7 +262,7 @@ impl Harness {
                     ..state.last()
                 };
                 if index.0 > 0 && start.term.0 > 0 {
-                    allowed.push(state.restarted(start));
+                    allowed.push(state.after_snapshot(start));
                     wal.reset(start)?;
                 }
             }
@@ -233,12 +271,12 @@ impl Harness {
                 self.is_sealed = was_sealed;
             }
             Action::Reopen => self.is_sealed = was_sealed,
-            Action::Fill { spare } => {
+            Action::Fill { free_bytes } => {
                 let files = wal.files_mut();
-                let capacity = files.used() + u64::from(*spare);
+                let capacity = files.used() + u64::from(*free_bytes);
                 files.set_capacity(Some(capacity));
                 let mut next = state;
-                let write = next.write(&WriteKind::long());
+                let write = next.write(&WriteSpec::large());
                 allowed.push(next);
                 wal.append(&write)?;
             }
@@ -249,25 +287,26 @@ impl Harness {
     /// Recovers after a failure, as the next process does.
     fn recover(&mut self) -> Recovered {
         let recovered = Wal::recover(&mut self.files, self.limits);
-        let (mut wal, recovered) = recovered.expect("a log that was only cut off");
+        let (mut wal, recovered) = recovered.expect("a log recovers from any crash");
         wal.resume().expect("the disk has space and does not fail");
         recovered
     }
 
-    fn came_to(&mut self, allowed: &[State], found: &Recovered) {
+    /// Checks that recovery has found one of the `allowed` states, and continues from it.
+    fn adopt_recovered_state(&mut self, allowed: &[Model], found: &Recovered) {
         assert_eq!(
             (&found.damage, found.held),
             (&None, None),
-            "no corruption is reported"
+            "a crash is not reported as corruption"
         );
-        let position = allowed.iter().rposition(|state| state.is_in(found));
-        let position = position.unwrap_or_else(|| panic!("{found:#?} is none of {allowed:#?}"));
+        let position = allowed.iter().rposition(|state| state.matches(found));
+        let position = position.unwrap_or_else(|| panic!("{found:#?} must be one of {allowed:#?}"));
         self.is_sealed = false;
         // The intermediate states were durable too: a batch that spans segments is synced in parts.
         self.states.extend_from_slice(&allowed[1..=position]);
     }
 
-    fn last(&self) -> &State {
-        self.states.last().expect("never none")
+    fn last(&self) -> &Model {
+        self.states.last().expect("there is always a state")
     }
 }

@@ -6,34 +6,34 @@ use quorate_core::store::{Command, Content, Operation, Path, Put, When};
 use quorate_core::wal::Recovered;
 use quorate_core::{ClusterTime, HardState, Index, LogId, NodeId, Write, WriteSeq};
 
-/// A log in memory.
+/// The contents of the log after some write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct State {
+pub(super) struct Model {
     start: LogId,
     entries: Vec<Entry>,
     hard_state: HardState,
     pub(super) seq: WriteSeq,
     /// After corruption: the index through which the log needs repair.
-    pub(super) held: Option<Index>,
+    pub(super) repair_target: Option<Index>,
 }
 
 /// The parameters of a write, relative to the current log.
 #[derive(Clone, Debug, Arbitrary)]
-pub(super) struct WriteKind {
+pub(super) struct WriteSpec {
     /// Selects by how much the term rises first.
-    terms: u8,
+    term_increase: u8,
     vote: Option<u8>,
     /// Selects how many of the last entries are overwritten.
     overwrites: u8,
-    /// The value bytes of each entry.
+    /// The size of each entry's value.
     entries: [Option<u8>; 3],
 }
 
-impl WriteKind {
+impl WriteSpec {
     /// A write that is larger than most fuzzed segments.
-    pub(super) const fn long() -> Self {
+    pub(super) const fn large() -> Self {
         Self {
-            terms: 0,
+            term_increase: 0,
             vote: None,
             overwrites: 0,
             entries: [Some(255); 3],
@@ -41,23 +41,25 @@ impl WriteKind {
     }
 }
 
-impl State {
+impl Model {
     pub(super) fn last(&self) -> LogId {
         self.entries.last().map_or(self.start, |entry| entry.id)
     }
 
-    /// Applies and returns the write that `kind` describes.
-    pub(super) fn write(&mut self, kind: &WriteKind) -> Write {
+    /// Applies and returns the write that `spec` describes.
+    pub(super) fn write(&mut self, spec: &WriteSpec) -> Write {
         let mut hard_state = self.hard_state;
-        let first = u64::from(hard_state.term.0 == 0);
-        let overwrites = usize::from(kind.overwrites % 4).min(self.entries.len());
+        // Term 0 has no entries.
+        let leaves_term_0 = u64::from(hard_state.term.0 == 0);
+        let overwrites = usize::from(spec.overwrites % 4).min(self.entries.len());
         // Only entries of a later term may overwrite others.
-        let terms = u64::from(kind.terms % 3) + first + u64::from(overwrites > 0);
-        if terms > 0 {
-            hard_state.term.0 += terms;
-            hard_state.vote = kind.vote.map(|vote| NodeId(vote.into()));
+        let increase =
+            u64::from(spec.term_increase % 3) + leaves_term_0 + u64::from(overwrites > 0);
+        if increase > 0 {
+            hard_state.term.0 += increase;
+            hard_state.vote = spec.vote.map(|vote| NodeId(vote.into()));
         }
-        let lengths: Vec<u8> = kind.entries.iter().flatten().copied().collect();
+        let lengths: Vec<u8> = spec.entries.iter().flatten().copied().collect();
         if !lengths.is_empty() {
             self.entries.truncate(self.entries.len() - overwrites);
         }
@@ -73,16 +75,16 @@ impl State {
         self.entries.extend_from_slice(&entries);
         self.hard_state = hard_state;
         let end = self.last().index;
-        self.held = self.held.filter(|&held| end < held);
-        self.written(entries)
+        self.repair_target = self.repair_target.filter(|&target| end < target);
+        self.next_write(entries)
     }
 
     /// Applies and returns an empty write, which seals the log.
     pub(super) fn seal(&mut self) -> Write {
-        self.written(Vec::new())
+        self.next_write(Vec::new())
     }
 
-    fn written(&mut self, entries: Vec<Entry>) -> Write {
+    fn next_write(&mut self, entries: Vec<Entry>) -> Write {
         self.seq = self.seq.next();
         Write {
             seq: self.seq,
@@ -93,7 +95,7 @@ impl State {
     }
 
     /// This state after a snapshot through `start` has replaced all entries.
-    pub(super) fn restarted(&self, start: LogId) -> Self {
+    pub(super) fn after_snapshot(&self, start: LogId) -> Self {
         Self {
             start,
             entries: Vec::new(),
@@ -101,24 +103,25 @@ impl State {
         }
     }
 
-    /// Whether `recovered` is this, but for entries that may have been trimmed.
-    pub(super) fn is_in(&self, recovered: &Recovered) -> bool {
-        self.is_at(recovered) && self.after(recovered.start) == Some(&recovered.entries)
+    /// Whether `recovered` equals this model, apart from trimmed entries.
+    pub(super) fn matches(&self, recovered: &Recovered) -> bool {
+        self.has_same_last_write(recovered)
+            && self.entries_after(recovered.start) == Some(&recovered.entries)
     }
 
     /// Whether `recovered` has the same last write.
-    pub(super) fn is_at(&self, recovered: &Recovered) -> bool {
+    pub(super) fn has_same_last_write(&self, recovered: &Recovered) -> bool {
         recovered.hard_state == self.hard_state && recovered.persisted == self.seq
     }
 
     /// Whether the log in `recovered` is a prefix of this one.
-    pub(super) fn begins_with(&self, recovered: &Recovered) -> bool {
-        let after = self.after(recovered.start);
+    pub(super) fn has_prefix(&self, recovered: &Recovered) -> bool {
+        let after = self.entries_after(recovered.start);
         after.is_some_and(|entries| entries.starts_with(&recovered.entries))
     }
 
-    /// The entries after `id`, if the log has that.
-    pub(super) fn after(&self, id: LogId) -> Option<&[Entry]> {
+    /// The entries after `id`, if the log has that entry.
+    pub(super) fn entries_after(&self, id: LogId) -> Option<&[Entry]> {
         if id == self.start {
             return Some(&self.entries);
         }
@@ -127,18 +130,19 @@ impl State {
     }
 }
 
-impl From<Recovered> for State {
+impl From<Recovered> for Model {
     fn from(recovered: Recovered) -> Self {
         Self {
             start: recovered.start,
             entries: recovered.entries,
             hard_state: recovered.hard_state,
             seq: recovered.persisted,
-            held: recovered.held,
+            repair_target: recovered.held,
         }
     }
 }
 
+/// An entry with a value of `length` bytes. Lengths 0 and 1 select other payloads.
 fn entry(id: LogId, length: u8) -> Entry {
     let payload = match length {
         0 => Payload::Empty,
