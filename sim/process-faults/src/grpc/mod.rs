@@ -4,19 +4,6 @@
 mod convert;
 mod watch;
 
-/// The server's generated messages. Depending on its crate instead would make every test of the
-/// simulator build the server.
-#[rustfmt::skip]
-#[allow(dead_code, unreachable_pub, unused_qualifications, reason = "generated")]
-#[allow(clippy::all, clippy::use_self, reason = "generated")]
-#[path = "../../../../server/src/proto/generated"]
-mod generated {
-    pub(super) mod authpb;
-    pub(super) mod etcdserverpb;
-    pub(super) mod mvccpb;
-    pub(super) mod v3lockpb;
-}
-
 use std::error::Error as _;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -30,6 +17,7 @@ use hyper_util::rt::TokioExecutor;
 use prost::Message;
 use quorate_core::store::Value;
 use quorate_core::store::v3::{Error, Op, Reply, Request};
+use quorate_proto as pb;
 use quorate_sim::check::blackbox::v3::{Call, Response};
 use tokio::runtime::{Builder, Runtime};
 use tonic::client::Grpc;
@@ -37,7 +25,6 @@ use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
 use self::convert::{bytes, revision};
-use self::generated::{etcdserverpb as pb, v3lockpb};
 pub(crate) use self::watch::Update;
 use crate::Result;
 use crate::http::{Outcome, REQUEST_TIMEOUT};
@@ -160,8 +147,8 @@ impl Client {
             }
             Call::Lock { ref name, lease } => {
                 let name = bytes(name);
-                let it = call!("/v3lockpb.Lock/Lock", v3lockpb::LockRequest { name, lease }
-                    => v3lockpb::LockResponse);
+                let it = call!("/v3lockpb.Lock/Lock", pb::LockRequest { name, lease }
+                    => pb::LockResponse);
                 Response::Locked(revision(it.header), Value::new(&it.key))
             }
             _ => unreachable!("the workload does not send {call:?} over gRPC"),

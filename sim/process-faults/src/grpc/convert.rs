@@ -8,7 +8,6 @@ use quorate_core::store::v3::{
 };
 use quorate_sim::check::blackbox::v3::Event;
 
-use super::generated::mvccpb;
 use super::pb;
 use super::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use super::pb::range_request::{SortOrder, SortTarget};
@@ -155,15 +154,15 @@ pub(super) fn result(response: Response) -> OpResult {
     }
 }
 
-pub(super) fn event(event: mvccpb::Event) -> Event {
+pub(super) fn event(event: pb::Event) -> Event {
     Event::new(
-        event.r#type() == mvccpb::event::EventType::Delete,
+        event.r#type() == pb::event::EventType::Delete,
         key_value(event.kv.unwrap_or_default()),
         event.prev_kv.map(key_value),
     )
 }
 
-fn key_value(kv: mvccpb::KeyValue) -> KeyValue {
+fn key_value(kv: pb::KeyValue) -> KeyValue {
     KeyValue {
         key: Value::new(&kv.key),
         value: Value::new(&kv.value),

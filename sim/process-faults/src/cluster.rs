@@ -22,7 +22,6 @@ const FLAGS: [&str; 3] = [
 /// So little log that lagging members need snapshots.
 const SHORT_LOG: [&str; 3] = [
     "--checkpoint-bytes=64KiB",
-    // Must cover the writes made during a snapshot transfer, or the receiver never catches up.
     "--log-retention-bytes=256KiB",
     "--wal-segment-bytes=1MiB",
 ];
