@@ -15,12 +15,14 @@
 //!
 //! # Layers
 //!
+//! Each module imports only from the rows below it, and from the modules to its right.
+//!
 //! | Modules | Purpose |
 //! |---|---|
 //! | [`report`], [`search`] | the HTML diagram; sweeps, shrinking and exhaustive search |
-//! | [`run`], [`world`] | one run and its event loop |
-//! | [`plan`], [`trace`] | replayable plans; hash, log, timeline and coverage of a run |
-//! | [`check`], [`workload`], [`options`] | properties and reference model; clients; profiles |
+//! | [`run`], [`world`] | one run; its event loop |
+//! | [`plan`], [`trace`] | replayable plans; events, hash, log, timeline and coverage of a run |
+//! | [`workload`], [`check`], [`options`] | clients; properties and reference model; profiles |
 //! | [`mod@env`], [`faults`], [`marks`], [`rng`] | clock, network, disk; faults; coverage marks |
 //!
 //! # Invariants
@@ -41,6 +43,7 @@ pub mod report;
 pub mod rng;
 pub mod run;
 pub mod search;
+mod time;
 pub mod trace;
 pub mod workload;
 pub mod world;

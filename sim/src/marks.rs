@@ -1,4 +1,4 @@
-//! The open set of coverage marks: rare situations that a sweep must reach in order to pass.
+//! Coverage marks: rare situations that a sweep must reach in order to pass.
 //!
 //! To add one, add a row to the table below and record it with `checks.model.marks.add`.
 
@@ -98,12 +98,13 @@ impl Reached {
         self.marks.extend(is_reached.then_some(mark));
     }
 
-    /// Records an attempt to replace `old`. `api` is the mark for a win of the attempting API.
-    pub(crate) fn swap(&mut self, old: &Value, succeeded: bool, api: CoverageMark) {
+    /// Records an attempt to replace `old`. `win_mark` is reached if this attempt succeeds, and a
+    /// later one through the other API fails.
+    pub(crate) fn swap(&mut self, old: &Value, succeeded: bool, win_mark: CoverageMark) {
         if succeeded {
-            self.swapped.insert(old.clone(), api);
+            self.swapped.insert(old.clone(), win_mark);
         } else if let Some(&winner) = self.swapped.get(old) {
-            self.add_if(winner != api && !old.is_empty(), winner);
+            self.add_if(winner != win_mark && !old.is_empty(), winner);
         }
     }
 

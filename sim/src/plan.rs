@@ -18,10 +18,10 @@ use crate::faults::kind::{Fault, Intensities};
 use crate::faults::schedule::{AnyOccasion, Occasion, Place};
 use crate::marks::CoverageMark;
 use crate::options::{Options, Run};
-use crate::workload::client::Wanted;
+use crate::workload::client::GeneratedOperation;
 
-/// Marks the occasions of P1 that target the current leader.
-pub(crate) const KILLS: u64 = 1 << 33;
+/// This bit in the sequence number of a crash (P1) means that it targets the current leader.
+pub(crate) const LEADER_KILL: u64 = 1 << 33;
 
 /// The version of the plan format.
 const FORMAT: u32 = 1;
@@ -33,8 +33,8 @@ pub struct Plan {
     /// The run that it came from, whose seed decides the details. After shrinking, this may not be
     /// the seed that first failed, and may pass when run in full.
     pub run: Run,
-    /// Its parameters.
-    pub knobs: Knobs,
+    /// The parameters of the run.
+    pub knobs: Parameters,
     /// When and how the fault phase ends.
     pub end: End,
     /// The faults to inject.
@@ -48,7 +48,7 @@ pub struct Plan {
     pub(crate) fails_at: Option<CoverageMark>,
 }
 
-/// How chaos ends.
+/// When and how the fault phase ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
     /// All faults stop, and the cluster must make progress.
@@ -58,7 +58,7 @@ pub enum End {
 }
 
 impl End {
-    /// When chaos ends.
+    /// When the fault phase ends.
     #[must_use]
     pub const fn time(self) -> Time {
         match self {
@@ -67,10 +67,11 @@ impl End {
     }
 }
 
-/// The parameters of a run, without those that only the generator needs.
+/// The parameters of a run, without those that only the generator needs. The field names are part
+/// of the plan format, and [`Options`] documents them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "named as in `Options`")]
-pub struct Knobs {
+pub struct Parameters {
     pub members: usize,
     pub clients: usize,
     pub patience: Duration,
@@ -104,10 +105,29 @@ pub struct PlannedOperation {
     /// The client that issues it.
     pub client: usize,
     /// The operation.
-    pub wanted: Wanted,
+    pub wanted: GeneratedOperation,
 }
 
-impl Knobs {
+impl PlannedOperation {
+    pub(crate) const fn new(at: Time, client: usize, details: GeneratedOperation) -> Self {
+        Self {
+            at,
+            client,
+            wanted: details,
+        }
+    }
+
+    /// The request, its first node and its watch parameters.
+    pub(crate) const fn details(&self) -> &GeneratedOperation {
+        &self.wanted
+    }
+
+    pub(crate) const fn details_mut(&mut self) -> &mut GeneratedOperation {
+        &mut self.wanted
+    }
+}
+
+impl Parameters {
     /// The parameters in `options`.
     #[must_use]
     pub fn of(options: &Options) -> Self {
@@ -125,6 +145,19 @@ impl Knobs {
             config: options.config.clone(),
             settings: options.settings.clone(),
         }
+    }
+
+    pub(crate) const fn intensities(&self) -> &Intensities {
+        &self.dials
+    }
+
+    pub(crate) const fn intensities_mut(&mut self) -> &mut Intensities {
+        &mut self.dials
+    }
+
+    /// Runs the sampled checks as often as possible.
+    pub(crate) const fn check_power_cuts_constantly(&mut self) {
+        self.fork_every = 0;
     }
 
     fn options(&self, run: Run) -> Options {
@@ -147,7 +180,7 @@ impl Knobs {
 }
 
 impl Plan {
-    /// A plan of what happened.
+    /// Creates a plan from the faults and operations of a run.
     #[must_use]
     pub fn new(
         options: &Options,
@@ -158,7 +191,7 @@ impl Plan {
         Self {
             format: FORMAT,
             run: options.run,
-            knobs: Knobs::of(options),
+            knobs: Parameters::of(options),
             end,
             faults,
             operations,
@@ -167,9 +200,23 @@ impl Plan {
         }
     }
 
-    /// Makes its runs fail on reaching `mark`, so that shrinking finds a short way there.
+    /// Makes its runs fail on reaching `mark`, so that shrinking finds a short run that reaches it.
     pub const fn fail_at(&mut self, mark: CoverageMark) {
         self.fails_at = Some(mark);
+    }
+
+    /// The occasions of the fault kinds that [`Fault`] does not have.
+    pub(crate) fn added_faults(&self) -> impl Iterator<Item = AnyOccasion> {
+        self.added_faults.iter().map(|&(_, occasion)| occasion)
+    }
+
+    /// The parameters of the run.
+    pub(crate) const fn parameters(&self) -> &Parameters {
+        &self.knobs
+    }
+
+    pub(crate) const fn parameters_mut(&mut self) -> &mut Parameters {
+        &mut self.knobs
     }
 
     /// The options of its run.
@@ -178,7 +225,7 @@ impl Plan {
         self.knobs.options(self.run)
     }
 
-    /// Reads what [`Display`](fmt::Display) wrote.
+    /// Parses and validates a plan in the format of its [`Display`](fmt::Display).
     ///
     /// # Errors
     /// Fails if the plan is malformed or invalid.
@@ -190,26 +237,27 @@ impl Plan {
                 plan.format
             ));
         }
-        plan.knobs.check()?;
+        plan.knobs.validate()?;
         let members = plan.options().nodes();
         for operation in &plan.operations {
-            let PlannedOperation { client, wanted, .. } = operation;
-            if *client >= plan.knobs.clients || wanted.seat >= members {
+            let (client, node_index) = (operation.client, operation.details().node_index());
+            if client >= plan.knobs.clients || node_index >= members {
                 return Err(format!(
-                    "client {client} or node n{} does not exist",
-                    wanted.seat
+                    "client {client} or node n{node_index} does not exist"
                 ));
             }
         }
-        let released = plan.faults.iter().map(|planned| planned.fault.into());
-        for fault in released.chain(plan.added_faults.iter().map(|it| it.1)) {
-            let fault: AnyOccasion = fault;
-            let is_there = match fault.place {
+        let released = plan
+            .faults
+            .iter()
+            .map(|planned| AnyOccasion::from(planned.fault));
+        for fault in released.chain(plan.added_faults()) {
+            let exists = match fault.place {
                 Place::Node(node_index) => node_index < members,
                 Place::Link(from, to) => from < members && to < members,
                 Place::Cluster | Place::Request(_) | Place::Snapshot(_) => true,
             };
-            if !is_there {
+            if !exists {
                 return Err(format!(
                     "`{}` names a node outside the {members} members",
                     String::from(fault)
@@ -220,10 +268,10 @@ impl Plan {
     }
 }
 
-impl Knobs {
+impl Parameters {
     /// Validates the parameters, so that a mistake in an edited plan is not reported as a
     /// violation.
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         let (members, segment) = (self.members, self.segment_bytes);
         if !(1..=7).contains(&members) {
             return Err(format!("{members} members; expected 1 to 7"));
@@ -233,15 +281,20 @@ impl Knobs {
                 "segment_bytes must be a positive multiple of {SECTOR}"
             ));
         }
-        let is_restless = self.config.checkpoint_interval.is_zero();
-        let low = self.config.too_low();
-        let low = low.or(is_restless.then_some("checkpoint_interval"));
-        let low = low.or(self.patience.is_zero().then_some("patience"));
-        low.map_or(Ok(()), |knob| Err(format!("{knob} is too low")))
+        let too_low = self
+            .config
+            .too_low()
+            .or(self
+                .config
+                .checkpoint_interval
+                .is_zero()
+                .then_some("checkpoint_interval"))
+            .or(self.patience.is_zero().then_some("patience"));
+        too_low.map_or(Ok(()), |name| Err(format!("{name} is too low")))
     }
 }
 
-/// JSON, with a line to each fault and each operation.
+/// JSON, with one line per fault and per operation.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |value: Result<String, serde_json::Error>| value.map_err(|_| fmt::Error);
@@ -253,18 +306,18 @@ impl fmt::Display for Plan {
             text(serde_json::to_string_pretty(&self.knobs))?
         )?;
         writeln!(f, "\"end\": {},", text(serde_json::to_string(&self.end))?)?;
-        list(f, "faults", &self.faults)?;
+        write_list(f, "faults", &self.faults)?;
         writeln!(f, ",")?;
         if !self.added_faults.is_empty() {
-            list(f, "added_faults", &self.added_faults)?;
+            write_list(f, "added_faults", &self.added_faults)?;
             writeln!(f, ",")?;
         }
-        list(f, "operations", &self.operations)?;
+        write_list(f, "operations", &self.operations)?;
         writeln!(f, "}}")
     }
 }
 
-fn list(f: &mut fmt::Formatter<'_>, name: &str, items: &[impl Serialize]) -> fmt::Result {
+fn write_list(f: &mut fmt::Formatter<'_>, name: &str, items: &[impl Serialize]) -> fmt::Result {
     write!(f, "\"{name}\": [")?;
     for (position, item) in items.iter().enumerate() {
         let comma = if position == 0 { "" } else { "," };
@@ -277,7 +330,7 @@ fn list(f: &mut fmt::Formatter<'_>, name: &str, items: &[impl Serialize]) -> fmt
 /// A plan in the form that the event loop follows.
 #[derive(Clone, Debug)]
 pub struct Script {
-    /// When chaos ends.
+    /// When and how the fault phase ends.
     pub end: End,
     /// The scheduled faults: time, kind and sequence number.
     pub strikes: Vec<(Time, Fault, u64)>,
@@ -314,9 +367,9 @@ impl Script {
             if let Place::Node(node_index) = place {
                 script.victims.insert((fault, count), node_index);
             }
-            if fault == Fault::P1 && count >= KILLS {
-                script.kills.push((at, count - KILLS));
-            } else if fault.kind().gap > 0 && count < KILLS {
+            if fault == Fault::CRASH && count >= LEADER_KILL {
+                script.kills.push((at, count - LEADER_KILL));
+            } else if fault.kind().gap > 0 && count < LEADER_KILL {
                 script.strikes.push((at, fault, count));
             }
         }
@@ -327,9 +380,14 @@ impl Script {
         script
     }
 
+    /// The scheduled faults: time, kind and sequence number.
+    pub(crate) fn injections(&self) -> &[(Time, Fault, u64)] {
+        &self.strikes
+    }
+
     /// The node that a scheduled fault targets.
     #[must_use]
-    pub fn victim(&self, fault: Fault, count: u64) -> usize {
+    pub fn target(&self, fault: Fault, count: u64) -> usize {
         self.victims.get(&(fault, count)).copied().unwrap_or(0)
     }
 }
@@ -340,71 +398,83 @@ pub fn occasions(plan: &Plan) -> BTreeSet<Occasion> {
     plan.faults.iter().map(|planned| planned.fault).collect()
 }
 
+// Released names.
+#[doc(hidden)]
+pub use self::Parameters as Knobs;
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::faults::kind::kinds;
     use crate::options::Profile;
-    use crate::run::{Instrumentation, planned, run_plan};
-
-    fn look() -> Instrumentation {
-        Instrumentation::default()
-    }
+    use crate::run::{Instrumentation, run_and_record, run_plan};
 
     #[test]
-    fn a_plan_is_the_run_it_was_made_from_and_is_read_back() {
+    fn a_plan_round_trips_and_replays_its_run() {
         for profile in Profile::ALL {
             let run = Run { profile, seed: 5 };
-            let (report, plan) = planned(Options::new(run), look());
+            let (report, plan) = run_and_record(Options::new(run), Instrumentation::default());
             assert_eq!(report.failure.map(|failure| failure.violation), None);
-            let read = Plan::parse(&plan.to_string()).expect("the plan parses");
-            assert!(read == plan, "{run} is not read back");
-            let again = run_plan(&read, look());
+            let parsed = Plan::parse(&plan.to_string()).expect("the plan parses");
+            assert!(parsed == plan, "the plan of {run} must round-trip");
+            let replayed = run_plan(&parsed, Instrumentation::default());
             assert_eq!(
-                again.failure.map(|failure| failure.violation),
+                replayed.failure.map(|failure| failure.violation),
                 None,
                 "{run}"
             );
-            assert_eq!(again.hash, report.hash, "{run} is another run by its plan");
+            assert_eq!(
+                replayed.hash, report.hash,
+                "the plan of {run} must replay the same trace"
+            );
         }
     }
 
     #[test]
     fn items_removed_from_a_plan_do_not_happen() {
         let run = "swarm:6".parse().expect("a run");
-        let (report, mut plan) = planned(Options::new(run), look());
+        let (report, mut plan) = run_and_record(Options::new(run), Instrumentation::default());
         assert!(report.counters.total() > 0 && report.operations > 0);
         plan.faults.clear();
         plan.added_faults.clear();
         plan.operations.truncate(7);
         plan.end = End::Cut(Time(9_000_000_000));
-        let again = run_plan(&plan, look());
-        assert_eq!(again.failure.map(|failure| failure.violation), None);
-        assert_eq!(again.operations, 7);
+        let replayed = run_plan(&plan, Instrumentation::default());
+        assert_eq!(replayed.failure.map(|failure| failure.violation), None);
+        assert_eq!(replayed.operations, 7);
         // Planned operations may be large or read slowly, and bootstrap is simulated separately.
-        let apart = [Fault::K5, Fault::K8, Fault::P8];
-        for kind in kinds().filter(|kind| !apart.contains(&kind.fault)) {
-            assert_eq!(again.counters.of(kind.fault), 0, "{}", kind.fault);
+        let exempt = [
+            Fault::SLOW_WATCHER,
+            Fault::LARGE_REQUEST,
+            Fault::DISK_ROLLBACK,
+        ];
+        for kind in kinds().filter(|kind| !exempt.contains(&kind.fault)) {
+            assert_eq!(replayed.counters.of(kind.fault), 0, "{}", kind.fault);
         }
     }
 
     #[test]
-    fn a_plan_that_makes_no_sense_is_refused() {
-        let (_, plan) = planned(Options::new("tiny:1".parse().expect("a run")), look());
-        let bad = |change: fn(&mut Plan)| {
+    fn an_invalid_plan_is_refused() {
+        let (_, plan) = run_and_record(
+            Options::new("tiny:1".parse().expect("a run")),
+            Instrumentation::default(),
+        );
+        let parse_changed = |change: fn(&mut Plan)| {
             let mut plan = plan.clone();
             change(&mut plan);
             Plan::parse(&plan.to_string()).expect_err("the plan is invalid")
         };
-        bad(|plan| plan.format = 0);
-        bad(|plan| plan.knobs.members = 0);
-        bad(|plan| plan.knobs.clients = 0);
-        bad(|plan| plan.knobs.segment_bytes = 100);
-        bad(|plan| plan.knobs.patience = Duration::ZERO);
-        bad(|plan| plan.knobs.config.election_timeout = plan.knobs.config.heartbeat_interval);
-        let error = bad(|plan| plan.knobs.config.reads_max = 0);
+        parse_changed(|plan| plan.format = 0);
+        parse_changed(|plan| plan.knobs.members = 0);
+        parse_changed(|plan| plan.knobs.clients = 0);
+        parse_changed(|plan| plan.knobs.segment_bytes = 100);
+        parse_changed(|plan| plan.knobs.patience = Duration::ZERO);
+        parse_changed(|plan| {
+            plan.knobs.config.election_timeout = plan.knobs.config.heartbeat_interval
+        });
+        let error = parse_changed(|plan| plan.knobs.config.reads_max = 0);
         assert_eq!(error, "reads_max is too low");
-        bad(|plan| plan.operations[0].wanted.seat = 9);
+        parse_changed(|plan| plan.operations[0].wanted.seat = 9);
         assert!(Plan::parse("").is_err() && Plan::parse("{}").is_err());
     }
 }

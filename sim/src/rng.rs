@@ -4,9 +4,13 @@
 //! not change every later delay. Ranges and picks are built on `next_u64` because the output of
 //! `rand`'s own may change between versions.
 
+use std::time::Duration;
+
 use rand::rngs::ChaCha12Rng;
 use rand::{Rng, SeedableRng};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
+
+use crate::time::nanos;
 
 /// What a random stream is used for. The values key the streams, so they are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +59,16 @@ pub enum Purpose {
     Wish = 21,
 }
 
+/// The usual terms for the variants whose released names are unusual.
+impl Purpose {
+    pub(crate) const POWER_CUT_CHECK: Self = Self::Fork;
+    pub(crate) const BOOTSTRAP: Self = Self::Birth;
+    pub(crate) const DISK_CORRUPTION: Self = Self::Damage;
+    pub(crate) const FRAME_CORRUPTION: Self = Self::Spoil;
+    pub(crate) const TIMER: Self = Self::Alarm;
+    pub(crate) const VARIATION: Self = Self::Wish;
+}
+
 /// The seed of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Seed {
@@ -92,7 +106,7 @@ impl Draw {
     /// Puts `items` in a random order.
     pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
-            items.swap(last, self.place(last + 1));
+            items.swap(last, self.index(last + 1));
         }
     }
 
@@ -112,14 +126,24 @@ impl Draw {
         u64::try_from(product >> 64).expect("the high half of 128 bits fits 64")
     }
 
-    /// A number from `least` through `most`.
-    pub fn between(&mut self, least: u64, most: u64) -> u64 {
-        assert!(least <= most, "empty range {least}..={most}");
-        least + self.below(most - least + 1)
+    /// A number from `min` through `max`.
+    pub fn between(&mut self, min: u64, max: u64) -> u64 {
+        assert!(min <= max, "empty range {min}..={max}");
+        min + self.below(max - min + 1)
+    }
+
+    /// A uniformly distributed duration below `bound`.
+    pub(crate) fn duration_below(&mut self, bound: Duration) -> Duration {
+        Duration::from_nanos(self.below(nanos(bound)))
+    }
+
+    /// A duration around `mean`, distributed like [`Self::skewed`].
+    pub(crate) fn duration_around(&mut self, mean: Duration) -> Duration {
+        Duration::from_nanos(self.skewed(nanos(mean)))
     }
 
     /// An index below `len`.
-    pub fn place(&mut self, len: usize) -> usize {
+    pub fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).expect("the position fits usize")
     }
 
@@ -128,14 +152,14 @@ impl Draw {
         self.below(100) < percent
     }
 
-    /// True once in `many`.
-    pub fn one_in(&mut self, many: u64) -> bool {
-        self.below(many) == 0
+    /// True with a probability of one in `times`.
+    pub fn one_in(&mut self, times: u64) -> bool {
+        self.below(times) == 0
     }
 
     /// One of `choices`.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
-        &choices[self.place(choices.len())]
+        &choices[self.index(choices.len())]
     }
 
     /// An index into `weights`, with a probability proportional to its weight.
@@ -162,7 +186,7 @@ impl Draw {
             32, 98, 170, 247, 330, 421, 521, 632, 757, 898, 1_065, 1_263, 1_511, 1_846, 2_360,
             3_466,
         ];
-        let position = self.place(QUANTILES.len());
+        let position = self.index(QUANTILES.len());
         let base = QUANTILES[position];
         let factor = if position == QUANTILES.len() - 1 && self.one_in(4) {
             self.between(base, 12_000)
@@ -179,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_is_a_function_of_its_name() {
+    fn a_stream_depends_only_on_purpose_entity_and_sequence() {
         let seed = Seed::new(1);
         let first = |purpose, entity, sequence| seed.draw(purpose, entity, sequence).next_u64();
         assert_eq!(first(Purpose::Message, 2, 3), first(Purpose::Message, 2, 3));
@@ -193,11 +217,11 @@ mod tests {
 
     /// Saved seeds are only meaningful if every version and machine draws these numbers.
     #[test]
-    fn the_streams_are_the_ones_they_always_were() {
+    fn streams_never_change() {
         let mut draw = Seed::new(42).draw(Purpose::Message, 7, 9);
-        let got = [draw.next_u64(), draw.next_u64(), draw.next_u64()];
+        let drawn = [draw.next_u64(), draw.next_u64(), draw.next_u64()];
         assert_eq!(
-            got,
+            drawn,
             [
                 8_408_959_579_507_469_123,
                 12_694_898_134_808_207_131,

@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use crate::check::Violation;
-use crate::check::blackbox::Tally;
+use crate::check::blackbox::PartitionCounts;
 use crate::check::ledger::Ledger;
 use crate::env::clock::Time;
 use crate::faults::kind::Counters;
@@ -15,13 +15,13 @@ use crate::plan::Plan;
 use crate::trace::coverage::{Mark, Marks};
 use crate::trace::log::Log;
 use crate::trace::timeline::{Span, Timeline};
-use crate::world::{FaultSource, World};
+use crate::world::{FaultSource, Simulation};
 
 #[doc(hidden)]
 pub use Instrumentation as Look;
 
-/// Lines of the concerned nodes in a failure's report.
-const LINES: usize = 40;
+/// The number of log lines in a failure report.
+const REPORTED_LINES: usize = 40;
 
 /// How a run is observed. None of this changes what happens.
 #[derive(Clone, Copy, Debug)]
@@ -57,21 +57,21 @@ pub struct Report {
     pub run: Run,
     /// The hash of its trace.
     pub hash: u128,
-    /// How many events.
+    /// The number of events.
     pub steps: u64,
     /// How much true time passed in it.
     pub simulated: Duration,
-    /// Client operations.
+    /// The number of client operations.
     pub operations: u64,
-    /// Snapshots installed.
+    /// The number of snapshots installed.
     pub snapshots: u64,
-    /// Faults.
+    /// The number of faults of each kind.
     pub counters: Counters,
     /// The black-box checker's partition counts.
-    pub tally: Tally,
+    pub tally: PartitionCounts,
     /// The coverage marks reached.
     pub marks: Marks,
-    /// What was committed.
+    /// The committed entries.
     pub ledger: Ledger,
     /// Its event log, if enabled.
     pub log: Log,
@@ -86,15 +86,15 @@ pub struct Report {
 pub struct Failure {
     /// The violated property.
     pub violation: Violation,
-    /// At which step.
+    /// The step at which it was found.
     pub step: u64,
-    /// At which true time.
+    /// The true time at which it was found.
     pub time: Time,
     /// A description of the run's parameters.
     pub header: String,
     /// The faults until then.
     pub counters: Counters,
-    /// The last lines of the nodes concerned, where lines were kept.
+    /// The last log lines of the nodes involved, if logging was enabled.
     pub lines: Vec<String>,
     /// The run.
     pub run: Run,
@@ -104,101 +104,113 @@ pub struct Failure {
 
 /// Runs a seed.
 #[must_use]
-pub fn run(run: Run, look: Instrumentation) -> Report {
-    run_with(Options::new(run), look)
+pub fn run(run: Run, instrumentation: Instrumentation) -> Report {
+    run_with(Options::new(run), instrumentation)
 }
 
 /// Runs a plan.
 #[must_use]
-pub fn run_plan(plan: &Plan, look: Instrumentation) -> Report {
-    report(plan.options(), FaultSource::Planned(plan), look).0
+pub fn run_plan(plan: &Plan, instrumentation: Instrumentation) -> Report {
+    execute(plan.options(), FaultSource::Planned(plan), instrumentation).0
 }
 
 /// Runs a plan, and returns the part of it that took effect before the run ended or failed.
 #[must_use]
-pub fn replanned(plan: &Plan, look: Instrumentation) -> (Report, Plan) {
-    report(plan.options(), FaultSource::Planned(plan), look)
+pub fn run_plan_and_record(plan: &Plan, instrumentation: Instrumentation) -> (Report, Plan) {
+    execute(plan.options(), FaultSource::Planned(plan), instrumentation)
 }
 
 /// Runs with `options`, and returns the run as a plan, up to its end or failure.
 #[must_use]
-pub fn planned(options: Options, look: Instrumentation) -> (Report, Plan) {
-    report(options, FaultSource::Noted, look)
+pub fn run_and_record(options: Options, instrumentation: Instrumentation) -> (Report, Plan) {
+    execute(options, FaultSource::Noted, instrumentation)
 }
 
 /// Runs with `options`.
 #[must_use]
-pub fn run_with(options: Options, look: Instrumentation) -> Report {
-    report(options, FaultSource::Chance, look).0
+pub fn run_with(options: Options, instrumentation: Instrumentation) -> Report {
+    execute(options, FaultSource::Chance, instrumentation).0
 }
 
-fn report(options: Options, course: FaultSource<'_>, look: Instrumentation) -> (Report, Plan) {
+fn execute(
+    options: Options,
+    source: FaultSource<'_>,
+    instrumentation: Instrumentation,
+) -> (Report, Plan) {
     let name = options.run;
     let header = options.to_string();
-    let replay = match course {
-        FaultSource::Chance | FaultSource::Noted => replay(name),
-        FaultSource::Planned(_) => replay_plan("<file>"),
+    let replay = match source.plan() {
+        None => replay_command(name),
+        Some(_) => plan_replay_command("<file>"),
     };
-    let mut world = World::new(options, course, look.checks, Log::new(look.lines));
-    if let Some(span) = look.scene {
-        world.show(span);
+    let mut simulation = Simulation::new(
+        options,
+        source,
+        instrumentation.checks,
+        Log::new(instrumentation.lines),
+    );
+    if let Some(span) = instrumentation.scene {
+        simulation.record_timeline(span);
     }
-    world.unwanted = look.mark;
+    simulation.failing_mark = instrumentation.mark;
     // A panic in core is reported as a violation.
-    let outcome = catch_unwind(AssertUnwindSafe(|| world.run(look.until)));
+    let outcome = catch_unwind(AssertUnwindSafe(|| simulation.run(instrumentation.until)));
     let violation = match outcome {
         Ok(verdict) => verdict.err(),
-        Err(panic) => Some(Violation::new("panic", &[], text_of(&*panic))),
+        Err(panic) => Some(Violation::new("panic", &[], panic_message(&*panic))),
     };
-    world.see_end();
-    world.marking.marks.add_reached(&world.checks.model.marks);
+    simulation.finish_timeline();
+    simulation
+        .coverage
+        .marks
+        .add_reached(&simulation.checks.model.marks);
     let failure = violation.map(|violation| Failure {
-        step: world.trace.steps(),
-        time: world.now,
+        step: simulation.trace.steps(),
+        time: simulation.now,
         header,
-        lines: world
+        lines: simulation
             .log
-            .last(&violation.nodes, LINES)
+            .last(&violation.nodes, REPORTED_LINES)
             .into_iter()
             .map(str::to_owned)
             .collect(),
         run: name,
-        counters: world.fates.counters.clone(),
+        counters: simulation.faults.counters.clone(),
         replay,
         violation,
     });
-    let plan = world.plan();
+    let plan = simulation.plan();
     let report = Report {
         run: name,
-        hash: world.trace.hash(),
-        steps: world.trace.steps(),
-        simulated: world.now.since(Time(0)),
-        operations: world.issued,
-        snapshots: world.installed,
-        counters: world.fates.counters,
-        tally: world.tally,
-        marks: world.marking.marks,
-        ledger: world.checks.ledger,
-        log: world.log,
-        scene: world.scene,
+        hash: simulation.trace.hash(),
+        steps: simulation.trace.steps(),
+        simulated: simulation.now.since(Time(0)),
+        operations: simulation.operations_started,
+        snapshots: simulation.snapshots_installed,
+        counters: simulation.faults.counters,
+        tally: simulation.tally,
+        marks: simulation.coverage.marks,
+        ledger: simulation.checks.ledger,
+        log: simulation.log,
+        scene: simulation.timeline,
         failure,
     };
     (report, plan)
 }
 
-/// The command that runs it again.
+/// The command that replays `run`.
 #[must_use]
-pub fn replay(run: Run) -> String {
+pub fn replay_command(run: Run) -> String {
     format!("cargo run --release -p quorate-sim -- run {run}")
 }
 
 /// The command that runs the plan in `file` again.
 #[must_use]
-pub fn replay_plan(file: impl fmt::Display) -> String {
+pub fn plan_replay_command(file: impl fmt::Display) -> String {
     format!("cargo run --release -p quorate-sim -- run --plan {file}")
 }
 
-pub(crate) fn text_of(panic: &(dyn Any + Send)) -> String {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
     text.unwrap_or("panic without a message").to_owned()
@@ -238,3 +250,10 @@ impl fmt::Display for Failure {
         write!(f, "replay: {}", self.replay)
     }
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::{
+    plan_replay_command as replay_plan, replay_command as replay, run_and_record as planned,
+    run_plan_and_record as replanned,
+};

@@ -2,17 +2,17 @@
 
 use std::process::Command;
 
-/// Runs the simulator: it ends with `status`, and has said `expected_text`.
+/// Runs the simulator, and checks that it exits with `status` and prints `expected_text`.
 #[track_caller]
 fn check(arguments: &str, status: i32, expected_text: &str) {
     let mut program = Command::new(env!("CARGO_BIN_EXE_quorate-sim"));
     program.current_dir(env!("CARGO_TARGET_TMPDIR"));
-    let ended = program
+    let output = program
         .args(arguments.split(' '))
         .output()
         .expect("the process runs");
-    let printed = String::from_utf8([ended.stdout, ended.stderr].concat()).expect("text");
-    assert_eq!(ended.status.code(), Some(status), "{printed}");
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+    assert_eq!(output.status.code(), Some(status), "{printed}");
     assert!(printed.contains(expected_text), "{printed}");
 }
 

@@ -1,7 +1,7 @@
-//! Searches of all orders as tests: each comes to an end, nothing fails, and it gets somewhere.
+//! Exhaustive searches finish without a violation, and reach the expected states.
 //!
-//! How many states there are follows from core and from the budget. The least that is asked for
-//! here is somewhat below that: far fewer mean that a search no longer sees what it should.
+//! The number of states follows from core and from the budget. Each test requires somewhat fewer
+//! than today's number, so that it fails if a search stops exploring.
 
 use quorate_core::{Index, LogId, Term};
 use quorate_sim::search::exhaustive::{Bounds, Budget, Report, search_within};
@@ -14,24 +14,24 @@ fn budget(elections: u8, operations: &str) -> Budget {
         slow: 0,
         snapshots: 0,
         late: false,
-        operations: operations.parse().expect("letters of operations"),
+        operations: operations.parse().expect("the operations are valid"),
         batch: 1,
         states: 10_000_000,
     }
 }
 
-/// Searches everything within a budget.
-fn searched(bounds: impl Into<Bounds>, least: usize) -> Report {
+/// Runs a search, which must finish without a violation and explore at least `states_min` states.
+fn search(bounds: impl Into<Bounds>, states_min: usize) -> Report {
     let bounds = bounds.into();
-    let named = bounds.to_string();
+    let description = bounds.to_string();
     let report = search_within(bounds);
     if let Some(failure) = &report.failure {
-        panic!("{named}\n{failure}");
+        panic!("{description}\n{failure}");
     }
-    assert!(report.complete, "{named}: {report}");
+    assert!(report.complete, "{description}: {report}");
     assert!(
-        report.states >= least,
-        "{named}: fewer than {least}: {report}"
+        report.states >= states_min,
+        "{description}: expected at least {states_min} states: {report}"
     );
     report
 }
@@ -43,10 +43,10 @@ fn id(term: u64, index: u64) -> LogId {
     }
 }
 
-/// A write, a crash and a disk that takes its time, each at any point.
+/// A write, a crash and a slow disk write, each at any point.
 #[test]
 fn one_election_with_a_crash_and_a_slow_write() {
-    let report = searched(
+    let report = search(
         Budget {
             crashes: 1,
             slow: 1,
@@ -58,11 +58,11 @@ fn one_election_with_a_crash_and_a_slow_write() {
     assert!(report.committed >= id(1, 2), "{report}");
 }
 
-/// Two candidates, or two leaders, and what the first of them left.
+/// Two candidates or two leaders, where the second finds entries of the first.
 #[test]
 fn two_elections_and_a_write() {
-    let report = searched(budget(2, "w"), 30_000);
-    // The first entry of each leader, the write, and the write once more: it was passed on twice.
+    let report = search(budget(2, "w"), 30_000);
+    // The log has each leader's first entry, and the write twice, because it was forwarded twice.
     assert_eq!(report.answered, 1);
     assert!(report.committed >= id(2, 4), "{report}");
 }
@@ -70,15 +70,15 @@ fn two_elections_and_a_write() {
 /// Linearizable reads, at any member.
 #[test]
 fn one_election_with_a_write_and_a_read() {
-    let report = searched(budget(1, "wr"), 30_000);
+    let report = search(budget(1, "wr"), 30_000);
     assert_eq!(report.answered, 2);
     assert!(report.committed >= id(1, 2), "{report}");
 }
 
-/// A snapshot at any point, also where the log holds all of it and more.
+/// A snapshot at any point, also one that ends before the receiver's log does.
 #[test]
 fn one_election_with_a_snapshot_and_a_slow_write() {
-    let report = searched(
+    let report = search(
         Budget {
             slow: 1,
             snapshots: 1,
@@ -90,10 +90,10 @@ fn one_election_with_a_snapshot_and_a_slow_write() {
     assert_eq!(report.answered, 1);
 }
 
-/// Votes, which a crash must not take back.
+/// Votes must survive a crash.
 #[test]
 fn elections_with_a_crash() {
-    let report = searched(
+    let report = search(
         Budget {
             crashes: 1,
             ..budget(2, "")
@@ -106,7 +106,7 @@ fn elections_with_a_crash() {
 #[test]
 fn a_running_cluster_completes_overlapping_requests_and_membership_changes() {
     // The operations, the learners, whether to pipeline, the heartbeats, and the fewest states.
-    for (operations, learners, pipeline, heartbeats, least) in [
+    for (operations, learners, pipeline, heartbeats, states_min) in [
         ("rr", 0, true, 0, 200),
         ("wr", 2, true, 0, 1_000),
         ("r", 2, true, 1, 250),
@@ -115,7 +115,7 @@ fn a_running_cluster_completes_overlapping_requests_and_membership_changes() {
     ] {
         let mut bounds = Bounds::from(budget(0, operations));
         (bounds.learners, bounds.pipeline, bounds.heartbeats) = (learners, pipeline, heartbeats);
-        let report = searched(bounds, least);
+        let report = search(bounds, states_min);
         assert_eq!(report.answered as usize, operations.len(), "{operations}");
     }
 }

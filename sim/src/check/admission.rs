@@ -15,9 +15,9 @@ use super::{Verdict, Violation, ensure};
 /// Stands in for the MAC in a hello: the secret and the identity that it was made from.
 pub(crate) type Voucher = Option<(ClusterSecret, PeerId)>;
 
-/// A peer that the member has been told of, or has admitted.
+/// A peer that is in the member's directory, or that it has admitted.
 #[derive(Clone, Debug)]
-struct Known {
+struct KnownPeer {
     name: String,
     id: Option<PeerId>,
     urls: Vec<String>,
@@ -27,7 +27,7 @@ struct Known {
     handle: Option<PeerHandle>,
 }
 
-impl Known {
+impl KnownPeer {
     fn new(name: &str, id: Option<PeerId>, urls: &[String], is_listed: bool) -> Self {
         Self {
             name: name.to_owned(),
@@ -44,25 +44,35 @@ impl Known {
     }
 }
 
-/// I1: a hello is admitted exactly if no reason to refuse it is true, and as the peer that it is.
+/// Wraps core's [`Roster`] and predicts its decisions.
+///
+/// I1: a hello is admitted exactly if there is no reason to reject it, and under the right handle.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedRoster {
     node_index: usize,
     roster: Roster,
-    me: MemberIdentity,
+    identity: MemberIdentity,
     token: String,
     peers_max: usize,
     is_starting: bool,
-    cluster: Option<(BootstrapRecord, u128, NodeId)>,
+    cluster: Option<Cluster>,
     directory: PeerDirectory,
-    known: Vec<Known>,
+    known: Vec<KnownPeer>,
     handles: BTreeSet<PeerHandle>,
+}
+
+/// The cluster that an initialized member belongs to.
+#[derive(Clone, Debug)]
+struct Cluster {
+    bootstrap: BootstrapRecord,
+    hash: u128,
+    own_id: NodeId,
 }
 
 impl CheckedRoster {
     pub(crate) fn new(
         node_index: usize,
-        me: MemberIdentity,
+        identity: MemberIdentity,
         token: &str,
         initial: &BTreeMap<String, Vec<String>>,
         peers_max: usize,
@@ -70,17 +80,17 @@ impl CheckedRoster {
         let known = initial.iter();
         let mut checked = Self {
             node_index,
-            roster: Roster::new(me.clone(), token.to_owned(), initial, peers_max),
-            me,
+            roster: Roster::new(identity.clone(), token.to_owned(), initial, peers_max),
+            identity,
             token: token.to_owned(),
             peers_max,
             is_starting: initial.is_empty(),
             cluster: None,
             directory: PeerDirectory::default(),
-            known: Vec::from_iter(known.map(|(name, urls)| Known::new(name, None, urls, true))),
+            known: Vec::from_iter(known.map(|(name, urls)| KnownPeer::new(name, None, urls, true))),
             handles: BTreeSet::new(),
         };
-        checked.compare()?;
+        checked.check_roster()?;
         Ok(checked)
     }
 
@@ -95,39 +105,47 @@ impl CheckedRoster {
         peers: &BTreeMap<NodeId, MemberIdentity>,
     ) -> Verdict {
         self.roster.initialize(bootstrap, node, peers);
-        self.cluster = Some((bootstrap.clone(), bootstrap.hash(), node));
+        self.cluster = Some(Cluster {
+            bootstrap: bootstrap.clone(),
+            hash: bootstrap.hash(),
+            own_id: node,
+        });
         (self.is_starting, self.token) = (false, bootstrap.token.clone());
-        self.learn(peers);
-        self.compare()
+        self.add_members(peers);
+        self.check_roster()
     }
 
     pub(crate) fn update(&mut self, directory: &PeerDirectory) -> Verdict {
         let closed = BTreeSet::from_iter(self.roster.update(directory));
-        self.learn(&directory.peers);
+        self.add_members(&directory.peers);
         for peer in &mut self.known {
             peer.is_listed = (peer.node()).is_some_and(|id| directory.peers.contains_key(&id));
         }
         let before = std::mem::replace(&mut self.directory, directory.clone());
-        self.compare()?;
+        self.check_roster()?;
         let removed = &directory.removed - &before.removed;
-        let is_removed = |peer: &&Known| peer.node().is_some_and(|id| removed.contains(&id));
+        let is_removed = |peer: &&KnownPeer| peer.node().is_some_and(|id| removed.contains(&id));
         let expected = self.known.iter().filter(is_removed);
         let expected: BTreeSet<_> = expected.filter_map(|peer| peer.handle).collect();
         ensure(closed == expected, "I1", &[self.node_index], || {
-            format!("the removal of {removed:?} disconnects {closed:?} of {self:?}")
+            format!(
+                "removing {removed:?} disconnects {closed:?}; expected {expected:?} in {self:?}"
+            )
         })
     }
 
-    fn learn(&mut self, peers: &BTreeMap<NodeId, MemberIdentity>) {
+    fn add_members(&mut self, peers: &BTreeMap<NodeId, MemberIdentity>) {
         for (&node, member) in peers {
             let (id, urls) = (Some(PeerId::new(node, member)), &member.peer_urls);
             self.known
                 .retain(|peer| peer.id == id || peer.node() != Some(node));
             let bound = self.known.iter().position(|peer| peer.id == id);
-            let is_named = |peer: &Known| peer.id.is_none() && peer.name == member.name;
+            let is_named = |peer: &KnownPeer| peer.id.is_none() && peer.name == member.name;
             match bound.or_else(|| self.known.iter().position(is_named)) {
                 Some(position) => self.known[position].id = id,
-                None => self.known.push(Known::new(&member.name, id, urls, true)),
+                None => self
+                    .known
+                    .push(KnownPeer::new(&member.name, id, urls, true)),
             }
             if let Some(position) = bound
                 && self.directory.peers.get(&node) != Some(member)
@@ -149,33 +167,33 @@ impl CheckedRoster {
         self.roster.on_disconnected(handle);
         self.known
             .retain(|peer| peer.is_listed || peer.handle != Some(handle));
-        self.compare()
+        self.check_roster()
     }
 
-    /// The roster has exactly the known peers, each under one handle that no other ever had.
-    fn compare(&mut self) -> Verdict {
+    /// Checks that the roster has exactly the known peers, and that no handle is changed or reused.
+    fn check_roster(&mut self) -> Verdict {
         let entries = self.roster.entries();
-        let mut agrees = entries.len() == self.known.len();
-        agrees &= self.roster.secret() == self.directory.secret;
+        let mut is_consistent = entries.len() == self.known.len();
+        is_consistent &= self.roster.secret() == self.directory.secret;
         for peer in &mut self.known {
             let mut entries = entries.iter();
             let Some(entry) = entries.find(|it| it.id == peer.id && it.name == peer.name) else {
-                agrees = false;
+                is_consistent = false;
                 continue;
             };
-            agrees &= match peer.handle.replace(entry.handle) {
+            is_consistent &= match peer.handle.replace(entry.handle) {
                 Some(handle) => handle == entry.handle,
                 None => self.handles.insert(entry.handle),
             };
-            agrees &= entry.urls == peer.urls && entry.is_listed == peer.is_listed;
+            is_consistent &= entry.urls == peer.urls && entry.is_listed == peer.is_listed;
         }
         for &handle in &self.handles {
             let peer = self.known.iter().find(|peer| peer.handle == Some(handle));
             let is_current = peer.is_some_and(|peer| !self.is_removed(peer.node()));
-            agrees &= self.roster.is_current(handle) == is_current;
+            is_consistent &= self.roster.is_current(handle) == is_current;
         }
-        ensure(agrees, "I1", &[self.node_index], || {
-            format!("a roster differs from the peers that it was given: {self:?}")
+        ensure(is_consistent, "I1", &[self.node_index], || {
+            format!("the roster's entries differ from the known peers: {self:?}")
         })
     }
 
@@ -183,6 +201,7 @@ impl CheckedRoster {
         node.is_some_and(|node| self.directory.removed.contains(&node))
     }
 
+    /// Passes `hello` to the roster, checks its decision, and returns that decision.
     pub(crate) fn admit(
         &mut self,
         hello: &Handshake,
@@ -195,7 +214,7 @@ impl CheckedRoster {
         let is_bootstrap = self.cluster.is_none() || hello.cluster.is_none();
         let concerns_bootstrap = is_bootstrap && reasons.is_empty();
         let peer = self.identify(hello, voucher, is_bootstrap, &mut reasons);
-        let is_right = match admission.peer {
+        let is_expected = match admission.peer {
             Err(reason) => reasons.contains(&reason),
             Ok(_) if !reasons.is_empty() => false,
             Ok(handle) if peer.is_some() => peer == Some(handle),
@@ -203,28 +222,32 @@ impl CheckedRoster {
                 let id = voucher.map(|(_, id)| id);
                 self.known.retain(|it| it.node() != hello.node);
                 self.known
-                    .push(Known::new(&hello.sender.name, id, &[], false));
+                    .push(KnownPeer::new(&hello.sender.name, id, &[], false));
                 self.roster.entry(handle).is_some_and(|it| it.id == id)
             }
         };
-        let is_right = is_right && admission.concerns_bootstrap == concerns_bootstrap;
-        ensure(is_right, "I1", &[self.node_index], || {
-            format!("{hello:?} gets {admission:?}, but the reasons to refuse it are {reasons:?}")
+        let is_expected = is_expected && admission.concerns_bootstrap == concerns_bootstrap;
+        ensure(is_expected, "I1", &[self.node_index], || {
+            format!(
+                "{hello:?} results in {admission:?}; the valid reasons to reject it are {reasons:?}"
+            )
         })?;
-        self.compare()?;
+        self.check_roster()?;
         Ok(admission.peer)
     }
 
+    /// The reasons to reject `hello` that do not depend on which peer sent it.
     fn incompatibilities(&self, hello: &Handshake) -> Vec<Rejection> {
         let cluster = self.cluster.as_ref();
-        let initial = cluster.and_then(|(bootstrap, ..)| bootstrap.node_of(hello.sender.disk));
+        let initial = cluster.and_then(|it| it.bootstrap.node_of(hello.sender.disk));
         let node = hello.node.or(initial);
-        let (theirs, ours) = (&hello.formats, &hello.own_formats);
-        let has_format = theirs.contains(ours.start()) || ours.contains(theirs.start());
-        let is_foreign = conflict(hello.cluster, cluster.map(|&(_, hash, _)| hash));
+        let (peer_formats, own_formats) = (&hello.formats, &hello.own_formats);
+        let has_format = peer_formats.contains(own_formats.start())
+            || own_formats.contains(peer_formats.start());
+        let is_other_cluster = both_known_and_differ(hello.cluster, cluster.map(|it| it.hash));
         let reasons = [
             (hello.is_joining || self.is_starting).then_some(Rejection::Starting),
-            is_foreign.then_some(Rejection::OtherCluster),
+            is_other_cluster.then_some(Rejection::OtherCluster),
             (hello.token != self.token).then_some(Rejection::OtherToken),
             hello.is_own_process.then_some(Rejection::OwnProcess),
             node.filter(|_| self.is_removed(node))
@@ -234,7 +257,7 @@ impl CheckedRoster {
         reasons.into_iter().flatten().collect()
     }
 
-    /// The known peer that sent `hello`. Adds every true reason to refuse it as that peer.
+    /// Returns the known peer that sent `hello`, and adds the `reasons` to reject it as that peer.
     fn identify(
         &self,
         hello: &Handshake,
@@ -242,29 +265,36 @@ impl CheckedRoster {
         is_bootstrap: bool,
         reasons: &mut Vec<Rejection>,
     ) -> Option<PeerHandle> {
-        let mut add = |is_true: bool, reason| reasons.extend(is_true.then_some(reason));
-        let (sender, own) = (&hello.sender, self.cluster.as_ref().map(|it| it.2));
-        let misses = |wanted: &Option<(String, Option<NodeId>)>, name: &str, node| {
-            (wanted.as_ref()).is_some_and(|it| it.0 != name || conflict(it.1, node))
+        let mut add = |applies: bool, reason| reasons.extend(applies.then_some(reason));
+        let (sender, own_id) = (&hello.sender, self.cluster.as_ref().map(|it| it.own_id));
+        let is_mismatch = |expected: &Option<(String, Option<NodeId>)>, name: &str, node| {
+            expected
+                .as_ref()
+                .is_some_and(|(expected_name, expected_node)| {
+                    expected_name != name || both_known_and_differ(*expected_node, node)
+                })
         };
-        add(sender.disk == self.me.disk, Rejection::CopiedDirectory);
-        let is_misdirected = misses(&hello.addressee, &self.me.name, own);
+        add(
+            sender.disk == self.identity.disk,
+            Rejection::CopiedDirectory,
+        );
+        let is_misdirected = is_mismatch(&hello.addressee, &self.identity.name, own_id);
         add(is_misdirected, Rejection::WrongAddressee);
-        let has_disk = |peer: &&Known| peer.id.is_some_and(|id| id.disk == sender.disk);
+        let has_disk = |peer: &&KnownPeer| peer.id.is_some_and(|id| id.disk == sender.disk);
         let by_disk = self.known.iter().find(has_disk);
         let is_vouched = voucher.is_some_and(|(secret, id)| {
             let mut copies = self.known.iter().map(|peer| peer.secret);
             (self.directory.secret == Some(secret) || copies.any(|it| it == Some(secret)))
                 && (Some(id.node), id.disk, id.key) == (hello.node, sender.disk, sender.key)
-                && hello.node != own
+                && hello.node != own_id
         });
         if is_vouched && by_disk.is_none() {
-            let is_crowded = self.known.len() >= self.peers_max;
-            add(hello.has_leader || is_crowded, Rejection::NotYetKnown);
+            let is_roster_full = self.known.len() >= self.peers_max;
+            add(hello.has_leader || is_roster_full, Rejection::NotYetKnown);
             return None;
         }
-        add(sender.name == self.me.name, Rejection::DuplicateName);
-        let is_unexpected = misses(&hello.dialed, &sender.name, hello.node);
+        add(sender.name == self.identity.name, Rejection::DuplicateName);
+        let is_unexpected = is_mismatch(&hello.dialed, &sender.name, hello.node);
         add(is_unexpected, Rejection::WrongResponder);
         if let Some(peer) = by_disk {
             let is_same = peer.name == sender.name && peer.id?.key == sender.key;
@@ -278,7 +308,7 @@ impl CheckedRoster {
     }
 }
 
-fn conflict<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
+fn both_known_and_differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
     one.is_some() && other.is_some() && one != other
 }
 
@@ -301,7 +331,9 @@ pub(crate) fn claim(
         Some((&id, _)) => Ok((id, MembershipChange::Claim { id, identity })),
     };
     ensure(found == expected, "I2", &[node_index], || {
-        format!("n{node_index} responds to the joiner {joiner:?} with {found:?}, not {expected:?}")
+        format!(
+            "n{node_index} responds to the joiner {joiner:?} with {found:?}; expected {expected:?}"
+        )
     })?;
     Ok(found.ok().map(|(_, change)| change))
 }
@@ -326,7 +358,10 @@ pub(crate) fn claim_result(
         expected = Err(JoinRefusal::Invalid(cause.clone()));
     }
     ensure(found == expected, "I2", &[node_index], || {
-        format!("n{node_index} reports a claim of {id} that ended with {error:?} as {found:?}")
+        format!(
+            "n{node_index} reports {found:?} for the claim of {id} ({error:?}); expected \
+             {expected:?}"
+        )
     })?;
     Ok(found.ok())
 }

@@ -6,7 +6,7 @@ use quorate_core::membership::{ClusterOptions, ClusterSecret};
 use quorate_core::raft::Entry;
 use quorate_core::replica::{Input, Output, ReplyBody};
 use quorate_core::store::backup::{self, RESTORED_AT, Record};
-use quorate_core::store::v3::{KeyRange, Op, Reply, Request};
+use quorate_core::store::v3::Reply;
 use quorate_core::store::{
     Command, Content, HistoryLost, Operation, Path, Put, Snapshot, Store, Tree, When,
 };
@@ -19,46 +19,45 @@ use super::model::Found;
 use super::{Checks, Verdict, Violation, ensure};
 use crate::marks::CoverageMark;
 
-/// The documented least distance between a recovered state and the new cluster.
-const DISTANCE_MIN: u64 = 1_000_000_000;
+/// The documented minimum of indexes and revisions that a forced recovery skips.
+const SKIP_MIN: u64 = 1_000_000_000;
 
 impl Checks {
     /// O1: the restored store has the model's state at the index of the snapshot.
     /// O2: a new cluster starts from it, and continues after its index.
     pub(crate) fn check_backup(&mut self, node_index: usize, snapshot: Snapshot) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
-        let (at, index, clock) = (
-            snapshot.applied().index,
-            snapshot.revision(),
-            snapshot.clock(),
-        );
+        let at = snapshot.applied().index;
+        let index = snapshot.revision();
+        let clock = snapshot.clock();
         let store = restore(node_index, snapshot)?;
-        self.has_state("O1", node_index, &store, at, clock)?;
+        self.check_state("O1", node_index, &store, at, clock)?;
         let found = (store.revision(), store.v3_revision());
         let expected = (index, self.model.v3.revision_at(at));
-        let is_right = found == expected && store.auth().token_secret().is_none();
-        ensure(is_right, "O1", &[node_index], || {
-            format!("a backup at {expected:?} is restored at {found:?}, or has the token secret")
+        let is_exact = found == expected && store.auth().token_secret().is_none();
+        ensure(is_exact, "O1", &[node_index], || {
+            format!("a backup is restored at {found:?}; expected {expected:?}, and no token secret")
         })?;
         self.model
             .marks
             .add_if(store.key_count() > 0, CoverageMark::Restored);
-        serves_a_write(node_index, store, self)
+        check_first_write(node_index, store, self)
     }
 
-    /// O1: a backup of `store`, and one of the store that it restores, have the model's records.
-    /// The model knows some of their fields only for its latest state, so others are not checked.
+    /// O1: a backup of `store` has the model's records, and restoring and exporting it again
+    /// changes nothing. The model knows some fields only for its latest state, so a store at any
+    /// other index is skipped.
     pub(crate) fn check_export(&self, node_index: usize, store: &Store) -> Verdict {
-        if !self.on || store.is_mid_entry() || store.applied().index != self.model.applied() {
+        if !self.enabled || store.is_mid_entry() || store.applied().index != self.model.applied() {
             return Ok(());
         }
         let restored = restore(node_index, store.snapshot())?;
-        let [found, again] =
+        let [found, reexported] =
             [store, &restored].map(|it| Vec::from_iter(it.snapshot().into_backup()));
-        ensure(found == again, "O1", &[node_index], || {
-            format!("the backup {found:?} is restored as {again:?}")
+        ensure(found == reexported, "O1", &[node_index], || {
+            format!("the backup {found:?} is restored as {reexported:?}")
         })?;
         let mut expected = self.model.backup_records();
         for mut record in found {
@@ -77,21 +76,15 @@ impl Checks {
                 expected.swap_remove(position);
             }
         }
-        let has_rights = self
+        let has_same_auth = self
             .model
             .rights(self.model.applied())
-            .agrees(restored.auth());
-        ensure(
-            expected.is_empty() && has_rights,
-            "O1",
-            &[node_index],
-            || {
-                format!(
-                    "a backup lacks {expected:?}, or its users are wrong: {:?}",
-                    restored.auth()
-                )
-            },
-        )
+            .matches(restored.auth());
+        let is_complete = expected.is_empty() && has_same_auth;
+        ensure(is_complete, "O1", &[node_index], || {
+            let auth = restored.auth();
+            format!("a backup lacks {expected:?}, or its users are wrong: {auth:?}")
+        })
     }
 
     /// O3: recovery applies the whole log, and then skips beyond every index and revision that the
@@ -113,28 +106,31 @@ impl Checks {
             .last()
             .map_or(checkpoint, |it| it.id.index.max(checkpoint));
         store.replay_log(log);
-        self.has_state("O3", node_index, &store, at, ClusterTime::ZERO)?;
+        self.check_state("O3", node_index, &store, at, ClusterTime::ZERO)?;
         let (index, revision, clock) = (store.revision().0, store.v3_revision(), store.clock());
         store.skip_lost_writes(Duration::ZERO, Duration::ZERO);
         let store = restore(node_index, store.snapshot())?;
-        let distance = store.revision().0.saturating_sub(index);
-        let has_skipped = distance >= DISTANCE_MIN
+        let skipped = store.revision().0.saturating_sub(index);
+        let has_skipped = skipped >= SKIP_MIN
             && store.oldest() > store.revision()
             && (revision == 0
-                || store.v3_revision() >= revision + DISTANCE_MIN.cast_signed()
+                || store.v3_revision() >= revision + SKIP_MIN.cast_signed()
                     && store.v3_floor() == store.v3_revision());
         ensure(has_skipped, "O3", &[node_index], || {
             let (new_index, new_revision) = (store.revision(), store.v3_revision());
-            format!("recovery moves from {index} and {revision} to {new_index} and {new_revision}")
+            format!(
+                "recovery moves from index {index} and revision {revision} to {new_index} and \
+                 {new_revision}; expected a skip of {SKIP_MIN} and no history"
+            )
         })?;
         self.model
             .marks
             .add_if(at > checkpoint, CoverageMark::Recovered);
-        self.has_v2_keys("O3", node_index, &store, at, clock)
+        self.check_v2_keys("O3", node_index, &store, at, clock)
     }
 
     /// Compares `store`, whose cluster time began at `origin`, with the model after the entry `at`.
-    fn has_state(
+    fn check_state(
         &self,
         id: &'static str,
         node_index: usize,
@@ -142,18 +138,9 @@ impl Checks {
         at: Index,
         origin: ClusterTime,
     ) -> Verdict {
-        self.has_v2_keys(id, node_index, store, at, origin)?;
+        self.check_v2_keys(id, node_index, store, at, origin)?;
         let now = origin + store.clock().since(ClusterTime::ZERO);
-        let leases = self
-            .model
-            .v3
-            .leases(at)
-            .map(|(id, _)| Request::TimeToLive { id, keys: true });
-        let listings = [
-            Request::Kv(Op::Range(KeyRange::all().into())),
-            Request::Leases,
-        ];
-        for request in listings.into_iter().chain(leases) {
+        for request in self.state_queries(at) {
             let mut expected = self.expected_read(at, now, &request);
             let (mut found, _) = store
                 .read_v3(&request.into())
@@ -165,16 +152,16 @@ impl Checks {
                 }
             }
             ensure(found == expected, id, &[node_index], || {
-                format!("the state of index {at} comes back as {found:?}; expected {expected:?}")
+                format!("the state at index {at} is restored as {found:?}; expected {expected:?}")
             })?;
         }
         let (auth, expected) = (store.auth(), self.model.rights(at));
-        ensure(expected.agrees(auth), id, &[node_index], || {
-            format!("the users of index {at} come back as {auth:?}; expected {expected:?}")
+        ensure(expected.matches(auth), id, &[node_index], || {
+            format!("the users at index {at} are restored as {auth:?}; expected {expected:?}")
         })
     }
 
-    fn has_v2_keys(
+    fn check_v2_keys(
         &self,
         id: &'static str,
         node_index: usize,
@@ -188,21 +175,19 @@ impl Checks {
                 .next()
                 .is_some_and(|name| name.starts_with(b"_"))
         };
-        let tops = self
+        let roots = self
             .model
             .paths()
             .filter(|path| path.is_root() || is_hidden(path));
-        for path in tops {
-            let (found, expected) = (
-                store.get(path, true).ok(),
-                self.model.get(at, path, true).ok(),
-            );
-            let agrees = match (&found, &expected) {
+        for path in roots {
+            let found = store.get(path, true).ok();
+            let expected = self.model.get(at, path, true).ok();
+            let is_equal = match (&found, &expected) {
                 (Some(found), Some(expected)) => is_same_tree(found, expected, origin),
                 _ => found.is_none() && expected.is_none(),
             };
-            ensure(agrees, id, &[node_index], || {
-                format!("{path} of index {at} comes back as {found:?}; expected {expected:?}")
+            ensure(is_equal, id, &[node_index], || {
+                format!("{path} at index {at} is restored as {found:?}; expected {expected:?}")
             })?;
         }
         Ok(())
@@ -239,7 +224,7 @@ fn restore(node_index: usize, snapshot: Snapshot) -> Result<Store, Violation> {
 }
 
 /// Runs a new cluster of one member on a restored store, with a disk that syncs at once.
-fn serves_a_write(node_index: usize, store: Store, checks: &Checks) -> Verdict {
+fn check_first_write(node_index: usize, store: Store, checks: &Checks) -> Verdict {
     let initial_member = MemberIdentity {
         name: "restored".to_owned(),
         peer_urls: vec!["http://restored:2380".to_owned()],
@@ -249,7 +234,7 @@ fn serves_a_write(node_index: usize, store: Store, checks: &Checks) -> Verdict {
     let bootstrap = BootstrapRecord::new("restored".to_owned(), vec![initial_member]);
     let (index, revision) = (store.revision(), store.v3_revision());
     let (node, _) = bootstrap.nodes().next().expect("it has a member");
-    let opening = RecoveredState {
+    let recovered = RecoveredState {
         node,
         birth: bootstrap,
         hard_state: HardState {
@@ -264,7 +249,7 @@ fn serves_a_write(node_index: usize, store: Store, checks: &Checks) -> Verdict {
         seed: 0,
     };
     let (config, options) = (&checks.config, ClusterOptions::new(ClusterSecret([1; 32])));
-    let mut replica = Replica::with_cluster(config.clone(), opening, options, Instant::default());
+    let mut replica = Replica::with_cluster(config.clone(), recovered, options, Instant::default());
     let now = Instant::default() + 2 * config.election_timeout;
     replica.handle_input(now, Input::SetPolicy(Policy::production(config, 0)));
     let operation = Operation::Put(Put {
@@ -290,7 +275,10 @@ fn serves_a_write(node_index: usize, store: Store, checks: &Checks) -> Verdict {
         && replica.store().v3_revision() > revision
         && replica.membership().version() > 0;
     ensure(is_served, "O2", &[node_index], || {
-        format!("a cluster restored at v2 index {index} responds to a write with {result:?}")
+        format!(
+            "a cluster restored at v2 index {index} responds to a write with {result:?}; expected \
+             a later index and revision"
+        )
     })
 }
 

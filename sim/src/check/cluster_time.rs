@@ -26,11 +26,12 @@ pub(crate) fn tick(config: &Config) -> Duration {
 }
 
 /// How long after the last committed entry cluster time stops.
-pub(super) fn stops_after(config: &Config) -> Duration {
+pub(super) fn outage_threshold(config: &Config) -> Duration {
     tick(config).saturating_add(tick(config) / 2)
 }
 
-/// For each committed entry after which a TTL exists: the entry since which one always has.
+/// For each committed entry: the first entry of the unbroken period with TTLs that includes it, or
+/// `None` if no TTL exists after it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TtlPeriods(Vec<Option<Index>>);
 
@@ -50,7 +51,7 @@ impl TtlPeriods {
 pub(super) struct Member {
     /// Its last entry and its applied index, and when either last changed.
     position: (LogId, Index),
-    progressed: Time,
+    progressed_at: Time,
     /// Its latest request, and when that arrived.
     pub(super) request: Option<(RequestId, Time)>,
     /// The header of its latest response.
@@ -58,10 +59,10 @@ pub(super) struct Member {
 }
 
 impl Checks {
-    /// The error of a span that several clocks have measured in turn, one for each term.
+    /// The measurement error of `span` if the leaders of terms `first` to `last` timed it in turn.
     pub(super) fn clock_error(&self, span: Duration, first: Term, last: Term) -> Duration {
         let clocks = u32::try_from(last.0.saturating_sub(first.0) + 2).unwrap_or(u32::MAX);
-        self.grain.saturating_mul(clocks) + span / 400
+        self.clock_resolution.saturating_mul(clocks) + span / 400
     }
 
     /// T8: no TTL is shown longer than it was at the last applied entry, or shortened by more than
@@ -72,10 +73,11 @@ impl Checks {
         else {
             return Ok(());
         };
-        let error = self.clock_error(stops_after(&self.config), applied.id.term, header.term);
+        let error = self.clock_error(outage_threshold(&self.config), applied.id.term, header.term);
         let latest = applied.stamp + now.since(applied.stamped) + self.time_lost(applied) + error;
-        let is_true = applied.stamp <= header.now && (header.now <= latest || self.drifts);
-        ensure(is_true, "T8", &[node_index], || {
+        let is_plausible =
+            applied.stamp <= header.now && (header.now <= latest || self.clocks_drift);
+        ensure(is_plausible, "T8", &[node_index], || {
             format!(
                 "n{node_index} computes TTLs from cluster time {}, but {} was stamped {} only {:?} \
                  ago",
@@ -106,32 +108,31 @@ impl Checks {
             format!("the TTLs at n{node_index} rise: {header:?} follows cluster time {earlier}")
         })?;
 
-        let (position, progressed) = (member.position, member.progressed);
-        let arrived = member.request.filter(|it| it.0 == request);
+        let (position, progressed_at) = (member.position, member.progressed_at);
+        let arrived = member.request.filter(|&(id, _)| id == request);
         let has_ttls = self.ttl_periods.since(header.index()).is_some();
         if !has_ttls || position != (header.applied, header.index()) {
             return Ok(());
         }
         let stamp = replica.store().clock();
-        let stop = stamp + stops_after(&self.config);
+        let stop = stamp + outage_threshold(&self.config);
         ensure(header.now <= stop, "T8", &[node_index], || {
             format!("the TTLs at n{node_index} run on in an outage: {header:?} is past {stop}")
         })?;
-        let idle = arrived.map_or(Duration::ZERO, |(_, at)| at.since(progressed));
-        let earliest = stop.min(stamp + idle) - self.clock_error(idle, header.term, header.term);
-        let is_unsure = self.drifts || self.suspended > progressed;
-        ensure(
-            earliest <= header.now || is_unsure,
-            "T8",
-            &[node_index],
-            || format!("the TTLs at n{node_index} stand still: {header:?} is before {earliest}"),
-        )
+        let idle_for = arrived.map_or(Duration::ZERO, |(_, at)| at.since(progressed_at));
+        let earliest =
+            stop.min(stamp + idle_for) - self.clock_error(idle_for, header.term, header.term);
+        let is_clock_unreliable = self.clocks_drift || self.suspended_until > progressed_at;
+        let counts_down = earliest <= header.now || is_clock_unreliable;
+        ensure(counts_down, "T8", &[node_index], || {
+            format!("the TTLs at n{node_index} stand still: {header:?} is before {earliest}")
+        })
     }
 
     /// The time that the clock of the leader lost shortly before `entry`, as when it was suspended.
     /// A follower's estimate may have run on meanwhile.
     fn time_lost(&self, entry: &Committed) -> Duration {
-        let (entries, stop) = (self.ledger.entries(), stops_after(&self.config));
+        let (entries, stop) = (self.ledger.entries(), outage_threshold(&self.config));
         let is_old = |it: &Committed| it.id.term < entry.id.term || it.stamp + stop < entry.stamp;
         let first = &entries[entries.partition_point(is_old)];
         let passed = entry.stamped.since(first.stamped);
@@ -144,15 +145,15 @@ fn record_progress(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let member = &mut checks.records[step.node_index].time;
     let replica = step.replica;
     let position = (replica.raft().last(), replica.store().applied().index);
-    if checks.counts && position != member.position {
-        (member.position, member.progressed) = (position, step.now);
+    if checks.keeps_counters && position != member.position {
+        (member.position, member.progressed_at) = (position, step.now);
     }
     Ok(())
 }
 
 /// T9: while a TTL exists, no entry is stamped long after the last one that was committed by then.
 fn time_stops_without_commits(checks: &mut Checks, commit: &Commit) -> Verdict {
-    if !checks.counts {
+    if !checks.keeps_counters {
         return Ok(());
     }
     let since = checks.ttl_periods.0.last().copied().flatten();
@@ -160,12 +161,16 @@ fn time_stops_without_commits(checks: &mut Checks, commit: &Commit) -> Verdict {
     let period = has_ttls.then(|| since.unwrap_or(commit.index));
     checks.ttl_periods.0.push(period);
     let (entry, entries) = (commit.entry(&checks.ledger), checks.ledger.entries());
-    let Some(before) = commit.before(&checks.ledger).filter(|_| since.is_some()) else {
+    let Some(before) = commit
+        .previous_entry(&checks.ledger)
+        .filter(|_| since.is_some())
+    else {
         return Ok(());
     };
-    let known = entries.partition_point(|it| it.committed <= entry.stamped && it.id < entry.id);
-    let last = entries[..known].last().map(|it| it.stamp);
-    let stop = last.unwrap_or_default() + stops_after(&checks.config);
+    let committed_count =
+        entries.partition_point(|it| it.committed <= entry.stamped && it.id < entry.id);
+    let last = entries[..committed_count].last().map(|it| it.stamp);
+    let stop = last.unwrap_or_default() + outage_threshold(&checks.config);
     ensure(entry.stamp <= stop.max(before.stamp), "T9", &[], || {
         format!(
             "an outage counts against TTLs: {} is stamped {}, but time had to stop at {stop}",

@@ -6,20 +6,24 @@ use super::{Verdict, ensure};
 ///
 /// # Errors
 /// Fails with X1 if they differ.
-pub fn equal(first: u128, second: u128) -> Verdict {
+pub fn check_hashes_equal(first: u128, second: u128) -> Verdict {
     ensure(first == second, "X1", &[], || {
         format!("two runs of one seed have the hashes {first:032x} and {second:032x}")
     })
 }
 
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::check_hashes_equal as equal;
+
 #[cfg(test)]
 mod tests {
-    use super::super::id_of;
     use super::*;
+    use crate::check::testing::id_of;
 
     #[test]
-    fn x1_two_runs_that_differ() {
-        assert_eq!(equal(3, 3), Ok(()));
-        assert_eq!(id_of(&equal(3, 4)), "X1");
+    fn x1_two_runs_of_a_seed_have_the_same_hash() {
+        assert_eq!(check_hashes_equal(3, 3), Ok(()));
+        assert_eq!(id_of(&check_hashes_equal(3, 4)), "X1");
     }
 }

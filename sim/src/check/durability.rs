@@ -4,10 +4,10 @@ use quorate_core::raft::{AppendOutcome, Entry, MessageBody};
 use quorate_core::{HardState, Index, LogId, Term, Write};
 
 use super::rule::{Rules, Sent};
-use super::{Checks, Verdict, ensure};
+use super::{Checks, Verdict, ensure, to_usize};
 
 pub(super) const RULES: Rules = Rules {
-    send: &[claims_are_durable],
+    send: &[acknowledgements_are_durable],
     ..Rules::NONE
 };
 
@@ -15,12 +15,13 @@ pub(super) const RULES: Rules = Rules {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Image {
     hard_state: HardState,
-    /// The entry before the first one held.
+    /// The entry before the first one in the log.
     pub(super) start: LogId,
+    /// The term of each entry after `start`.
     terms: Vec<Term>,
     /// The log lost entries through this index to corruption. Until they are repaired, the node
     /// must neither vote nor acknowledge.
-    owes: Option<Index>,
+    repair_through: Option<Index>,
 }
 
 impl Image {
@@ -45,43 +46,47 @@ impl Image {
             },
             start,
             terms: entries.iter().map(|entry| entry.id.term).collect(),
-            owes: None,
+            repair_through: None,
         }
     }
 
-    /// Marks the image as needing repair through `held`, if its log ends before that.
+    /// Marks the image as needing repair through `required`, if its log ends before that.
     #[must_use]
-    pub fn owing(self, held: Option<Index>) -> Self {
-        let owes = held.filter(|&held| held > self.last().index);
-        Self { owes, ..self }
+    pub fn needing_repair(self, required: Option<Index>) -> Self {
+        let repair_through = required.filter(|&required| required > self.last().index);
+        Self {
+            repair_through,
+            ..self
+        }
     }
 
     /// The index through which the log needs repair before the node may vote or acknowledge.
     #[must_use]
-    pub const fn owes(&self) -> Option<Index> {
-        self.owes
+    pub const fn repair_through(&self) -> Option<Index> {
+        self.repair_through
     }
 
     /// Records that `write` has been synced.
-    pub fn written(&mut self, write: &Write) {
+    pub fn on_synced(&mut self, write: &Write) {
         self.hard_state = write.hard_state;
         if let Some(install) = write.install {
             (self.start, self.terms) = (install, Vec::new());
         }
         if let Some(first) = write.entries.first() {
             let keep = first.id.index.0.saturating_sub(self.start.index.0 + 1);
-            self.terms
-                .truncate(usize::try_from(keep).expect("runs are short"));
+            self.terms.truncate(to_usize(keep));
             self.terms
                 .extend(write.entries.iter().map(|entry| entry.id.term));
         }
         let last = self.last().index;
-        self.owes = self.owes.filter(|&owes| owes > last);
+        self.repair_through = self
+            .repair_through
+            .filter(|&repair_through| repair_through > last);
     }
 
     /// Records that a snapshot through `last` replaced the tables. Unless the log contains `last`,
     /// recovery restarts the log after it, whether or not the WAL recorded the installation.
-    pub fn switched(&mut self, last: LogId) {
+    pub fn on_snapshot_installed(&mut self, last: LogId) {
         if self.term_at(last.index) != Some(last.term) && self.start != last {
             self.start = last;
             self.terms.clear();
@@ -93,7 +98,9 @@ impl Image {
             };
         }
         let last = self.last().index;
-        self.owes = self.owes.filter(|&owes| owes > last);
+        self.repair_through = self
+            .repair_through
+            .filter(|&repair_through| repair_through > last);
     }
 
     /// Term and vote.
@@ -114,7 +121,7 @@ impl Image {
         }
     }
 
-    /// The term of the entry at `index`, if it is held.
+    /// The term of the entry at `index`, if the log has it.
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {
         let after = index.0.checked_sub(self.start.index.0 + 1)?;
@@ -124,7 +131,7 @@ impl Image {
     /// Whether the log through `id` is durable. By Log Matching, it is enough to check `id`.
     /// Entries before the log's start are in the tables.
     #[must_use]
-    pub fn holds(&self, id: LogId) -> bool {
+    pub fn contains(&self, id: LogId) -> bool {
         id.index <= self.start.index || self.term_at(id.index) == Some(id.term)
     }
 }
@@ -144,7 +151,7 @@ impl Durability {
         }
     }
 
-    /// What is on the disk of `node_index`.
+    /// The durable image of `node_index`.
     #[must_use]
     pub fn image(&self, node_index: usize) -> &Image {
         &self.images[node_index]
@@ -155,101 +162,100 @@ impl Durability {
         &mut self.images[node_index]
     }
 
-    /// Checks the image that recovery `found` for `node_index`. `handed` is the image that would
+    /// Checks the image that `node_index` has `recovered`. `submitted` is the image that would
     /// result if every submitted write had become durable.
     ///
     /// # Errors
     /// Fails with R11 if durable state was lost.
-    pub fn comes_back(&mut self, node_index: usize, found: Image, handed: &Image) -> Verdict {
-        let before = std::mem::replace(&mut self.images[node_index], found);
-        if let Some(owes) = before.owes {
-            // A pending repair must survive a restart.
-            let found = &self.images[node_index];
-            let known = found.owes.is_some_and(|owed| owed >= owes);
-            ensure(
-                known || found.last().index >= owes,
-                "R11",
-                &[node_index],
-                || format!("n{node_index} forgot that its log needs repair through {owes}"),
-            )?;
+    pub fn check_recovery(
+        &mut self,
+        node_index: usize,
+        recovered: Image,
+        submitted: &Image,
+    ) -> Verdict {
+        let before = std::mem::replace(&mut self.images[node_index], recovered);
+        let recovered = &self.images[node_index];
+        let will_repair = |index| recovered.repair_through.is_some_and(|it| it >= index);
+        if let Some(required) = before.repair_through {
+            let is_remembered = will_repair(required) || recovered.last().index >= required;
+            ensure(is_remembered, "R11", &[node_index], || {
+                format!("n{node_index} forgot that its log needs repair through {required}")
+            })?;
         }
-        let found = &self.images[node_index];
-        let (had, has) = (before.hard_state, found.hard_state);
-        let voted = had.term < has.term || had.vote.is_none() || had == has;
-        ensure(had.term <= has.term && voted, "R11", &[node_index], || {
-            format!("n{node_index} had persisted {had:?} but recovers {has:?}")
+        let (old, new) = (before.hard_state, recovered.hard_state);
+        let keeps_vote = old.term < new.term || old.vote.is_none() || old == new;
+        let keeps_hard_state = old.term <= new.term && keeps_vote;
+        ensure(keeps_hard_state, "R11", &[node_index], || {
+            format!("n{node_index} had persisted {old:?} but recovers {new:?}")
         })?;
-        let last = before.last();
         // An unacknowledged write may have replaced the log's tail. So may the tables, which can
         // hold committed entries that never reached this node's WAL.
-        let tables = found.start;
-        let replaced = before
-            .term_at(tables.index)
-            .is_some_and(|term| term < tables.term);
-        let owed = found.owes.is_some_and(|owes| owes >= last.index);
-        ensure(
-            found.holds(last) || !handed.holds(last) || replaced || owed,
-            "R11",
-            &[node_index],
-            || {
-                let end = found.last();
-                format!("n{node_index} had persisted {last} but recovers a log that ends at {end}")
-            },
-        )
+        let (last, start) = (before.last(), recovered.start);
+        let is_replaced = !submitted.contains(last)
+            || before
+                .term_at(start.index)
+                .is_some_and(|term| term < start.term);
+        let keeps_log = recovered.contains(last) || is_replaced || will_repair(last.index);
+        ensure(keeps_log, "R11", &[node_index], || {
+            let end = recovered.last();
+            format!("n{node_index} had persisted {last} but recovers a log that ends at {end}")
+        })
     }
 
-    /// Checks that `node_index` may commit `id`. `leads_in` is its term if it is the leader.
+    /// Checks that `node_index` may commit `id`. `leader_term` is its term if it is the leader.
     ///
     /// # Errors
     /// Fails with R8 if the entry is not durable on a majority, or if a leader committed an entry
     /// of an older term by counting replicas.
-    pub fn commits(&self, node_index: usize, id: LogId, leads_in: Option<Term>) -> Verdict {
-        self.commits_with(node_index, id, leads_in, &|node_indexes| {
+    pub fn check_commit(&self, node_index: usize, id: LogId, leader_term: Option<Term>) -> Verdict {
+        self.check_commit_with(node_index, id, leader_term, &|node_indexes| {
             2 * node_indexes.len() > self.images.len()
         })
     }
 
-    /// As [`commits`](Self::commits), for any configuration.
-    pub(super) fn commits_with(
+    /// As [`check_commit`](Self::check_commit), for any configuration.
+    pub(super) fn check_commit_with(
         &self,
         node_index: usize,
         id: LogId,
-        leads_in: Option<Term>,
+        leader_term: Option<Term>,
         is_quorum: &dyn Fn(&[usize]) -> bool,
     ) -> Verdict {
         // Raft §5.4.2.
-        ensure(
-            leads_in.is_none_or(|term| term == id.term),
-            "R8",
-            &[node_index],
-            || {
-                format!(
-                    "n{node_index}, leader of term {leads_in:?}, commits older {id} by counting"
-                )
-            },
-        )?;
-        let holding: Vec<_> = (0..self.images.len())
+        let is_own_term = leader_term.is_none_or(|term| term == id.term);
+        ensure(is_own_term, "R8", &[node_index], || {
+            format!(
+                "n{node_index}, leader of term {leader_term:?}, commits {id} of an earlier term"
+            )
+        })?;
+        let holders: Vec<_> = (0..self.images.len())
             .filter(|&holder| {
                 // A node that lost the entry still counts: it cannot vote until repaired, so it
                 // cannot help elect a leader that lacks the entry.
                 let image = &self.images[holder];
-                image.holds(id) || image.owes.is_some_and(|owes| owes >= id.index)
+                image.contains(id)
+                    || image
+                        .repair_through
+                        .is_some_and(|repair_through| repair_through >= id.index)
             })
             .collect();
-        ensure(is_quorum(&holding), "R8", &[node_index], || {
-            format!("n{node_index} commits {id}, which is on the disks of {holding:?} only")
+        ensure(is_quorum(&holders), "R8", &[node_index], || {
+            format!("n{node_index} commits {id}, which is on the disks of {holders:?} only")
         })
     }
 
-    /// Checks that `node_index` may send a message for which [`vouches`] is true.
+    /// Checks that `node_index` may send a message that [`counts_towards_quorum`].
     ///
     /// # Errors
     /// Fails with R10 if its log still needs repair.
-    pub fn vouches(&self, node_index: usize) -> Verdict {
-        let owes = self.images[node_index].owes;
-        ensure(owes.is_none(), "R10", &[node_index], || {
+    pub fn check_not_repairing(&self, node_index: usize) -> Verdict {
+        let repair_through = self.images[node_index].repair_through;
+        ensure(repair_through.is_none(), "R10", &[node_index], || {
             let last = self.images[node_index].last();
-            format!("n{node_index} votes or acks at {last} while needing repair through {owes:?}")
+            format!(
+                "n{node_index} votes or acks at {last} while needing repair through \
+                 {repair_through:?}"
+            )
         })
     }
 
@@ -258,9 +264,14 @@ impl Durability {
     ///
     /// # Errors
     /// Fails with R10 if the entry is not durable.
-    pub fn acknowledges(&self, node_index: usize, through: Index, id: Option<LogId>) -> Verdict {
+    pub fn check_acknowledgement(
+        &self,
+        node_index: usize,
+        through: Index,
+        id: Option<LogId>,
+    ) -> Verdict {
         let holds =
-            through == Index::ZERO || id.is_some_and(|id| self.images[node_index].holds(id));
+            through == Index::ZERO || id.is_some_and(|id| self.images[node_index].contains(id));
         ensure(holds, "R10", &[node_index], || {
             let last = self.images[node_index].last();
             format!("n{node_index} acknowledges {id:?} through {through}; its disk ends at {last}")
@@ -273,10 +284,10 @@ impl Durability {
     /// Fails with M8 if the target lacks entries, since it could depose the leader and then lose
     /// the election. Two targets are exempt: one that lost entries to corruption, which it may have
     /// acknowledged, and one whose log has a later term, which ignores this leader.
-    pub fn hands_over(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
+    pub fn check_transfer(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
         let image = &self.images[to];
         let is_later = image.last().term > last.term;
-        let holds = image.holds(last) || image.owes.is_some() || is_later;
+        let holds = image.contains(last) || image.repair_through.is_some() || is_later;
         ensure(holds, "M8", &[node_index, to], || {
             let has = image.last();
             format!(
@@ -289,7 +300,7 @@ impl Durability {
 /// Whether the message counts towards a quorum: a vote, an acknowledgement of entries or a
 /// confirmation of leadership. A node must not send these while its log needs repair.
 #[must_use]
-pub const fn vouches(body: &MessageBody) -> bool {
+pub const fn counts_towards_quorum(body: &MessageBody) -> bool {
     match body {
         MessageBody::Vote { .. } => true,
         MessageBody::PreVoteReply { granted } | MessageBody::VoteReply { granted } => *granted,
@@ -313,31 +324,32 @@ pub const fn vouches(body: &MessageBody) -> bool {
 ///
 /// # Errors
 /// Fails with R11 if a majority could elect a node that lacks `acknowledged`.
-pub fn survives(recovered: &[Image], acknowledged: Option<LogId>) -> Verdict {
-    survives_with(recovered, acknowledged, |_, node_indexes| {
+pub fn check_power_loss(recovered: &[Image], acknowledged: Option<LogId>) -> Verdict {
+    check_power_loss_with(recovered, acknowledged, |_, node_indexes| {
         2 * node_indexes.len() > recovered.len()
     })
 }
 
-/// As [`survives`], where `elects` says whether the given nodes can elect the holder of a log.
-pub(super) fn survives_with(
+/// As [`check_power_loss`], where `is_electable` says whether the given voters can elect a node
+/// with the given image.
+pub(super) fn check_power_loss_with(
     recovered: &[Image],
     acknowledged: Option<LogId>,
-    elects: impl Fn(&Image, &[usize]) -> bool,
+    is_electable: impl Fn(&Image, &[usize]) -> bool,
 ) -> Verdict {
     let Some(id) = acknowledged else {
         return Ok(());
     };
-    let may_vote = |image: &Image| image.owes.is_none();
+    let may_vote = |image: &Image| image.repair_through.is_none();
     for (node_index, image) in recovered.iter().enumerate() {
-        if !may_vote(image) || image.holds(id) {
+        if !may_vote(image) || image.contains(id) {
             continue;
         }
         let last = image.last();
         let voters: Vec<_> = (0..recovered.len())
             .filter(|&voter| may_vote(&recovered[voter]) && recovered[voter].last() <= last)
             .collect();
-        ensure(!elects(image, &voters), "R11", &[node_index], || {
+        ensure(!is_electable(image, &voters), "R11", &[node_index], || {
             format!(
                 "after a power cut n{node_index} is electable, but its log at {last} lacks {id}"
             )
@@ -346,35 +358,34 @@ pub(super) fn survives_with(
     Ok(())
 }
 
-/// Checks a recovery in which `node_index` could not read its last durable record. It recovered
-/// `found`, and would have recovered `intact` without the fault.
+/// Checks a recovery in which `node_index` could not read its last durable record. `recovered` is
+/// the result, and `intact` what the result would have been without the fault.
 ///
 /// # Errors
 /// Fails with R11 if it discarded a possibly acknowledged record as a torn write.
-pub fn misses_its_end(node_index: usize, found: &Image, intact: &Image) -> Verdict {
-    let is_aware = found.owes.is_some();
-    ensure(found == intact || is_aware, "R11", &[node_index], || {
-        format!(
-            "n{node_index} cannot read the end of its log, and starts with {found:?} of {intact:?}"
-        )
+pub fn check_unreadable_tail(node_index: usize, recovered: &Image, intact: &Image) -> Verdict {
+    let knows_of_loss = recovered.repair_through.is_some();
+    let is_safe = recovered == intact || knows_of_loss;
+    ensure(is_safe, "R11", &[node_index], || {
+        format!("n{node_index} recovers {recovered:?} instead of {intact:?} and requests no repair")
     })
 }
 
-/// Checks that an idle `node_index` has synced everything. `volatile` describes any unsynced
-/// change.
+/// Checks that an idle `node_index` has synced everything. `unsynced` describes any change that it
+/// has not.
 ///
 /// # Errors
 /// Fails with R10 if a power cut could still change its disk.
-pub fn all_synced(node_index: usize, volatile: Option<String>) -> Verdict {
-    ensure(volatile.is_none(), "R10", &[node_index], || {
-        format!("n{node_index} is idle but never synced {volatile:?}")
+pub fn check_all_synced(node_index: usize, unsynced: Option<String>) -> Verdict {
+    ensure(unsynced.is_none(), "R10", &[node_index], || {
+        format!("n{node_index} is idle but never synced {unsynced:?}")
     })
 }
 
-fn claims_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+fn acknowledgements_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     let (node_index, body) = (sent.node_index, &sent.message.body);
-    if vouches(body) {
-        checks.durability.vouches(node_index)?;
+    if counts_towards_quorum(body) {
+        checks.durability.check_not_repairing(node_index)?;
     }
     let MessageBody::AppendReply { outcome, .. } = body else {
         return Ok(());
@@ -390,8 +401,15 @@ fn claims_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     let known = known.filter(|_| through <= raft.log_start().index);
     checks
         .durability
-        .acknowledges(node_index, through, id.or(known))
+        .check_acknowledgement(node_index, through, id.or(known))
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{
+    check_all_synced as all_synced, check_power_loss as survives,
+    check_unreadable_tail as misses_its_end, counts_towards_quorum as vouches,
+};
 
 #[cfg(test)]
 mod tests {
@@ -400,15 +418,8 @@ mod tests {
     use quorate_core::raft::Payload;
     use quorate_core::{ClusterTime, WriteSeq};
 
-    use super::super::id_of;
     use super::*;
-
-    const fn id(term: u64, index: u64) -> LogId {
-        LogId {
-            term: Term(term),
-            index: Index(index),
-        }
-    }
+    use crate::check::testing::{id_of, log_id as id};
 
     fn write(term: u64, entries: &[LogId]) -> Write {
         let entry = |&id| Entry {
@@ -430,59 +441,57 @@ mod tests {
     fn disks(logs: &[&[LogId]]) -> Durability {
         let mut disks = Durability::new(logs.len());
         for (node_index, log) in logs.iter().enumerate() {
-            disks.image_mut(node_index).written(&write(1, log));
+            disks.image_mut(node_index).on_synced(&write(1, log));
         }
         disks
     }
 
     #[test]
-    fn r10_a_write_that_is_never_synced() {
-        assert_eq!(all_synced(0, None), Ok(()));
-        assert_eq!(id_of(&all_synced(0, Some("wal.seals".to_owned()))), "R10");
+    fn r10_an_idle_node_has_synced_everything() {
+        assert_eq!(check_all_synced(0, None), Ok(()));
+        let result = check_all_synced(0, Some("wal.seals".to_owned()));
+        assert_eq!(id_of(&result), "R10");
     }
 
     #[test]
-    fn r8_committed_without_a_majority_of_disks() {
+    fn r8_a_commit_needs_a_majority_of_disks_and_the_current_term() {
         let disks = disks(&[&[id(1, 1), id(1, 2)], &[id(1, 1)], &[id(1, 1), id(2, 2)]]);
-        assert_eq!(disks.commits(0, id(1, 1), Some(Term(1))), Ok(()));
-        assert_eq!(id_of(&disks.commits(0, id(1, 1), Some(Term(2)))), "R8");
-        assert_eq!(id_of(&disks.commits(0, id(1, 2), Some(Term(1)))), "R8");
+        assert_eq!(disks.check_commit(0, id(1, 1), Some(Term(1))), Ok(()));
+        assert_eq!(id_of(&disks.check_commit(0, id(1, 1), Some(Term(2)))), "R8");
+        assert_eq!(id_of(&disks.check_commit(0, id(1, 2), Some(Term(1)))), "R8");
     }
 
     #[test]
-    fn r10_acknowledged_before_the_disk() {
+    fn r10_only_durable_entries_are_acknowledged() {
         let mut disks = disks(&[&[id(1, 1)]]);
-        assert_eq!(disks.acknowledges(0, Index(1), Some(id(1, 1))), Ok(()));
-        assert_eq!(
-            id_of(&disks.acknowledges(0, Index(2), Some(id(1, 2)))),
-            "R10"
-        );
-        disks.image_mut(0).written(&write(2, &[id(2, 1)]));
-        assert_eq!(
-            id_of(&disks.acknowledges(0, Index(1), Some(id(1, 1)))),
-            "R10"
-        );
+        let result = disks.check_acknowledgement(0, Index(1), Some(id(1, 1)));
+        assert_eq!(result, Ok(()));
+        let result = disks.check_acknowledgement(0, Index(2), Some(id(1, 2)));
+        assert_eq!(id_of(&result), "R10");
+        disks.image_mut(0).on_synced(&write(2, &[id(2, 1)]));
+        let result = disks.check_acknowledgement(0, Index(1), Some(id(1, 1)));
+        assert_eq!(id_of(&result), "R10");
     }
 
     #[test]
-    fn r10_one_that_lost_entries_vouches() {
+    fn r10_a_node_under_repair_does_not_count_towards_a_quorum() {
         let mut disks = disks(&[&[id(1, 1)]]);
-        assert_eq!(disks.vouches(0), Ok(()));
-        let owing = disks.image(0).clone().owing(Some(Index(2)));
-        *disks.image_mut(0) = owing;
-        assert_eq!(id_of(&disks.vouches(0)), "R10");
-        disks.image_mut(0).written(&write(1, &[id(1, 2)]));
-        assert_eq!(disks.vouches(0), Ok(()), "they are back");
+        assert_eq!(disks.check_not_repairing(0), Ok(()));
+        let needing_repair = disks.image(0).clone().needing_repair(Some(Index(2)));
+        *disks.image_mut(0) = needing_repair;
+        assert_eq!(id_of(&disks.check_not_repairing(0)), "R10");
+        disks.image_mut(0).on_synced(&write(1, &[id(1, 2)]));
+        assert_eq!(disks.check_not_repairing(0), Ok(()), "the log is repaired");
     }
 
     #[test]
-    fn r10_messages_of_a_member_that_lost_entries() {
+    fn r10_votes_acknowledgements_and_read_rounds_count_towards_a_quorum() {
         let last = id(1, 1);
         let through = last.index;
         let reply = |outcome, round| MessageBody::AppendReply { outcome, round };
-        let asks = |counts| MessageBody::ReadIndex { nonce: 1, counts };
+        let read_index = |counts| MessageBody::ReadIndex { nonce: 1, counts };
         let (refused, hint) = (Index(2), last);
-        let vouching = [
+        let counted = [
             MessageBody::Vote {
                 last,
                 transfer: false,
@@ -492,98 +501,103 @@ mod tests {
             reply(AppendOutcome::Matched { through }, 0),
             reply(AppendOutcome::Repairing { through }, 1),
             reply(AppendOutcome::Conflict { refused, hint }, 1),
-            asks(true),
+            read_index(true),
         ];
-        assert!(vouching.iter().all(vouches));
-        let silent = [
+        assert!(counted.iter().all(counts_towards_quorum));
+        let uncounted = [
             MessageBody::VoteReply { granted: false },
             MessageBody::PreVoteReply { granted: false },
             reply(AppendOutcome::Repairing { through }, 0),
             reply(AppendOutcome::Conflict { refused, hint }, 0),
-            asks(false),
+            read_index(false),
         ];
-        assert!(!silent.iter().any(vouches));
+        assert!(!uncounted.iter().any(counts_towards_quorum));
     }
 
     #[test]
-    fn m8_handed_over_to_one_that_lags() {
+    fn m8_leadership_is_not_transferred_to_a_lagging_node() {
         let disks = disks(&[&[id(1, 1), id(1, 2)], &[id(1, 1)], &[id(1, 1), id(1, 2)]]);
-        assert_eq!(disks.hands_over(0, 2, id(1, 2)), Ok(()));
-        assert_eq!(disks.hands_over(0, 1, id(1, 1)), Ok(()));
-        assert_eq!(id_of(&disks.hands_over(0, 1, id(1, 2))), "M8");
+        assert_eq!(disks.check_transfer(0, 2, id(1, 2)), Ok(()));
+        assert_eq!(disks.check_transfer(0, 1, id(1, 1)), Ok(()));
+        assert_eq!(id_of(&disks.check_transfer(0, 1, id(1, 2))), "M8");
         let disks = self::disks(&[&[id(1, 1), id(1, 2)], &[id(1, 1), id(2, 2)]]);
-        assert_eq!(disks.hands_over(0, 1, id(1, 2)), Ok(()), "a later leader's");
+        let result = disks.check_transfer(0, 1, id(1, 2));
+        assert_eq!(result, Ok(()), "the target follows a later leader");
     }
 
     #[test]
-    fn r11_a_disk_that_lost_synced_data() {
-        let back = |log: &[LogId], term| {
-            let mut found = Image::default();
-            found.written(&write(term, log));
-            let mut handed = Image::default();
-            let meant = [id(1, 1), id(term.max(1), 2)];
-            handed.written(&write(term, &meant));
-            disks(&[&[id(1, 1), id(1, 2)]]).comes_back(0, found, &handed)
+    fn r11_recovery_finds_all_synced_data() {
+        let recover = |log: &[LogId], term| {
+            let mut recovered = Image::default();
+            recovered.on_synced(&write(term, log));
+            let mut submitted = Image::default();
+            let submitted_log = [id(1, 1), id(term.max(1), 2)];
+            submitted.on_synced(&write(term, &submitted_log));
+            disks(&[&[id(1, 1), id(1, 2)]]).check_recovery(0, recovered, &submitted)
         };
-        assert_eq!(back(&[id(1, 1), id(1, 2), id(1, 3)], 1), Ok(()));
-        assert_eq!(back(&[id(1, 1), id(2, 2)], 2), Ok(()));
-        assert_eq!(id_of(&back(&[id(1, 1)], 1)), "R11");
-        assert_eq!(id_of(&back(&[id(1, 1), id(1, 2)], 0)), "R11");
+        assert_eq!(recover(&[id(1, 1), id(1, 2), id(1, 3)], 1), Ok(()));
+        assert_eq!(recover(&[id(1, 1), id(2, 2)], 2), Ok(()));
+        assert_eq!(id_of(&recover(&[id(1, 1)], 1)), "R11");
+        assert_eq!(id_of(&recover(&[id(1, 1), id(1, 2)], 0)), "R11");
     }
 
     #[test]
-    fn r10_r11_durability_through_a_snapshot() {
+    fn r10_r11_an_installed_snapshot_is_durable() {
         let mut disks = disks(&[&[id(1, 1), id(1, 2)]]);
         let installed = id(2, 9);
-        let acknowledged = |disks: &Durability| disks.acknowledges(0, Index(9), Some(installed));
-        assert_eq!(
-            id_of(&acknowledged(&disks)),
-            "R10",
-            "its tables are not there"
-        );
-        let mut handed = disks.image(0).clone();
-        let installs = Write {
+        let acknowledged =
+            |disks: &Durability| disks.check_acknowledgement(0, Index(9), Some(installed));
+        let result = acknowledged(&disks);
+        assert_eq!(id_of(&result), "R10", "the snapshot is not installed yet");
+        let mut submitted = disks.image(0).clone();
+        let install_write = Write {
             install: Some(installed),
             ..write(2, &[])
         };
-        handed.written(&installs);
+        submitted.on_synced(&install_write);
         let before = disks.image(0).clone();
-        assert_eq!(disks.clone().comes_back(0, before.clone(), &handed), Ok(()));
-        disks.image_mut(0).switched(installed);
+        let result = disks.clone().check_recovery(0, before.clone(), &submitted);
+        assert_eq!(result, Ok(()));
+        disks.image_mut(0).on_snapshot_installed(installed);
         assert_eq!(acknowledged(&disks), Ok(()));
-        let found = disks.image(0).clone();
-        assert_eq!(found.last(), installed, "a log that lacks it is dropped");
-        assert_eq!(disks.clone().comes_back(0, found.clone(), &handed), Ok(()));
-        let forgotten = disks.clone().comes_back(0, before, &handed);
-        assert_eq!(id_of(&forgotten), "R11", "it was durable");
-        let mut reported = found;
-        reported.written(&installs);
-        assert_eq!(disks.comes_back(0, reported, &handed), Ok(()));
+        let recovered = disks.image(0).clone();
+        let result = recovered.last();
+        assert_eq!(result, installed, "a log without that entry is discarded");
+        let result = disks
+            .clone()
+            .check_recovery(0, recovered.clone(), &submitted);
+        assert_eq!(result, Ok(()));
+        let forgotten = disks.clone().check_recovery(0, before, &submitted);
+        assert_eq!(id_of(&forgotten), "R11", "the installation was durable");
+        let mut reported = recovered;
+        reported.on_synced(&install_write);
+        assert_eq!(disks.check_recovery(0, reported, &submitted), Ok(()));
         let mut longer = Image::default();
-        longer.written(&write(1, &[id(1, 1), id(2, 2), id(2, 3)]));
-        longer.switched(id(2, 2));
-        assert_eq!(longer.last(), id(2, 3), "a suffix that follows is kept");
+        longer.on_synced(&write(1, &[id(1, 1), id(2, 2), id(2, 3)]));
+        longer.on_snapshot_installed(id(2, 2));
+        let result = longer.last();
+        assert_eq!(result, id(2, 3), "entries after the snapshot are kept");
     }
 
     #[test]
-    fn r11_a_leader_without_acknowledged_entries() {
+    fn r11_no_electable_node_lacks_an_acknowledged_entry() {
         let images = |logs: &[&[LogId]]| disks(logs).images;
         let kept = images(&[&[id(1, 1), id(1, 2)], &[id(1, 1)], &[id(1, 1), id(1, 2)]]);
-        assert_eq!(survives(&kept, Some(id(1, 2))), Ok(()));
+        assert_eq!(check_power_loss(&kept, Some(id(1, 2))), Ok(()));
         let lost = images(&[&[id(1, 1), id(1, 2)], &[id(1, 1)], &[id(1, 1)]]);
-        assert_eq!(id_of(&survives(&lost, Some(id(1, 2)))), "R11");
+        assert_eq!(id_of(&check_power_loss(&lost, Some(id(1, 2)))), "R11");
     }
 
     #[test]
-    fn r11_an_end_that_cannot_be_read_and_is_not_missed() {
-        let [intact, less] = [&[id(1, 1), id(1, 2)][..], &[id(1, 1)]].map(|log| {
+    fn r11_an_unreadable_log_tail_requires_repair() {
+        let [intact, truncated] = [&[id(1, 1), id(1, 2)][..], &[id(1, 1)]].map(|log| {
             let mut image = Image::default();
-            image.written(&write(1, log));
+            image.on_synced(&write(1, log));
             image
         });
-        assert_eq!(misses_its_end(0, &intact, &intact), Ok(()));
-        let aware = less.clone().owing(Some(Index(2)));
-        assert_eq!(misses_its_end(0, &aware, &intact), Ok(()));
-        assert_eq!(id_of(&misses_its_end(0, &less, &intact)), "R11");
+        assert_eq!(check_unreadable_tail(0, &intact, &intact), Ok(()));
+        let repairing = truncated.clone().needing_repair(Some(Index(2)));
+        assert_eq!(check_unreadable_tail(0, &repairing, &intact), Ok(()));
+        assert_eq!(id_of(&check_unreadable_tail(0, &truncated, &intact)), "R11");
     }
 }

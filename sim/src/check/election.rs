@@ -11,7 +11,11 @@ use super::rule::{Rules, Sent, Step};
 use super::{Checks, Verdict, ensure};
 
 pub(super) const RULES: Rules = Rules {
-    step: &[terms_rise, votes_respect_logs, one_leads_a_term],
+    step: &[
+        terms_never_decrease,
+        votes_go_to_recent_logs,
+        each_term_has_one_leader,
+    ],
     send: &[votes_are_durable],
     ..Rules::NONE
 };
@@ -19,23 +23,25 @@ pub(super) const RULES: Rules = Rules {
 /// The leaders and votes of the whole run, including those of crashed nodes.
 #[derive(Clone, Debug)]
 pub struct Election {
+    /// The node index of each term's leader.
     leaders: BTreeMap<Term, usize>,
+    /// The candidate that each node voted for in each term.
     votes: BTreeMap<(usize, Term), NodeId>,
     /// Per node: the highest term in which it voted or acknowledged entries.
-    promised: Vec<Term>,
+    persisted_terms: Vec<Term>,
     /// Per node: the term it was last seen in.
     terms: Vec<Term>,
     /// Per node: the term of its latest pre-vote, and the peers that granted it.
-    grants: Vec<(Term, BTreeSet<NodeId>)>,
+    pre_votes: Vec<(Term, BTreeSet<NodeId>)>,
     /// The last log entry of each candidate during its campaign.
     candidates: BTreeMap<(Term, NodeId), LogId>,
-    /// Per node: the term and vote that R19 last saw.
-    ballots: Vec<HardState>,
+    /// Per node: its term and vote at the previous step.
+    hard_states: Vec<HardState>,
 }
 
 /// The state that a message from an older term must not change (R16).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Untouched {
+pub struct ObservedState {
     /// Term and vote.
     pub hard_state: HardState,
     /// The node's role.
@@ -48,7 +54,8 @@ pub struct Untouched {
     pub committed: Index,
     /// On a leader: each peer's match index.
     pub matched: BTreeMap<NodeId, Index>,
-    /// The numbers of reads awaiting leadership confirmation and of pending client requests.
+    /// The numbers of reads that await confirmation of leadership, of pending client writes, and
+    /// of pending client reads.
     pub pending: (usize, usize, usize),
     /// When its next timer is due.
     pub deadline: Option<Instant>,
@@ -57,7 +64,7 @@ pub struct Untouched {
 /// The term that the receiver of `message` must adopt, or zero if none. Pre-votes carry a
 /// hypothetical term, and a node with a live leader ignores vote requests (thesis §4.2.3, §9.6).
 #[must_use]
-pub const fn told(message: &Message) -> Term {
+pub const fn term_to_adopt(message: &Message) -> Term {
     match message.body {
         MessageBody::PreVote { .. }
         | MessageBody::PreVoteReply { granted: true }
@@ -85,10 +92,10 @@ impl Election {
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
             candidates: BTreeMap::new(),
-            ballots: vec![HardState::default(); node_count],
-            promised: vec![Term::ZERO; node_count],
+            hard_states: vec![HardState::default(); node_count],
+            persisted_terms: vec![Term::ZERO; node_count],
             terms: vec![Term::ZERO; node_count],
-            grants: vec![(Term::ZERO, BTreeSet::new()); node_count],
+            pre_votes: vec![(Term::ZERO, BTreeSet::new()); node_count],
         }
     }
 
@@ -96,7 +103,7 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R1 if the term already has another leader.
-    pub fn leads(&mut self, node_index: usize, term: Term) -> Verdict {
+    pub fn on_elected(&mut self, node_index: usize, term: Term) -> Verdict {
         let leader = *self.leaders.entry(term).or_insert(node_index);
         ensure(leader == node_index, "R1", &[leader, node_index], || {
             format!("n{leader} and n{node_index} both lead in term {term}")
@@ -114,7 +121,7 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R2 if it voted for another node in this term, or the vote is not durable.
-    pub fn votes(
+    pub fn on_vote(
         &mut self,
         node_index: usize,
         term: Term,
@@ -123,31 +130,25 @@ impl Election {
     ) -> Verdict {
         let first = *self.votes.entry((node_index, term)).or_insert(candidate);
         ensure(first == candidate, "R2", &[node_index], || {
-            format!("n{node_index} votes for {candidate} in term {term}, and voted for {first}")
+            format!("n{node_index} votes for {candidate} in term {term} after voting for {first}")
         })?;
-        let held = HardState {
+        let expected = HardState {
             term,
             vote: Some(candidate),
         };
         // A later durable term is also safe: the node can never vote in this term again.
-        ensure(
-            durable == held || durable.term > term,
-            "R2",
-            &[node_index],
-            || {
-                format!(
-                    "n{node_index} votes for {candidate} in term {term}; its disk holds {durable:?}"
-                )
-            },
-        )
+        let is_durable = durable == expected || durable.term > term;
+        ensure(is_durable, "R2", &[node_index], || {
+            format!("n{node_index} votes for {candidate} in term {term}; its disk has {durable:?}")
+        })
     }
 
     /// Records that `node_index` sends a vote or an acknowledgement of entries in `term`.
     ///
     /// # Errors
     /// Fails with R3 if the term is not durable yet.
-    pub fn promises(&mut self, node_index: usize, term: Term, durable: Term) -> Verdict {
-        self.promised[node_index] = self.promised[node_index].max(term);
+    pub fn on_term_sent(&mut self, node_index: usize, term: Term, durable: Term) -> Verdict {
+        self.persisted_terms[node_index] = self.persisted_terms[node_index].max(term);
         ensure(durable >= term, "R3", &[node_index], || {
             format!("n{node_index} sends a message in term {term}; its disk holds term {durable}")
         })
@@ -157,17 +158,17 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R3 if the term decreased.
-    pub fn term(&mut self, node_index: usize, term: Term) -> Verdict {
+    pub fn observe_term(&mut self, node_index: usize, term: Term) -> Verdict {
         let before = std::mem::replace(&mut self.terms[node_index], term);
         ensure(term >= before, "R3", &[node_index], || {
-            format!("n{node_index} goes back from term {before} to {term}")
+            format!("the term of n{node_index} decreases from {before} to {term}")
         })
     }
 
     /// Records that `node_index` was restored from an older disk image (P8) and forgot its later
     /// terms.
-    pub(super) fn rolls_back(&mut self, node_index: usize) {
-        self.promised[node_index] = Term::ZERO;
+    pub(super) fn on_disk_rollback(&mut self, node_index: usize) {
+        self.persisted_terms[node_index] = Term::ZERO;
     }
 
     /// Records that `node_index` restarts in `term`. It may only forget terms in which it neither
@@ -175,35 +176,33 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R3 if it forgot any other term.
-    pub fn restarted(&mut self, node_index: usize, term: Term) -> Verdict {
+    pub fn on_restart(&mut self, node_index: usize, term: Term) -> Verdict {
         self.terms[node_index] = term;
-        let promised = self.promised[node_index];
-        ensure(term >= promised, "R3", &[node_index], || {
-            format!("n{node_index} sent a message in term {promised} but restarts in {term}")
+        let sent_term = self.persisted_terms[node_index];
+        ensure(term >= sent_term, "R3", &[node_index], || {
+            format!("n{node_index} sent a message in term {sent_term} but restarts in {term}")
         })
     }
 
-    /// Checks a campaign by `node_index` in `term`. `stops_in` is the term in which its shutdown
-    /// began.
+    /// Checks a campaign by `node_index` in `term`. `shutdown_term` is the term in which its
+    /// shutdown began.
     ///
     /// # Errors
     /// Fails with M8 if it starts a campaign while shutting down.
-    pub fn campaigns(node_index: usize, term: Term, stops_in: Option<Term>) -> Verdict {
-        ensure(
-            stops_in.is_none_or(|at| term <= at),
-            "M8",
-            &[node_index],
-            || format!("n{node_index} campaigns in term {term} while shutting down"),
-        )
+    pub fn check_campaign(node_index: usize, term: Term, shutdown_term: Option<Term>) -> Verdict {
+        let may_campaign = shutdown_term.is_none_or(|last| term <= last);
+        ensure(may_campaign, "M8", &[node_index], || {
+            format!("n{node_index} campaigns in term {term} while shutting down")
+        })
     }
 
     /// Records that `from` granted `node_index` a pre-vote for `term`.
-    pub fn grants(&mut self, node_index: usize, term: Term, from: NodeId) {
-        let (of, grants) = &mut self.grants[node_index];
-        if *of < term {
-            (*of, *grants) = (term, BTreeSet::new());
+    pub fn on_pre_vote_granted(&mut self, node_index: usize, term: Term, from: NodeId) {
+        let (pre_vote_term, grants) = &mut self.pre_votes[node_index];
+        if *pre_vote_term < term {
+            (*pre_vote_term, *grants) = (term, BTreeSet::new());
         }
-        if *of == term {
+        if *pre_vote_term == term {
             grants.insert(from);
         }
     }
@@ -212,36 +211,41 @@ impl Election {
     ///
     /// # Errors
     /// Fails with V2 if it has not won the pre-vote (thesis §9.6).
-    pub fn asks(&self, node_index: usize, term: Term) -> Verdict {
-        self.requests_votes_with(node_index, term, |grants| {
+    pub fn check_vote_request(&self, node_index: usize, term: Term) -> Verdict {
+        self.check_vote_request_with(node_index, term, |grants| {
             grants.len() + 1 > self.terms.len() / 2
         })
     }
 
-    /// As [`asks`](Self::asks), where `suffice` says whether these peers' pre-votes are enough.
-    fn requests_votes_with(
+    /// As [`check_vote_request`](Self::check_vote_request), where `is_enough` says whether these
+    /// peers' pre-votes are enough.
+    fn check_vote_request_with(
         &self,
         node_index: usize,
         term: Term,
-        suffice: impl Fn(&[NodeId]) -> bool,
+        is_enough: impl Fn(&[NodeId]) -> bool,
     ) -> Verdict {
-        let (of, grants) = &self.grants[node_index];
-        let grants: Vec<_> = grants.iter().copied().filter(|_| *of == term).collect();
+        let (pre_vote_term, grants) = &self.pre_votes[node_index];
+        let grants: Vec<_> = grants
+            .iter()
+            .copied()
+            .filter(|_| *pre_vote_term == term)
+            .collect();
         let granted = grants.len();
-        ensure(suffice(&grants), "V2", &[node_index], || {
+        ensure(is_enough(&grants), "V2", &[node_index], || {
             format!(
                 "n{node_index} campaigns in term {term} with only {granted} pre-votes from peers"
             )
         })
     }
 
-    /// Checks that `node_index` is in `term` after handling a message of term `told`.
+    /// Checks that `node_index` is in `term` after handling a message of term `message_term`.
     ///
     /// # Errors
     /// Fails with R3 if it did not adopt a later term (Raft §5.1).
-    pub fn learns(node_index: usize, told: Term, term: Term) -> Verdict {
-        ensure(told <= term, "R3", &[node_index], || {
-            format!("n{node_index} received term {told} but stays in {term}")
+    pub fn check_term_adopted(node_index: usize, message_term: Term, term: Term) -> Verdict {
+        ensure(message_term <= term, "R3", &[node_index], || {
+            format!("n{node_index} received term {message_term} but stays in {term}")
         })
     }
 
@@ -250,7 +254,11 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R16 if its state changed.
-    pub fn ignored(node_index: usize, before: &Untouched, after: &Untouched) -> Verdict {
+    pub fn check_ignored(
+        node_index: usize,
+        before: &ObservedState,
+        after: &ObservedState,
+    ) -> Verdict {
         ensure(before == after, "R16", &[node_index], || {
             format!(
                 "a message that n{node_index} must ignore changed it from {before:?} to {after:?}"
@@ -259,41 +267,35 @@ impl Election {
     }
 }
 
-fn terms_rise(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+fn terms_never_decrease(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, raft) = (step.node_index, step.replica.raft());
     let term = raft.hard_state().term;
-    checks.election.term(node_index, term)?;
+    checks.election.observe_term(node_index, term)?;
     if raft.role() == Role::Candidate {
-        Election::campaigns(node_index, term, checks.records[node_index].stops_in)?;
+        Election::check_campaign(node_index, term, checks.records[node_index].shutdown_term)?;
     }
     Ok(())
 }
 
-fn one_leads_a_term(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let Some(term) = step.elected() else {
+fn each_term_has_one_leader(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let Some(term) = step.elected_term() else {
         return Ok(());
     };
     let (node_index, raft) = (step.node_index, step.replica.raft());
-    checks.election.leads(node_index, term)?;
+    checks.election.on_elected(node_index, term)?;
     let voted = |voter| checks.election.votes.get(&(voter, term)) == Some(&raft.id());
     let voters: Vec<_> = (0..checks.ids.len())
         .filter(|&voter| voter == node_index || voted(voter))
         .collect();
     let configuration = raft.configuration();
-    ensure(
-        checks.is_quorum(configuration, &voters),
-        "R13",
-        &[node_index],
-        || {
-            format!(
-                "n{node_index} wins term {term} with the votes of {voters:?} in {configuration:?}"
-            )
-        },
-    )
+    let has_quorum = checks.is_quorum(configuration, &voters);
+    ensure(has_quorum, "R13", &[node_index], || {
+        format!("n{node_index} wins term {term}, but {voters:?} are no quorum of {configuration:?}")
+    })
 }
 
 /// R19: a vote goes only to a `candidate` whose log is at least as recent as the voter's `own`.
-fn up_to_date(node_index: usize, own: LogId, candidate: Option<LogId>) -> Verdict {
+fn check_up_to_date(node_index: usize, own: LogId, candidate: Option<LogId>) -> Verdict {
     ensure(candidate >= Some(own), "R19", &[node_index], || {
         format!(
             "n{node_index}, whose log ends at {own}, votes for a log that ends at {candidate:?}"
@@ -302,20 +304,27 @@ fn up_to_date(node_index: usize, own: LogId, candidate: Option<LogId>) -> Verdic
 }
 
 /// Compares the actual logs, not the request, at the step in which the vote is cast.
-fn votes_respect_logs(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+fn votes_go_to_recent_logs(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, raft, election) = (step.node_index, step.replica.raft(), &mut checks.election);
-    let ballot = raft.hard_state();
-    if !checks.counts || std::mem::replace(&mut election.ballots[node_index], ballot) == ballot {
+    let hard_state = raft.hard_state();
+    if !checks.keeps_counters
+        || std::mem::replace(&mut election.hard_states[node_index], hard_state) == hard_state
+    {
         return Ok(());
     }
-    match ballot.vote.filter(|_| !checks.records[node_index].loaded) {
+    match hard_state
+        .vote
+        .filter(|_| !checks.records[node_index].just_loaded)
+    {
         Some(id) if id == raft.id() => {
-            election.candidates.insert((ballot.term, id), raft.last());
+            election
+                .candidates
+                .insert((hard_state.term, id), raft.last());
             Ok(())
         }
         Some(id) => {
-            let candidate = election.candidates.get(&(ballot.term, id));
-            up_to_date(node_index, raft.last(), candidate.copied())
+            let candidate = election.candidates.get(&(hard_state.term, id));
+            check_up_to_date(node_index, raft.last(), candidate.copied())
         }
         None => Ok(()),
     }
@@ -332,34 +341,36 @@ fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
         // These do not carry the sender's current term, and promise nothing.
         return Ok(());
     }
-    let (election, durable) = (
-        &mut checks.election,
-        checks.durability.image(node_index).hard_state(),
-    );
+    let election = &mut checks.election;
+    let durable = checks.durability.image(node_index).hard_state();
     if let MessageBody::Vote { transfer, .. } = body {
         // A request may leave after its sender has found a leader and a new configuration.
         let raft = sent.replica.raft();
-        if checks.counts && !transfer && raft.role() == Role::Candidate {
-            election.requests_votes_with(node_index, term, |grants| {
+        if checks.keeps_counters && !transfer && raft.role() == Role::Candidate {
+            election.check_vote_request_with(node_index, term, |grants| {
                 is_quorum(raft.configuration(), |id| {
                     id == raft.id() || grants.contains(&id)
                 })
             })?;
         }
-        election.votes(node_index, term, sent.replica.raft().id(), durable)?;
+        election.on_vote(node_index, term, sent.replica.raft().id(), durable)?;
     }
     if let MessageBody::VoteReply { granted: true } = body {
-        election.votes(node_index, term, sent.to, durable)?;
+        election.on_vote(node_index, term, sent.to, durable)?;
     }
-    election.promises(node_index, term, durable.term)
+    election.on_term_sent(node_index, term, durable.term)
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{ObservedState as Untouched, term_to_adopt as told};
 
 #[cfg(test)]
 mod tests {
-    use super::super::id_of;
     use super::*;
+    use crate::check::testing::{id_of, log_id};
 
-    const fn held(term: u64, vote: u64) -> HardState {
+    const fn hard_state(term: u64, vote: u64) -> HardState {
         HardState {
             term: Term(term),
             vote: Some(NodeId(vote)),
@@ -367,84 +378,81 @@ mod tests {
     }
 
     #[test]
-    fn r19_a_vote_for_an_outdated_log() {
-        let id = |term, index| LogId {
-            term: Term(term),
-            index: Index(index),
-        };
-        assert_eq!(up_to_date(0, id(2, 5), Some(id(2, 5))), Ok(()));
-        assert_eq!(up_to_date(0, id(2, 5), Some(id(3, 1))), Ok(()));
+    fn r19_a_candidate_with_an_outdated_log_gets_no_vote() {
+        let id = log_id;
+        assert_eq!(check_up_to_date(0, id(2, 5), Some(id(2, 5))), Ok(()));
+        assert_eq!(check_up_to_date(0, id(2, 5), Some(id(3, 1))), Ok(()));
         for candidate in [Some(id(2, 4)), Some(id(1, 9)), None] {
-            assert_eq!(id_of(&up_to_date(0, id(2, 5), candidate)), "R19");
+            assert_eq!(id_of(&check_up_to_date(0, id(2, 5), candidate)), "R19");
         }
     }
 
     #[test]
-    fn r1_two_leaders_in_a_term() {
+    fn r1_a_term_has_one_leader() {
         let mut election = Election::new(3);
-        assert_eq!(election.leads(0, Term(1)), Ok(()));
-        assert_eq!(election.leads(0, Term(1)), Ok(()));
-        assert_eq!(election.leads(1, Term(2)), Ok(()));
-        assert_eq!(id_of(&election.leads(1, Term(1))), "R1");
+        assert_eq!(election.on_elected(0, Term(1)), Ok(()));
+        assert_eq!(election.on_elected(0, Term(1)), Ok(()));
+        assert_eq!(election.on_elected(1, Term(2)), Ok(()));
+        assert_eq!(id_of(&election.on_elected(1, Term(1))), "R1");
     }
 
     #[test]
-    fn r2_two_votes_or_one_that_no_disk_holds() {
+    fn r2_a_node_votes_once_per_term_and_persists_the_vote() {
         let mut election = Election::new(2);
-        assert_eq!(election.votes(0, Term(3), NodeId(7), held(3, 7)), Ok(()));
-        assert_eq!(election.votes(0, Term(3), NodeId(7), held(4, 8)), Ok(()));
-        assert_eq!(
-            id_of(&election.votes(0, Term(3), NodeId(8), held(3, 8))),
-            "R2"
-        );
-        assert_eq!(
-            id_of(&election.votes(1, Term(3), NodeId(8), held(2, 8))),
-            "R2"
-        );
+        let result = election.on_vote(0, Term(3), NodeId(7), hard_state(3, 7));
+        assert_eq!(result, Ok(()));
+        let result = election.on_vote(0, Term(3), NodeId(7), hard_state(4, 8));
+        assert_eq!(result, Ok(()));
+        let result = election.on_vote(0, Term(3), NodeId(8), hard_state(3, 8));
+        assert_eq!(id_of(&result), "R2");
+        let result = election.on_vote(1, Term(3), NodeId(8), hard_state(2, 8));
+        assert_eq!(id_of(&result), "R2");
     }
 
     #[test]
-    fn r3_terms_that_fall() {
+    fn r3_terms_are_persisted_and_never_decrease() {
         let mut election = Election::new(1);
-        assert_eq!(election.term(0, Term(4)), Ok(()));
-        assert_eq!(election.promises(0, Term(3), Term(3)), Ok(()));
-        assert_eq!(election.restarted(0, Term(3)), Ok(()));
-        assert_eq!(id_of(&election.restarted(0, Term(2))), "R3");
-        assert_eq!(id_of(&election.promises(0, Term(5), Term(4))), "R3");
-        assert_eq!(election.term(0, Term(5)), Ok(()));
-        assert_eq!(id_of(&election.term(0, Term(4))), "R3");
+        assert_eq!(election.observe_term(0, Term(4)), Ok(()));
+        assert_eq!(election.on_term_sent(0, Term(3), Term(3)), Ok(()));
+        assert_eq!(election.on_restart(0, Term(3)), Ok(()));
+        assert_eq!(id_of(&election.on_restart(0, Term(2))), "R3");
+        assert_eq!(id_of(&election.on_term_sent(0, Term(5), Term(4))), "R3");
+        assert_eq!(election.observe_term(0, Term(5)), Ok(()));
+        assert_eq!(id_of(&election.observe_term(0, Term(4))), "R3");
     }
 
     #[test]
-    fn m8_a_candidate_that_leaves() {
-        assert_eq!(Election::campaigns(0, Term(4), None), Ok(()));
-        assert_eq!(Election::campaigns(0, Term(4), Some(Term(4))), Ok(()));
-        assert_eq!(id_of(&Election::campaigns(0, Term(5), Some(Term(4)))), "M8");
+    fn m8_a_stopping_node_starts_no_campaign() {
+        assert_eq!(Election::check_campaign(0, Term(4), None), Ok(()));
+        assert_eq!(Election::check_campaign(0, Term(4), Some(Term(4))), Ok(()));
+        let result = Election::check_campaign(0, Term(5), Some(Term(4)));
+        assert_eq!(id_of(&result), "M8");
     }
 
     #[test]
-    fn v2_needless_vote_requests() {
+    fn v2_a_campaign_needs_a_quorum_of_pre_votes() {
         let mut election = Election::new(4);
-        election.grants(0, Term(4), NodeId(7));
-        election.grants(0, Term(4), NodeId(7));
-        assert_eq!(id_of(&election.asks(0, Term(4))), "V2");
-        election.grants(0, Term(4), NodeId(8));
-        assert_eq!(election.asks(0, Term(4)), Ok(()));
-        assert_eq!(id_of(&election.asks(0, Term(5))), "V2");
-        assert_eq!(Election::new(1).asks(0, Term(1)), Ok(()));
+        election.on_pre_vote_granted(0, Term(4), NodeId(7));
+        election.on_pre_vote_granted(0, Term(4), NodeId(7));
+        assert_eq!(id_of(&election.check_vote_request(0, Term(4))), "V2");
+        election.on_pre_vote_granted(0, Term(4), NodeId(8));
+        assert_eq!(election.check_vote_request(0, Term(4)), Ok(()));
+        assert_eq!(id_of(&election.check_vote_request(0, Term(5))), "V2");
+        assert_eq!(Election::new(1).check_vote_request(0, Term(1)), Ok(()));
     }
 
     #[test]
-    fn r3_a_later_term_that_is_ignored() {
-        assert_eq!(Election::learns(0, Term(3), Term(4)), Ok(()));
-        assert_eq!(Election::learns(0, Term(4), Term(4)), Ok(()));
-        assert_eq!(id_of(&Election::learns(0, Term(5), Term(4))), "R3");
+    fn r3_a_later_term_is_adopted() {
+        assert_eq!(Election::check_term_adopted(0, Term(3), Term(4)), Ok(()));
+        assert_eq!(Election::check_term_adopted(0, Term(4), Term(4)), Ok(()));
+        let result = Election::check_term_adopted(0, Term(5), Term(4));
+        assert_eq!(id_of(&result), "R3");
     }
 
     #[test]
-    fn r16_a_stale_message_that_changes_something() {
-        let before = Untouched {
-            hard_state: held(3, 1),
+    fn r16_a_stale_message_changes_nothing() {
+        let before = ObservedState {
+            hard_state: hard_state(3, 1),
             role: Role::Follower,
             leader: None,
             last: LogId::ZERO,
@@ -453,9 +461,9 @@ mod tests {
             pending: (0, 0, 0),
             deadline: Some(Instant(9)),
         };
-        assert_eq!(Election::ignored(0, &before, &before), Ok(()));
+        assert_eq!(Election::check_ignored(0, &before, &before), Ok(()));
         let mut after = before.clone();
         after.deadline = Some(Instant(10));
-        assert_eq!(id_of(&Election::ignored(0, &before, &after)), "R16");
+        assert_eq!(id_of(&Election::check_ignored(0, &before, &after)), "R16");
     }
 }

@@ -10,30 +10,30 @@ use quorate_core::raft::{Forwarded, MessageBody, Payload};
 use quorate_core::store::{ClientRequest, Command};
 use quorate_core::{RequestId, Term};
 
-use super::rule::{Commit, Rest, Rules, Sent};
+use super::rule::{Commit, Idle, Rules, Sent};
 use super::{Checks, Verdict, Violation, ensure};
 use crate::env::clock::Time;
 
 pub(super) const RULES: Rules = Rules {
-    commit: &[committed_names_are_sound],
-    send: &[repeats_are_named_and_paced],
-    rest: &[writes_are_passed_on],
+    commit: &[commits_release_no_awaited_response],
+    send: &[forwarded_writes_are_paced],
+    idle: &[pending_writes_are_forwarded],
     ..Rules::NONE
 };
 
 /// The lowest session ID that members generate. Clients use smaller ones.
-pub const DRAWN: u64 = 1 << 32;
+pub const MEMBER_SESSION_MIN: u64 = 1 << 32;
 
 /// The request ID that a member assigned to a command: session, sequence number, and the sequence
 /// number through which responses are released.
 #[must_use]
-pub fn drawn(command: &Command) -> Option<(u64, u64, u64)> {
+pub fn member_request_id(command: &Command) -> Option<(u64, u64, u64)> {
     match command.client {
         Some(ClientRequest::Numbered {
             client,
             sequence,
             acked,
-        }) if client >= DRAWN => Some((client, sequence, acked)),
+        }) if client >= MEMBER_SESSION_MIN => Some((client, sequence, acked)),
         Some(
             ClientRequest::Numbered { .. }
             | ClientRequest::Opaque(_)
@@ -47,28 +47,42 @@ pub fn drawn(command: &Command) -> Option<(u64, u64, u64)> {
 #[derive(Clone, Debug, Default)]
 pub struct Forwarding {
     /// Unanswered forwarded writes by session and sequence number, with their member and request.
-    open: BTreeMap<(u64, u64), (usize, RequestId)>,
-    /// Per session: the last sequence number forwarded, and how many consecutive writes failed to
-    /// release responses that had already arrived.
-    last: BTreeMap<u64, (u64, u32)>,
-    /// By member and request: the term and time of the last send, and the number of consecutive
-    /// early resends.
-    sent: BTreeMap<(usize, u64), (Term, Time, u32)>,
+    pending: BTreeMap<(u64, u64), (usize, RequestId)>,
+    sessions: BTreeMap<u64, Session>,
+    /// By member and request.
+    last_sent: BTreeMap<(usize, u64), LastSend>,
     /// Per member: the last term in which it forwarded a write.
-    asked: BTreeMap<usize, Term>,
+    forwarded_in: BTreeMap<usize, Term>,
     /// Per member: since when it has known a term's leader without forwarding its pending writes.
-    silent: BTreeMap<usize, (Term, Time)>,
+    waiting_since: BTreeMap<usize, (Term, Time)>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Session {
+    /// The highest sequence number forwarded.
+    sequence: u64,
+    /// How many consecutive writes failed to release responses that had already arrived.
+    late_releases: u32,
+}
+
+/// The latest transmission of a forwarded write.
+#[derive(Clone, Copy, Debug)]
+struct LastSend {
+    term: Term,
+    at: Time,
+    /// The number of consecutive resends that came too early.
+    early_resends: u32,
 }
 
 /// Limit on consecutive writes that fail to release received responses. Some are legitimate: they
 /// got their IDs before the responses arrived, and then waited in the queue.
-const OUTDATED_MAX: u32 = 200;
+const LATE_RELEASES_MAX: u32 = 200;
 
 /// How many received responses a member may leave unreleased.
-const WANTED_MAX: u64 = 32;
+const UNRELEASED_MAX: u64 = 32;
 
 /// Limit on consecutive early resends of one write.
-const EARLY_MAX: u32 = 3;
+const EARLY_RESENDS_MAX: u32 = 3;
 
 impl Forwarding {
     /// Records that `node_index` forwards or resends `requests`.
@@ -76,33 +90,31 @@ impl Forwarding {
     /// # Errors
     /// Fails with L4 if it releases a response that it still awaits, and with B4 if it keeps
     /// failing to release responses that it has received.
-    pub fn passes_on(&mut self, node_index: usize, requests: &[Forwarded]) -> Verdict {
+    pub fn on_forward(&mut self, node_index: usize, requests: &[Forwarded]) -> Verdict {
         for Forwarded { ticket, command } in requests {
-            if let Some((session, number, acked)) = drawn(command) {
-                let waits = (node_index, RequestId(*ticket));
-                self.open.insert((session, number), waits);
+            if let Some((session, sequence, acked)) = member_request_id(command) {
+                let waiter = (node_index, RequestId(*ticket));
+                self.pending.insert((session, sequence), waiter);
                 let mut open = self
-                    .open
+                    .pending
                     .range((session, 0)..)
-                    .map(|((_, number), _)| number);
+                    .map(|((_, sequence), _)| sequence);
                 let oldest = *open.next().expect("at least this one");
-                let (last, outdated) = self.last.entry(session).or_default();
-                if number > *last {
-                    *last = number;
-                    *outdated = if acked + 1 + WANTED_MAX < oldest {
-                        *outdated + 1
-                    } else {
-                        0
-                    };
+                let state = self.sessions.entry(session).or_default();
+                if sequence > state.sequence {
+                    let is_late = acked + 1 + UNRELEASED_MAX < oldest;
+                    state.sequence = sequence;
+                    state.late_releases = if is_late { state.late_releases + 1 } else { 0 };
                 }
-                ensure(*outdated <= OUTDATED_MAX, "B4", &[node_index], || {
+                let is_timely = state.late_releases <= LATE_RELEASES_MAX;
+                ensure(is_timely, "B4", &[node_index], || {
                     format!(
                         "n{node_index} releases responses through {acked} but needs none \
                          before {oldest}"
                     )
                 })?;
             }
-            self.acknowledges(command)?;
+            self.check_release(command)?;
         }
         Ok(())
     }
@@ -112,7 +124,7 @@ impl Forwarding {
     ///
     /// # Errors
     /// Fails with B5 if it keeps resending early.
-    pub fn repeats(
+    pub fn check_resend_pacing(
         &mut self,
         now: Time,
         node_index: usize,
@@ -120,16 +132,20 @@ impl Forwarding {
         requests: &[Forwarded],
         pause: Duration,
     ) -> Verdict {
-        self.asked.insert(node_index, term);
-        self.silent.remove(&node_index);
+        self.forwarded_in.insert(node_index, term);
+        self.waiting_since.remove(&node_index);
         for Forwarded { ticket, .. } in requests {
-            let before = self.sent.get(&(node_index, *ticket)).copied();
-            let early = match before {
-                Some((of, at, early)) if of == term && now.since(at) < pause => early + 1,
-                Some(_) | None => 0,
+            let before = self.last_sent.get(&(node_index, *ticket)).copied();
+            let recent = before.filter(|it| it.term == term && now.since(it.at) < pause);
+            let early_resends = recent.map_or(0, |it| it.early_resends + 1);
+            let send = LastSend {
+                term,
+                at: now,
+                early_resends,
             };
-            self.sent.insert((node_index, *ticket), (term, now, early));
-            ensure(early <= EARLY_MAX, "B5", &[node_index], || {
+            self.last_sent.insert((node_index, *ticket), send);
+            let is_paced = early_resends <= EARLY_RESENDS_MAX;
+            ensure(is_paced, "B5", &[node_index], || {
                 format!(
                     "n{node_index} resends forwarded write r{ticket} too fast; previously \
                      {before:?}"
@@ -140,27 +156,28 @@ impl Forwarding {
     }
 
     /// Records that `node_index` lost its connection to the leader, so it may resend everything.
-    pub fn forgets(&mut self, node_index: usize) {
-        self.sent.retain(|&(of, _), _| of != node_index);
+    pub fn on_disconnect(&mut self, node_index: usize) {
+        self.last_sent
+            .retain(|&(sender, _), _| sender != node_index);
     }
 
     /// Checks an idle `node_index` that knows the leader of `term` and has writes to forward.
     ///
     /// # Errors
     /// Fails with V3 if it forwards nothing in that term for longer than `timeout`.
-    pub fn has_asked(
+    pub fn check_forwarding_started(
         &mut self,
         now: Time,
         node_index: usize,
         term: Term,
         timeout: Duration,
     ) -> Verdict {
-        if self.asked.get(&node_index) == Some(&term) {
+        if self.forwarded_in.get(&node_index) == Some(&term) {
             return Ok(());
         }
-        let (of, since) = self.silent.entry(node_index).or_insert((term, now));
-        if *of != term {
-            (*of, *since) = (term, now);
+        let (waiting_term, since) = self.waiting_since.entry(node_index).or_insert((term, now));
+        if *waiting_term != term {
+            (*waiting_term, *since) = (term, now);
         }
         ensure(now.since(*since) <= timeout, "V3", &[node_index], || {
             format!("n{node_index} knows the leader of term {term} but does not forward its writes")
@@ -171,9 +188,9 @@ impl Forwarding {
     ///
     /// # Errors
     /// Fails with L4 if it releases a cached response that a member still awaits.
-    pub fn commits(&self, payload: &Payload) -> Verdict {
+    pub fn check_commit(&self, payload: &Payload) -> Verdict {
         match payload {
-            Payload::Command(command) => self.acknowledges(command),
+            Payload::Command(command) => self.check_release(command),
             Payload::Empty
             | Payload::Expire { .. }
             | Payload::Configuration(_)
@@ -183,53 +200,58 @@ impl Forwarding {
     }
 
     /// Records that `node_index` responded to `request`.
-    pub fn replies(&mut self, node_index: usize, request: RequestId) {
-        self.open.retain(|_, waits| *waits != (node_index, request));
-        self.sent.remove(&(node_index, request.0));
+    pub fn on_response(&mut self, node_index: usize, request: RequestId) {
+        self.pending
+            .retain(|_, waiter| *waiter != (node_index, request));
+        self.last_sent.remove(&(node_index, request.0));
     }
 
     /// Records a restart of `node_index`, which drops the previous process's pending writes.
-    pub fn starts(&mut self, node_index: usize) {
-        self.open.retain(|_, (waits, _)| *waits != node_index);
-        self.forgets(node_index);
-        self.asked.remove(&node_index);
-        self.silent.remove(&node_index);
+    pub fn on_restart(&mut self, node_index: usize) {
+        self.pending.retain(|_, (waiter, _)| *waiter != node_index);
+        self.on_disconnect(node_index);
+        self.forwarded_in.remove(&node_index);
+        self.waiting_since.remove(&node_index);
     }
 
-    fn acknowledges(&self, command: &Command) -> Verdict {
-        let Some((session, number, acked)) = drawn(command) else {
+    /// Fails with L4 if `command` releases a response that its member still awaits.
+    fn check_release(&self, command: &Command) -> Verdict {
+        let Some((session, sequence, acked)) = member_request_id(command) else {
             return Ok(());
         };
         // Like the store, do not let a request release its own response or later ones.
-        let acked = acked.min(number.saturating_sub(1));
-        let mut through = self.open.range((session, 0)..=(session, acked));
+        let acked = acked.min(sequence.saturating_sub(1));
+        let mut through = self.pending.range((session, 0)..=(session, acked));
         let Some(((_, waiting), (node_index, request))) = through.next() else {
             return Ok(());
         };
         let description = format!(
             "n{node_index} releases responses through {acked} of session {session} in \
-             write {number}, but still waits for {waiting} ({request})"
+             write {sequence}, but still waits for {waiting} ({request})"
         );
         Err(Violation::new("L4", &[*node_index], description))
     }
 }
 
-fn committed_names_are_sound(checks: &mut Checks, commit: &Commit) -> Verdict {
-    checks.names.commits(&commit.entry(&checks.ledger).payload)
+fn commits_release_no_awaited_response(checks: &mut Checks, commit: &Commit) -> Verdict {
+    checks
+        .forwarding
+        .check_commit(&commit.entry(&checks.ledger).payload)
 }
 
-fn repeats_are_named_and_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+fn forwarded_writes_are_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     if let MessageBody::Propose { requests } = &sent.message.body
-        && checks.counts
+        && checks.keeps_counters
     {
-        let names = &mut checks.names;
-        names.passes_on(sent.node_index, requests)?;
-        let pause = match checks.drifts {
-            true => Duration::ZERO,
-            false => (checks.config.heartbeat_interval / 4).min(Duration::from_millis(2)),
+        let forwarding = &mut checks.forwarding;
+        forwarding.on_forward(sent.node_index, requests)?;
+        let pause = if checks.clocks_drift {
+            Duration::ZERO
+        } else {
+            (checks.config.heartbeat_interval / 4).min(Duration::from_millis(2))
         };
-        let pause = pause.saturating_sub(checks.grain);
-        names.repeats(
+        let pause = pause.saturating_sub(checks.clock_resolution);
+        forwarding.check_resend_pacing(
             sent.now,
             sent.node_index,
             sent.message.term,
@@ -240,17 +262,21 @@ fn repeats_are_named_and_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict 
     Ok(())
 }
 
-fn writes_are_passed_on(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
-    let raft = rest.replica.raft();
-    if rest.replica.queues().forwarded_bytes == 0 || raft.leader_to_ask().is_none() {
+fn pending_writes_are_forwarded(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
+    let raft = idle.replica.raft();
+    if idle.replica.queues().forwarded_bytes == 0 || raft.leader_to_ask().is_none() {
         return Ok(());
     }
     let term = raft.hard_state().term;
-    let timeout = checks.config.heartbeat_interval + checks.grain;
+    let timeout = checks.config.heartbeat_interval + checks.clock_resolution;
     checks
-        .names
-        .has_asked(rest.now, rest.node_index, term, timeout)
+        .forwarding
+        .check_forwarding_started(idle.now, idle.node_index, term, timeout)
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{MEMBER_SESSION_MIN as DRAWN, member_request_id as drawn};
 
 #[cfg(test)]
 mod tests {
@@ -258,10 +284,10 @@ mod tests {
 
     use quorate_core::store::{Append, Operation, Path};
 
-    use super::super::id_of;
     use super::*;
+    use crate::check::testing::id_of;
 
-    fn named(session: u64, sequence: u64, acked: u64) -> Arc<Command> {
+    fn numbered(session: u64, sequence: u64, acked: u64) -> Arc<Command> {
         Arc::new(Command {
             client: Some(ClientRequest::Numbered {
                 client: session,
@@ -277,49 +303,60 @@ mod tests {
         })
     }
 
-    fn passes_on(names: &mut Forwarding, node_index: usize, sequence: u64, acked: u64) -> Verdict {
+    fn forward(
+        forwarding: &mut Forwarding,
+        node_index: usize,
+        sequence: u64,
+        acked: u64,
+    ) -> Verdict {
         let forwarded = Forwarded {
             ticket: 100 + sequence,
-            command: named(DRAWN + node_index as u64, sequence, acked),
+            command: numbered(MEMBER_SESSION_MIN + node_index as u64, sequence, acked),
         };
-        names.passes_on(node_index, &[forwarded])
+        forwarding.on_forward(node_index, &[forwarded])
     }
 
     #[test]
-    fn l4_an_answer_that_is_waited_for_and_not_wanted() {
-        let mut names = Forwarding::default();
-        assert_eq!(passes_on(&mut names, 0, 1, 0), Ok(()));
-        assert_eq!(passes_on(&mut names, 0, 2, 0), Ok(()));
-        assert_eq!(passes_on(&mut names, 1, 3, 2), Ok(()), "another's numbers");
-        let commit = |names: &Forwarding, session, acked| {
-            names.commits(&Payload::Command(named(session, 4, acked)))
+    fn l4_an_awaited_response_is_not_released() {
+        let mut forwarding = Forwarding::default();
+        assert_eq!(forward(&mut forwarding, 0, 1, 0), Ok(()));
+        assert_eq!(forward(&mut forwarding, 0, 2, 0), Ok(()));
+        let result = forward(&mut forwarding, 1, 3, 2);
+        assert_eq!(result, Ok(()), "another member's session");
+        let commit = |forwarding: &Forwarding, session, acked| {
+            forwarding.check_commit(&Payload::Command(numbered(session, 4, acked)))
         };
-        assert_eq!(commit(&names, DRAWN, 0), Ok(()));
-        assert_eq!(id_of(&commit(&names, DRAWN, 1)), "L4");
-        assert_eq!(commit(&names, 7, 3), Ok(()), "a client's, who may lie");
-        names.replies(1, RequestId(101));
-        assert_eq!(id_of(&commit(&names, DRAWN, 1)), "L4", "another answered");
-        names.replies(0, RequestId(101));
-        assert_eq!(commit(&names, DRAWN, 1), Ok(()));
-        assert_eq!(id_of(&passes_on(&mut names, 0, 3, 2)), "L4");
-        assert_eq!(id_of(&passes_on(&mut names, 1, 4, 3)), "L4");
-        names.replies(1, RequestId(103));
-        assert_eq!(passes_on(&mut names, 1, 4, 4), Ok(()), "only itself");
-        names.starts(0);
-        assert_eq!(commit(&names, DRAWN, 2), Ok(()), "nobody waits any more");
+        assert_eq!(commit(&forwarding, MEMBER_SESSION_MIN, 0), Ok(()));
+        assert_eq!(id_of(&commit(&forwarding, MEMBER_SESSION_MIN, 1)), "L4");
+        let result = commit(&forwarding, 7, 3);
+        assert_eq!(result, Ok(()), "a client's session is not checked");
+        forwarding.on_response(1, RequestId(101));
+        let result = commit(&forwarding, MEMBER_SESSION_MIN, 1);
+        assert_eq!(id_of(&result), "L4", "only another member has responded");
+        forwarding.on_response(0, RequestId(101));
+        assert_eq!(commit(&forwarding, MEMBER_SESSION_MIN, 1), Ok(()));
+        assert_eq!(id_of(&forward(&mut forwarding, 0, 3, 2)), "L4");
+        assert_eq!(id_of(&forward(&mut forwarding, 1, 4, 3)), "L4");
+        forwarding.on_response(1, RequestId(103));
+        let result = forward(&mut forwarding, 1, 4, 4);
+        assert_eq!(result, Ok(()), "it cannot release itself");
+        forwarding.on_restart(0);
+        let result = commit(&forwarding, MEMBER_SESSION_MIN, 2);
+        assert_eq!(result, Ok(()), "the restart ended all waits");
     }
 
     #[test]
-    fn b5_a_write_is_forwarded_too_often() {
+    fn b5_a_write_is_not_resent_too_often() {
         let pause = Duration::from_nanos(10);
-        let command = named(DRAWN, 1, 0);
+        let command = numbered(MEMBER_SESSION_MIN, 1, 0);
         let request = [Forwarded { ticket: 1, command }];
-        let mut names = Forwarding::default();
-        let mut verdict = |now, term| names.repeats(Time(now), 0, Term(term), &request, pause);
+        let mut forwarding = Forwarding::default();
+        let mut verdict =
+            |now, term| forwarding.check_resend_pacing(Time(now), 0, Term(term), &request, pause);
         assert_eq!(verdict(1, 1), Ok(()));
         assert_eq!(verdict(11, 1), Ok(()));
-        for time in 12..12 + u64::from(EARLY_MAX) {
-            assert_eq!(verdict(time, 1), Ok(()), "now and then");
+        for time in 12..12 + u64::from(EARLY_RESENDS_MAX) {
+            assert_eq!(verdict(time, 1), Ok(()), "a few early resends are allowed");
         }
         assert_eq!(verdict(16, 2), Ok(()), "another leader");
         assert_eq!(verdict(16, 1), Ok(()));
@@ -328,35 +365,42 @@ mod tests {
     }
 
     #[test]
-    fn v3_a_request_is_not_sent_to_a_new_leader() {
-        let mut names = Forwarding::default();
-        assert_eq!(
-            names.repeats(Time(1), 0, Term(1), &[], Duration::ZERO),
-            Ok(())
-        );
-        let mut asks =
-            |now, term| id_of(&names.has_asked(Time(now), 0, Term(term), Duration::from_nanos(5)));
-        assert_eq!(asks(10, 1), "holds");
-        assert_eq!(asks(11, 2), "holds");
-        assert_eq!(asks(16, 2), "holds");
-        assert_eq!(asks(17, 2), "V3");
+    fn v3_pending_writes_are_forwarded_to_a_new_leader() {
+        let mut forwarding = Forwarding::default();
+        let result = forwarding.check_resend_pacing(Time(1), 0, Term(1), &[], Duration::ZERO);
+        assert_eq!(result, Ok(()));
+        let mut check_at = |now, term| {
+            id_of(&forwarding.check_forwarding_started(
+                Time(now),
+                0,
+                Term(term),
+                Duration::from_nanos(5),
+            ))
+        };
+        assert_eq!(check_at(10, 1), "holds");
+        assert_eq!(check_at(11, 2), "holds");
+        assert_eq!(check_at(16, 2), "holds");
+        assert_eq!(check_at(17, 2), "V3");
     }
 
     #[test]
-    fn b4_an_answer_that_is_there_and_still_wanted() {
-        let last = u64::from(OUTDATED_MAX) + WANTED_MAX + 2;
-        let says = |acked: fn(u64) -> u64| {
-            let mut names = Forwarding::default();
+    fn b4_received_responses_are_released() {
+        let last = u64::from(LATE_RELEASES_MAX) + UNRELEASED_MAX + 2;
+        let verdict_with = |acked: fn(u64) -> u64| {
+            let mut forwarding = Forwarding::default();
             let mut verdict = Ok(());
-            for number in 1..=last {
+            for sequence in 1..=last {
                 assert_eq!(verdict, Ok(()));
-                verdict = passes_on(&mut names, 0, number, acked(number));
-                names.replies(0, RequestId(100 + number));
+                verdict = forward(&mut forwarding, 0, sequence, acked(sequence));
+                forwarding.on_response(0, RequestId(100 + sequence));
             }
             id_of(&verdict)
         };
-        assert_eq!(says(|number| number - 1), "holds");
-        assert_eq!(says(|number| if number == 50 { 49 } else { 0 }), "holds");
-        assert_eq!(says(|_| 0), "B4");
+        assert_eq!(verdict_with(|sequence| sequence - 1), "holds");
+        assert_eq!(
+            verdict_with(|sequence| if sequence == 50 { 49 } else { 0 }),
+            "holds"
+        );
+        assert_eq!(verdict_with(|_| 0), "B4");
     }
 }

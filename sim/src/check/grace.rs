@@ -10,18 +10,18 @@ use quorate_core::raft::Payload;
 use quorate_core::store::Path;
 use quorate_core::{ClusterTime, Config, Index, Instant, LogId, Term};
 
-use super::cluster_time::stops_after;
+use super::cluster_time::outage_threshold;
 use super::ledger::Committed;
 use super::model::Lease;
-use super::rule::{Commit, Rest, Rules, Step};
+use super::rule::{Commit, Idle, Rules, Step};
 use super::{Checks, Verdict, ensure, ttl};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
 
 pub(super) const RULES: Rules = Rules {
-    step: &[follow_member, nothing_expires_during_an_outage],
+    step: &[track_member, nothing_expires_during_an_outage],
     commit: &[record_outage, grace_periods_are_kept],
-    rest: &[an_idle_leader_has_nothing_overdue],
+    idle: &[an_idle_leader_has_nothing_overdue],
     ..Rules::NONE
 };
 
@@ -33,7 +33,7 @@ const RESTART_TIMEOUTS: u32 = 5;
 /// TTL. One more election timeout is added to it.
 fn period(config: &Config, length: Duration, has_restarted: bool) -> Duration {
     let timeout = config.election_timeout;
-    let excess = length.saturating_sub(stops_after(config) + timeout);
+    let excess = length.saturating_sub(outage_threshold(config) + timeout);
     let least = timeout * RESTART_TIMEOUTS * u32::from(has_restarted);
     (excess * 2).clamp(least, timeout * TIMEOUTS_MAX)
 }
@@ -45,9 +45,9 @@ struct Outage {
     after: Index,
 }
 
-/// A grace period that a member must grant if it leads.
+/// A grace period that a member must grant if it becomes leader.
 #[derive(Clone, Copy, Debug)]
-struct Owed {
+struct GracePeriod {
     outage: Outage,
     period: Duration,
     /// When the member learned that the outage had ended.
@@ -59,7 +59,8 @@ pub(super) struct State {
     outages: Vec<Outage>,
     /// The last entry that was committed in its own term.
     last: Index,
-    owed: BTreeMap<Term, Vec<Owed>>,
+    /// The periods that each term's leader must grant.
+    required: BTreeMap<Term, Vec<GracePeriod>>,
     /// The TTLs with the earliest deadline, as of an entry.
     first_due: (Index, Vec<(Path, Lease)>),
 }
@@ -70,15 +71,15 @@ pub(super) struct Member {
     /// Its applied index, once it has started.
     applied: Option<Index>,
     /// When it last applied an entry of its current term, or else started.
-    served_at: Time,
+    last_applied_at: Time,
     /// That entry, and whether its store had TTLs afterwards.
-    served: Option<(LogId, bool)>,
-    owed: Vec<Owed>,
+    last_applied: Option<(LogId, bool)>,
+    required: Vec<GracePeriod>,
     /// The start and length of the grace periods that it may grant. It cannot tell its own absence
     /// from an outage.
     allowed: Vec<(ClusterTime, Duration)>,
     /// As a leader: its slowest commit that delays expiry, and the stamp of its first entry.
-    slowest: Duration,
+    slowest_commit: Duration,
     term_start: ClusterTime,
     /// Whether it may be unable to append an expiry, and when that was last so.
     is_busy: bool,
@@ -86,17 +87,17 @@ pub(super) struct Member {
 }
 
 impl Checks {
-    fn committed(&self, index: Index) -> &Committed {
+    fn committed_entry(&self, index: Index) -> &Committed {
         self.ledger.get(index).expect("the entry is committed")
     }
 
-    /// The grace periods that a member owes, now that it has applied entries of its term after
-    /// `previous`.
-    fn owed(&self, step: &Step<'_>, previous: Index) -> Vec<Owed> {
+    /// The grace periods that a member must grant, now that it has applied entries of its term
+    /// after `previous`.
+    fn required_periods(&self, step: &Step<'_>, previous: Index) -> Vec<GracePeriod> {
         let member = &self.records[step.node_index].grace;
-        let (applied, since) = (step.replica.store().applied(), member.served_at);
+        let (applied, since) = (step.replica.store().applied(), member.last_applied_at);
         let older = |it: &Committed| it.id.term < applied.term;
-        let first = member.served.map_or_else(
+        let first = member.last_applied.map_or_else(
             || {
                 Index(self.ledger.entries().partition_point(older) as u64)
                     .max(previous)
@@ -104,103 +105,106 @@ impl Checks {
             },
             |(id, _)| id.index,
         );
-        if self.suspended > since || !self.ttl_periods.cover(first, applied.index) {
+        if self.suspended_until > since || !self.ttl_periods.cover(first, applied.index) {
             return Vec::new();
         }
         let outages = self.grace.outages.iter().rev();
-        let recent = outages.take_while(|it| self.committed(it.after).committed > since);
+        let recent = outages.take_while(|it| self.committed_entry(it.after).committed > since);
         let ended = recent.filter(|it| it.after <= applied.index);
-        let owed = ended.filter_map(|&outage| {
-            let begin = self.committed(outage.before).committed.max(since);
-            let seen = self.committed(outage.after).committed.since(begin);
-            let seen = seen.saturating_sub(self.clock_error(seen, applied.term, applied.term));
-            let has_restarted = member.served.is_none();
-            (has_restarted || seen > stops_after(&self.config)).then(|| Owed {
+        let required = ended.filter_map(|&outage| {
+            let begin = self.committed_entry(outage.before).committed.max(since);
+            let gap = self.committed_entry(outage.after).committed.since(begin);
+            let gap = gap.saturating_sub(self.clock_error(gap, applied.term, applied.term));
+            let has_restarted = member.last_applied.is_none();
+            (has_restarted || gap > outage_threshold(&self.config)).then(|| GracePeriod {
                 outage,
-                period: period(&self.config, seen, has_restarted),
+                period: period(&self.config, gap, has_restarted),
                 since: step.now,
             })
         });
-        owed.collect()
+        required.collect()
     }
 
     /// Records that a member has applied entries of its term, the first of them after `previous`.
-    fn on_served(&mut self, step: &Step<'_>, previous: Index, local: Instant) {
-        let (store, owed) = (step.replica.store(), self.owed(step, previous));
+    fn on_applied(&mut self, step: &Step<'_>, previous: Index, local: Instant) {
+        let (store, required) = (step.replica.store(), self.required_periods(step, previous));
         let (applied, timeout) = (store.applied(), self.config.election_timeout);
-        let seen = step
-            .now
-            .since(self.records[step.node_index].grace.served_at);
-        let seen = seen + self.clock_error(seen, applied.term, applied.term);
+        let since = self.records[step.node_index].grace.last_applied_at;
+        let gap = step.now.since(since);
+        let gap = gap + self.clock_error(gap, applied.term, applied.term);
         let member = &mut self.records[step.node_index].grace;
-        let (is_unsure, had_ttls) = member.served.map_or((true, false), |(id, had_ttls)| {
-            (!had_ttls && id.term < applied.term, had_ttls)
-        });
-        if is_unsure || had_ttls && seen > stops_after(&self.config) {
+        let (may_have_restarted, had_ttls) =
+            member.last_applied.map_or((true, false), |(id, had_ttls)| {
+                (!had_ttls && id.term < applied.term, had_ttls)
+            });
+        if may_have_restarted || had_ttls && gap > outage_threshold(&self.config) {
             let clock = step.replica.raft().cluster_time(local);
-            let left = member.allowed.iter().map(|it| (it.0 + it.1).since(clock));
-            let length = left.fold(period(&self.config, seen, is_unsure), Duration::max);
+            let new = period(&self.config, gap, may_have_restarted);
+            let ends = member.allowed.iter().map(|&(start, length)| start + length);
+            let length = ends.map(|end| end.since(clock)).fold(new, Duration::max);
             member.allowed.push((clock, length));
         }
-        let is_open = |it: &Owed| step.now.since(it.since) <= timeout * (TIMEOUTS_MAX + 1);
-        member.owed.retain(is_open);
-        member.owed.extend(owed);
+        let is_open = |it: &GracePeriod| step.now.since(it.since) <= timeout * (TIMEOUTS_MAX + 1);
+        member.required.retain(is_open);
+        member.required.extend(required);
         let has_ttls = store.lease_count() + store.v3_lease_count() > 0;
-        (member.served_at, member.served) = (step.now, Some((applied, has_ttls)));
+        (member.last_applied_at, member.last_applied) = (step.now, Some((applied, has_ttls)));
     }
 
-    /// The cluster time by which the leader `member` must expire `lease`, once no key is before it.
+    /// The cluster time by which the leader `member` must expire `lease`, if no other is due
+    /// earlier.
     fn latest_expiry(&self, member: &Member, lease: Lease) -> ClusterTime {
         let (timeout, renewed) = (self.config.election_timeout, lease.deadline - lease.granted);
         let inherited = timeout * u32::from(renewed <= member.term_start);
-        let delay = (member.slowest * 2).clamp(inherited, timeout * 2);
+        let delay = (member.slowest_commit * 2).clamp(inherited, timeout * 2);
         let overdue_max = lease.granted.min(timeout * TIMEOUTS_MAX);
-        let last = lease.deadline + overdue_max.max(stops_after(&self.config));
-        let periods = member.allowed.iter().filter(|it| renewed <= it.0);
+        let last = lease.deadline + overdue_max.max(outage_threshold(&self.config));
+        let periods = member.allowed.iter().filter(|(start, _)| renewed <= *start);
         let ends = periods.map(|&(start, length)| last.min(start + length.min(lease.granted)));
         ends.map(|end| end + timeout)
             .fold(lease.deadline + delay, ClusterTime::max)
     }
 }
 
-fn follow_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let record = &mut checks.records[step.node_index];
     let Some(local) = record.decisions.clock() else {
         return Ok(());
     };
     let (raft, store, member) = (step.replica.raft(), step.replica.store(), &mut record.grace);
     let applied = store.applied();
-    let is_busy = step.leads.is_none()
+    let is_busy = step.leader_term.is_none()
         || applied != raft.last()
         || store.has_backlog()
         || raft.is_handing_over()
-        || record.stops_in.is_some()
+        || record.shutdown_term.is_some()
         || !raft.configuration().is_voter(raft.id());
     if std::mem::replace(&mut member.is_busy, is_busy) || is_busy {
         member.busy_at = local;
     }
     let Some(previous) = member.applied.replace(applied.index) else {
-        member.served_at = step.now;
+        member.last_applied_at = step.now;
         return Ok(());
     };
     if applied.index == previous || applied.term < raft.hard_state().term {
         return Ok(());
     }
     let new = (previous.0 + 1..=applied.index.0).filter_map(|it| checks.ledger.get(Index(it)));
-    for entry in new.filter(|entry| Some(entry.id.term) == step.leads) {
+    for entry in new.filter(|entry| Some(entry.id.term) == step.leader_term) {
         let before = checks.ledger.get(Index(entry.id.index.0 - 1));
         let is_first = before.is_none_or(|before| before.id.term < entry.id.term);
         if is_first {
             member.term_start = entry.stamp;
         }
         if is_first || matches!(&entry.payload, Payload::Command(it) if it.granted().is_some()) {
-            member.slowest = member.slowest.max(step.now.since(entry.stamped));
+            member.slowest_commit = member.slowest_commit.max(step.now.since(entry.stamped));
         }
     }
-    checks.on_served(step, previous, local);
-    if let Some(term) = step.leads {
-        let owed = &checks.records[step.node_index].grace.owed;
-        checks.grace.owed.entry(term).or_default().clone_from(owed);
+    checks.on_applied(step, previous, local);
+    if let Some(term) = step.leader_term {
+        let required = &checks.records[step.node_index].grace.required;
+        let of_term = checks.grace.required.entry(term).or_default();
+        of_term.clone_from(required);
     }
     Ok(())
 }
@@ -208,14 +212,15 @@ fn follow_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 /// T11: an expiry that is appended during an outage would take effect as soon as that ends.
 fn nothing_expires_during_an_outage(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, record) = (step.node_index, &checks.records[step.node_index]);
-    let since = record.grace.served_at;
-    let Some(term) = step.leads.filter(|_| step.still_leads()) else {
+    let since = record.grace.last_applied_at;
+    let Some(term) = step.leader_term.filter(|_| step.is_still_leader()) else {
         return Ok(());
     };
     let (stalled, config) = (step.now.since(since), &checks.config);
-    let limit = stops_after(config).saturating_add(config.expiry_interval);
+    let limit = outage_threshold(config).saturating_add(config.expiry_interval);
     let error = checks.clock_error(stalled, term, term);
-    if stalled.saturating_sub(error) <= limit || checks.drifts || checks.suspended > since {
+    let is_clock_unreliable = checks.clocks_drift || checks.suspended_until > since;
+    if stalled.saturating_sub(error) <= limit || is_clock_unreliable {
         return Ok(());
     }
     let mut entries = record.new_entries(step.replica.raft());
@@ -227,28 +232,34 @@ fn nothing_expires_during_an_outage(checks: &mut Checks, step: &Step<'_>) -> Ver
 
 fn record_outage(checks: &mut Checks, commit: &Commit) -> Verdict {
     let entry = commit.entry(&checks.ledger);
-    if !checks.counts || entry.id.term < entry.committed_in {
+    if !checks.keeps_counters || entry.id.term < entry.committed_in {
         return Ok(());
     }
     let (before, after) = (checks.grace.last, commit.index);
     checks.grace.last = after;
     if checks.ttl_periods.cover(before, after)
-        && entry.committed.since(checks.committed(before).committed) > stops_after(&checks.config)
+        && entry
+            .committed
+            .since(checks.committed_entry(before).committed)
+            > outage_threshold(&checks.config)
     {
         checks.grace.outages.push(Outage { before, after });
     }
     Ok(())
 }
 
-/// T11: a key from before an outage outlives the grace period, unless a series of outages has used
-/// up the bound for dead clients.
+/// T11: a key from before an outage outlives the grace period, unless a series of outages has
+/// already delayed its expiry by the maximum.
 fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
     let (entry, timeout) = (commit.entry(&checks.ledger), checks.config.election_timeout);
-    let owed = checks.grace.owed.get(&entry.id.term).into_iter().flatten();
+    let Some(periods) = checks.grace.required.get(&entry.id.term) else {
+        return Ok(());
+    };
     let mut is_reached = false;
-    for owed in owed.filter(|it| it.since < entry.stamped && !checks.drifts) {
-        let before = checks.committed(owed.outage.before);
-        let after = checks.committed(owed.outage.after);
+    let applies = |it: &&GracePeriod| it.since < entry.stamped && !checks.clocks_drift;
+    for required in periods.iter().filter(applies) {
+        let before = checks.committed_entry(required.outage.before);
+        let after = checks.committed_entry(required.outage.after);
         // A follower cannot know how long the entry took to commit.
         let is_own = after.id.term == entry.id.term;
         let resumed = if is_own {
@@ -262,7 +273,7 @@ fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
             if lease.by > before.id.index || lease.deadline - lease.granted > before.stamp {
                 continue;
             }
-            let promised = owed.period.min(lease.granted) + timeout;
+            let promised = required.period.min(lease.granted) + timeout;
             let overdue = entry.stamp.since(lease.deadline);
             let is_used_up = overdue >= lease.granted.min(timeout * TIMEOUTS_MAX) + timeout;
             is_reached |= overdue > timeout * RESTART_TIMEOUTS;
@@ -282,31 +293,35 @@ fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
 }
 
 /// T2, T5: a leader that is free to append has neither an expiry nor a tick overdue.
-fn an_idle_leader_has_nothing_overdue(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
-    let (node_index, last) = (rest.node_index, checks.ledger.last());
+fn an_idle_leader_has_nothing_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
+    let (node_index, last) = (idle.node_index, checks.ledger.last());
     let (record, interval) = (&checks.records[node_index], checks.config.expiry_interval);
     let (member, local) = (&record.grace, record.decisions.clock().unwrap_or_default());
-    let idle = local.since(member.busy_at).saturating_sub(checks.grain);
-    if idle <= interval * 3 / 2 || member.applied != Some(last) || checks.drifts {
+    let idle_for = local
+        .since(member.busy_at)
+        .saturating_sub(checks.clock_resolution);
+    if idle_for <= interval * 3 / 2 || member.applied != Some(last) || checks.clocks_drift {
         return Ok(());
     }
     if checks.grace.first_due.0 != last {
-        let first = checks.model.timers().map(|it| it.1.deadline).min();
+        let first = checks.model.timers().map(|(_, lease)| lease.deadline).min();
         let due = checks.model.timers();
-        let due = due.filter(|it| Some(it.1.deadline) == first);
+        let due = due.filter(|(_, lease)| Some(lease.deadline) == first);
         checks.grace.first_due = (last, due.collect());
     }
     let due = checks.grace.first_due.1.iter();
     let due = due.map(|(path, lease)| (checks.latest_expiry(member, *lease), path, lease));
-    let Some((latest, path, lease)) = due.max_by_key(|it| it.0) else {
+    let Some((latest, path, lease)) = due.max_by_key(|&(latest, ..)| latest) else {
         return Ok(());
     };
-    let idle_max = stops_after(&checks.config) + interval;
-    ensure(idle <= idle_max, "T5", &[node_index], || {
-        format!("n{node_index} has not recorded cluster time for {idle:?}, although {path} exists")
+    let idle_max = outage_threshold(&checks.config) + interval;
+    ensure(idle_for <= idle_max, "T5", &[node_index], || {
+        format!(
+            "n{node_index} has not recorded cluster time for {idle_for:?}, although {path} exists"
+        )
     })?;
-    let clock = rest.replica.raft().cluster_time(local);
-    let margin = interval * 3 + checks.grain * 2;
+    let clock = idle.replica.raft().cluster_time(local);
+    let margin = interval * 3 + checks.clock_resolution * 2;
     ensure(clock <= latest + margin, "T2", &[node_index], || {
         format!(
             "at {clock}, n{node_index} keeps {path} ({lease:?}), which had to expire at {latest}"

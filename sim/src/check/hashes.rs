@@ -12,6 +12,7 @@ use quorate_core::{Duration, Index, Instant, NodeId, Replica};
 use super::{Violation, ensure};
 use crate::rng::Draw;
 
+/// The hash comparison of all members, and the simulated network between them.
 #[derive(Debug)]
 pub(crate) struct HashChecks {
     draw: Draw,
@@ -23,7 +24,7 @@ pub(crate) struct HashChecks {
     pub(crate) corruption: Option<(NodeId, Range<Index>)>,
 }
 
-/// The check of one process.
+/// One process's [`HashCheck`], with its samples and what it has reported.
 #[derive(Debug)]
 pub(crate) struct Member {
     check: HashCheck,
@@ -59,9 +60,9 @@ impl HashChecks {
         replica: &Replica,
     ) -> Result<Vec<Output>, Violation> {
         let (id, members) = (replica.raft().id(), replica.membership().configuration());
-        let mut for_replica = Vec::new();
+        let mut outputs_for_replica = Vec::new();
         for output in self.poll(now, replica) {
-            let is_true = match &output {
+            let is_correct = match &output {
                 Output::Send { to, message } => {
                     let arrival = now + Duration::from_millis(self.draw.skewed(20));
                     let is_lost = self.draw.percent(self.loss_percent);
@@ -89,21 +90,19 @@ impl HashChecks {
                 },
                 _ => true,
             };
-            ensure(is_true, "E6", &[node_index], || {
-                format!(
-                    "n{node_index} reports {output:?}; corrupt: {:?}",
-                    self.corruption
-                )
+            ensure(is_correct, "E6", &[node_index], || {
+                let corruption = &self.corruption;
+                format!("n{node_index} reports {output:?}; the actual corruption is {corruption:?}")
             })?;
-            for_replica.push(output);
+            outputs_for_replica.push(output);
         }
-        Ok(for_replica)
+        Ok(outputs_for_replica)
     }
 
     fn poll(&mut self, now: Instant, replica: &Replica) -> Vec<Output> {
         let (id, store) = (replica.raft().id(), replica.store());
         let applied = store.applied().index;
-        let error = u128::from(self.is_corrupt(id, applied));
+        let flipped_bit = u128::from(self.is_corrupt(id, applied));
         let member = self.members.entry(id).or_insert_with(|| {
             let mut check = HashCheck::new(id);
             check.start(applied);
@@ -117,14 +116,14 @@ impl HashChecks {
             }
         });
         let Member { check, recent, .. } = member;
-        for (_, from, message) in member.inbox.extract_if(.., |it| it.0 <= now) {
+        for (_, from, message) in member.inbox.extract_if(.., |(arrival, ..)| *arrival <= now) {
             check.receive(now, from, message, recent);
         }
-        if !store.has_backlog() && recent.back().is_none_or(|it| it.0 != applied) {
+        if !store.has_backlog() && recent.back().is_none_or(|&(index, _)| index != applied) {
             if recent.len() == self.samples_max {
                 recent.pop_front();
             }
-            recent.push_back((applied, store.hash() ^ error));
+            recent.push_back((applied, store.hash() ^ flipped_bit));
         }
         check.step(now, replica.membership().configuration(), recent);
         let outputs = Vec::from_iter(std::iter::from_fn(|| check.poll_output()));

@@ -1,14 +1,14 @@
 //! N13, D14, P7: corrupt or foreign input is rejected and changes nothing.
 
-use super::election::Untouched;
+use super::election::ObservedState;
 use super::{Verdict, ensure};
 
 /// Checks that the codec rejected a message from `from` to `to` with a flipped bit.
 ///
 /// # Errors
 /// Fails with N13 if the corrupt frame was accepted.
-pub fn message(from: usize, to: usize, is_refused: bool) -> Verdict {
-    ensure(is_refused, "N13", &[from, to], || {
+pub fn check_corrupt_message(from: usize, to: usize, is_rejected: bool) -> Verdict {
+    ensure(is_rejected, "N13", &[from, to], || {
         format!("a flipped bit in a message from n{from} to n{to} went undetected")
     })
 }
@@ -17,8 +17,8 @@ pub fn message(from: usize, to: usize, is_refused: bool) -> Verdict {
 ///
 /// # Errors
 /// Fails with D14 if it differs from the one that was sent.
-pub fn snapshot(node_index: usize, is_what_was_sent: bool) -> Verdict {
-    ensure(is_what_was_sent, "D14", &[node_index], || {
+pub fn check_snapshot(node_index: usize, equals_original: bool) -> Verdict {
+    ensure(equals_original, "D14", &[node_index], || {
         format!("n{node_index} accepts a corrupt snapshot")
     })
 }
@@ -27,11 +27,22 @@ pub fn snapshot(node_index: usize, is_what_was_sent: bool) -> Verdict {
 ///
 /// # Errors
 /// Fails with P7 if its state changed.
-pub fn stranger(node_index: usize, before: &Untouched, after: &Untouched) -> Verdict {
+pub fn check_unknown_peer_ignored(
+    node_index: usize,
+    before: &ObservedState,
+    after: &ObservedState,
+) -> Verdict {
     ensure(before == after, "P7", &[node_index], || {
         format!("an unknown peer changed n{node_index} from {before:?} to {after:?}")
     })
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{
+    check_corrupt_message as message, check_snapshot as snapshot,
+    check_unknown_peer_ignored as stranger,
+};
 
 #[cfg(test)]
 mod tests {
@@ -40,20 +51,20 @@ mod tests {
     use quorate_core::raft::Role;
     use quorate_core::{HardState, Index, LogId};
 
-    use super::super::id_of;
     use super::*;
+    use crate::check::testing::id_of;
 
     #[test]
     fn n13_d14_corrupt_data_is_rejected() {
-        assert_eq!(message(0, 1, true), Ok(()));
-        assert_eq!(id_of(&message(0, 1, false)), "N13");
-        assert_eq!(snapshot(0, true), Ok(()));
-        assert_eq!(id_of(&snapshot(0, false)), "D14");
+        assert_eq!(check_corrupt_message(0, 1, true), Ok(()));
+        assert_eq!(id_of(&check_corrupt_message(0, 1, false)), "N13");
+        assert_eq!(check_snapshot(0, true), Ok(()));
+        assert_eq!(id_of(&check_snapshot(0, false)), "D14");
     }
 
     #[test]
     fn p7_an_unknown_peer_changes_nothing() {
-        let before = Untouched {
+        let before = ObservedState {
             hard_state: HardState::default(),
             role: Role::Follower,
             leader: None,
@@ -63,11 +74,12 @@ mod tests {
             pending: (0, 0, 0),
             deadline: None,
         };
-        let after = Untouched {
+        let after = ObservedState {
             committed: Index(4),
             ..before.clone()
         };
-        assert_eq!(stranger(0, &before, &before.clone()), Ok(()));
-        assert_eq!(id_of(&stranger(0, &before, &after)), "P7");
+        let result = check_unknown_peer_ignored(0, &before, &before.clone());
+        assert_eq!(result, Ok(()));
+        assert_eq!(id_of(&check_unknown_peer_ignored(0, &before, &after)), "P7");
     }
 }

@@ -96,9 +96,13 @@ impl Ledger {
 
 /// The hash of the log through `entry`, given that of the log before it.
 #[must_use]
-pub fn chained(before: u128, entry: &Entry) -> u128 {
+pub fn chain_hash(before: u128, entry: &Entry) -> u128 {
     let bytes = Vec::with_capacity(entry.weight());
     let bytes = postcard::to_extend(entry, bytes).expect("an entry encodes");
     let seed = xxhash_rust::xxh3::xxh3_64(&before.to_le_bytes());
     xxhash_rust::xxh3::xxh3_128_with_seed(&bytes, seed)
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::chain_hash as chained;

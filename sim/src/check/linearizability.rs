@@ -14,20 +14,17 @@ use quorate_core::store::{
 };
 use quorate_core::{Index, RequestError};
 
-use super::forwarding::drawn;
+use super::forwarding::member_request_id;
 use super::rule::{Commit, Rules};
 use super::v3::request::{Access, is_internal};
-use super::{Checks, Verdict, Violation, ensure};
+use super::{Checks, Verdict, Violation, ensure, to_usize};
 use crate::check::ledger::Ledger;
-use crate::check::model::{Answer, Model};
+use crate::check::model::{CommandResult, Model};
 
 pub(super) const RULES: Rules = Rules {
     commit: &[commands_were_requested],
     ..Rules::NONE
 };
-
-#[doc(hidden)]
-pub use {ClientHistory as Witness, Invocation as Asked};
 
 /// A client request.
 #[derive(Clone, Debug)]
@@ -41,123 +38,128 @@ pub enum Invocation {
 /// All client operations of a run.
 #[derive(Clone, Debug, Default)]
 pub struct ClientHistory {
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, PendingOperation>,
     /// The highest index that a completed write or linearizable read has shown to a client.
-    shown: Index,
+    visible: Index,
     /// The last entry whose effect was acknowledged to a client.
     acknowledged: Index,
     /// The operation to which each entry was attributed.
-    claims: BTreeMap<Index, u64>,
+    operation_by_index: BTreeMap<Index, u64>,
     /// Per command: how often it was submitted, refused, applied and expired.
     counts: BTreeMap<Vec<u8>, Counts>,
     /// The encoded command of each submission.
-    handed: Vec<Vec<u8>>,
+    submissions: Vec<Vec<u8>>,
     /// Member-assigned request IDs (session and sequence number) of applied commands.
-    given: BTreeSet<(u64, u64)>,
+    applied_request_ids: BTreeSet<(u64, u64)>,
 }
 
 #[derive(Clone, Debug)]
-struct Open {
-    asked: Invocation,
+struct PendingOperation {
+    invocation: Invocation,
     /// The highest index visible to any client when the operation began.
-    floor: Index,
+    visible_at_start: Index,
 }
 
+/// What happened to the submissions of one command.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
-    handed_in: u64,
+    submitted: u64,
     refused: u64,
-    done: u64,
+    applied: u64,
     /// Forwarded copies that committed after their request ID had expired.
     expired: u64,
 }
 
 impl ClientHistory {
     /// Records the invocation of `operation`.
-    pub fn asks(&mut self, operation: u64, asked: Invocation) {
-        let floor = self.shown;
-        self.open.insert(operation, Open { asked, floor });
+    pub fn on_invoke(&mut self, operation: u64, invocation: Invocation) {
+        let open = PendingOperation {
+            invocation,
+            visible_at_start: self.visible,
+        };
+        self.open.insert(operation, open);
     }
 
     /// Records a submission of `command` to a node, retries included, and returns its number.
-    pub fn hands_in(&mut self, command: &Command) -> u64 {
-        let key = encoded(command);
-        self.counts.entry(key.clone()).or_default().handed_in += 1;
-        self.handed.push(key);
-        self.handed.len() as u64 - 1
+    pub fn on_submit(&mut self, command: &Command) -> u64 {
+        let key = command_key(command);
+        self.counts.entry(key.clone()).or_default().submitted += 1;
+        self.submissions.push(key);
+        self.submissions.len() as u64 - 1
     }
 
-    /// Records that a node definitively refused submission `handed`.
+    /// Records that a node definitively refused `submission`.
     ///
     /// # Errors
     /// Fails with L5 if the command was applied nevertheless.
-    pub fn refuses(&mut self, handed: u64) -> Verdict {
-        let key = &self.handed[place(handed)];
-        let command: Command = postcard::from_bytes(key).expect("it was a command");
+    pub fn on_refusal(&mut self, submission: u64) -> Verdict {
+        let key = &self.submissions[to_usize(submission)];
+        let command: Command = postcard::from_bytes(key).expect("an encoded command");
         let counts = self.counts.entry(key.clone()).or_default();
         counts.refused += 1;
-        balanced(&command, *counts)
+        check_applied_count(&command, *counts)
     }
 
-    /// Checks a report of an unknown outcome for submission `handed`, made although the client is
-    /// still waiting and no snapshot hides the result.
+    /// Checks a report of an unknown outcome for `submission`, made although the client
+    /// is still waiting and no snapshot hides the result.
     ///
     /// # Errors
     /// Fails with L5 unless a forwarded copy committed after its request ID had expired.
-    pub fn drops(&self, node_index: usize, handed: u64) -> Verdict {
-        let key = &self.handed[place(handed)];
+    pub fn check_unknown_outcome(&self, node_index: usize, submission: u64) -> Verdict {
+        let key = &self.submissions[to_usize(submission)];
         let counts = self.counts[key];
         ensure(counts.expired > 0, "L5", &[node_index], || {
-            let command: Command = postcard::from_bytes(key).expect("it was a command");
+            let command: Command = postcard::from_bytes(key).expect("an encoded command");
             format!(
                 "n{node_index} needlessly reports an unknown outcome for {command:?}: {counts:?}"
             )
         })
     }
 
-    /// Whether submission `handed` carried a client-assigned request ID.
+    /// Whether `submission` carried a client-assigned request ID.
     #[must_use]
-    pub fn is_named(&self, handed: u64) -> bool {
-        let command = postcard::from_bytes(&self.handed[place(handed)]);
-        let command: Command = command.expect("it was a command");
+    pub fn has_request_id(&self, submission: u64) -> bool {
+        let command = postcard::from_bytes(&self.submissions[to_usize(submission)]);
+        let command: Command = command.expect("an encoded command");
         command.client.is_some()
     }
 
     /// Records an entry that committed after its request ID expired, if a member forwarded it or a
     /// purge has erased the response to its opaque ID.
-    pub fn expires(&mut self, payload: &Payload) {
+    pub fn on_request_id_expired(&mut self, payload: &Payload) {
         let is_opaque = |it: &Command| matches!(it.client, Some(ClientRequest::Opaque(_)));
         if let Payload::Command(command) = payload
-            && (as_asked(command) != **command || is_opaque(command))
+            && (as_submitted(command) != **command || is_opaque(command))
         {
-            let counts = self.counts.entry(encoded(&as_asked(command)));
+            let counts = self.counts.entry(command_key(&as_submitted(command)));
             counts.or_default().expired += 1;
         }
     }
 
-    /// Records a committed entry. `done` is true if the store executed it, even with an error, and
-    /// false if it was a duplicate.
+    /// Records a committed entry. `was_executed` is true if the store executed it, even with an
+    /// error, and false if it was a duplicate.
     ///
     /// # Errors
     /// Fails with L5 if the command was never requested, was refused, or was applied too often, and
     /// with L4 if a member-assigned request ID was applied twice.
-    pub fn commits(&mut self, payload: &Payload, done: bool) -> Verdict {
+    pub fn on_commit(&mut self, payload: &Payload, was_executed: bool) -> Verdict {
         let Payload::Command(command) = payload else {
             return Ok(());
         };
-        let invocation = as_asked(command);
-        let counts = self.counts.entry(encoded(&invocation)).or_default();
-        counts.done += u64::from(done);
+        let invocation = as_submitted(command);
+        let counts = self.counts.entry(command_key(&invocation)).or_default();
+        counts.applied += u64::from(was_executed);
         let counts = *counts;
-        if let (Some((session, number, _)), true) = (drawn(command), done) {
-            ensure(self.given.insert((session, number)), "L4", &[], || {
+        if was_executed && let Some((session, number, _)) = member_request_id(command) {
+            let is_first = self.applied_request_ids.insert((session, number));
+            ensure(is_first, "L4", &[], || {
                 format!("{command:?} was applied twice")
             })?;
         }
-        ensure(counts.handed_in > 0, "L5", &[], || {
+        ensure(counts.submitted > 0, "L5", &[], || {
             format!("{command:?} was committed but never requested")
         })?;
-        balanced(&invocation, counts)
+        check_applied_count(&invocation, counts)
     }
 
     /// Checks the response of `node_index` to `operation`.
@@ -172,7 +174,7 @@ impl ClientHistory {
     /// - L6 if a local read does not match the ledger.
     /// - L7 for a wrong error.
     /// - R17 if a linearizable read is stale.
-    pub fn answers(
+    pub fn on_response(
         &mut self,
         operation: u64,
         node_index: usize,
@@ -181,21 +183,20 @@ impl ClientHistory {
         model: &Model,
     ) -> Verdict {
         let Some(open) = self.open.get(&operation).cloned() else {
-            return Err(Violation::new(
-                "L3",
-                &[node_index],
-                format!("second response to one request: {result:?}"),
-            ));
+            let description = format!("a request gets a second response: {result:?}");
+            return Err(Violation::new("L3", &[node_index], description));
         };
-        let Some(index) = self.holds(operation, node_index, &open, result, ledger, model)? else {
+        let Some(index) =
+            self.check_response(operation, node_index, &open, result, ledger, model)?
+        else {
             return Ok(());
         };
-        let access = Access::of(&open.asked);
+        let access = Access::of(&open.invocation);
         if !access.is_read() {
             self.acknowledged = self.acknowledged.max(index);
         }
         if access != Access::LocalRead {
-            self.shown = self.shown.max(index);
+            self.visible = self.visible.max(index);
         }
         Ok(())
     }
@@ -203,40 +204,35 @@ impl ClientHistory {
     /// Checks the response to an attempt that the client has abandoned. It must still be correct.
     ///
     /// # Errors
-    /// Fails like [`answers`](Self::answers), except that real-time order is not checked.
-    pub fn overhears(
+    /// Fails like [`on_response`](Self::on_response), except that real-time order is not checked.
+    pub fn on_abandoned_response(
         &mut self,
         operation: u64,
         node_index: usize,
-        asked: &Invocation,
+        invocation: &Invocation,
         result: &Result<Response, RequestError>,
         ledger: &Ledger,
         model: &Model,
     ) -> Verdict {
-        let (asked, floor) = (asked.clone(), Index::ZERO);
-        self.holds(
-            operation,
-            node_index,
-            &Open { asked, floor },
-            result,
-            ledger,
-            model,
-        )?;
+        let open = PendingOperation {
+            invocation: invocation.clone(),
+            visible_at_start: Index::ZERO,
+        };
+        self.check_response(operation, node_index, &open, result, ledger, model)?;
         Ok(())
     }
 
     /// Checks a response against the ledger, and returns its log index if it has one.
-    fn holds(
+    fn check_response(
         &mut self,
         operation: u64,
         node_index: usize,
-        open: &Open,
+        open: &PendingOperation,
         result: &Result<Response, RequestError>,
         ledger: &Ledger,
         model: &Model,
     ) -> Result<Option<Index>, Violation> {
-        let Open { asked, floor } = open;
-        let floor = *floor;
+        let (invocation, visible_at_start) = (&open.invocation, open.visible_at_start);
         let (header, outcome) = match result {
             Ok(response) => (response.header, Ok(&response.body)),
             Err(RequestError::Store { header, error }) => (*header, Err(error)),
@@ -254,39 +250,39 @@ impl ClientHistory {
             format!("n{node_index} responds at uncommitted index {index}: {result:?}")
         })?;
         // The content of a v3 response is checked when the member produces it (A1).
-        let access = Access::of(asked);
-        match asked {
+        let access = Access::of(invocation);
+        match invocation {
             Invocation::Write(command) if access.is_read() => {
-                ensure(
-                    index >= floor || access == Access::LocalRead,
-                    "R17",
-                    &[node_index],
-                    || {
-                        format!(
-                            "n{node_index} serves {command:?} at {index} after {floor} was visible"
-                        )
-                    },
-                )?;
+                let is_fresh = index >= visible_at_start || access == Access::LocalRead;
+                ensure(is_fresh, "R17", &[node_index], || {
+                    format!(
+                        "n{node_index} serves {command:?} at {index} after {visible_at_start} was \
+                         visible"
+                    )
+                })?;
             }
             Invocation::Write(command) => {
-                ensure(index > floor, "L3", &[node_index], || {
+                ensure(index > visible_at_start, "L3", &[node_index], || {
                     format!(
-                        "{command:?} is at {index}, but {floor} was visible before its invocation"
+                        "{command:?} is at {index}, but {visible_at_start} was visible before its \
+                         invocation"
                     )
                 })?;
                 if access == Access::Write {
-                    self.write(
+                    self.check_write(
                         operation, node_index, command, header, outcome, ledger, model,
                     )?;
                 }
             }
-            Invocation::Read(query) => read(node_index, query, floor, header, outcome, model)?,
+            Invocation::Read(query) => {
+                check_read(node_index, query, visible_at_start, header, outcome, model)?
+            }
         }
         Ok(Some(index))
     }
 
     /// Records that the client finished `operation`, with or without a response.
-    pub fn closes(&mut self, operation: u64) {
+    pub fn on_finish(&mut self, operation: u64) {
         self.open.remove(&operation);
     }
 
@@ -296,7 +292,7 @@ impl ClientHistory {
         self.acknowledged
     }
 
-    fn write(
+    fn check_write(
         &mut self,
         operation: u64,
         node_index: usize,
@@ -309,40 +305,35 @@ impl ClientHistory {
         let index = header.index();
         let is_expired = matches!(outcome, Err(error) if error.reason == Refusal::Expired);
         let has_number = matches!(command.client, Some(ClientRequest::Numbered { .. }));
-        let may_expire = has_number || model.v3.purge(index).0 > Index::ZERO;
+        let may_expire = has_number || model.v3.purge(index).index > Index::ZERO;
         ensure(may_expire || !is_expired, "L5", &[node_index], || {
             format!("{command:?} has no sequence number but was rejected as expired")
         })?;
-        let own = ledger.get(index).is_some_and(|entry| match &entry.payload {
-            Payload::Command(committed) => encoded(&as_asked(committed)) == encoded(command),
-            Payload::Empty
-            | Payload::Expire { .. }
-            | Payload::Configuration(_)
-            | Payload::Membership(_)
-            | Payload::Renew { .. } => false,
-        });
-        ensure(own, "L3", &[node_index], || {
+        let is_same = |other| command_key(&as_submitted(other)) == command_key(command);
+        let payload = ledger.get(index).map(|entry| &entry.payload);
+        let is_own_entry = matches!(payload, Some(Payload::Command(it)) if is_same(it));
+        ensure(is_own_entry, "L3", &[node_index], || {
             format!("n{node_index} responds to {command:?} with another entry's index {index}")
         })?;
-        let claimant = *self.claims.entry(index).or_insert(operation);
-        ensure(claimant == operation, "L3", &[node_index], || {
+        let owner = *self.operation_by_index.entry(index).or_insert(operation);
+        ensure(owner == operation, "L3", &[node_index], || {
             format!("entry {index} acknowledges two operations")
         })?;
-        let expected = model.answer(index);
+        let expected = model.result_at(index);
         let revision = model.revision_at(index);
-        let is_counted = revision == Some(header.revision.0);
-        let agree = match (expected, outcome) {
-            (Some(Answer::Changed(change)), Ok(Body::Changed(event))) => {
-                model.changes()[place(change - 1)].agrees(event)
+        let has_expected_revision = revision == Some(header.revision.0);
+        let is_equal = match (expected, outcome) {
+            (Some(CommandResult::Changed(change)), Ok(Body::Changed(event))) => {
+                model.changes()[to_usize(change - 1)].matches(event)
             }
-            (Some(Answer::Done), Ok(Body::Done)) => true,
-            (Some(Answer::Refused(reason, revision)), Err(error)) => {
+            (Some(CommandResult::Done), Ok(Body::Done)) => true,
+            (Some(CommandResult::Refused(reason, revision)), Err(error)) => {
                 *reason == error.reason && *revision == error.revision.0
             }
             (Some(_) | None, _) => false,
         };
         // A retry with a client-assigned ID must get the original response.
-        let id = if !model.is_done(index) {
+        let id = if !model.was_executed(index) {
             "L4"
         } else if outcome.is_err() {
             "L7"
@@ -351,7 +342,7 @@ impl ClientHistory {
         } else {
             "L1"
         };
-        ensure(agree && is_counted, id, &[node_index], || {
+        ensure(is_equal && has_expected_revision, id, &[node_index], || {
             format!(
                 "{command:?} returned {outcome:?} at {header:?}; expected {expected:?} at \
                  {revision:?}"
@@ -362,15 +353,15 @@ impl ClientHistory {
 
 /// Checks that a command is applied at most once per accepted submission, however often members
 /// forward it. A request ID does not lower the bound, as the store may evict it before a retry.
-fn balanced(command: &Command, counts: Counts) -> Verdict {
-    let open = counts.handed_in - counts.refused;
-    ensure(counts.done <= open, "L5", &[], || {
+fn check_applied_count(command: &Command, counts: Counts) -> Verdict {
+    let accepted = counts.submitted - counts.refused;
+    ensure(counts.applied <= accepted, "L5", &[], || {
         format!("{command:?} was applied more often than it was accepted: {counts:?}")
     })
 }
 
 /// Whether the operation creates, appends to or deletes a directory.
-const fn concerns_directory(operation: &Operation) -> bool {
+pub(super) const fn concerns_directory(operation: &Operation) -> bool {
     match operation {
         Operation::Put(put) => matches!(put.content, Content::Directory),
         Operation::Append(_) => true,
@@ -384,10 +375,12 @@ const fn concerns_directory(operation: &Operation) -> bool {
 }
 
 /// The command as the client submitted it, without any ID that a forwarding member added.
-fn as_asked(command: &Command) -> Command {
+fn as_submitted(command: &Command) -> Command {
     let client = match &command.client {
         Some(ClientRequest::Passed { id, .. }) => Some(ClientRequest::Opaque(id.clone())),
-        client => client.clone().filter(|_| drawn(command).is_none()),
+        client => client
+            .clone()
+            .filter(|_| member_request_id(command).is_none()),
     };
     Command {
         client,
@@ -396,33 +389,34 @@ fn as_asked(command: &Command) -> Command {
     }
 }
 
-fn read(
+fn check_read(
     node_index: usize,
     query: &Query,
-    floor: Index,
+    visible_at_start: Index,
     header: Header,
     outcome: Result<&Body, &StoreError>,
     model: &Model,
 ) -> Verdict {
     let index = header.index();
-    let fresh = match query.consistency {
-        Consistency::Linearizable => index >= floor,
+    let is_fresh = match query.consistency {
+        Consistency::Linearizable => index >= visible_at_start,
         Consistency::Local { at_least } => header.revision >= at_least,
     };
     let id = match query.consistency {
         Consistency::Linearizable => "R17",
         Consistency::Local { .. } => "L6",
     };
-    ensure(fresh, id, &[node_index], || {
+    ensure(is_fresh, id, &[node_index], || {
         format!(
-            "stale read: n{node_index} serves {query:?} at {header:?} after {floor} was visible"
+            "stale read: n{node_index} serves {query:?} at {header:?} after {visible_at_start} was \
+             visible"
         )
     })?;
     let revision = model.revision_at(index);
     let expected = model.get(index, &query.path, query.recursive);
-    let agree = revision == Some(header.revision.0)
+    let is_equal = revision == Some(header.revision.0)
         && match (&expected, outcome) {
-            (Ok(found), Ok(Body::Found(tree))) => found.agrees(tree),
+            (Ok(found), Ok(Body::Found(tree))) => found.matches(tree),
             (Err(refusal), Err(error)) => {
                 *refusal == error.reason && revision == Some(error.revision.0)
             }
@@ -435,7 +429,7 @@ fn read(
         Consistency::Linearizable if is_directory => "L2",
         Consistency::Linearizable => "L1",
     };
-    ensure(agree, id, &[node_index], || {
+    ensure(is_equal, id, &[node_index], || {
         format!("{query:?} at {header:?} returned {outcome:?}; expected {expected:?}")
     })
 }
@@ -454,12 +448,8 @@ pub const fn is_refusal(result: &Result<Response, RequestError>) -> bool {
     }
 }
 
-fn place(number: u64) -> usize {
-    usize::try_from(number).expect("runs are short")
-}
-
 /// Identifies a command, apart from what the receiving member fills in.
-fn encoded(command: &Command) -> Vec<u8> {
+fn command_key(command: &Command) -> Vec<u8> {
     let mut command = command.clone();
     if let Operation::V3(call) = &mut command.operation
         && let Request::Grant { id, ttl } = &mut call.request
@@ -472,7 +462,7 @@ fn encoded(command: &Command) -> Vec<u8> {
 fn commands_were_requested(checks: &mut Checks, commit: &Commit) -> Verdict {
     let payload = &commit.entry(&checks.ledger).payload;
     // No client requests the two commands with which a new cluster uses up its first indexes.
-    if let Some(change) = checks.model.changes().get(commit.changes)
+    if let Some(change) = checks.model.changes().get(commit.change_count_before)
         && &*change.path == b"/_quorate_bootstrap"
     {
         return ensure(change.index == 1 || change.removes(), "L5", &[], || {
@@ -482,29 +472,31 @@ fn commands_were_requested(checks: &mut Checks, commit: &Commit) -> Verdict {
     if matches!(payload, Payload::Command(command) if is_internal(command)) {
         return Ok(());
     }
-    let done = checks.model.is_done(commit.index);
-    checks.witness.commits(payload, done)?;
-    if checks.model.is_late(commit.index) {
-        checks.witness.expires(payload);
+    let was_executed = checks.model.was_executed(commit.index);
+    checks.witness.on_commit(payload, was_executed)?;
+    if checks.model.was_id_expired(commit.index) {
+        checks.witness.on_request_id_expired(payload);
     }
     Ok(())
 }
 
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{ClientHistory as Witness, Invocation as Asked};
+
 #[cfg(test)]
 mod tests {
     use quorate_core::store::{Action, Audience, Event, NodeState, Path, Put, Tree, When};
-    use quorate_core::{ChangeId, ClusterTime, LogId, NodeId, Term, V2Index};
+    use quorate_core::{ClusterTime, NodeId, Term, V2Index};
 
-    use super::super::forwarding::DRAWN;
-    use super::super::id_of;
+    use super::super::forwarding::MEMBER_SESSION_MIN;
     use super::*;
-    use crate::check::ledger::Committed;
-    use crate::env::clock::Time;
+    use crate::check::testing::{append_to, change_id, command, id_of, log_id};
 
     /// Test fixture: operation 1 created `/a` at entry 1, and operation 2 failed to create it again
     /// at entry 2.
     struct Fixture {
-        witness: ClientHistory,
+        history: ClientHistory,
         ledger: Ledger,
         model: Model,
     }
@@ -512,62 +504,55 @@ mod tests {
     impl Fixture {
         fn new() -> Self {
             let mut fixture = Self {
-                witness: ClientHistory::default(),
+                history: ClientHistory::default(),
                 ledger: Ledger::default(),
                 model: Model::new(),
             };
             for operation in [1, 2] {
-                fixture.witness.asks(operation, create(operation));
-                fixture.hands_in(operation);
+                fixture.history.on_invoke(operation, create(operation));
+                fixture.submit(operation);
                 assert_eq!(fixture.commit(operation), Ok(()));
             }
             fixture
         }
 
-        fn hands_in(&mut self, operation: u64) -> u64 {
-            self.witness.hands_in(&command(operation))
+        fn submit(&mut self, operation: u64) -> u64 {
+            self.history.on_submit(&create_command(operation))
         }
 
         fn commit(&mut self, operation: u64) -> Verdict {
-            self.commit_as(command(operation))
+            self.commit_command(create_command(operation))
         }
 
         /// Commits the operation as forwarded by a member under `sequence`.
-        fn commit_given(&mut self, operation: u64, sequence: u64) -> Verdict {
-            let given = ClientRequest::Numbered {
-                client: DRAWN + 7,
+        fn commit_forwarded(&mut self, operation: u64, sequence: u64) -> Verdict {
+            let request_id = ClientRequest::Numbered {
+                client: MEMBER_SESSION_MIN + 7,
                 sequence,
                 acked: 0,
             };
-            self.commit_as(Command {
-                client: Some(given),
+            self.commit_command(Command {
+                client: Some(request_id),
                 admitted: None,
-                ..command(operation)
+                ..create_command(operation)
             })
         }
 
-        fn commit_as(&mut self, command: Command) -> Verdict {
+        fn commit_command(&mut self, command: Command) -> Verdict {
             let payload = Payload::Command(command.into());
-            self.ledger.push(Committed {
-                id: at(self.ledger.last().0 + 1),
-                chain: 0,
-                stamp: ClusterTime::ZERO,
-                payload: payload.clone(),
-                stamped: Time(0),
-                committed_in: Term(1),
-                committed: Time(0),
-            });
+            append_to(&mut self.ledger, ClusterTime::ZERO, payload.clone());
             self.model.apply(ClusterTime::ZERO, &payload);
-            let done = self.model.is_done(self.ledger.last());
-            if self.model.is_late(self.ledger.last()) {
-                self.witness.expires(&payload);
+            let was_executed = self.model.was_executed(self.ledger.last());
+            if self.model.was_id_expired(self.ledger.last()) {
+                self.history.on_request_id_expired(&payload);
             }
-            self.witness.commits(&payload, done)
+            self.history.on_commit(&payload, was_executed)
         }
 
-        fn answers(&mut self, operation: u64, result: &Result<Response, RequestError>) -> Verdict {
+        fn respond(&mut self, operation: u64, result: &Result<Response, RequestError>) -> Verdict {
             let (ledger, model) = (&self.ledger, &self.model);
-            self.witness.answers(operation, 0, result, ledger, model)
+            self.history
+                .on_response(operation, 0, result, ledger, model)
         }
 
         fn read(&mut self, consistency: Consistency, index: u64, value: &str) -> Verdict {
@@ -578,7 +563,7 @@ mod tests {
                 recursive,
                 consistency,
             };
-            self.witness.asks(9, Invocation::Read(query));
+            self.history.on_invoke(9, Invocation::Read(query));
             let node = node(value);
             let children = Vec::new();
             let body = Body::Found(Tree {
@@ -586,7 +571,7 @@ mod tests {
                 node,
                 children,
             });
-            self.answers(
+            self.respond(
                 9,
                 &Ok(Response {
                     header: header(index),
@@ -596,28 +581,21 @@ mod tests {
         }
     }
 
-    const fn at(index: u64) -> LogId {
-        LogId {
-            term: Term(1),
-            index: Index(index),
-        }
-    }
-
     const fn header(index: u64) -> Header {
         Header {
             member: NodeId(1),
             term: Term(1),
-            applied: at(index),
+            applied: log_id(1, index),
             revision: V2Index(if index == 0 { 0 } else { 1 }),
             now: ClusterTime::ZERO,
         }
     }
 
     fn create(operation: u64) -> Invocation {
-        Invocation::Write(Arc::new(command(operation)))
+        Invocation::Write(Arc::new(create_command(operation)))
     }
 
-    fn command(operation: u64) -> Command {
+    fn create_command(operation: u64) -> Command {
         let value = format!("v{operation}");
         Command {
             client: (operation == 2).then(|| ClientRequest::Opaque("id".into())),
@@ -632,10 +610,7 @@ mod tests {
     }
 
     fn node(value: &str) -> NodeState {
-        let id = ChangeId {
-            revision: V2Index(1),
-            sub: 0,
-        };
+        let id = change_id(1);
         NodeState {
             value: Some(value.into()),
             created: id,
@@ -675,16 +650,16 @@ mod tests {
     }
 
     #[test]
-    fn l1_l3_l6_answers_to_writes() {
-        assert_eq!(Fixture::new().answers(1, &created(1, "v1")), Ok(()));
-        assert_eq!(id_of(&Fixture::new().answers(1, &created(1, "v2"))), "L1");
-        assert_eq!(id_of(&Fixture::new().answers(1, &created(2, "v1"))), "L3");
-        assert_eq!(id_of(&Fixture::new().answers(1, &created(3, "v1"))), "L6");
+    fn l1_l3_l6_a_write_response_matches_its_committed_entry() {
+        assert_eq!(Fixture::new().respond(1, &created(1, "v1")), Ok(()));
+        assert_eq!(id_of(&Fixture::new().respond(1, &created(1, "v2"))), "L1");
+        assert_eq!(id_of(&Fixture::new().respond(1, &created(2, "v1"))), "L3");
+        assert_eq!(id_of(&Fixture::new().respond(1, &created(3, "v1"))), "L6");
     }
 
     #[test]
-    fn l2_answers_about_directories() {
-        let answered = |name: &[u8]| {
+    fn l2_a_directory_response_matches_the_model() {
+        let verdict = |name: &[u8]| {
             let mut fixture = Fixture::new();
             let path = Path::root().child(name);
             let put = Put {
@@ -693,20 +668,13 @@ mod tests {
                 when: When::Missing,
                 ttl: None,
             };
-            let make = Command {
-                client: None,
-                admitted: None,
-                operation: Operation::Put(put),
-            };
+            let mkdir = command(Operation::Put(put));
             fixture
-                .witness
-                .asks(3, Invocation::Write(make.clone().into()));
-            fixture.witness.hands_in(&make);
-            assert_eq!(fixture.commit_as(make), Ok(()));
-            let id = ChangeId {
-                revision: V2Index(2),
-                sub: 0,
-            };
+                .history
+                .on_invoke(3, Invocation::Write(mkdir.clone().into()));
+            fixture.history.on_submit(&mkdir);
+            assert_eq!(fixture.commit_command(mkdir), Ok(()));
+            let id = change_id(2);
             let body = Body::Changed(Arc::new(Event {
                 id,
                 at: ClusterTime::ZERO,
@@ -723,51 +691,52 @@ mod tests {
             }));
             let mut header = header(3);
             header.revision = V2Index(2);
-            fixture.answers(3, &Ok(Response { header, body }))
+            fixture.respond(3, &Ok(Response { header, body }))
         };
-        assert_eq!(answered(b"d"), Ok(()));
-        assert_eq!(id_of(&answered(b"e")), "L2");
+        assert_eq!(verdict(b"d"), Ok(()));
+        assert_eq!(id_of(&verdict(b"e")), "L2");
     }
 
     #[test]
-    fn l4_the_answer_to_a_retry() {
+    fn l4_a_retry_gets_the_first_response() {
         let retried = |result| {
             let mut fixture = Fixture::new();
-            fixture.hands_in(2);
+            fixture.submit(2);
             assert_eq!(fixture.commit(2), Ok(()));
-            fixture.answers(2, &result)
+            fixture.respond(2, &result)
         };
         assert_eq!(retried(refused_at(3, exists())), Ok(()));
-        let gone = Refusal::NotFound(Path::root().child(b"a"));
-        assert_eq!(id_of(&retried(refused_at(3, gone))), "L4");
+        let not_found = Refusal::NotFound(Path::root().child(b"a"));
+        assert_eq!(id_of(&retried(refused_at(3, not_found))), "L4");
         assert_eq!(id_of(&retried(created(3, "v2"))), "L4");
     }
 
     #[test]
-    fn l7_errors_that_are_not_true() {
-        let answered = |result| Fixture::new().answers(2, &result);
-        assert_eq!(answered(refused_at(2, exists())), Ok(()));
-        let gone = Refusal::NotFound(Path::root());
-        assert_eq!(id_of(&answered(refused_at(2, gone.clone()))), "L7");
-        let elsewhere = |header: u64, error: u64| {
+    fn l7_errors_match_the_model() {
+        let verdict = |result| Fixture::new().respond(2, &result);
+        assert_eq!(verdict(refused_at(2, exists())), Ok(()));
+        let not_found = Refusal::NotFound(Path::root());
+        assert_eq!(id_of(&verdict(refused_at(2, not_found.clone()))), "L7");
+        let with_indexes = |header: u64, error: u64| {
             let Err(RequestError::Store {
                 header: mut at,
-                error: mut why,
+                error: mut refusal,
             }) = refused_at(2, exists())
             else {
                 unreachable!("it is refused");
             };
-            (at.revision, why.revision) = (V2Index(header), V2Index(error));
-            answered(Err(RequestError::Store {
+            (at.revision, refusal.revision) = (V2Index(header), V2Index(error));
+            verdict(Err(RequestError::Store {
                 header: at,
-                error: why,
+                error: refusal,
             }))
         };
-        assert_eq!(elsewhere(1, 1), Ok(()));
-        assert_eq!(id_of(&elsewhere(1, 2)), "L7", "its index");
-        assert_eq!(id_of(&elsewhere(2, 1)), "L7", "the header's");
+        assert_eq!(with_indexes(1, 1), Ok(()));
+        assert_eq!(id_of(&with_indexes(1, 2)), "L7", "wrong index in the error");
+        let outcome = with_indexes(2, 1);
+        assert_eq!(id_of(&outcome), "L7", "wrong index in the header");
         let mut fixture = Fixture::new();
-        fixture.witness.asks(
+        fixture.history.on_invoke(
             9,
             Invocation::Read(Query {
                 path: Path::root().child(b"a"),
@@ -775,108 +744,103 @@ mod tests {
                 consistency: Consistency::Linearizable,
             }),
         );
-        assert_eq!(id_of(&fixture.answers(9, &refused_at(2, gone))), "L7");
+        assert_eq!(id_of(&fixture.respond(9, &refused_at(2, not_found))), "L7");
     }
 
     #[test]
-    fn l3_real_time_order() {
+    fn l3_a_write_follows_everything_visible_at_its_start() {
         let mut fixture = Fixture::new();
         assert_eq!(fixture.read(Consistency::Linearizable, 2, "v1"), Ok(()));
-        fixture.witness.asks(1, create(1));
-        assert_eq!(id_of(&fixture.answers(1, &created(1, "v1"))), "L3");
+        fixture.history.on_invoke(1, create(1));
+        assert_eq!(id_of(&fixture.respond(1, &created(1, "v1"))), "L3");
     }
 
     #[test]
-    fn l5_done_though_refused_or_twice() {
+    fn l5_a_write_applies_at_most_once_per_accepted_submission() {
         let mut fixture = Fixture::new();
-        assert_eq!(
-            id_of(&fixture.commit(1)),
-            "L5",
-            "handed in once, committed twice"
-        );
+        let result = fixture.commit(1);
+        assert_eq!(id_of(&result), "L5", "submitted once, committed twice");
         let mut fixture = Fixture::new();
-        let handed = fixture.hands_in(1);
-        assert_eq!(
-            fixture.witness.refuses(handed),
-            Ok(()),
-            "one try was refused, one was not"
-        );
-        assert_eq!(id_of(&fixture.witness.refuses(handed)), "L5");
-        assert_eq!(id_of(&fixture.commit(3)), "L5", "nobody asked for it");
+        let submission = fixture.submit(1);
+        let result = fixture.history.on_refusal(submission);
+        assert_eq!(result, Ok(()), "one of two submissions was refused");
+        assert_eq!(id_of(&fixture.history.on_refusal(submission)), "L5");
+        assert_eq!(id_of(&fixture.commit(3)), "L5", "never requested");
     }
 
     #[test]
-    fn l4_l5_a_write_forwarded_more_than_once() {
+    fn l4_l5_a_write_forwarded_twice_applies_once() {
         let mut fixture = Fixture::new();
-        fixture.hands_in(3);
-        assert_eq!(fixture.commit_given(3, 1), Ok(()));
+        fixture.submit(3);
+        assert_eq!(fixture.commit_forwarded(3, 1), Ok(()));
+        let result = fixture.commit_forwarded(3, 1);
+        assert_eq!(result, Ok(()), "a duplicate has no effect");
         assert_eq!(
-            fixture.commit_given(3, 1),
-            Ok(()),
-            "a repetition does nothing"
-        );
-        assert_eq!(
-            id_of(&fixture.commit_given(3, 2)),
+            id_of(&fixture.commit_forwarded(3, 2)),
             "L5",
-            "handed in once, done under two names"
+            "submitted once, applied under two request IDs"
         );
         let mut fixture = Fixture::new();
-        fixture.hands_in(3);
-        fixture.hands_in(3);
-        assert_eq!(fixture.commit_given(3, 1), Ok(()));
+        fixture.submit(3);
+        fixture.submit(3);
+        assert_eq!(fixture.commit_forwarded(3, 1), Ok(()));
         let Invocation::Write(again) = create(3) else {
             unreachable!("creates are writes");
         };
-        let given = ClientRequest::Numbered {
-            client: DRAWN + 7,
+        let request_id = ClientRequest::Numbered {
+            client: MEMBER_SESSION_MIN + 7,
             sequence: 1,
             acked: 0,
         };
         let again = Command {
-            client: Some(given),
+            client: Some(request_id),
             admitted: None,
             ..(*again).clone()
         };
         let twice = fixture
-            .witness
-            .commits(&Payload::Command(again.into()), true);
+            .history
+            .on_commit(&Payload::Command(again.into()), true);
         assert_eq!(id_of(&twice), "L4");
         let mut fixture = Fixture::new();
-        let handed = fixture.hands_in(4);
-        assert_eq!(fixture.witness.refuses(handed), Ok(()));
-        assert_eq!(id_of(&fixture.commit_given(4, 1)), "L5", "it was refused");
+        let submission = fixture.submit(4);
+        assert_eq!(fixture.history.on_refusal(submission), Ok(()));
+        let result = fixture.commit_forwarded(4, 1);
+        assert_eq!(id_of(&result), "L5", "it was refused");
     }
 
     #[test]
-    fn l5_unknown_outcomes_and_expired_ids() {
-        let late = |fixture: &mut Fixture, operation, sequence, acked| {
-            let given = ClientRequest::Numbered {
-                client: DRAWN + 7,
+    fn l5_an_outcome_is_unknown_only_after_its_id_expired() {
+        let commit_with_ack = |fixture: &mut Fixture, operation, sequence, acked| {
+            let request_id = ClientRequest::Numbered {
+                client: MEMBER_SESSION_MIN + 7,
                 sequence,
                 acked,
             };
-            fixture.commit_as(Command {
-                client: Some(given),
+            fixture.commit_command(Command {
+                client: Some(request_id),
                 admitted: None,
-                ..command(operation)
+                ..create_command(operation)
             })
         };
         let mut fixture = Fixture::new();
-        let (first, second) = (fixture.hands_in(3), fixture.hands_in(4));
-        fixture.witness.asks(3, create(3));
-        assert_eq!(late(&mut fixture, 4, 2, 1), Ok(()));
-        let drops = |fixture: &Fixture, handed| fixture.witness.drops(0, handed);
-        assert_eq!(id_of(&drops(&fixture, first)), "L5", "nothing came of it");
-        assert_eq!(late(&mut fixture, 3, 1, 0), Ok(()));
-        assert_eq!(drops(&fixture, first), Ok(()));
-        assert_eq!(id_of(&drops(&fixture, second)), "L5", "it was done");
-        assert_eq!(fixture.answers(3, &Err(RequestError::Dropped)), Ok(()));
-        let verdict = fixture.answers(3, &refused_at(4, Refusal::Expired));
+        let (first, second) = (fixture.submit(3), fixture.submit(4));
+        fixture.history.on_invoke(3, create(3));
+        assert_eq!(commit_with_ack(&mut fixture, 4, 2, 1), Ok(()));
+        let unknown_outcome =
+            |fixture: &Fixture, submission| fixture.history.check_unknown_outcome(0, submission);
+        let result = unknown_outcome(&fixture, first);
+        assert_eq!(id_of(&result), "L5", "no copy has expired");
+        assert_eq!(commit_with_ack(&mut fixture, 3, 1, 0), Ok(()));
+        assert_eq!(unknown_outcome(&fixture, first), Ok(()));
+        let result = unknown_outcome(&fixture, second);
+        assert_eq!(id_of(&result), "L5", "it was applied");
+        assert_eq!(fixture.respond(3, &Err(RequestError::Dropped)), Ok(()));
+        let verdict = fixture.respond(3, &refused_at(4, Refusal::Expired));
         assert_eq!(id_of(&verdict), "L5");
     }
 
     #[test]
-    fn l5_an_id_that_expired_and_was_given() {
+    fn l5_a_numbered_client_request_may_expire() {
         let numbered = |sequence, acked| {
             let client = ClientRequest::Numbered {
                 client: 7,
@@ -886,41 +850,35 @@ mod tests {
             Command {
                 client: Some(client),
                 admitted: None,
-                ..command(3)
+                ..create_command(3)
             }
         };
         let mut fixture = Fixture::new();
         for (operation, command) in [(3, numbered(2, 1)), (4, numbered(1, 0))] {
             fixture
-                .witness
-                .asks(operation, Invocation::Write(command.clone().into()));
-            fixture.witness.hands_in(&command);
-            assert_eq!(fixture.commit_as(command), Ok(()));
+                .history
+                .on_invoke(operation, Invocation::Write(command.clone().into()));
+            fixture.history.on_submit(&command);
+            assert_eq!(fixture.commit_command(command), Ok(()));
         }
-        assert_eq!(fixture.answers(4, &refused_at(4, Refusal::Expired)), Ok(()));
+        assert_eq!(fixture.respond(4, &refused_at(4, Refusal::Expired)), Ok(()));
     }
 
     #[test]
-    fn l1_l6_r17_reads() {
-        let stale = |at_least| Consistency::Local {
+    fn l1_l6_r17_reads_are_correct_and_fresh() {
+        let local = |at_least| Consistency::Local {
             at_least: V2Index(at_least),
         };
-        assert_eq!(
-            Fixture::new().read(Consistency::Linearizable, 1, "v1"),
-            Ok(())
-        );
-        assert_eq!(Fixture::new().read(stale(1), 1, "v1"), Ok(()));
-        assert_eq!(
-            id_of(&Fixture::new().read(Consistency::Linearizable, 1, "v2")),
-            "L1"
-        );
-        assert_eq!(id_of(&Fixture::new().read(stale(0), 1, "v2")), "L6");
-        assert_eq!(id_of(&Fixture::new().read(stale(2), 1, "v1")), "L6");
+        let result = Fixture::new().read(Consistency::Linearizable, 1, "v1");
+        assert_eq!(result, Ok(()));
+        assert_eq!(Fixture::new().read(local(1), 1, "v1"), Ok(()));
+        let result = Fixture::new().read(Consistency::Linearizable, 1, "v2");
+        assert_eq!(id_of(&result), "L1");
+        assert_eq!(id_of(&Fixture::new().read(local(0), 1, "v2")), "L6");
+        assert_eq!(id_of(&Fixture::new().read(local(2), 1, "v1")), "L6");
         let mut fixture = Fixture::new();
-        assert_eq!(fixture.answers(2, &refused_at(2, exists())), Ok(()));
-        assert_eq!(
-            id_of(&fixture.read(Consistency::Linearizable, 1, "v1")),
-            "R17"
-        );
+        assert_eq!(fixture.respond(2, &refused_at(2, exists())), Ok(()));
+        let result = fixture.read(Consistency::Linearizable, 1, "v1");
+        assert_eq!(id_of(&result), "R17");
     }
 }

@@ -1,64 +1,71 @@
 //! V1 to V11, M8: progress after faults end. L3, W5: shutdown ends all requests and watches.
 //!
-//! The [heal phase](crate::world::heal) calls most of these. `unit` is the longest election
-//! timeout, E.
+//! The [heal phase](crate::world::heal) calls most of these. In their descriptions, E is
+//! `timeout`, the longest election timeout. `majority` holds the node indexes of the
+//! healthy majority.
 
 use std::time::Duration;
 
 use quorate_core::replica::Impairment;
 use quorate_core::{Index, LogId, RequestId, Term, V2Index, WatchId};
 
-use super::rule::{Rest, Rules, Step};
+use super::rule::{Idle, Rules, Step};
 use super::{Checks, Verdict, Violation, ensure};
 
 pub(super) const RULES: Rules = Rules {
-    step: &[snapshots_end_pending_requests, closed_logs_do_not_grow],
-    rest: &[repairs_end, no_request_is_stuck],
+    step: &[snapshots_end_superseded_requests, closed_logs_do_not_grow],
+    idle: &[finished_repairs_end, no_request_is_stuck],
     ..Rules::NONE
 };
 
 /// A leader's term and node index.
 pub type Leader = (Term, usize);
 
-/// A member outside the healthy majority (the core): node index, incarnation and term.
-pub type Apart = (usize, u64, Term);
+/// A member outside the healthy majority: node index, incarnation and term.
+pub type Outsider = (usize, u64, Term);
 
 /// Time for crash recovery, added to the election deadline (V1).
 const RECOVERY: Duration = Duration::from_secs(1);
 
-/// Checks that the healthy majority, `core`, has a leader after `waited`.
+/// Checks that the healthy majority has a leader after `waited`.
 ///
 /// # Errors
 /// Fails with V1 after 12 E: 10 for the election, one for partitioned members to notice the heal,
 /// and one for the result to be observed.
-pub fn elected(
-    core: &[usize],
+pub fn check_elected(
+    majority: &[usize],
     leader: Option<Leader>,
     waited: Duration,
-    unit: Duration,
-    states: impl FnOnce() -> String,
+    timeout: Duration,
+    describe_nodes: impl FnOnce() -> String,
 ) -> Verdict {
-    let is_late = waited > unit * 12 + RECOVERY;
-    ensure(leader.is_some() || !is_late, "V1", core, || {
+    let is_late = waited > timeout * 12 + RECOVERY;
+    ensure(leader.is_some() || !is_late, "V1", majority, || {
         format!(
             "the healthy majority has no leader after {waited:?}: {}",
-            states()
+            describe_nodes()
         )
     })
 }
 
-/// Checks that leadership is stable. `led` is the earlier leader, and `leads` is the one that the
-/// whole healthy majority follows now, if any.
+/// Checks that leadership is stable. `current` is the leader that the whole healthy majority
+/// follows now, if any.
 ///
 /// # Errors
 /// Fails with V2 if the leader or the term changed without a fault.
-pub fn steady(core: &[usize], led: Option<Leader>, leads: Option<Leader>) -> Verdict {
-    let (Some(led), Some(leads)) = (led, leads) else {
+pub fn check_leader_stable(
+    majority: &[usize],
+    previous: Option<Leader>,
+    current: Option<Leader>,
+) -> Verdict {
+    let (Some(previous), Some(current)) = (previous, current) else {
         return Ok(());
     };
-    ensure(led == leads, "V2", core, || {
-        let ((term, leader), (now_term, now_leader)) = (led, leads);
-        format!("n{leader} led in term {term}; without a fault n{now_leader} leads in {now_term}")
+    ensure(previous == current, "V2", majority, || {
+        let ((old_term, old_leader), (term, leader)) = (previous, current);
+        format!(
+            "without a fault, n{leader} of term {term} replaced n{old_leader} of term {old_term}"
+        )
     })
 }
 
@@ -66,27 +73,28 @@ pub fn steady(core: &[usize], led: Option<Leader>, leads: Option<Leader>) -> Ver
 ///
 /// # Errors
 /// Fails with V2 if it has none.
-pub fn still_led(core: &[usize], leads: Option<Leader>) -> Verdict {
-    ensure(leads.is_some(), "V2", core, || {
+pub fn check_still_has_leader(majority: &[usize], current: Option<Leader>) -> Verdict {
+    ensure(current.is_some(), "V2", majority, || {
         "the healthy majority lost its leader".to_owned()
     })
 }
 
-/// Compares the terms of the members outside the healthy majority, `now` and when it had a leader
-/// in term `led`. An isolated member loses its pre-votes and so keeps its term (thesis §9.6).
-/// Otherwise it would depose the leader when it reconnects.
+/// Compares the terms of the members outside the healthy majority, `now` and `before`, when it had
+/// a leader in `leader_term`. An isolated member loses its pre-votes and so keeps its term (thesis
+/// §9.6). Otherwise it would depose the leader when it reconnects.
 ///
 /// # Errors
 /// Fails with V2 if a term rose by more than the one campaign that in-flight pre-votes allow.
-pub fn stays_apart(before: &[Apart], now: &[Apart], led: Term) -> Verdict {
+pub fn check_outsider_terms(before: &[Outsider], now: &[Outsider], leader_term: Term) -> Verdict {
     for &(node_index, incarnation, term) in now {
-        let before = before
+        let same_process = before
             .iter()
-            .find(|was| (was.0, was.1) == (node_index, incarnation));
-        let Some(&(_, _, before)) = before else {
+            .find(|&&(node, run, _)| (node, run) == (node_index, incarnation));
+        let Some(&(_, _, before)) = same_process else {
             continue;
         };
-        ensure(term <= before.max(led).next(), "V2", &[node_index], || {
+        let keeps_term = term <= before.max(leader_term).next();
+        ensure(keeps_term, "V2", &[node_index], || {
             format!("isolated n{node_index} raised its term from {before} to {term}")
         })?;
     }
@@ -97,50 +105,54 @@ pub fn stays_apart(before: &[Apart], now: &[Apart], led: Term) -> Verdict {
 ///
 /// # Errors
 /// Fails with V3 after the backlog plus 3 E, of which one is for the first attempt.
-pub fn served(
-    core: &[usize],
+pub fn check_served(
+    majority: &[usize],
     waited: Duration,
-    unit: Duration,
+    timeout: Duration,
     backlog: Duration,
-    states: impl FnOnce() -> String,
+    describe_nodes: impl FnOnce() -> String,
 ) -> Verdict {
-    ensure(waited <= unit * 3 + backlog, "V3", core, || {
-        format!("after {waited:?} {}", states())
+    let is_in_time = waited <= timeout * 3 + backlog;
+    ensure(is_in_time, "V3", majority, || {
+        format!(
+            "a probe has no response after {waited:?}: {}",
+            describe_nodes()
+        )
     })
 }
 
 /// Checks the latency of a probe request in an idle cluster.
 ///
 /// # Errors
-/// Fails with V3 if it exceeds `most`, the time for messages and syncs. The request must then have
+/// Fails with V3 if it exceeds `limit`, the time for messages and syncs. The request must then have
 /// waited for a timer.
-pub fn prompt(probe: u64, took: Duration, most: Duration) -> Verdict {
-    ensure(took <= most, "V3", &[], || {
-        format!("probe {probe} took {took:?} in an idle cluster")
+pub fn check_idle_latency(probe: u64, took: Duration, limit: Duration) -> Verdict {
+    ensure(took <= limit, "V3", &[], || {
+        format!("probe {probe} took {took:?} in an idle cluster; the limit is {limit:?}")
     })
 }
 
 /// Whether there is at least one value, and all are present and equal.
 #[must_use]
-pub fn are_equal<T: PartialEq>(shown: &[Option<T>]) -> bool {
-    let is_there = shown.first().is_some_and(Option::is_some);
-    is_there && shown.iter().all(|other| *other == shown[0])
+pub fn are_equal<T: PartialEq>(values: &[Option<T>]) -> bool {
+    let is_present = values.first().is_some_and(Option::is_some);
+    is_present && values.iter().all(|other| *other == values[0])
 }
 
-/// Checks that `nodes` were `seen` in equal states within 20 E.
+/// Checks that `nodes` reached equal states within 20 E.
 ///
 /// # Errors
 /// Fails with `id` otherwise: V4 for the healthy majority, or V9 for all members.
-pub fn converged(
+pub fn check_converged(
     id: &'static str,
     nodes: &[usize],
-    seen: bool,
-    states: impl FnOnce() -> String,
+    has_converged: bool,
+    describe_nodes: impl FnOnce() -> String,
 ) -> Verdict {
-    ensure(seen, id, nodes, || {
+    ensure(has_converged, id, nodes, || {
         format!(
             "members did not converge in 20 election timeouts: {}",
-            states()
+            describe_nodes()
         )
     })
 }
@@ -148,61 +160,63 @@ pub fn converged(
 /// Checks that the corrupt log of `node_index` has been repaired.
 ///
 /// # Errors
-/// Fails with V9 if it still needs repair through `owes`.
-pub fn repaired(node_index: usize, owes: Option<Index>) -> Verdict {
-    ensure(owes.is_none(), "V9", &[node_index], || {
-        format!("n{node_index} still needs log repair through {owes:?}")
+/// Fails with V9 if it still needs repair.
+pub fn check_repaired(node_index: usize, repair_through: Option<Index>) -> Verdict {
+    ensure(repair_through.is_none(), "V9", &[node_index], || {
+        format!("n{node_index} still needs log repair through {repair_through:?}")
     })
 }
 
-/// Checks that an idle `node_index`, whose log is durable through `has`, leaves repair mode.
+/// Checks that an idle `node_index`, whose log is durable through `reached`, leaves repair mode.
 ///
 /// # Errors
 /// Fails with V9 if it still awaits repair through an index that it holds.
-pub fn whole(node_index: usize, owes: Option<Index>, has: Index) -> Verdict {
-    ensure(
-        owes.is_none_or(|owes| owes > has),
-        "V9",
-        &[node_index],
-        || {
-            format!(
-                "n{node_index} has its log through {has} but still awaits repair through {owes:?}"
-            )
-        },
-    )
+pub fn check_repair_ended(
+    node_index: usize,
+    repair_through: Option<Index>,
+    reached: Index,
+) -> Verdict {
+    let is_needed = repair_through.is_none_or(|index| index > reached);
+    ensure(is_needed, "V9", &[node_index], || {
+        format!(
+            "n{node_index} has its log through {reached} but awaits repair through \
+             {repair_through:?}"
+        )
+    })
 }
 
-/// Checks that no request is pending. `waiting` is the member and description of one that is.
+/// Checks that no request is pending. `pending` is the member and description of one that is.
 ///
 /// # Errors
 /// Fails with V5 if a request never got a response.
-pub fn answered(waiting: Option<(usize, String)>) -> Verdict {
-    let node_index: Vec<usize> = waiting.iter().map(|(node_index, _)| *node_index).collect();
-    ensure(waiting.is_none(), "V5", &node_index, || {
-        let description = waiting
-            .map(|(_, description)| description)
-            .unwrap_or_default();
-        format!("a request never got a response: {description}")
-    })
+pub fn check_no_pending_request(pending: Option<(usize, String)>) -> Verdict {
+    let Some((node_index, request)) = pending else {
+        return Ok(());
+    };
+    let description = format!("a request never got a response: {request}");
+    Err(Violation::new("V5", &[node_index], description))
 }
 
 /// Checks that `node_index` responds immediately to a cancelled request.
 ///
 /// # Errors
 /// Fails with V8 if the request is still `open`.
-pub fn told_at_once(node_index: usize, open: Option<RequestId>) -> Verdict {
+pub fn check_cancel_answered(node_index: usize, open: Option<RequestId>) -> Verdict {
     ensure(open.is_none(), "V8", &[node_index], || {
         format!("n{node_index} did not respond to cancelled request {open:?}")
     })
 }
 
-/// Checks an idle `node_index` at v2 index `has` with a pending read for minimum index `at_least`.
+/// Checks an idle `node_index` that has `reached` a v2 index, and has a pending read that needs
+/// `at_least`.
 ///
 /// # Errors
 /// Fails with V3 if it could have served the read.
-pub fn read_here(node_index: usize, at_least: V2Index, has: V2Index) -> Verdict {
-    ensure(at_least > has, "V3", &[node_index], || {
-        format!("n{node_index} is at {has} but does not serve a read with minimum index {at_least}")
+pub fn check_local_read(node_index: usize, at_least: V2Index, reached: V2Index) -> Verdict {
+    ensure(at_least > reached, "V3", &[node_index], || {
+        format!(
+            "n{node_index} is at {reached} but does not serve a read with minimum index {at_least}"
+        )
     })
 }
 
@@ -210,7 +224,11 @@ pub fn read_here(node_index: usize, at_least: V2Index, has: V2Index) -> Verdict 
 ///
 /// # Errors
 /// Fails with L3 for an open request, and with W5 for an open watch.
-pub fn leaves(node_index: usize, request: Option<RequestId>, watch: Option<WatchId>) -> Verdict {
+pub fn check_clean_shutdown(
+    node_index: usize,
+    request: Option<RequestId>,
+    watch: Option<WatchId>,
+) -> Verdict {
     ensure(request.is_none(), "L3", &[node_index], || {
         format!("n{node_index} shut down without responding to {request:?}")
     })?;
@@ -224,8 +242,14 @@ pub fn leaves(node_index: usize, request: Option<RequestId>, watch: Option<Watch
 ///
 /// # Errors
 /// Fails with V8 if that takes longer than 6 E.
-pub fn copes(node_index: usize, is_done: bool, waited: Duration, unit: Duration) -> Verdict {
-    ensure(is_done || waited <= unit * 6, "V8", &[node_index], || {
+pub fn check_full_disk_failover(
+    node_index: usize,
+    is_done: bool,
+    waited: Duration,
+    timeout: Duration,
+) -> Verdict {
+    let is_in_time = is_done || waited <= timeout * 6;
+    ensure(is_in_time, "V8", &[node_index], || {
         format!("the disk of n{node_index} is full for {waited:?}; it still leads, or reads fail")
     })
 }
@@ -235,21 +259,33 @@ pub fn copes(node_index: usize, is_done: bool, waited: Duration, unit: Duration)
 ///
 /// # Errors
 /// Fails with V5 if it still runs after 4 E.
-pub fn stopped(node_index: usize, is_gone: bool, waited: Duration, unit: Duration) -> Verdict {
-    ensure(is_gone || waited <= unit * 4, "V5", &[node_index], || {
+pub fn check_shutdown_time(
+    node_index: usize,
+    has_exited: bool,
+    waited: Duration,
+    timeout: Duration,
+) -> Verdict {
+    let is_in_time = has_exited || waited <= timeout * 4;
+    ensure(is_in_time, "V5", &[node_index], || {
         format!("n{node_index} has not shut down after {waited:?}")
     })
 }
 
-/// Checks that `node_index` transferred leadership before shutting down. `led` is its term as
-/// leader, and
-/// `term` is the highest term among the members that could have taken over.
+/// Checks that `node_index` transferred leadership before shutting down. `successor_term` is the
+/// highest term among the members that could have taken over.
 ///
 /// # Errors
 /// Fails with M8 if it left them to wait for an election timeout.
-pub fn succeeded(node_index: usize, led: Option<Term>, term: Option<Term>) -> Verdict {
-    ensure(led.is_none() || term > led, "M8", &[node_index], || {
-        format!("n{node_index}, leader in {led:?}, shut down without transferring leadership")
+pub fn check_leadership_transferred(
+    node_index: usize,
+    leader_term: Option<Term>,
+    successor_term: Option<Term>,
+) -> Verdict {
+    let has_transferred = leader_term.is_none() || successor_term > leader_term;
+    ensure(has_transferred, "M8", &[node_index], || {
+        format!(
+            "n{node_index}, leader in {leader_term:?}, shut down without transferring leadership"
+        )
     })
 }
 
@@ -257,7 +293,7 @@ pub fn succeeded(node_index: usize, led: Option<Term>, term: Option<Term>) -> Ve
 ///
 /// # Errors
 /// Fails with V5 if the log grows, because the shutdown would then never finish under load.
-pub fn rests(node_index: usize, before: Index, last: Index) -> Verdict {
+pub fn check_log_frozen(node_index: usize, before: Index, last: Index) -> Verdict {
     ensure(last <= before, "V5", &[node_index], || {
         format!("the log of n{node_index} grows from {before} to {last} during shutdown")
     })
@@ -268,19 +304,19 @@ pub fn rests(node_index: usize, before: Index, last: Index) -> Verdict {
 /// # Errors
 /// Fails with V5 otherwise: it can never learn their outcomes, so they would hang until their
 /// clients time out.
-pub fn gave_up(node_index: usize, writes: usize) -> Verdict {
+pub fn check_no_pending_writes(node_index: usize, writes: usize) -> Verdict {
     ensure(writes == 0, "V5", &[node_index], || {
         format!("n{node_index} is closed to peers for shutdown, but {writes} writes still wait")
     })
 }
 
-/// Checks that `node_index` no longer `leads` members that could take over when it exits
-/// gracefully.
+/// Checks a graceful exit of `node_index`. `is_leader` says that it still leads members that could
+/// take over.
 ///
 /// # Errors
 /// Fails with M8 if it exits before it knows of a successor.
-pub fn leaves_behind(node_index: usize, leads: bool) -> Verdict {
-    ensure(!leads, "M8", &[node_index], || {
+pub fn check_successor_known(node_index: usize, is_leader: bool) -> Verdict {
+    ensure(!is_leader, "M8", &[node_index], || {
         format!("n{node_index} exits before another member has become leader")
     })
 }
@@ -291,9 +327,9 @@ pub fn leaves_behind(node_index: usize, leads: bool) -> Verdict {
 /// # Errors
 /// Fails with V5 if that entry is covered by the snapshot or is from an earlier term. It can no
 /// longer arrive, and only an unrelated write would end the wait.
-pub fn can_come(node_index: usize, first: Option<LogId>, last: LogId) -> Verdict {
-    let comes = first.is_none_or(|first| first.index > last.index && first.term >= last.term);
-    ensure(comes, "V5", &[node_index], || {
+pub fn check_awaited_entry(node_index: usize, first: Option<LogId>, last: LogId) -> Verdict {
+    let can_arrive = first.is_none_or(|first| first.index > last.index && first.term >= last.term);
+    ensure(can_arrive, "V5", &[node_index], || {
         format!("a request at n{node_index} waits for {first:?}, which {last} has superseded")
     })
 }
@@ -302,7 +338,7 @@ pub fn can_come(node_index: usize, first: Option<LogId>, last: LogId) -> Verdict
 ///
 /// # Errors
 /// Fails with V6 if there is one.
-pub fn told(behind: Option<(WatchId, usize)>) -> Verdict {
+pub fn check_watches_caught_up(behind: Option<(WatchId, usize)>) -> Verdict {
     let node_index: Vec<usize> = behind.iter().map(|&(_, node_index)| node_index).collect();
     ensure(behind.is_none(), "V6", &node_index, || {
         format!("{behind:?} has not received all its events")
@@ -310,31 +346,33 @@ pub fn told(behind: Option<(WatchId, usize)>) -> Verdict {
 }
 
 /// Returns whether a leadership transfer to an up-to-date member has completed after `waited`.
-/// `asked` holds the term of the request and its target.
+/// `request` holds the term of the request and its target.
 ///
 /// # Errors
 /// Fails with M8 if no election began within 3 E, or the target does not lead within 12 E. It may
 /// lose an election, so the caller repeats the request at any other winner.
-pub fn handed_over(
+pub fn check_transfer_progress(
     nodes: &[usize],
-    asked: Leader,
-    leads: Option<Leader>,
+    request: Leader,
+    current: Option<Leader>,
     waited: Duration,
-    unit: Duration,
+    timeout: Duration,
 ) -> Result<bool, Violation> {
-    let (term, to) = asked;
-    if leads.is_some_and(|(now, leader)| now > term && leader == to) {
+    let (term, to) = request;
+    if current.is_some_and(|(now, leader)| now > term && leader == to) {
         return Ok(true);
     }
-    let is_ignored = leads.is_some_and(|(now, _)| now == term);
-    let is_open = waited <= unit * if is_ignored { 3 } else { 12 };
-    ensure(is_open, "M8", nodes, || {
-        format!("transfer to n{to} in term {term} failed: the leader is {leads:?} after {waited:?}")
+    let is_ignored = current.is_some_and(|(now, _)| now == term);
+    let is_in_time = waited <= timeout * if is_ignored { 3 } else { 12 };
+    ensure(is_in_time, "M8", nodes, || {
+        format!(
+            "transfer to n{to} in term {term} failed: the leader is {current:?} after {waited:?}"
+        )
     })?;
     Ok(false)
 }
 
-/// What became of a write at one member, while a majority has long been healthy.
+/// The outcome of a probe write at one member, while a majority has long been healthy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Service {
     /// Whether the member belongs to that majority.
@@ -347,244 +385,278 @@ pub(crate) struct Service {
     pub(crate) watches: usize,
 }
 
+/// Checks that a member either serves writes and watches, or signals its clients to fail over.
+///
 /// # Errors
-/// V11: the write hangs, fails without a signal to fail over, or is refused by a healthy member;
-/// or the member keeps a watch open although it has fallen behind.
-pub(crate) fn serves_or_steps_aside(node_index: usize, service: &Service) -> Verdict {
+/// Fails with V11 if the write hangs, fails without that signal, or is refused by a healthy member,
+/// or if the member keeps a watch open although it has fallen behind.
+pub(crate) fn check_serves_or_steps_aside(node_index: usize, service: &Service) -> Verdict {
     let is_served = match service.impairment {
         None => service.has_written,
         Some(_) => !service.is_healthy,
     };
     let may_watch = service.impairment.is_none_or(Impairment::keeps_up);
-    let is_silent = service.watches > 0 && !may_watch || may_watch && !service.is_current;
-    ensure(
-        service.has_responded && is_served && !is_silent,
-        "V11",
-        &[node_index],
-        || format!("n{node_index} neither serves nor steps aside: {service:?}"),
-    )
+    let has_stale_watches = service.watches > 0 && !may_watch || may_watch && !service.is_current;
+    let is_acceptable = service.has_responded && is_served && !has_stale_watches;
+    ensure(is_acceptable, "V11", &[node_index], || {
+        format!("n{node_index} neither serves nor steps aside: {service:?}")
+    })
 }
 
-/// So many members are down that no majority is left.
+/// Checks a surviving member while no majority is running.
 ///
 /// # Errors
-/// V11: `node_index` sends its clients to the others nevertheless.
-pub(crate) fn stays(node_index: usize, impairment: Option<Impairment>) -> Verdict {
+/// Fails with V11 if it steps aside, since no other member could serve its clients.
+pub(crate) fn check_survivor_stays(node_index: usize, impairment: Option<Impairment>) -> Verdict {
     ensure(impairment.is_none(), "V11", &[node_index], || {
         format!("n{node_index} steps aside as {impairment:?}, although no majority is running")
     })
 }
 
-fn snapshots_end_pending_requests(_: &mut Checks, step: &Step<'_>) -> Verdict {
-    if !step.installs {
+fn snapshots_end_superseded_requests(_: &mut Checks, step: &Step<'_>) -> Verdict {
+    if !step.installed_snapshot {
         return Ok(());
     }
     let start = step.replica.raft().log_start();
-    can_come(step.node_index, step.replica.first_awaited(), start)
+    check_awaited_entry(step.node_index, step.replica.first_awaited(), start)
 }
 
 fn closed_logs_do_not_grow(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let state = &mut checks.records[step.node_index];
-    let was_closed = std::mem::replace(&mut state.closed, step.replica.is_closed());
-    if was_closed && step.leads.is_none() {
-        rests(
+    let record = &mut checks.records[step.node_index];
+    let was_closed = std::mem::replace(&mut record.is_closed, step.replica.is_closed());
+    if was_closed && step.leader_term.is_none() {
+        check_log_frozen(
             step.node_index,
-            state.last,
+            record.last_index,
             step.replica.raft().last().index,
         )?;
     }
     Ok(())
 }
 
-fn repairs_end(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
-    let raft = rest.replica.raft();
+fn finished_repairs_end(_: &mut Checks, idle: &Idle<'_>) -> Verdict {
+    let raft = idle.replica.raft();
     // An older copy may be long enough and still end in the wrong entries.
-    let has = match raft.rollback() {
+    let reached = match raft.rollback() {
         Some(_) => raft.persisted_index().min(raft.committed()),
         None => raft.persisted_index(),
     };
-    whole(rest.node_index, raft.repairing(), has)
+    check_repair_ended(idle.node_index, raft.repairing(), reached)
 }
 
-fn no_request_is_stuck(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
-    let (node_index, replica) = (rest.node_index, rest.replica);
+fn no_request_is_stuck(_: &mut Checks, idle: &Idle<'_>) -> Verdict {
+    let (node_index, replica) = (idle.node_index, idle.replica);
     if replica.is_closed() && !replica.raft().is_leader() {
-        gave_up(node_index, replica.queues().writes)?;
+        check_no_pending_writes(node_index, replica.queues().writes)?;
     }
-    can_come(
+    check_awaited_entry(
         node_index,
         replica.first_awaited(),
         replica.store().applied(),
     )
 }
 
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{
+    Outsider as Apart, check_awaited_entry as can_come, check_cancel_answered as told_at_once,
+    check_clean_shutdown as leaves, check_converged as converged, check_elected as elected,
+    check_full_disk_failover as copes, check_idle_latency as prompt, check_leader_stable as steady,
+    check_leadership_transferred as succeeded, check_local_read as read_here,
+    check_log_frozen as rests, check_no_pending_request as answered,
+    check_no_pending_writes as gave_up, check_outsider_terms as stays_apart,
+    check_repair_ended as whole, check_repaired as repaired, check_served as served,
+    check_shutdown_time as stopped, check_still_has_leader as still_led,
+    check_successor_known as leaves_behind, check_transfer_progress as handed_over,
+    check_watches_caught_up as told,
+};
+
 #[cfg(test)]
 mod tests {
-    use super::super::id_of;
     use super::*;
+    use crate::check::testing::{id_of, log_id};
 
-    const UNIT: Duration = Duration::from_secs(1);
-    const CORE: [usize; 2] = [0, 2];
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    const MAJORITY: [usize; 2] = [0, 2];
 
     const fn seconds(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
-    fn nothing() -> String {
+    fn no_details() -> String {
         String::new()
     }
 
     #[test]
-    fn v1_no_leader_in_time() {
-        let at = |leader, waited| elected(&CORE, leader, seconds(waited), UNIT, nothing);
-        assert_eq!(at(None, 13), Ok(()));
-        assert_eq!(id_of(&at(None, 14)), "V1");
-        assert_eq!(at(Some((Term(3), 0)), 14), Ok(()));
+    fn v1_a_leader_is_elected_in_time() {
+        let verdict =
+            |leader, waited| check_elected(&MAJORITY, leader, seconds(waited), TIMEOUT, no_details);
+        assert_eq!(verdict(None, 13), Ok(()));
+        assert_eq!(id_of(&verdict(None, 14)), "V1");
+        assert_eq!(verdict(Some((Term(3), 0)), 14), Ok(()));
     }
 
     #[test]
-    fn v2_another_leader_or_none() {
-        let led = Some((Term(3), 0));
-        assert_eq!(steady(&CORE, led, led), Ok(()));
-        assert_eq!(steady(&CORE, led, None), Ok(()), "one has not heard yet");
-        assert_eq!(id_of(&steady(&CORE, led, Some((Term(4), 2)))), "V2");
-        assert_eq!(id_of(&steady(&CORE, led, Some((Term(4), 0)))), "V2");
-        assert_eq!(still_led(&CORE, led), Ok(()));
-        assert_eq!(id_of(&still_led(&CORE, None)), "V2");
+    fn v2_the_leader_does_not_change_without_a_fault() {
+        let previous = Some((Term(3), 0));
+        assert_eq!(check_leader_stable(&MAJORITY, previous, previous), Ok(()));
+        let result = check_leader_stable(&MAJORITY, previous, None);
+        assert_eq!(result, Ok(()), "a member has not learned of the leader yet");
+        let result = check_leader_stable(&MAJORITY, previous, Some((Term(4), 2)));
+        assert_eq!(id_of(&result), "V2");
+        let result = check_leader_stable(&MAJORITY, previous, Some((Term(4), 0)));
+        assert_eq!(id_of(&result), "V2");
+        assert_eq!(check_still_has_leader(&MAJORITY, previous), Ok(()));
+        assert_eq!(id_of(&check_still_has_leader(&MAJORITY, None)), "V2");
     }
 
     #[test]
-    fn v2_an_outsider_that_campaigns() {
-        let apart = |incarnation, term| [(1, incarnation, Term(term))];
-        let went = |now: [Apart; 1], led| stays_apart(&apart(7, 3), &now, Term(led));
-        assert_eq!(went(apart(7, 4), 3), Ok(()));
-        assert_eq!(id_of(&went(apart(7, 5), 3)), "V2");
-        assert_eq!(went(apart(7, 6), 5), Ok(()), "it learned of the leader's");
-        assert_eq!(went(apart(8, 9), 3), Ok(()), "another process");
+    fn v2_an_isolated_member_keeps_its_term() {
+        let outsider = |incarnation, term| [(1, incarnation, Term(term))];
+        let verdict =
+            |now: [Outsider; 1], term| check_outsider_terms(&outsider(7, 3), &now, Term(term));
+        assert_eq!(verdict(outsider(7, 4), 3), Ok(()));
+        assert_eq!(id_of(&verdict(outsider(7, 5), 3)), "V2");
+        let result = verdict(outsider(7, 6), 5);
+        assert_eq!(result, Ok(()), "it adopted the leader's term");
+        assert_eq!(verdict(outsider(8, 9), 3), Ok(()), "it has restarted");
     }
 
     #[test]
-    fn m8_a_leader_that_does_not_wait_for_the_next() {
-        assert_eq!(leaves_behind(0, false), Ok(()));
-        assert_eq!(id_of(&leaves_behind(0, true)), "M8");
+    fn m8_a_leader_exits_only_once_it_has_a_successor() {
+        assert_eq!(check_successor_known(0, false), Ok(()));
+        assert_eq!(id_of(&check_successor_known(0, true)), "M8");
     }
 
     #[test]
-    fn v5_a_stopping_member_that_keeps_appending() {
-        assert_eq!(rests(0, Index(7), Index(5)), Ok(()), "some was cut off");
-        assert_eq!(id_of(&rests(0, Index(7), Index(8))), "V5");
+    fn v5_a_stopping_member_appends_nothing() {
+        let result = check_log_frozen(0, Index(7), Index(5));
+        assert_eq!(result, Ok(()), "truncation is allowed");
+        assert_eq!(id_of(&check_log_frozen(0, Index(7), Index(8))), "V5");
     }
 
     #[test]
-    fn v5_a_stopping_member_that_waits_forever() {
-        assert_eq!(gave_up(0, 0), Ok(()));
-        assert_eq!(id_of(&gave_up(0, 1)), "V5");
+    fn v5_a_stopping_member_fails_its_pending_writes() {
+        assert_eq!(check_no_pending_writes(0, 0), Ok(()));
+        assert_eq!(id_of(&check_no_pending_writes(0, 1)), "V5");
     }
 
     #[test]
-    fn v3_an_answer_that_waits_for_a_timer() {
-        assert_eq!(prompt(1, seconds(1), seconds(1)), Ok(()));
-        assert_eq!(id_of(&prompt(1, seconds(2), seconds(1))), "V3");
+    fn v3_an_idle_cluster_responds_without_a_timer() {
+        assert_eq!(check_idle_latency(1, seconds(1), seconds(1)), Ok(()));
+        assert_eq!(id_of(&check_idle_latency(1, seconds(2), seconds(1))), "V3");
     }
 
     #[test]
-    fn v9_a_log_that_has_all_it_owes() {
-        assert_eq!(whole(0, None, Index(4)), Ok(()));
-        assert_eq!(whole(0, Some(Index(5)), Index(4)), Ok(()));
-        assert_eq!(id_of(&whole(0, Some(Index(5)), Index(5))), "V9");
+    fn v9_repair_ends_once_the_log_is_complete() {
+        assert_eq!(check_repair_ended(0, None, Index(4)), Ok(()));
+        assert_eq!(check_repair_ended(0, Some(Index(5)), Index(4)), Ok(()));
+        let result = check_repair_ended(0, Some(Index(5)), Index(5));
+        assert_eq!(id_of(&result), "V9");
     }
 
     #[test]
-    fn v3_a_read_that_waits_for_an_applied_index() {
-        assert_eq!(read_here(0, V2Index(5), V2Index(4)), Ok(()));
-        assert_eq!(id_of(&read_here(0, V2Index(5), V2Index(5))), "V3");
+    fn v3_a_local_read_is_served_once_its_index_is_applied() {
+        assert_eq!(check_local_read(0, V2Index(5), V2Index(4)), Ok(()));
+        assert_eq!(id_of(&check_local_read(0, V2Index(5), V2Index(5))), "V3");
     }
 
     #[test]
-    fn v3_a_write_that_is_not_answered() {
-        let at = |waited| served(&CORE, seconds(waited), UNIT, seconds(2), nothing);
-        assert_eq!(at(5), Ok(()));
-        assert_eq!(id_of(&at(6)), "V3");
+    fn v3_a_probe_is_served_in_time() {
+        let verdict =
+            |waited| check_served(&MAJORITY, seconds(waited), TIMEOUT, seconds(2), no_details);
+        assert_eq!(verdict(5), Ok(()));
+        assert_eq!(id_of(&verdict(6)), "V3");
     }
 
     #[test]
-    fn v4_v9_members_that_differ() {
+    fn v4_v9_members_converge() {
         assert!(are_equal(&[Some(1), Some(1)]));
         assert!(!are_equal(&[Some(1), Some(2)]));
         assert!(!are_equal(&[Some(1), None]) && !are_equal::<u8>(&[None, None]));
-        assert_eq!(converged("V4", &CORE, true, nothing), Ok(()));
-        assert_eq!(id_of(&converged("V4", &CORE, false, nothing)), "V4");
-        assert_eq!(id_of(&converged("V9", &CORE, false, nothing)), "V9");
+        assert_eq!(check_converged("V4", &MAJORITY, true, no_details), Ok(()));
+        let result = check_converged("V4", &MAJORITY, false, no_details);
+        assert_eq!(id_of(&result), "V4");
+        let result = check_converged("V9", &MAJORITY, false, no_details);
+        assert_eq!(id_of(&result), "V9");
     }
 
     #[test]
-    fn v5_a_request_is_still_pending() {
-        assert_eq!(answered(None), Ok(()));
-        assert_eq!(id_of(&answered(Some((1, nothing())))), "V5");
+    fn v5_every_request_gets_a_response() {
+        assert_eq!(check_no_pending_request(None), Ok(()));
+        let result = check_no_pending_request(Some((1, no_details())));
+        assert_eq!(id_of(&result), "V5");
     }
 
     #[test]
-    fn v5_v8_l3_w5_the_end_of_a_request_and_of_a_member() {
+    fn v5_v8_l3_w5_cancellation_failover_and_shutdown_finish() {
         let (request, watch) = (Some(RequestId(3)), Some(WatchId(4)));
-        assert_eq!(told_at_once(1, None), Ok(()));
-        assert_eq!(id_of(&told_at_once(1, request)), "V8");
-        assert_eq!(leaves(1, None, None), Ok(()));
-        assert_eq!(id_of(&leaves(1, request, None)), "L3");
-        assert_eq!(id_of(&leaves(1, None, watch)), "W5");
-        assert_eq!(copes(1, false, seconds(6), UNIT), Ok(()));
-        assert_eq!(copes(1, true, seconds(7), UNIT), Ok(()));
-        assert_eq!(id_of(&copes(1, false, seconds(7), UNIT)), "V8");
-        assert_eq!(stopped(1, false, seconds(4), UNIT), Ok(()));
-        assert_eq!(stopped(1, true, seconds(5), UNIT), Ok(()));
-        assert_eq!(id_of(&stopped(1, false, seconds(5), UNIT)), "V5");
+        assert_eq!(check_cancel_answered(1, None), Ok(()));
+        assert_eq!(id_of(&check_cancel_answered(1, request)), "V8");
+        assert_eq!(check_clean_shutdown(1, None, None), Ok(()));
+        assert_eq!(id_of(&check_clean_shutdown(1, request, None)), "L3");
+        assert_eq!(id_of(&check_clean_shutdown(1, None, watch)), "W5");
+        let result = check_full_disk_failover(1, false, seconds(6), TIMEOUT);
+        assert_eq!(result, Ok(()));
+        let result = check_full_disk_failover(1, true, seconds(7), TIMEOUT);
+        assert_eq!(result, Ok(()));
+        let result = check_full_disk_failover(1, false, seconds(7), TIMEOUT);
+        assert_eq!(id_of(&result), "V8");
+        let result = check_shutdown_time(1, false, seconds(4), TIMEOUT);
+        assert_eq!(result, Ok(()));
+        let result = check_shutdown_time(1, true, seconds(5), TIMEOUT);
+        assert_eq!(result, Ok(()));
+        let result = check_shutdown_time(1, false, seconds(5), TIMEOUT);
+        assert_eq!(id_of(&result), "V5");
     }
 
     #[test]
-    fn v5_a_request_stays_pending_after_a_snapshot() {
-        let id = |term, index| LogId {
-            term: Term(term),
-            index: Index(index),
-        };
+    fn v5_no_request_waits_for_a_superseded_entry() {
+        let id = log_id;
         let last = id(3, 7);
-        assert_eq!(can_come(1, None, last), Ok(()));
-        assert_eq!(can_come(1, Some(id(3, 8)), last), Ok(()));
-        assert_eq!(can_come(1, Some(id(4, 8)), last), Ok(()));
-        assert_eq!(id_of(&can_come(1, Some(id(2, 8)), last)), "V5");
-        assert_eq!(id_of(&can_come(1, Some(id(3, 7)), last)), "V5");
+        assert_eq!(check_awaited_entry(1, None, last), Ok(()));
+        assert_eq!(check_awaited_entry(1, Some(id(3, 8)), last), Ok(()));
+        assert_eq!(check_awaited_entry(1, Some(id(4, 8)), last), Ok(()));
+        assert_eq!(id_of(&check_awaited_entry(1, Some(id(2, 8)), last)), "V5");
+        assert_eq!(id_of(&check_awaited_entry(1, Some(id(3, 7)), last)), "V5");
     }
 
     #[test]
-    fn v6_a_watch_that_is_behind() {
-        assert_eq!(told(None), Ok(()));
-        assert_eq!(id_of(&told(Some((WatchId(4), 1)))), "V6");
+    fn v6_watches_catch_up() {
+        assert_eq!(check_watches_caught_up(None), Ok(()));
+        assert_eq!(id_of(&check_watches_caught_up(Some((WatchId(4), 1)))), "V6");
     }
 
     #[test]
-    fn m8_a_lead_that_is_not_handed_over() {
-        let asked = (Term(3), 2);
-        let at = |leads, waited| handed_over(&CORE, asked, leads, seconds(waited), UNIT);
-        assert_eq!(at(Some((Term(4), 2)), 4), Ok(true));
-        assert_eq!(at(Some((Term(3), 0)), 3), Ok(false));
-        assert_eq!(at(None, 3), Ok(false));
-        let id = |leads, waited| at(leads, waited).map_err(|violation| id_of(&Err(violation)));
+    fn m8_a_transfer_completes_in_time() {
+        let request = (Term(3), 2);
+        let verdict = |current, waited| {
+            check_transfer_progress(&MAJORITY, request, current, seconds(waited), TIMEOUT)
+        };
+        assert_eq!(verdict(Some((Term(4), 2)), 4), Ok(true));
+        assert_eq!(verdict(Some((Term(3), 0)), 3), Ok(false));
+        assert_eq!(verdict(None, 3), Ok(false));
+        let id =
+            |current, waited| verdict(current, waited).map_err(|violation| id_of(&Err(violation)));
         assert_eq!(id(Some((Term(3), 0)), 4), Err("M8"));
         assert_eq!(id(None, 13), Err("M8"));
         assert_eq!(id(Some((Term(5), 0)), 4), Ok(false), "lost an election");
         assert_eq!(id(Some((Term(5), 0)), 13), Err("M8"));
-        assert_eq!(id(Some((Term(6), 2)), 5), Ok(true), "won a later one");
+        assert_eq!(id(Some((Term(6), 2)), 5), Ok(true), "won a later election");
     }
 
     #[test]
-    fn m8_a_leader_stops_without_a_transfer() {
-        let (led, next) = (Some(Term(3)), Some(Term(4)));
-        assert_eq!(succeeded(1, led, next), Ok(()));
-        assert_eq!(succeeded(1, None, led), Ok(()));
-        assert_eq!(id_of(&succeeded(1, led, led)), "M8");
+    fn m8_a_stopping_leader_transfers_leadership() {
+        let (previous, next) = (Some(Term(3)), Some(Term(4)));
+        assert_eq!(check_leadership_transferred(1, previous, next), Ok(()));
+        assert_eq!(check_leadership_transferred(1, None, previous), Ok(()));
+        let result = check_leadership_transferred(1, previous, previous);
+        assert_eq!(id_of(&result), "M8");
     }
 
     #[test]
-    fn v9_a_log_that_is_not_repaired() {
-        assert_eq!(repaired(1, None), Ok(()));
-        assert_eq!(id_of(&repaired(1, Some(Index(5)))), "V9");
+    fn v9_a_corrupt_log_is_repaired() {
+        assert_eq!(check_repaired(1, None), Ok(()));
+        assert_eq!(id_of(&check_repaired(1, Some(Index(5)))), "V9");
     }
 }

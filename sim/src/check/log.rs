@@ -7,15 +7,11 @@ use quorate_core::{Index, LogId, Term};
 
 use super::rule::{Rules, Step};
 use super::{Checks, Verdict, ensure};
-use crate::check::ledger::{Committed, Ledger, chained};
+use crate::check::ledger::{Committed, Ledger, chain_hash};
 use crate::env::clock::Time;
 
 pub(super) const RULES: Rules = Rules {
-    step: &[
-        beginnings_are_of_the_ledger,
-        logs_match,
-        leaders_are_complete,
-    ],
+    step: &[snapshots_match_the_ledger, logs_match, leaders_are_complete],
     ..Rules::NONE
 };
 
@@ -23,34 +19,42 @@ pub(super) const RULES: Rules = Rules {
 #[derive(Clone, Debug)]
 pub struct Logs {
     /// The hash of the log through each (term, index). By Log Matching, it is unique.
-    known: BTreeMap<LogId, Known>,
-    mirrors: Vec<Mirror>,
+    known: BTreeMap<LogId, KnownEntry>,
+    tracked: Vec<TrackedLog>,
     /// Per node: its last observed log indexes.
-    marks: Vec<Marks>,
+    indexes: Vec<LogIndexes>,
     /// Per node: the lowest index truncated since it last submitted entries to its disk.
-    cuts: Vec<Option<Index>>,
+    truncated_from: Vec<Option<Index>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct KnownEntry {
     chain: u128,
     /// When the entry was first observed, which is when its leader appended it.
-    seen: Time,
+    appended_at: Time,
 }
 
 /// The terms and chained hashes of a suffix of one node's log.
 #[derive(Clone, Debug, Default)]
-struct Mirror {
-    /// The entry before the first, and the hash of the log through it.
-    base: (LogId, u128),
-    /// The last observed start of the node's real log.
+struct TrackedLog {
+    /// The entry before the first tracked one, and the hash of the log through it.
+    base: LogId,
+    base_chain: u128,
+    /// The last observed start of the node's real log, which compaction moves beyond `base`.
     start: LogId,
-    entries: Vec<(Term, u128)>,
+    entries: Vec<TrackedEntry>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct TrackedEntry {
+    term: Term,
+    /// The hash of the log through this entry.
+    chain: u128,
 }
 
 /// A node's log indexes, which must stay ordered and must not regress (R9).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Marks {
+pub struct LogIndexes {
     /// The first index of the log in memory.
     pub first: Index,
     /// The last index checkpointed to its tables.
@@ -69,9 +73,9 @@ impl Logs {
     pub fn new(node_count: usize) -> Self {
         Self {
             known: BTreeMap::new(),
-            mirrors: vec![Mirror::default(); node_count],
-            marks: vec![Marks::default(); node_count],
-            cuts: vec![None; node_count],
+            tracked: vec![TrackedLog::default(); node_count],
+            indexes: vec![LogIndexes::default(); node_count],
+            truncated_from: vec![None; node_count],
         }
     }
 
@@ -81,7 +85,7 @@ impl Logs {
     /// # Errors
     /// Fails with R4 if they differ from entries seen earlier with the same IDs, and with R7 if its
     /// tables do not match the ledger.
-    pub fn restarted<'a>(
+    pub fn on_restart<'a>(
         &mut self,
         now: Time,
         node_index: usize,
@@ -95,16 +99,12 @@ impl Logs {
                 format!("n{node_index} starts after uncommitted entry {start}")
             });
         };
-        self.mirrors[node_index] = Mirror {
-            base: (start, base),
-            start,
-            entries: Vec::new(),
-        };
-        self.cuts[node_index] = None;
-        self.marks[node_index] = Marks {
+        self.tracked[node_index] = TrackedLog::starting_at(start, base);
+        self.truncated_from[node_index] = None;
+        self.indexes[node_index] = LogIndexes {
             applied,
             checkpointed: applied,
-            ..Marks::default()
+            ..LogIndexes::default()
         };
         ensure(applied <= ledger.last(), "R7", &[node_index], || {
             format!(
@@ -121,29 +121,31 @@ impl Logs {
     /// Whether a snapshot has replaced the log of `node_index`, which now begins after `start`.
     #[must_use]
     pub fn is_replaced(&self, node_index: usize, start: LogId) -> bool {
-        let mirror = &self.mirrors[node_index];
-        start != mirror.start && mirror.id_at(start.index) != Some(start)
+        let log = &self.tracked[node_index];
+        start != log.start && log.id_at(start.index) != Some(start)
     }
 
     /// Records that a snapshot through `start` replaced the log of `node_index`.
     ///
     /// # Errors
     /// Fails with R15 if the snapshot is not in the ledger or not beyond the commit index.
-    pub fn installs(&mut self, node_index: usize, start: LogId, ledger: &Ledger) -> Verdict {
-        let marks = self.marks[node_index];
+    pub fn on_snapshot_installed(
+        &mut self,
+        node_index: usize,
+        start: LogId,
+        ledger: &Ledger,
+    ) -> Verdict {
+        let indexes = self.indexes[node_index];
         let Some(chain) = chain_of(start, ledger) else {
             return ensure(false, "R15", &[node_index], || {
                 format!("n{node_index} installs a snapshot of uncommitted entry {start}")
             });
         };
-        ensure(start.index > marks.committed, "R15", &[node_index], || {
-            format!("n{node_index} installs an outdated snapshot of {start} at {marks:?}")
+        let is_newer = start.index > indexes.committed;
+        ensure(is_newer, "R15", &[node_index], || {
+            format!("n{node_index} installs an outdated snapshot of {start} at {indexes:?}")
         })?;
-        self.mirrors[node_index] = Mirror {
-            base: (start, chain),
-            start,
-            entries: Vec::new(),
-        };
+        self.tracked[node_index] = TrackedLog::starting_at(start, chain);
         Ok(())
     }
 
@@ -159,43 +161,43 @@ impl Logs {
         &mut self,
         now: Time,
         node_index: usize,
-        leads_since_before: bool,
+        is_still_leader: bool,
         start: LogId,
         last: LogId,
         term_at: impl Fn(Index) -> Option<Term>,
         entry: impl Fn(Index) -> &'a Entry,
     ) -> Verdict {
-        let mirror = &mut self.mirrors[node_index];
-        let moved = std::mem::replace(&mut mirror.start, start) != start;
-        if mirror.last() == last {
+        let log = &mut self.tracked[node_index];
+        let was_compacted = std::mem::replace(&mut log.start, start) != start;
+        if log.last() == last {
             return Ok(());
         }
         // By Log Matching (R4), only a suffix can differ.
         let mut removed = Vec::new();
-        while mirror.last().index > mirror.base.0.index
-            && term_at(mirror.last().index) != Some(mirror.last().term)
+        while log.last().index > log.base.index
+            && term_at(log.last().index) != Some(log.last().term)
         {
-            removed.push(mirror.last());
-            mirror.entries.pop();
+            removed.push(log.last());
+            log.entries.pop();
         }
         if let (Some(first), Some(through)) = (removed.last(), removed.first()) {
-            let cut = self.cuts[node_index].get_or_insert(first.index);
-            *cut = first.index.min(*cut);
-            let committed = self.marks[node_index].committed;
+            let truncated_from = self.truncated_from[node_index].get_or_insert(first.index);
+            *truncated_from = first.index.min(*truncated_from);
+            let committed = self.indexes[node_index].committed;
             // Entries truncated for a conflict are replaced in the same step.
             let is_replaced = term_at(first.index).is_some();
-            ensure(!moved || is_replaced, "R15", &[node_index], || {
+            ensure(!was_compacted || is_replaced, "R15", &[node_index], || {
                 format!("n{node_index} compacts through {start} and drops {first} to {through}")
             })?;
-            ensure(!leads_since_before, "R5", &[node_index], || {
+            ensure(!is_still_leader, "R5", &[node_index], || {
                 format!("leader n{node_index} truncates {first} to {through} from its own log")
             })?;
             ensure(first.index > committed, "R14", &[node_index], || {
                 format!("n{node_index} truncates {first}, although {committed} is committed")
             })?;
         }
-        while self.mirrors[node_index].last().index < last.index {
-            let next = self.mirrors[node_index].last().index.next();
+        while self.tracked[node_index].last().index < last.index {
+            let next = self.tracked[node_index].last().index.next();
             self.push(now, node_index, entry(next))?;
         }
         Ok(())
@@ -205,13 +207,14 @@ impl Logs {
     ///
     /// # Errors
     /// Fails with R6 if it lacks a committed entry.
-    pub fn elected(&self, node_index: usize, term: Term, ledger: &Ledger) -> Verdict {
+    pub fn check_new_leader(&self, node_index: usize, term: Term, ledger: &Ledger) -> Verdict {
         // A delayed vote can elect a leader for a term that has already been superseded.
         let last = ledger.last_before(term);
-        let base = self.mirrors[node_index].base.0.index;
-        let holds = last <= base || self.mirrors[node_index].chain(last) == ledger.chain(last);
-        ensure(holds, "R6", &[node_index], || {
-            let own = self.mirrors[node_index].last();
+        let base = self.tracked[node_index].base.index;
+        let is_complete =
+            last <= base || self.tracked[node_index].chain(last) == ledger.chain(last);
+        ensure(is_complete, "R6", &[node_index], || {
+            let own = self.tracked[node_index].last();
             format!(
                 "n{node_index} leads term {term}, but its log at {own} lacks committed entry {last}"
             )
@@ -222,25 +225,26 @@ impl Logs {
     ///
     /// # Errors
     /// Fails with R9 if they are out of order or have regressed.
-    pub fn progress(&mut self, node_index: usize, marks: Marks) -> Verdict {
-        let before = std::mem::replace(&mut self.marks[node_index], marks);
-        let ordered = marks.first.0 <= marks.checkpointed.0 + 1
-            && marks.checkpointed <= marks.applied
-            && marks.applied <= marks.committed
-            && marks.committed <= marks.last;
-        ensure(ordered, "R9", &[node_index], || {
-            format!("n{node_index} has indexes out of order: {marks:?}")
+    pub fn observe_indexes(&mut self, node_index: usize, indexes: LogIndexes) -> Verdict {
+        let before = std::mem::replace(&mut self.indexes[node_index], indexes);
+        let is_ordered = indexes.first.0 <= indexes.checkpointed.0 + 1
+            && indexes.checkpointed <= indexes.applied
+            && indexes.applied <= indexes.committed
+            && indexes.committed <= indexes.last;
+        ensure(is_ordered, "R9", &[node_index], || {
+            format!("n{node_index} has indexes out of order: {indexes:?}")
         })?;
-        let forward = marks.committed >= before.committed && marks.applied >= before.applied;
-        ensure(forward, "R9", &[node_index], || {
-            format!("n{node_index} goes back from {before:?} to {marks:?}")
+        let is_monotonic =
+            indexes.committed >= before.committed && indexes.applied >= before.applied;
+        ensure(is_monotonic, "R9", &[node_index], || {
+            format!("the indexes of n{node_index} regress from {before:?} to {indexes:?}")
         })
     }
 
     /// The last observed commit index of `node_index`.
     #[must_use]
     pub fn committed(&self, node_index: usize) -> Index {
-        self.marks[node_index].committed
+        self.indexes[node_index].committed
     }
 
     /// Records the commit index of `node_index` in `term`, and adds newly committed entries to the
@@ -248,7 +252,7 @@ impl Logs {
     ///
     /// # Errors
     /// Fails with R7 if its log differs from the ledger.
-    pub fn commits<'a>(
+    pub fn on_commit<'a>(
         &self,
         now: Time,
         node_index: usize,
@@ -257,10 +261,10 @@ impl Logs {
         ledger: &mut Ledger,
         entry: impl Fn(Index) -> &'a Entry,
     ) -> Verdict {
-        let mirror = &self.mirrors[node_index];
+        let log = &self.tracked[node_index];
         while ledger.last() < committed {
             let entry = entry(ledger.last().next());
-            let chain = mirror.chain(entry.id.index);
+            let chain = log.chain(entry.id.index);
             let known = self.known.get(&entry.id);
             let (Some(chain), Some(known)) = (chain, known) else {
                 return ensure(false, "R7", &[node_index], || {
@@ -275,52 +279,63 @@ impl Logs {
                 chain,
                 stamp: entry.stamp,
                 payload: entry.payload.clone(),
-                stamped: known.seen,
+                stamped: known.appended_at,
                 committed_in: term,
                 committed: now,
             });
         }
-        // Entries before the mirror's base were compared when they committed.
-        let holds =
-            committed <= mirror.base.0.index || mirror.chain(committed) == ledger.chain(committed);
-        ensure(holds, "R7", &[node_index], || {
-            let theirs = ledger.get(committed).map(|entry| entry.id);
+        // Entries before the tracked log's base were compared when they committed.
+        let matches_ledger =
+            committed <= log.base.index || log.chain(committed) == ledger.chain(committed);
+        ensure(matches_ledger, "R7", &[node_index], || {
+            let expected = ledger.get(committed).map(|entry| entry.id);
             format!(
-                "n{node_index} commits its own log through {committed}; the ledger has {theirs:?}"
+                "n{node_index} commits its own log through {committed}; the ledger has {expected:?}"
             )
         })
     }
 
-    /// Checks a WAL write by `node_index` that begins with `first`. `there` is the term of the
-    /// entry previously written at that index.
+    /// Checks a WAL write by `node_index` that begins with `first`. `existing_term` is the term of
+    /// the entry previously written at that index.
     ///
     /// # Errors
     /// Fails with R14 if it overwrites an entry with itself, which discards the entries after it.
-    pub fn overwrites(&mut self, node_index: usize, first: LogId, there: Option<Term>) -> Verdict {
+    pub fn check_overwrite(
+        &mut self,
+        node_index: usize,
+        first: LogId,
+        existing_term: Option<Term>,
+    ) -> Verdict {
         // While the disk was full, the entry may have been replaced and restored in memory only.
-        let cut = self.cuts[node_index].take();
-        let was_cut = cut.is_some_and(|cut| cut <= first.index);
-        ensure(
-            there != Some(first.term) || was_cut,
-            "R14",
-            &[node_index],
-            || format!("n{node_index} truncates its log at {first} without a conflict"),
-        )
+        let truncated_from = self.truncated_from[node_index].take();
+        let was_truncated =
+            truncated_from.is_some_and(|truncated_from| truncated_from <= first.index);
+        let is_conflict = existing_term != Some(first.term) || was_truncated;
+        ensure(is_conflict, "R14", &[node_index], || {
+            format!("n{node_index} truncates its log at {first} without a conflict")
+        })
     }
 
     fn push(&mut self, now: Time, node_index: usize, entry: &Entry) -> Verdict {
-        let mirror = &mut self.mirrors[node_index];
-        let before = mirror.entries.last().map_or(mirror.base.1, |last| last.1);
-        let follows = entry.id.index == mirror.last().index.next();
-        ensure(follows, "R4", &[node_index], || {
-            format!("n{node_index} has {} after {}", entry.id, mirror.last())
+        let log = &mut self.tracked[node_index];
+        let before = log.entries.last().map_or(log.base_chain, |last| last.chain);
+        let is_contiguous = entry.id.index == log.last().index.next();
+        ensure(is_contiguous, "R4", &[node_index], || {
+            format!(
+                "the log of n{node_index} has a gap: {} follows {}",
+                entry.id,
+                log.last()
+            )
         })?;
-        let chain = chained(before, entry);
-        mirror.entries.push((entry.id.term, chain));
-        let known = *self
-            .known
-            .entry(entry.id)
-            .or_insert(Known { chain, seen: now });
+        let chain = chain_hash(before, entry);
+        log.entries.push(TrackedEntry {
+            term: entry.id.term,
+            chain,
+        });
+        let known = *self.known.entry(entry.id).or_insert(KnownEntry {
+            chain,
+            appended_at: now,
+        });
         ensure(known.chain == chain, "R4", &[node_index], || {
             format!(
                 "the log of n{node_index} through {} differs from its peers'",
@@ -341,70 +356,81 @@ fn chain_of(id: LogId, ledger: &Ledger) -> Option<u128> {
 ///
 /// # Errors
 /// Fails with R12 unless it is the ledger's latest through `start`, or else the initial one.
-pub fn in_force(
+pub fn check_configuration(
     node_index: usize,
-    shown: &Configuration,
+    active: &Configuration,
     initial_members: &Configuration,
     start: LogId,
     ledger: &Ledger,
 ) -> Verdict {
     let entries = ledger.iter().rev().skip_while(|e| e.id.index > start.index);
     let mut changes = entries.filter_map(|entry| entry.payload.configuration());
-    let due = changes.next().unwrap_or(initial_members);
-    ensure(shown == due, "R12", &[node_index], || {
-        format!("at {start}, n{node_index} uses configuration {shown:?} instead of {due:?}")
+    let expected = changes.next().unwrap_or(initial_members);
+    ensure(active == expected, "R12", &[node_index], || {
+        format!("at {start}, n{node_index} uses configuration {active:?} instead of {expected:?}")
     })
 }
 
-impl Mirror {
-    fn id_at(&self, index: Index) -> Option<LogId> {
-        let after = index.0.checked_sub(self.base.0.index.0)?;
-        match after.checked_sub(1) {
-            None => Some(self.base.0),
-            Some(place) => {
-                let &(term, _) = self.entries.get(usize::try_from(place).ok()?)?;
-                Some(LogId { term, index })
-            }
+impl TrackedLog {
+    const fn starting_at(start: LogId, base_chain: u128) -> Self {
+        Self {
+            base: start,
+            base_chain,
+            start,
+            entries: Vec::new(),
         }
+    }
+
+    fn get(&self, index: Index) -> Option<TrackedEntry> {
+        let offset = index.0.checked_sub(self.base.index.0)?;
+        match offset.checked_sub(1) {
+            None => Some(TrackedEntry {
+                term: self.base.term,
+                chain: self.base_chain,
+            }),
+            Some(position) => self.entries.get(usize::try_from(position).ok()?).copied(),
+        }
+    }
+
+    fn id_at(&self, index: Index) -> Option<LogId> {
+        let term = self.get(index)?.term;
+        Some(LogId { term, index })
     }
 
     fn last(&self) -> LogId {
-        match self.entries.last() {
-            Some(&(term, _)) => LogId {
-                term,
-                index: Index(self.base.0.index.0 + self.entries.len() as u64),
-            },
-            None => self.base.0,
-        }
+        self.entries.last().map_or(self.base, |last| LogId {
+            term: last.term,
+            index: Index(self.base.index.0 + self.entries.len() as u64),
+        })
     }
 
     fn chain(&self, index: Index) -> Option<u128> {
-        let after = index.0.checked_sub(self.base.0.index.0)?;
-        match after.checked_sub(1) {
-            None => Some(self.base.1),
-            Some(place) => Some(self.entries.get(usize::try_from(place).ok()?)?.1),
-        }
+        Some(self.get(index)?.chain)
     }
 }
 
-fn beginnings_are_of_the_ledger(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (node_index, raft) = (step.node_index, step.replica.raft());
-    let (shown, initial_members, ledger) = (
-        raft.configuration(),
-        &checks.initial_members,
-        &checks.ledger,
-    );
-    if step.installs {
-        checks.logs.installs(node_index, raft.log_start(), ledger)?;
-        in_force(node_index, shown, initial_members, raft.log_start(), ledger)?;
+fn snapshots_match_the_ledger(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    if !step.installed_snapshot {
+        return Ok(());
     }
-
-    Ok(())
+    let (node_index, raft) = (step.node_index, step.replica.raft());
+    let (start, ledger) = (raft.log_start(), &checks.ledger);
+    checks
+        .logs
+        .on_snapshot_installed(node_index, start, ledger)?;
+    let initial_members = &checks.initial_members;
+    check_configuration(
+        node_index,
+        raft.configuration(),
+        initial_members,
+        start,
+        ledger,
+    )
 }
 
 fn logs_match(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let raft = step.replica.raft();
-    let (start, last, leads) = (raft.log_start(), raft.last(), step.still_leads());
+    let (start, last, is_leader) = (raft.log_start(), raft.last(), step.is_still_leader());
     let term_at = |index| {
         if index == start.index {
             return Some(start.term);
@@ -415,7 +441,7 @@ fn logs_match(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     checks.logs.observe(
         step.now,
         step.node_index,
-        leads,
+        is_leader,
         start,
         last,
         term_at,
@@ -424,39 +450,48 @@ fn logs_match(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 }
 
 fn leaders_are_complete(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    match step.elected() {
-        Some(term) => checks.logs.elected(step.node_index, term, &checks.ledger),
+    match step.elected_term() {
+        Some(term) => checks
+            .logs
+            .check_new_leader(step.node_index, term, &checks.ledger),
         None => Ok(()),
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{LogIndexes as Marks, check_configuration as in_force};
 
 #[cfg(test)]
 mod tests {
     use quorate_core::raft::Payload;
     use quorate_core::{ClusterTime, NodeId};
 
-    use super::super::id_of;
     use super::*;
+    use crate::check::testing::{id_of, log_id};
 
     fn entry(term: u64, index: u64, stamp: u64) -> Entry {
         Entry {
-            id: LogId {
-                term: Term(term),
-                index: Index(index),
-            },
+            id: log_id(term, index),
             stamp: ClusterTime(stamp),
             payload: Payload::Empty,
         }
     }
 
-    fn observe(logs: &mut Logs, node_index: usize, leads: bool, log: &[Entry]) -> Verdict {
+    fn observe(logs: &mut Logs, node_index: usize, is_leader: bool, log: &[Entry]) -> Verdict {
         let at = |index: Index| log.iter().find(|entry| entry.id.index == index);
         let last = log.last().map_or(LogId::ZERO, |entry| entry.id);
         let term_at = |index| at(index).map(|entry| entry.id.term);
         let start = LogId::ZERO;
-        logs.observe(Time(1), node_index, leads, start, last, term_at, |index| {
-            at(index).expect("there")
-        })
+        logs.observe(
+            Time(1),
+            node_index,
+            is_leader,
+            start,
+            last,
+            term_at,
+            |index| at(index).expect("the entry is in the log"),
+        )
     }
 
     #[test]
@@ -464,68 +499,67 @@ mod tests {
         let log = [entry(1, 1, 5), entry(1, 2, 5), entry(1, 3, 5)];
         let (mut logs, mut ledger) = (Logs::new(2), Ledger::default());
         assert_eq!(observe(&mut logs, 0, true, &log), Ok(()));
-        let place = |index: Index| &log[usize::try_from(index.0 - 1).expect("small")];
-        let commits = logs.commits(Time(2), 0, Term(1), Index(2), &mut ledger, place);
-        assert_eq!(commits, Ok(()));
+        let entry_at = |index: Index| &log[crate::check::to_usize(index.0 - 1)];
+        let verdict = logs.on_commit(Time(2), 0, Term(1), Index(2), &mut ledger, entry_at);
+        assert_eq!(verdict, Ok(()));
         let two = log[1].id;
         assert!(logs.is_replaced(1, two) && !logs.is_replaced(0, two));
-        let installed = |logs: &Logs, id| logs.clone().installs(1, id, &ledger);
+        let installed = |logs: &Logs, id| logs.clone().on_snapshot_installed(1, id, &ledger);
         assert_eq!(installed(&logs, two), Ok(()));
         assert_eq!(id_of(&installed(&logs, log[2].id)), "R15", "not committed");
         let other = entry(2, 2, 5).id;
         assert_eq!(id_of(&installed(&logs, other)), "R15");
-        let marks = Marks {
+        let indexes = LogIndexes {
             committed: Index(2),
             last: Index(2),
-            ..Marks::default()
+            ..LogIndexes::default()
         };
-        let mut behind = logs.clone();
-        behind.marks[1] = marks;
-        assert_eq!(id_of(&installed(&behind, two)), "R15", "it takes it back");
+        let mut caught_up = logs.clone();
+        caught_up.indexes[1] = indexes;
+        let result = installed(&caught_up, two);
+        assert_eq!(id_of(&result), "R15", "the snapshot is outdated");
 
-        let kept = |id: LogId| move |index| (index == id.index).then_some(id.term);
-        let shrinks = logs.observe(Time(3), 0, false, two, two, kept(two), place);
-        assert_eq!(id_of(&shrinks), "R15", "what followed is gone");
+        let only = |id: LogId| move |index| (index == id.index).then_some(id.term);
+        let shrunk = logs.observe(Time(3), 0, false, two, two, only(two), entry_at);
+        assert_eq!(id_of(&shrunk), "R15", "a later entry was dropped");
 
-        let (three, five) = ([1, 2, 3].map(NodeId), [1, 2].map(NodeId));
-        let (three, two_of) = (Configuration::of(three), Configuration::of(five));
-        assert_eq!(in_force(1, &three, &three, two, &ledger), Ok(()));
-        assert_eq!(id_of(&in_force(1, &two_of, &three, two, &ledger)), "R12");
+        let three = Configuration::of([1, 2, 3].map(NodeId));
+        let fewer = Configuration::of([1, 2].map(NodeId));
+        assert_eq!(check_configuration(1, &three, &three, two, &ledger), Ok(()));
+        let result = check_configuration(1, &fewer, &three, two, &ledger);
+        assert_eq!(id_of(&result), "R12");
     }
 
     #[test]
-    fn r4_r7_a_start_from_an_impossible_log() {
+    fn r4_r7_a_recovered_log_matches_the_ledger() {
         let (written, other) = ([entry(1, 1, 5)], [entry(1, 1, 6)]);
         let (mut logs, ledger) = (Logs::new(1), Ledger::default());
         assert_eq!(observe(&mut logs, 0, true, &written), Ok(()));
-        let mut starts = |start, log: &[Entry], applied| {
-            id_of(&logs.restarted(Time(2), 0, start, log, Index(applied), &ledger))
+        let mut restart = |start, log: &[Entry], applied| {
+            id_of(&logs.on_restart(Time(2), 0, start, log, Index(applied), &ledger))
         };
-        assert_eq!(starts(LogId::ZERO, &written, 0), "holds");
-        assert_eq!(starts(LogId::ZERO, &other, 0), "R4");
-        assert_eq!(starts(written[0].id, &[], 0), "R4", "trimmed before commit");
-        assert_eq!(starts(LogId::ZERO, &written, 1), "R7");
+        assert_eq!(restart(LogId::ZERO, &written, 0), "holds");
+        assert_eq!(restart(LogId::ZERO, &other, 0), "R4");
+        let result = restart(written[0].id, &[], 0);
+        assert_eq!(result, "R4", "trimmed before commit");
+        assert_eq!(restart(LogId::ZERO, &written, 1), "R7");
     }
 
     #[test]
-    fn r4_one_id_for_two_entries() {
+    fn r4_entries_with_one_id_have_the_same_prefix() {
         let mut logs = Logs::new(2);
         assert_eq!(observe(&mut logs, 0, true, &[entry(1, 1, 5)]), Ok(()));
-        assert_eq!(
-            id_of(&observe(&mut logs, 1, false, &[entry(1, 1, 6)])),
-            "R4"
-        );
+        let result = observe(&mut logs, 1, false, &[entry(1, 1, 6)]);
+        assert_eq!(id_of(&result), "R4");
         let mut logs = Logs::new(2);
-        assert_eq!(
-            observe(&mut logs, 0, true, &[entry(1, 1, 5), entry(2, 2, 6)]),
-            Ok(())
-        );
+        let result = observe(&mut logs, 0, true, &[entry(1, 1, 5), entry(2, 2, 6)]);
+        assert_eq!(result, Ok(()));
         let other_prefix = [entry(2, 1, 5), entry(2, 2, 6)];
         assert_eq!(id_of(&observe(&mut logs, 1, false, &other_prefix)), "R4");
     }
 
     #[test]
-    fn r5_r14_allowed_truncation_and_trimming() {
+    fn r5_r14_only_followers_truncate_and_only_uncommitted_conflicts() {
         let long = [entry(1, 1, 5), entry(1, 2, 5)];
         let other = [entry(1, 1, 5), entry(2, 2, 5)];
         let mut logs = Logs::new(1);
@@ -535,80 +569,72 @@ mod tests {
         let mut logs = Logs::new(1);
         assert_eq!(observe(&mut logs, 0, false, &long), Ok(()));
         let two = Index(2);
-        let marks = Marks {
+        let indexes = LogIndexes {
             first: Index(1),
             committed: two,
             last: two,
-            ..Marks::default()
+            ..LogIndexes::default()
         };
-        assert_eq!(logs.progress(0, marks), Ok(()));
+        assert_eq!(logs.observe_indexes(0, indexes), Ok(()));
         assert_eq!(id_of(&observe(&mut logs, 0, false, &other)), "R14");
-        let over = LogId {
-            term: Term(2),
-            index: Index(2),
-        };
-        logs.cuts[0] = None;
-        assert_eq!(logs.overwrites(0, over, Some(Term(1))), Ok(()));
-        assert_eq!(id_of(&logs.overwrites(0, over, Some(Term(2)))), "R14");
-        logs.cuts[0] = Some(Index(2));
-        let again = logs.overwrites(0, over, Some(Term(2)));
-        assert_eq!(again, Ok(()), "another took its place meanwhile");
-        assert_eq!(id_of(&logs.overwrites(0, over, Some(Term(2)))), "R14");
+        let overwritten = log_id(2, 2);
+        logs.truncated_from[0] = None;
+        assert_eq!(logs.check_overwrite(0, overwritten, Some(Term(1))), Ok(()));
+        let result = logs.check_overwrite(0, overwritten, Some(Term(2)));
+        assert_eq!(id_of(&result), "R14");
+        logs.truncated_from[0] = Some(Index(2));
+        let again = logs.check_overwrite(0, overwritten, Some(Term(2)));
+        assert_eq!(again, Ok(()), "it was replaced in memory meanwhile");
+        let result = logs.check_overwrite(0, overwritten, Some(Term(2)));
+        assert_eq!(id_of(&result), "R14");
     }
 
     #[test]
-    fn r6_r7_the_ledger_is_held_and_never_changes() {
+    fn r6_r7_leaders_have_all_committed_entries_and_never_change_them() {
         let log = [entry(1, 1, 5), entry(1, 2, 5)];
         let (mut logs, mut ledger) = (Logs::new(2), Ledger::default());
         assert_eq!(observe(&mut logs, 0, true, &log), Ok(()));
-        let place = |index: Index| &log[usize::try_from(index.0 - 1).expect("small")];
-        assert_eq!(
-            logs.commits(Time(2), 0, Term(1), Index(2), &mut ledger, place),
-            Ok(())
-        );
+        let entry_at = |index: Index| &log[crate::check::to_usize(index.0 - 1)];
+        let result = logs.on_commit(Time(2), 0, Term(1), Index(2), &mut ledger, entry_at);
+        assert_eq!(result, Ok(()));
         assert_eq!(ledger.last(), Index(2));
-        assert_eq!(logs.elected(0, Term(2), &ledger), Ok(()));
+        assert_eq!(logs.check_new_leader(0, Term(2), &ledger), Ok(()));
         let other = [entry(1, 1, 5), entry(2, 2, 6)];
         assert_eq!(observe(&mut logs, 1, false, &other), Ok(()));
-        assert_eq!(
-            logs.elected(1, Term(1), &ledger),
-            Ok(()),
-            "an election that is over"
-        );
-        assert_eq!(id_of(&logs.elected(1, Term(2), &ledger)), "R6");
-        assert_eq!(
-            id_of(&logs.commits(Time(2), 1, Term(2), Index(2), &mut ledger, place)),
-            "R7"
-        );
+        let result = logs.check_new_leader(1, Term(1), &ledger);
+        assert_eq!(result, Ok(()), "a superseded term");
+        assert_eq!(id_of(&logs.check_new_leader(1, Term(2), &ledger)), "R6");
+        let result = logs.on_commit(Time(2), 1, Term(2), Index(2), &mut ledger, entry_at);
+        assert_eq!(id_of(&result), "R7");
     }
 
     #[test]
-    fn r9_marks_out_of_order() {
+    fn r9_log_indexes_are_ordered_and_monotonic() {
         let mut logs = Logs::new(1);
-        let good = Marks {
+        let ordered = LogIndexes {
             first: Index(2),
             checkpointed: Index(1),
             applied: Index(2),
             committed: Index(3),
             last: Index(4),
         };
-        assert_eq!(logs.progress(0, good), Ok(()));
-        let back = Marks {
+        assert_eq!(logs.observe_indexes(0, ordered), Ok(()));
+        let regressed = LogIndexes {
             applied: Index(1),
-            ..good
+            ..ordered
         };
-        assert_eq!(id_of(&logs.progress(0, back)), "R9");
+        assert_eq!(id_of(&logs.observe_indexes(0, regressed)), "R9");
         let mut logs = Logs::new(1);
-        let ahead = Marks {
+        let ahead = LogIndexes {
             applied: Index(4),
-            ..good
+            ..ordered
         };
-        assert_eq!(id_of(&logs.progress(0, ahead)), "R9");
+        assert_eq!(id_of(&logs.observe_indexes(0, ahead)), "R9");
         let mut logs = Logs::new(1);
-        let purged = Marks {
+        let purged = LogIndexes {
             first: Index(3),
-            ..good
+            ..ordered
         };
-        assert_eq!(id_of(&logs.progress(0, purged)), "R9");
+        assert_eq!(id_of(&logs.observe_indexes(0, purged)), "R9");
     }
 }

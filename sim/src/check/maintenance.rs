@@ -5,14 +5,14 @@ use std::time::Duration;
 use quorate_core::store::{ClosedSlice, Row, RowKey};
 use quorate_core::{Config, HardState, Index, Write};
 
-use super::rule::{Apply, Rest, Rules};
+use super::rule::{Apply, Idle, Rules};
 use super::state::Origin;
 use super::{Checks, Verdict, ensure};
 use crate::env::clock::Time;
 
 pub(super) const RULES: Rules = Rules {
-    apply: &[unsaved_entries_are_noted],
-    rest: &[nothing_is_put_off],
+    apply: &[track_applied_entries],
+    idle: &[maintenance_is_not_overdue],
     ..Rules::NONE
 };
 
@@ -20,13 +20,13 @@ pub(super) const RULES: Rules = Rules {
 const DOUBLINGS_MAX: u32 = 5;
 
 /// The longest allowed delay before the first retry.
-const RETRY: Duration = Duration::from_secs(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// The shortest allowed delay before a retry.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// A checkpoint is early if it comes before this fraction (1/n) of its size or time threshold.
-const EARLIEST: u32 = 64;
+const EARLY_FRACTION: u32 = 64;
 
 /// Limit on consecutive early checkpoints.
 const EARLY_CHECKPOINTS_MAX: u32 = 3;
@@ -42,19 +42,19 @@ pub struct Maintenance {
     /// The entries covered by the checkpoint in progress.
     saving: Option<Unsaved>,
     /// When the last checkpoint failed, if it did.
-    failed: Option<Time>,
+    failed_at: Option<Time>,
     /// The number of consecutive failures.
     failures: u32,
     /// The number of consecutive early checkpoints.
     early_checkpoints: u32,
     /// Whether it is shutting down, when early checkpoints are allowed.
-    stopping: bool,
+    is_stopping: bool,
     /// Term and vote on its disk.
     hard_state: HardState,
     /// Whether the WAL's last record is not a seal.
-    unsealed: bool,
+    is_unsealed: bool,
     /// Since when the member has been idle.
-    idle: Option<Time>,
+    idle_since: Option<Time>,
 }
 
 /// The size of unsaved entries, and when the first was applied.
@@ -67,16 +67,16 @@ struct Unsaved {
 impl Maintenance {
     /// The state after a restart that recovered `hard_state`.
     #[must_use]
-    pub fn restarted(&self, hard_state: HardState) -> Self {
+    pub fn after_restart(&self, hard_state: HardState) -> Self {
         Self {
             hard_state,
-            unsealed: self.unsealed && self.hard_state == hard_state,
+            is_unsealed: self.is_unsealed && self.hard_state == hard_state,
             ..Self::default()
         }
     }
 
     /// Records an applied entry of size `bytes`.
-    pub fn applies(&mut self, now: Time, bytes: usize) {
+    pub fn on_apply(&mut self, now: Time, bytes: usize) {
         let unsaved = self.unsaved.get_or_insert(Unsaved {
             bytes: 0,
             since: now,
@@ -85,7 +85,7 @@ impl Maintenance {
     }
 
     /// Records that a snapshot replaced all applied state.
-    pub const fn installs(&mut self) {
+    pub const fn on_snapshot_installed(&mut self) {
         self.unsaved = None;
     }
 
@@ -93,33 +93,39 @@ impl Maintenance {
     ///
     /// # Errors
     /// Fails with B3 if it repeatedly starts one that is nearly empty or right after a failure.
-    pub fn saves(&mut self, node_index: usize, now: Time, config: &Config) -> Verdict {
+    pub fn on_checkpoint_start(
+        &mut self,
+        node_index: usize,
+        now: Time,
+        config: &Config,
+    ) -> Verdict {
         self.saving = self.unsaved.take();
         let is_due = self.saving.is_some_and(|Unsaved { bytes, since }| {
-            let share = now.since(since) * EARLIEST;
-            bytes * EARLIEST as usize > config.checkpoint_bytes
-                || share > config.checkpoint_interval
+            let scaled_age = now.since(since) * EARLY_FRACTION;
+            bytes * EARLY_FRACTION as usize > config.checkpoint_bytes
+                || scaled_age > config.checkpoint_interval
         });
-        let is_hasty = match self.failed.take() {
-            Some(failed) => now.since(failed) < PAUSE_MIN,
+        let is_early = match self.failed_at.take() {
+            Some(failed_at) => now.since(failed_at) < RETRY_DELAY_MIN,
             None => !is_due,
         };
-        let is_hasty = is_hasty && !self.stopping;
-        self.early_checkpoints = if is_hasty {
+        let is_early = is_early && !self.is_stopping;
+        self.early_checkpoints = if is_early {
             self.early_checkpoints + 1
         } else {
             0
         };
-        ensure(
-            self.early_checkpoints <= EARLY_CHECKPOINTS_MAX,
-            "B3",
-            &[node_index],
-            || format!("n{node_index} repeatedly takes checkpoints too early"),
-        )
+        let is_allowed = self.early_checkpoints <= EARLY_CHECKPOINTS_MAX;
+        ensure(is_allowed, "B3", &[node_index], || {
+            format!(
+                "n{node_index} takes {} early checkpoints in a row",
+                self.early_checkpoints
+            )
+        })
     }
 
     /// Allows the next checkpoint to be early.
-    pub(super) const fn expects_checkpoint(&mut self) {
+    pub(super) const fn allow_early_checkpoint(&mut self) {
         self.early_checkpoints = 0;
     }
 
@@ -129,77 +135,82 @@ impl Maintenance {
     }
 
     /// Records that the checkpoint is durable.
-    pub const fn saved(&mut self) {
+    pub const fn on_checkpoint_durable(&mut self) {
         self.failures = 0;
         self.saving = None;
     }
 
     /// Records that the checkpoint failed.
-    pub fn fails(&mut self, now: Time) {
-        self.failed = Some(now);
+    pub fn on_checkpoint_failed(&mut self, now: Time) {
+        self.failed_at = Some(now);
         self.failures += 1;
-        if let Some(taken) = self.saving.take() {
+        if let Some(attempted) = self.saving.take() {
             let later = self.unsaved.map_or(0, |unsaved| unsaved.bytes);
             self.unsaved = Some(Unsaved {
-                bytes: taken.bytes + later,
-                ..taken
+                bytes: attempted.bytes + later,
+                ..attempted
             });
         }
     }
 
     /// Records the start of a graceful shutdown.
-    pub const fn stops(&mut self) {
-        self.stopping = true;
+    pub const fn on_shutdown(&mut self) {
+        self.is_stopping = true;
     }
 
     /// Records that a WAL write was submitted.
-    pub const fn writes(&mut self) {
-        (self.unsealed, self.idle) = (false, None);
+    pub const fn on_write_submitted(&mut self) {
+        (self.is_unsealed, self.idle_since) = (false, None);
     }
 
     /// Records that `write` is durable.
-    pub fn written(&mut self, write: &Write) {
+    pub fn on_write_durable(&mut self, write: &Write) {
         let before = std::mem::replace(&mut self.hard_state, write.hard_state);
         let is_seal =
             write.entries.is_empty() && write.install.is_none() && before == write.hard_state;
-        self.unsealed = !is_seal;
+        self.is_unsealed = !is_seal;
     }
 
-    /// Checks an idle `node_index`. No clock has been suspended since `steady`, and `blocks` says
-    /// that checkpoints cannot run now.
+    /// Checks an idle `node_index`. Time before `suspended_until` does not count, and `is_blocked`
+    /// says that checkpoints cannot run now.
     ///
     /// # Errors
     /// Fails with B2 if a checkpoint is overdue, and with D9 if an idle WAL stays unsealed.
-    pub fn rests(
+    pub fn check_idle(
         &mut self,
         node_index: usize,
         now: Time,
-        steady: Time,
-        blocks: bool,
+        suspended_until: Time,
+        is_blocked: bool,
         config: &Config,
     ) -> Verdict {
-        let lasts = |since: Time, limit: Duration| now.since(since.max(steady)) > limit + SLACK;
-        if self.unsealed {
-            let since = *self.idle.get_or_insert(now);
-            ensure(
-                !lasts(since, 4 * config.seal_after),
-                "D9",
-                &[node_index],
-                || format!("the WAL of n{node_index} is idle since {since} but not sealed"),
-            )?;
+        let has_exceeded =
+            |since: Time, delay: Duration| now.since(since.max(suspended_until)) > delay + SLACK;
+        if self.is_unsealed {
+            let since = *self.idle_since.get_or_insert(now);
+            let is_overdue = has_exceeded(since, 4 * config.seal_after);
+            ensure(!is_overdue, "D9", &[node_index], || {
+                format!("the WAL of n{node_index} is idle since {since} but not sealed")
+            })?;
         }
         // One checkpoint at a time.
-        let waits = blocks || self.saving.is_some();
-        let Some(Unsaved { bytes, since }) = self.unsaved.filter(|_| !waits) else {
+        let must_wait = is_blocked || self.saving.is_some();
+        let Some(Unsaved { bytes, since }) = self.unsaved.filter(|_| !must_wait) else {
             return Ok(());
         };
-        let (most, interval) = (2 * config.checkpoint_bytes, 2 * config.checkpoint_interval);
-        let is_late = match self.failed {
-            Some(failed) => {
+        let (limit, interval) = (2 * config.checkpoint_bytes, 2 * config.checkpoint_interval);
+        let is_late = match self.failed_at {
+            Some(failed_at) => {
                 let doublings = (self.failures - 1).min(DOUBLINGS_MAX);
-                lasts(failed, RETRY.max(Duration::from_secs(2 << doublings)))
+                has_exceeded(
+                    failed_at,
+                    RETRY_DELAY_MAX.max(Duration::from_secs(2 << doublings)),
+                )
             }
-            None => lasts(since, interval) || bytes > most && lasts(since, Duration::ZERO),
+            None => {
+                has_exceeded(since, interval)
+                    || bytes > limit && has_exceeded(since, Duration::ZERO)
+            }
         };
         ensure(!is_late, "B2", &[node_index], || {
             format!("n{node_index} has {bytes} bytes waiting for a checkpoint since {since}")
@@ -211,13 +222,13 @@ impl Maintenance {
 ///
 /// # Errors
 /// Fails with W6 if its metadata is wrong, which would make it be evicted at the wrong time.
-pub fn closes(node_index: usize, closed: &ClosedSlice) -> Verdict {
-    ensure(is_itself(closed), "W6", &[node_index], || {
+pub fn check_closed_slice(node_index: usize, closed: &ClosedSlice) -> Verdict {
+    ensure(has_correct_metadata(closed), "W6", &[node_index], || {
         format!("n{node_index} closed a slice whose metadata is wrong: {closed:?}")
     })
 }
 
-fn is_itself(closed: &ClosedSlice) -> bool {
+fn has_correct_metadata(closed: &ClosedSlice) -> bool {
     let (info, events) = (&closed.info, &closed.events);
     let bytes = events.iter().map(|event| {
         let row = Row::Event(event.clone()).encode();
@@ -228,47 +239,56 @@ fn is_itself(closed: &ClosedSlice) -> bool {
         && events.last().is_some_and(|last| last.at == info.at)
 }
 
-fn unsaved_entries_are_noted(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let upkeep = &mut checks.records[apply.node_index].upkeep;
+fn track_applied_entries(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let maintenance = &mut checks.records[apply.node_index].maintenance;
     if apply.origin != Origin::Log {
-        upkeep.installs();
+        maintenance.on_snapshot_installed();
         return Ok(());
     }
     for index in (apply.since.0 + 1..=apply.index.0).map(Index) {
-        let entry = checks.ledger.get(index).expect("what is applied is in it");
-        upkeep.applies(apply.now, entry.entry().weight());
+        let entry = checks
+            .ledger
+            .get(index)
+            .expect("applied entries are committed");
+        maintenance.on_apply(apply.now, entry.entry().weight());
     }
     Ok(())
 }
 
-fn nothing_is_put_off(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
-    if checks.drifts {
+fn maintenance_is_not_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
+    if checks.clocks_drift {
         return Ok(());
     }
     // A member that knows of its removal writes no more checkpoints.
-    let blocks = rest.snapshots > 0
-        || rest.replica.is_removed()
-        || rest.replica.raft().is_installing()
-        || rest.replica.store().has_backlog();
-    let (upkeep, steady) = (
-        &mut checks.records[rest.node_index].upkeep,
-        checks.suspended,
-    );
-    upkeep.rests(rest.node_index, rest.now, steady, blocks, &checks.config)
+    let is_blocked = idle.received_snapshots > 0
+        || idle.replica.is_removed()
+        || idle.replica.raft().is_installing()
+        || idle.replica.store().has_backlog();
+    let maintenance = &mut checks.records[idle.node_index].maintenance;
+    let suspended_until = checks.suspended_until;
+    maintenance.check_idle(
+        idle.node_index,
+        idle.now,
+        suspended_until,
+        is_blocked,
+        &checks.config,
+    )
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::check_closed_slice as closes;
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use quorate_core::raft::{Entry, Payload};
-    use quorate_core::store::{
-        Command, Content, Operation, Path, Put, Settings, SliceInfo, Store, When,
-    };
-    use quorate_core::{ClusterTime, Index, LogId, Term, WriteSeq};
+    use quorate_core::raft::Entry;
+    use quorate_core::store::{Operation, Settings, SliceInfo, Store};
+    use quorate_core::{ClusterTime, Term, WriteSeq};
 
-    use super::super::id_of;
     use super::*;
+    use crate::check::testing::{command, entries, id_of, log_id, set};
 
     fn config() -> Config {
         Config {
@@ -283,63 +303,67 @@ mod tests {
         Time(seconds * 1_000_000_000)
     }
 
-    fn rests(upkeep: &mut Maintenance, now: u64) -> &'static str {
-        id_of(&upkeep.rests(0, seconds(now), Time(0), false, &config()))
+    fn verdict_at(maintenance: &mut Maintenance, now: u64) -> &'static str {
+        id_of(&maintenance.check_idle(0, seconds(now), Time(0), false, &config()))
     }
 
     #[test]
-    fn b2_entries_that_await_a_checkpoint() {
-        let mut upkeep = Maintenance::default();
-        upkeep.applies(seconds(1), 2_000);
-        assert_eq!(rests(&mut upkeep, 23), "holds");
-        assert_eq!(rests(&mut upkeep, 24), "B2", "for too long");
-        upkeep.applies(seconds(2), 1);
-        assert_eq!(rests(&mut upkeep, 4), "B2", "too much");
-        let blocked = upkeep.rests(0, seconds(99), Time(0), true, &config());
+    fn b2_applied_entries_are_checkpointed_in_time() {
+        let mut maintenance = Maintenance::default();
+        maintenance.on_apply(seconds(1), 2_000);
+        assert_eq!(verdict_at(&mut maintenance, 23), "holds");
+        let result = verdict_at(&mut maintenance, 24);
+        assert_eq!(result, "B2", "past the time limit");
+        maintenance.on_apply(seconds(2), 1);
+        assert_eq!(verdict_at(&mut maintenance, 4), "B2", "past the size limit");
+        let blocked = maintenance.check_idle(0, seconds(99), Time(0), true, &config());
         assert_eq!(blocked, Ok(()));
-        assert_eq!(upkeep.saves(0, seconds(24), &config()), Ok(()));
-        upkeep.applies(seconds(24), 2_001);
-        assert_eq!(rests(&mut upkeep, 99), "holds", "one is under way");
-        upkeep.fails(seconds(99));
-        assert_eq!(rests(&mut upkeep, 121), "holds");
-        assert_eq!(rests(&mut upkeep, 122), "B2", "it is not tried again");
+        let result = maintenance.on_checkpoint_start(0, seconds(24), &config());
+        assert_eq!(result, Ok(()));
+        maintenance.on_apply(seconds(24), 2_001);
+        let result = verdict_at(&mut maintenance, 99);
+        assert_eq!(result, "holds", "a checkpoint is in progress");
+        maintenance.on_checkpoint_failed(seconds(99));
+        assert_eq!(verdict_at(&mut maintenance, 121), "holds");
+        let result = verdict_at(&mut maintenance, 122);
+        assert_eq!(result, "B2", "the retry is overdue");
     }
 
     #[test]
-    fn b3_checkpoints_of_next_to_nothing() {
-        let takes = |bytes| {
-            let mut upkeep = Maintenance::default();
+    fn b3_tiny_checkpoints_are_not_repeated() {
+        let verdict = |bytes| {
+            let mut maintenance = Maintenance::default();
             let mut last = Ok(());
             for time in 1..=u64::from(EARLY_CHECKPOINTS_MAX) + 1 {
-                upkeep.applies(seconds(time), bytes);
-                last = upkeep.saves(0, seconds(time), &config());
-                upkeep.saved();
+                maintenance.on_apply(seconds(time), bytes);
+                last = maintenance.on_checkpoint_start(0, seconds(time), &config());
+                maintenance.on_checkpoint_durable();
             }
             id_of(&last)
         };
-        assert_eq!(takes(16), "holds");
-        assert_eq!(takes(15), "B3");
+        assert_eq!(verdict(16), "holds");
+        assert_eq!(verdict(15), "B3");
     }
 
     #[test]
-    fn b3_checkpoints_that_fail_again_and_again_without_a_pause() {
+    fn b3_a_failed_checkpoint_is_retried_after_a_pause() {
         let retries = |pause: Duration| {
-            let (mut upkeep, mut now) = (Maintenance::default(), seconds(1));
+            let (mut maintenance, mut now) = (Maintenance::default(), seconds(1));
             let mut last = Ok(());
-            upkeep.applies(now, 2_000);
+            maintenance.on_apply(now, 2_000);
             for _ in 0..=EARLY_CHECKPOINTS_MAX + 1 {
-                last = upkeep.saves(0, now, &config());
-                upkeep.fails(now);
+                last = maintenance.on_checkpoint_start(0, now, &config());
+                maintenance.on_checkpoint_failed(now);
                 now = now + pause;
             }
             id_of(&last)
         };
-        assert_eq!(retries(PAUSE_MIN), "holds");
-        assert_eq!(retries(PAUSE_MIN / 2), "B3");
+        assert_eq!(retries(RETRY_DELAY_MIN), "holds");
+        assert_eq!(retries(RETRY_DELAY_MIN / 2), "B3");
     }
 
     #[test]
-    fn d9_an_idle_log_without_a_seal() {
+    fn d9_an_idle_wal_is_sealed() {
         let write = |term, entries: &[Entry]| Write {
             seq: WriteSeq(1),
             hard_state: HardState {
@@ -349,65 +373,43 @@ mod tests {
             entries: entries.into(),
             install: None,
         };
-        let entry = Entry {
-            id: LogId {
-                term: Term(1),
-                index: Index(1),
-            },
-            stamp: ClusterTime::ZERO,
-            payload: Payload::Empty,
-        };
-        for says_something in [write(1, &[entry]), write(2, &[])] {
-            let mut upkeep = Maintenance::default().restarted(write(1, &[]).hard_state);
-            upkeep.written(&says_something);
-            let mut again = upkeep.restarted(says_something.hard_state);
-            for upkeep in [&mut upkeep, &mut again] {
-                assert_eq!(rests(upkeep, 1), "holds");
+        for last_write in [write(1, &entries(1..=1)), write(2, &[])] {
+            let mut maintenance = Maintenance::default().after_restart(write(1, &[]).hard_state);
+            maintenance.on_write_durable(&last_write);
+            let mut restarted = maintenance.after_restart(last_write.hard_state);
+            for maintenance in [&mut maintenance, &mut restarted] {
+                assert_eq!(verdict_at(maintenance, 1), "holds");
             }
-            assert_eq!(rests(&mut again, 4), "D9", "nor is it after a restart");
-            assert_eq!(rests(&mut upkeep, 3), "holds");
-            assert_eq!(rests(&mut upkeep, 4), "D9");
-            let steady = upkeep.rests(0, seconds(4), seconds(2), false, &config());
-            assert_eq!(steady, Ok(()), "its clock stood still");
-            let seal = write(says_something.hard_state.term.0, &[]);
-            upkeep.written(&seal);
-            assert_eq!(rests(&mut upkeep, 9), "holds");
+            let result = verdict_at(&mut restarted, 4);
+            assert_eq!(result, "D9", "a restart does not seal it");
+            assert_eq!(verdict_at(&mut maintenance, 3), "holds");
+            assert_eq!(verdict_at(&mut maintenance, 4), "D9");
+            let verdict = maintenance.check_idle(0, seconds(4), seconds(2), false, &config());
+            assert_eq!(verdict, Ok(()), "its clock was suspended");
+            let seal = write(last_write.hard_state.term.0, &[]);
+            maintenance.on_write_durable(&seal);
+            assert_eq!(verdict_at(&mut maintenance, 9), "holds");
         }
     }
 
     #[test]
-    fn w6_a_slice_that_differs_from_its_header() {
+    fn w6_slice_metadata_describes_its_events() {
         let mut store = Store::new();
         let settings = Settings {
             slice_bytes: 1,
             ..Settings::default()
         };
-        let put = Operation::Put(Put {
-            path: Path::root().child(b"a"),
-            content: Content::Value("v".into()),
-            when: When::Always,
-            ttl: None,
-        });
+        let put = set("/a", None);
         for (index, operation) in (1..).zip([Operation::Configure(settings), put]) {
-            let (term, index) = (Term(1), Index(index));
-            let client = None;
-            let applied = store.apply(
-                LogId { term, index },
-                ClusterTime(index.0),
-                &Command {
-                    client,
-                    admitted: None,
-                    operation,
-                },
-            );
-            applied.expect("nothing is in its way");
+            let applied = store.apply(log_id(1, index), ClusterTime(index), &command(operation));
+            applied.expect("the command succeeds");
         }
         let closed = store.take_changes().closed.remove(0);
-        assert_eq!(closes(0, &closed), Ok(()));
+        assert_eq!(check_closed_slice(0, &closed), Ok(()));
         let verdict = |change: fn(&mut SliceInfo)| {
             let mut closed = closed.clone();
             change(Arc::make_mut(&mut closed.info));
-            id_of(&closes(0, &closed))
+            id_of(&check_closed_slice(0, &closed))
         };
         assert_eq!(verdict(|info| info.bytes -= 1), "W6");
         assert_eq!(verdict(|info| info.at = ClusterTime(1)), "W6");

@@ -25,7 +25,8 @@ pub(super) struct Changes {
     /// Every configuration that was ever appended, committed or not.
     appended: BTreeMap<LogId, Configuration>,
     committed: Option<Arc<Membership>>,
-    /// URLs that were refused or replaced. Each request has its own, so none may appear again.
+    /// URLs that were refused or replaced. Each request adds a unique URL, so if one of these
+    /// appears again, its request has taken effect wrongly.
     retired_urls: BTreeSet<String>,
     /// URLs that a request has borrowed from another member, to provoke a conflict.
     borrowed_urls: BTreeSet<String>,
@@ -41,7 +42,7 @@ pub(crate) fn is_quorum(configuration: &Configuration, includes: impl Fn(NodeId)
 }
 
 /// R13: `new` has a voter, and each of its quorums intersects each quorum of `old`.
-fn quorums_intersect(node_index: usize, old: &Configuration, new: &Configuration) -> Verdict {
+fn check_quorums_intersect(node_index: usize, old: &Configuration, new: &Configuration) -> Verdict {
     let voters: Vec<_> = old.voters.union(&old.outgoing).copied().collect();
     let can_split = (0..1_u32 << voters.len()).any(|subset| {
         let includes = |id| {
@@ -51,17 +52,15 @@ fn quorums_intersect(node_index: usize, old: &Configuration, new: &Configuration
         };
         is_quorum(old, includes) && is_quorum(new, |id| !includes(id))
     });
-    ensure(
-        !can_split && !new.voters.is_empty(),
-        "R13",
-        &[node_index],
-        || format!("n{node_index} goes from {old:?} to {new:?}, whose quorums do not intersect"),
-    )
+    let is_safe = !can_split && !new.voters.is_empty();
+    ensure(is_safe, "R13", &[node_index], || {
+        format!("n{node_index} goes from {old:?} to {new:?}, whose quorums do not intersect")
+    })
 }
 
 /// R13: a change is appended only after the `previous` one is committed. One that `changes_voters`
 /// also needs a commit in the leader's own term.
-fn in_sequence(
+fn check_change_order(
     node_index: usize,
     entry: LogId,
     previous: Index,
@@ -73,12 +72,10 @@ fn in_sequence(
             "n{node_index} appends configuration {entry} while the one at {previous} is uncommitted"
         )
     })?;
-    ensure(
-        !changes_voters || committed.term >= entry.term,
-        "R13",
-        &[node_index],
-        || format!("n{node_index} changes the voters at {entry} before committing in its term"),
-    )
+    let may_change = !changes_voters || committed.term >= entry.term;
+    ensure(may_change, "R13", &[node_index], || {
+        format!("n{node_index} changes the voters at {entry} before committing in its term")
+    })
 }
 
 fn urls(membership: &Membership) -> impl Iterator<Item = &String> {
@@ -98,10 +95,10 @@ impl Changes {
     }
 
     fn commit(&mut self, new: &Arc<Membership>) -> Verdict {
-        let revived = urls(new)
+        let reused = urls(new)
             .find(|url| self.retired_urls.contains(*url) && !self.borrowed_urls.contains(*url));
-        ensure(revived.is_none(), "L5", &[], || {
-            format!("the request for {revived:?} took effect twice, or after its refusal")
+        ensure(reused.is_none(), "L5", &[], || {
+            format!("the request for {reused:?} took effect twice, or after its refusal")
         })?;
         let Some(old) = self.committed.replace(new.clone()) else {
             return Ok(());
@@ -135,12 +132,14 @@ impl Checks {
         start: Index,
         term_at: &dyn Fn(Index) -> Option<Term>,
     ) -> (Index, &Configuration) {
-        let is_in_log = |id: LogId| match id.index <= start {
-            true => self
-                .ledger
-                .get(id.index)
-                .is_some_and(|entry| entry.id == id),
-            false => term_at(id.index) == Some(id.term),
+        let is_in_log = |id: LogId| {
+            if id.index <= start {
+                self.ledger
+                    .get(id.index)
+                    .is_some_and(|entry| entry.id == id)
+            } else {
+                term_at(id.index) == Some(id.term)
+            }
         };
         let latest = self
             .membership
@@ -152,8 +151,8 @@ impl Checks {
         })
     }
 
-    /// L5: `node_index` reports that `change` has no effect.
-    pub(crate) fn change_refused(
+    /// L5: checks that a `change` that `node_index` has refused is not committed, now or later.
+    pub(crate) fn on_change_refused(
         &mut self,
         node_index: usize,
         change: &MembershipChange,
@@ -174,7 +173,7 @@ impl Checks {
 }
 
 /// L3: an acknowledged `change` is part of the `committed` membership, or was superseded.
-pub(crate) fn acknowledged(
+pub(crate) fn check_acknowledged(
     node_index: usize,
     change: &MembershipChange,
     committed: &Membership,
@@ -192,12 +191,10 @@ pub(crate) fn acknowledged(
         MembershipChange::RaiseFormat { format } => (&NodeId::ZERO, committed.format() >= *format),
         _ => unreachable!("the simulator never requests {change:?}"),
     };
-    ensure(
-        is_visible || committed.is_removed(*id),
-        "L3",
-        &[node_index],
-        || format!("n{node_index} acknowledges {change:?}, but the membership is {committed:?}"),
-    )
+    let has_effect = is_visible || committed.is_removed(*id);
+    ensure(has_effect, "L3", &[node_index], || {
+        format!("n{node_index} acknowledges {change:?}, but the membership is {committed:?}")
+    })
 }
 
 fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
@@ -216,14 +213,14 @@ fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
             .iter()
             .next_back()
             .map_or(LogId::ZERO, |it| it.id);
-        in_sequence(
+        check_change_order(
             node_index,
             entry.id,
             previous,
             committed,
             old.voters != new.voters,
         )?;
-        quorums_intersect(node_index, old, new)?;
+        check_quorums_intersect(node_index, old, new)?;
         checks.membership.appended.insert(entry.id, new.clone());
     }
     Ok(())
@@ -232,7 +229,11 @@ fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 fn latest_configuration_is_active(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, raft) = (step.node_index, step.replica.raft());
     let (start, last) = (raft.log_start().index, raft.last());
-    if checks.records[node_index].bounds.replace((start, last)) == Some((start, last)) {
+    if checks.records[node_index]
+        .checked_log_bounds
+        .replace((start, last))
+        == Some((start, last))
+    {
         return Ok(());
     }
     let term_at = |index| raft.entry(index).map(|entry| entry.id.term);
@@ -252,8 +253,8 @@ fn committed_members_are_consistent(checks: &mut Checks, commit: &Commit) -> Ver
 
 #[cfg(test)]
 mod tests {
-    use super::super::id_of;
     use super::*;
+    use crate::check::testing::{id_of, log_id};
 
     fn joint(outgoing: &[u64], voters: &[u64]) -> Configuration {
         Configuration {
@@ -274,19 +275,18 @@ mod tests {
     fn r13_removing_two_voters_needs_a_joint_step() {
         let (old, new) = (joint(&[], &[1, 2, 3]), joint(&[], &[1]));
         let both = joint(&[1, 2, 3], &[1]);
-        assert_eq!(quorums_intersect(0, &old, &both), Ok(()));
-        assert_eq!(quorums_intersect(0, &both, &new), Ok(()));
-        assert_eq!(id_of(&quorums_intersect(0, &old, &new)), "R13");
-        assert_eq!(id_of(&quorums_intersect(0, &new, &joint(&[], &[]))), "R13");
+        assert_eq!(check_quorums_intersect(0, &old, &both), Ok(()));
+        assert_eq!(check_quorums_intersect(0, &both, &new), Ok(()));
+        assert_eq!(id_of(&check_quorums_intersect(0, &old, &new)), "R13");
+        let result = check_quorums_intersect(0, &new, &joint(&[], &[]));
+        assert_eq!(id_of(&result), "R13");
     }
 
     #[test]
     fn r13_changes_wait_for_commits() {
-        let id = |term, index| LogId {
-            term: Term(term),
-            index: Index(index),
-        };
-        let after = |committed, voters| in_sequence(0, id(2, 9), Index(5), committed, voters);
+        let id = log_id;
+        let after =
+            |committed, voters| check_change_order(0, id(2, 9), Index(5), committed, voters);
         assert_eq!(after(id(2, 5), true), Ok(()));
         assert_eq!(after(id(1, 5), false), Ok(()));
         assert_eq!(id_of(&after(id(2, 4), false)), "R13");

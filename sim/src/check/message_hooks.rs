@@ -6,17 +6,18 @@ use quorate_core::{
     EndReason, Instant, LogId, NodeId, Replica, RequestError, RequestId, Term, V2Index, WatchId,
 };
 
-use super::election::{self, Election, Untouched};
+use super::election::{self, Election, ObservedState};
 use super::linearizability::Invocation;
 use super::rule::{Sent, enforce};
-use super::traffic::{self, Quiet, Traffic};
+use super::traffic::{self, IdleBaseline, Traffic};
 use super::{Checks, Verdict, integrity, queues, watch};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
 
 impl Checks {
     /// Records a peer message before the replica handles it.
-    pub fn hears(
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the rest are not needed")]
+    pub fn on_receive(
         &mut self,
         now: Time,
         node_index: usize,
@@ -24,28 +25,28 @@ impl Checks {
         message: &Message,
         replica: &Replica,
     ) {
-        if !self.counts {
+        if !self.keeps_counters {
             return;
         }
-        if self.on {
-            self.note_confirmation(node_index, from, message, replica);
+        if self.enabled {
+            self.record_confirmation(node_index, from, message, replica);
         }
         let (raft, term) = (replica.raft(), message.term);
         match &message.body {
             MessageBody::AppendReply { outcome, .. } => {
-                self.windows.hears(node_index, from);
+                self.windows.reset(node_index, from);
                 if term == raft.hard_state().term {
-                    self.heard.insert((node_index, from), now);
+                    self.last_response.insert((node_index, from), now);
                 }
                 if !matches!(outcome, AppendOutcome::Conflict { .. }) {
-                    self.orders.ends(node_index, from);
+                    self.snapshot_requests.on_finished(node_index, from);
                 }
             }
             MessageBody::PreVoteReply { granted: true } => {
-                self.election.grants(node_index, term, from)
+                self.election.on_pre_vote_granted(node_index, term, from)
             }
             MessageBody::Append { round, .. } | MessageBody::Heartbeat { round, .. } => {
-                self.questions.hears(node_index, term, *round)
+                self.read_rounds.on_round_received(node_index, term, *round)
             }
             // With up to three voters, a request is a round by itself and may overtake others.
             // So the order is only checked in larger clusters of fixed size.
@@ -55,19 +56,9 @@ impl Checks {
                     && raft.is_leader()
                     && raft.hard_state().term == term =>
             {
-                self.questions.asks(node_index, term, from);
+                self.read_rounds.on_request(node_index, term, from);
             }
-            MessageBody::ReadIndex { .. }
-            | MessageBody::PreVote { .. }
-            | MessageBody::PreVoteReply { granted: false }
-            | MessageBody::Vote { .. }
-            | MessageBody::VoteReply { .. }
-            | MessageBody::TimeoutNow
-            | MessageBody::HeartbeatReply { .. }
-            | MessageBody::Membership(_)
-            | MessageBody::Propose { .. }
-            | MessageBody::ProposeRefused { .. }
-            | MessageBody::ReadIndexReply { .. } => {}
+            _ => {}
         }
     }
 
@@ -75,12 +66,12 @@ impl Checks {
     /// must be ignored, the state that must not change. A timer due `now` may change that state, so
     /// none is returned then.
     #[must_use]
-    pub fn before(
+    pub fn capture_before_message(
         &self,
         now: Instant,
         replica: &Replica,
         message: &Message,
-    ) -> (Term, Option<Untouched>) {
+    ) -> (Term, Option<ObservedState>) {
         let raft = replica.raft();
         let is_notice = matches!(message.body, MessageBody::Membership(_));
         let is_stale = message.term < raft.hard_state().term && !is_notice;
@@ -98,50 +89,56 @@ impl Checks {
             }
         );
         let is_ignored = is_stale || is_vote && has_leader;
-        let untouched = is_ignored.then(|| self.strange(now, replica)).flatten();
-        (election::told(message), untouched)
+        let state = is_ignored
+            .then(|| self.capture_state(now, replica))
+            .flatten();
+        (election::term_to_adopt(message), state)
     }
 
-    /// Checks the replica after it handled a message, given the result of `before`.
+    /// Checks the replica after it handled a message, given the result of
+    /// [`capture_before_message`](Self::capture_before_message).
     ///
     /// # Errors
     /// Fails with R3 if it did not adopt a later term, or R16 if an ignored message had an effect.
-    pub fn after(
+    pub fn check_after_message(
         &self,
         node_index: usize,
-        (told, before): (Term, Option<Untouched>),
+        (message_term, before): (Term, Option<ObservedState>),
         replica: &Replica,
     ) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
-        Election::learns(node_index, told, replica.raft().hard_state().term)?;
+        Election::check_term_adopted(node_index, message_term, replica.raft().hard_state().term)?;
         match before {
             None => Ok(()),
-            Some(before) => Election::ignored(node_index, &before, &untouched(replica)),
+            Some(before) => Election::check_ignored(node_index, &before, &observed_state(replica)),
         }
     }
 
-    /// Captures the state that a message from an unknown peer must not change.
+    /// Captures the state that an ignored message must not change. Returns `None` if a timer is
+    /// due.
     #[must_use]
-    pub fn strange(&self, now: Instant, replica: &Replica) -> Option<Untouched> {
+    pub fn capture_state(&self, now: Instant, replica: &Replica) -> Option<ObservedState> {
         let is_due = replica.deadline().is_some_and(|due| due <= now);
-        (self.on && !is_due).then(|| untouched(replica))
+        (self.enabled && !is_due).then(|| observed_state(replica))
     }
 
     /// Checks the replica after it handled a message from an unknown peer.
     ///
     /// # Errors
     /// Fails with P7 if its state changed.
-    pub fn spoke(
+    pub fn check_unknown_peer_ignored(
         &self,
         node_index: usize,
-        before: Option<Untouched>,
+        before: Option<ObservedState>,
         replica: &Replica,
     ) -> Verdict {
         match before {
             None => Ok(()),
-            Some(before) => integrity::stranger(node_index, &before, &untouched(replica)),
+            Some(before) => {
+                integrity::check_unknown_peer_ignored(node_index, &before, &observed_state(replica))
+            }
         }
     }
 
@@ -149,18 +146,23 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with B5 if it exceeds its accounted size.
-    pub fn sent(&self, node_index: usize, body: &MessageBody, bytes: usize) -> Verdict {
-        if !self.on {
+    pub fn check_message_size(
+        &self,
+        node_index: usize,
+        body: &MessageBody,
+        bytes: usize,
+    ) -> Verdict {
+        if !self.enabled {
             return Ok(());
         }
-        traffic::weighs(node_index, body, bytes)
+        traffic::check_encoded_size(node_index, body, bytes)
     }
 
     /// Checks a message that a node sends.
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub fn sends(
+    pub fn on_send(
         &mut self,
         now: Time,
         node_index: usize,
@@ -168,10 +170,10 @@ impl Checks {
         replica: &Replica,
         message: &Message,
     ) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
-        self.machines[node_index].messages += u64::from(self.counts);
+        self.machines[node_index].messages_sent += u64::from(self.keeps_counters);
         let sent = Sent {
             now,
             node_index,
@@ -187,44 +189,47 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with M8 if the target lacks entries.
-    pub fn hands_over(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
-        if !self.on {
+    pub fn check_transfer(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
+        if !self.enabled {
             return Ok(());
         }
-        self.durability.hands_over(node_index, to, last)
+        self.durability.check_transfer(node_index, to, last)
     }
 
-    /// Checks a node's response. `open` is the number of other reads pending there.
+    /// Checks a node's response. For a read, `pending_reads` counts the others pending there.
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub fn replies(
+    pub fn on_response(
         &mut self,
         now: Time,
         node_index: usize,
         request: RequestId,
         result: &Result<Response, RequestError>,
-        open: Option<usize>,
+        pending_reads: Option<usize>,
     ) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
-        self.names.replies(node_index, request);
+        self.forwarding.on_response(node_index, request);
         self.records[node_index]
             .quota
-            .responds(node_index, request, result)?;
-        let welcome = self.records[node_index].welcome.remove(&request);
+            .on_response(node_index, request, result)?;
+        let had_capacity = self.records[node_index].within_capacity.remove(&request);
         match result {
             Ok(Response { header, body }) => {
                 if matches!(body, Body::Changed(_) | Body::Done) {
-                    self.answers.answers(now, node_index, header.applied.index);
+                    self.response_times
+                        .on_response(now, node_index, header.applied.index);
                 }
                 Ok(())
             }
             Err(RequestError::Busy) if self.records[node_index].is_lagging => Ok(()),
-            Err(RequestError::Busy) => match open {
-                Some(open) => queues::refused(node_index, "reads", open, self.config.reads_max),
-                None => queues::took_in(node_index, welcome),
+            Err(RequestError::Busy) => match pending_reads {
+                Some(count) => {
+                    queues::check_busy_refusal(node_index, "reads", count, self.config.reads_max)
+                }
+                None => queues::check_busy_write(node_index, had_capacity),
             },
             Err(
                 RequestError::NotLeader { .. }
@@ -236,36 +241,36 @@ impl Checks {
         }
     }
 
-    /// A node has answered a request in a way that its caller checks.
-    pub(crate) fn forgets_request(&mut self, node_index: usize, request: RequestId) {
-        self.names.replies(node_index, request);
+    /// Records a response that the caller checks itself.
+    pub(crate) fn on_session_response(&mut self, node_index: usize, request: RequestId) {
+        self.forwarding.on_response(node_index, request);
     }
 
     /// Checks the response to an attempt that the client has abandoned.
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub fn overheard(
+    pub fn on_abandoned_response(
         &mut self,
         operation: u64,
         node_index: usize,
         invocation: &Invocation,
         result: &Result<Response, RequestError>,
     ) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
         let (ledger, model) = (&self.ledger, &self.model);
         self.witness
-            .overhears(operation, node_index, invocation, result, ledger, model)
+            .on_abandoned_response(operation, node_index, invocation, result, ledger, model)
     }
 
     /// Checks an event delivered to `watch`.
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub fn notified(&mut self, watch: WatchId, event: &Event) -> Verdict {
-        if !self.on {
+    pub fn on_watch_event(&mut self, watch: WatchId, event: &Event) -> Verdict {
+        if !self.enabled {
             return Ok(());
         }
         let change = self.model.change_at(event.id.index().0);
@@ -274,95 +279,106 @@ impl Checks {
             .marks
             .add_if(is_from_v3, CoverageMark::SeenByV2Watch);
         let original = self.events.get(event.id.index().0);
-        self.streams.delivers(watch, event, original, &self.model)
+        self.streams.on_event(watch, event, original, &self.model)
     }
 
     /// Checks a progress notification, which says that all matches below `next` were delivered.
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub fn marked(&mut self, watch: WatchId, next: V2Index) -> Verdict {
-        if !self.on {
+    pub fn on_watch_progress(&mut self, watch: WatchId, next: V2Index) -> Verdict {
+        if !self.enabled {
             return Ok(());
         }
-        self.streams.marks(watch, next, &self.model)
+        self.streams.on_progress(watch, next, &self.model)
     }
 
     /// Checks the end of `watch`.
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub fn watch_ends(&mut self, watch: WatchId, reason: EndReason, resume: V2Index) -> Verdict {
-        if !self.on {
+    pub fn on_watch_end(&mut self, watch: WatchId, reason: EndReason, resume: V2Index) -> Verdict {
+        if !self.enabled {
             return Ok(());
         }
-        if let (EndReason::Busy, Some((node_index, open))) = (reason, self.streams.joined(watch)) {
-            queues::refused(node_index, "watches", open, self.config.watches_max)?;
+        if let Some((node_index, open)) = self.streams.member_and_load(watch) {
+            if reason == EndReason::Busy {
+                queues::check_busy_refusal(node_index, "watches", open, self.config.watches_max)?;
+            } else if reason == EndReason::HistoryLost {
+                let oldest = self.records[node_index].oldest_event;
+                watch::check_history_lost(node_index, watch, resume, oldest)?;
+            }
         }
-        if let (EndReason::HistoryLost, Some((node_index, _))) =
-            (reason, self.streams.joined(watch))
-        {
-            watch::lost(node_index, watch, resume, self.records[node_index].oldest)?;
-        }
-        self.streams.ends(watch, reason, resume, &self.model)
+        self.streams.on_end(watch, reason, resume, &self.model)
     }
 
-    /// Checks the watches of an idle node. `reads` says whether it is reading history from disk.
+    /// Checks the watches of an idle node.
     ///
     /// # Errors
     /// Fails with W3 if a live watch missed an event, or V6 if a watch is stuck.
-    pub fn watches_meet(&mut self, node_index: usize, replica: &Replica, reads: bool) -> Verdict {
-        if !self.on {
+    pub fn check_idle_watches(
+        &mut self,
+        node_index: usize,
+        replica: &Replica,
+        is_reading_history: bool,
+    ) -> Verdict {
+        if !self.enabled {
             return Ok(());
         }
-        let (counter, watches) = (replica.store().recorded_revision(), replica.watches());
+        let (v2_index, watches) = (replica.store().recorded_revision(), replica.watches());
         // A step of a deferred removal queues events that only the next turn delivers, and the
         // events of a large write are offered in parts.
         let may_be_queued = watches.has_work() && replica.policy().removal_step.is_some();
         let is_live = |watch| watches.is_live(watch) && !may_be_queued;
-        let goes_on = watches.has_work() || reads;
+        let is_replaying = watches.has_work() || is_reading_history;
         let model = &self.model;
         self.streams
-            .meet(node_index, counter, is_live, goes_on, model)
+            .check_idle(node_index, v2_index, is_live, is_replaying, model)
     }
 
-    /// The traffic counters of `core` at the start of an idle period.
+    /// The traffic counters of the healthy `majority` at the start of an idle period.
     #[must_use]
-    pub fn quiet(&self, now: Time, core: &[usize]) -> Quiet {
-        Quiet {
+    pub fn idle_baseline(&self, now: Time, majority: &[usize]) -> IdleBaseline {
+        IdleBaseline {
             since: now,
-            messages: self.messages(core),
+            messages: self.messages_sent_by(majority),
             committed: self.ledger.last(),
         }
     }
 
-    /// Checks the traffic of `core` in the idle period that began at `before`.
+    /// Checks the traffic of `majority` in the idle period that began at `before`.
     ///
     /// # Errors
     /// Fails with B6 if it sent too many messages.
-    pub fn was_quiet(&self, now: Time, core: &[usize], before: &Quiet) -> Verdict {
-        if self.drifts {
+    pub fn check_idle_traffic(
+        &self,
+        now: Time,
+        majority: &[usize],
+        before: &IdleBaseline,
+    ) -> Verdict {
+        if self.clocks_drift {
             // Clocks beyond the drift bound (C4) may send more heartbeats.
             return Ok(());
         }
         let traffic = Traffic {
             span: now.since(before.since),
-            messages: self.messages(core) - before.messages,
+            messages: self.messages_sent_by(majority) - before.messages,
             entries: self.ledger.last().0 - before.committed.0,
         };
-        traffic::quiet(core, self.records.len(), traffic, &self.config)
+        traffic::check_idle_traffic(majority, self.records.len(), traffic, &self.config)
     }
 
-    fn messages(&self, core: &[usize]) -> u64 {
-        core.iter()
-            .map(|&node_index| self.machines[node_index].messages)
+    fn messages_sent_by(&self, majority: &[usize]) -> u64 {
+        majority
+            .iter()
+            .map(|&node_index| self.machines[node_index].messages_sent)
             .sum()
     }
 }
 
-fn untouched(replica: &Replica) -> Untouched {
+fn observed_state(replica: &Replica) -> ObservedState {
     let raft = replica.raft();
-    Untouched {
+    ObservedState {
         hard_state: raft.hard_state(),
         role: raft.role(),
         leader: raft.leader(),

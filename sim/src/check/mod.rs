@@ -7,9 +7,10 @@
 //!   [`ledger`]. The file's `RULES` table says when each rule runs.
 //! * **Tests**, with one history that violates the property and one that is just legal.
 //!
-//! [`liveness::gave_up`] is a small example. State kept between steps lives in [`Checks`]. The
-//! [`world`](crate::world) calls some checkers directly, and itself reports whatever stops a run,
-//! such as a member that cannot start (R11). [`blackbox`] runs once at the end.
+//! [`liveness::check_no_pending_writes`] is a small example. State kept between steps lives in
+//! [`Checks`]. The [`world`](crate::world) calls some checkers directly, and itself reports
+//! whatever stops a run, such as a member that cannot start (R11). [`blackbox`] runs once at the
+//! end.
 //!
 //! | ID | Checked by |
 //! |---|---|
@@ -23,6 +24,7 @@ pub(crate) mod admission;
 mod backup;
 pub mod blackbox;
 pub(crate) mod cluster_time;
+mod compat;
 mod decisions;
 pub mod determinism;
 pub mod durability;
@@ -54,6 +56,8 @@ pub(crate) mod session;
 pub mod space;
 pub mod state;
 mod storage_hooks;
+#[cfg(test)]
+mod testing;
 pub mod traffic;
 pub(crate) mod transfer;
 pub mod ttl;
@@ -62,7 +66,7 @@ mod violation;
 pub mod watch;
 
 #[doc(hidden)]
-pub use crate::compat::checkers::*;
+pub use compat::checkers::*;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -71,16 +75,16 @@ use quorate_core::raft::{Configuration, Entry, Raft};
 use quorate_core::replica::Impairment;
 use quorate_core::replica::Input;
 use quorate_core::{
-    ClusterTime, Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Term, V2Index,
+    Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Term, V2Index,
 };
 
 pub(crate) use observe::without_backlog;
 #[cfg(test)]
-pub(crate) use violation::id_of;
+pub(crate) use testing::id_of;
 pub use violation::{Verdict, Violation, ensure};
 
 use crate::check::ledger::Ledger;
-use crate::check::model::{Model, Tally};
+use crate::check::model::{Model, OperationCounts};
 use crate::env::clock::Time;
 use durability::{Durability, Image};
 use election::Election;
@@ -90,10 +94,10 @@ use linearizability::ClientHistory;
 use log::Logs;
 use maintenance::Maintenance;
 use read_rounds::ReadRounds;
-use space::Written;
-use state::{Kept, States};
-use traffic::{Orders, Windows};
-use ttl::{Answers, Outages};
+use space::WalUsage;
+use state::{RetainedHistory, States};
+use traffic::{AppendWindows, SnapshotRequests};
+use ttl::{Outages, ResponseTimes};
 use watch::Streams;
 
 /// An upper bound on an entry's weight beyond its command's.
@@ -102,29 +106,27 @@ const ENTRY_BYTES: usize = 256;
 /// All checkers of a run.
 #[derive(Clone, Debug)]
 pub struct Checks {
-    /// Whether checking is enabled. The run must not depend on it (X5).
-    on: bool,
+    /// Whether the checks run. The simulation must not depend on it (X5).
+    enabled: bool,
     /// Whether whole stores are compared with the model after every step.
-    closely: bool,
+    audits_every_step: bool,
     /// Whether clocks drift beyond the bound (C4), so that TTL guarantees do not hold.
-    drifts: bool,
+    clocks_drift: bool,
     /// Until when some machine's clock is suspended (C5).
-    suspended: Time,
+    suspended_until: Time,
     /// Whether to keep counters and timestamps. The exhaustive search turns this off, since they
     /// would make every state distinct.
-    counts: bool,
+    keeps_counters: bool,
     /// The committed entries.
     pub ledger: Ledger,
     /// The reference model of the ledger.
     pub model: Model,
-    /// Client operations.
+    /// The clients' operations, checked for linearizability with the ledger as the witness order.
     pub witness: ClientHistory,
-    /// Forwarded writes.
-    names: Forwarding,
-    /// Read-index requests and rounds.
-    questions: ReadRounds,
+    forwarding: Forwarding,
+    read_rounds: ReadRounds,
     read_quorum: read_quorum::State,
-    /// Watches.
+    /// All v2 watches.
     pub streams: Streams,
     v3: v3::State,
     election: Election,
@@ -132,16 +134,16 @@ pub struct Checks {
     durability: Durability,
     states: States,
     events: Events,
-    windows: Windows,
+    windows: AppendWindows,
     /// When each leader last got a response from each peer in its current term.
-    heard: BTreeMap<(usize, NodeId), Time>,
-    orders: Orders,
+    last_response: BTreeMap<(usize, NodeId), Time>,
+    snapshot_requests: SnapshotRequests,
     outages: Outages,
     ttl_periods: cluster_time::TtlPeriods,
     grace: grace::State,
-    answers: Answers,
-    /// When a leader applied entries, in which term, and the stamp of the last one.
-    leader_progress: Vec<(Time, Term, ClusterTime)>,
+    response_times: ResponseTimes,
+    leader_progress: Vec<ttl::LeaderProgress>,
+    /// By node index. A restart resets the node's record.
     records: Vec<NodeRecord>,
     machines: Vec<Machine>,
     /// The limits of all members.
@@ -152,142 +154,147 @@ pub struct Checks {
     ids: Vec<NodeId>,
     membership: membership::Changes,
     decisions: decisions::State,
-    /// The last expiry entry, and whether it reached its limit.
-    expired: (LogId, ClusterTime, bool),
+    last_expiry: Option<ttl::ExpiryEntry>,
     /// The coarsest clock resolution.
-    grain: Duration,
+    clock_resolution: Duration,
     /// How recent a TTL grant must be for a new leader to renew it (T1).
-    window: Duration,
+    renewal_window: Duration,
 }
 
-/// The checkers' state for one process of a node.
+/// What the checkers know about the current process of a node.
 #[derive(Clone, Debug, Default)]
 struct NodeRecord {
     /// The term in which it leads, if it does.
-    leads: Option<Term>,
+    leader_term: Option<Term>,
     /// The start and end of its log when its configuration was last checked.
-    bounds: Option<(Index, LogId)>,
+    checked_log_bounds: Option<(Index, LogId)>,
     /// The index before its log's first entry at the last check.
-    start: Index,
+    log_start: Index,
     /// Its commit index at the last check.
     committed: Index,
     /// Its last log index at the last check.
-    last: Index,
+    last_index: Index,
     /// Its applied index at the last check.
     applied: Index,
-    /// Its store was just loaded, and has not been compared yet.
-    loaded: bool,
+    /// Whether its store was just loaded from disk, and has not been compared yet.
+    just_loaded: bool,
     /// Whether its store was just installed from a snapshot, and has not been compared yet.
-    installed: bool,
+    just_installed: bool,
     /// Whether it ever installed a snapshot. Reads started for the old store may still complete.
-    replaced: bool,
-    /// When its whole store was last compared with the model.
-    audited: Index,
+    has_installed_snapshot: bool,
+    /// The applied index at which its whole store was last compared with the model.
+    audited_at: Index,
     /// The history that it retained then.
-    kept: Kept,
+    retained_history: RetainedHistory,
     /// The image that would result if all its submitted writes were durable.
-    handed: Image,
+    submitted_image: Image,
     /// Its v2 index when its events were last checked.
-    counter: V2Index,
+    v2_index: V2Index,
     /// The operations missing from its statistics, which start at zero in each process.
-    uncounted: Option<Tally>,
+    stats_offset: Option<OperationCounts>,
     /// Its statistics at the last check.
-    tally: Tally,
+    stats: OperationCounts,
     /// Its queue lengths at the last check.
     queues: Queues,
-    /// Its uncommitted bytes when it became leader.
-    led_with: usize,
+    /// The uncommitted bytes that it inherited when it became leader.
+    inherited_bytes: usize,
     /// The index of a durable checkpoint through which the log has not been trimmed yet.
-    needless: Option<Index>,
+    trimmable_through: Option<Index>,
     /// Peers that it sends snapshots to.
-    sending: BTreeSet<NodeId>,
+    snapshot_targets: BTreeSet<NodeId>,
+    /// The largest size of its state at the start of such a transfer.
+    snapshot_bytes: u64,
     time: cluster_time::Member,
     grace: grace::Member,
     read_quorum: read_quorum::Member,
     /// Its oldest retained event when a history read last completed or failed.
-    oldest: V2Index,
+    oldest_event: V2Index,
     /// Its outstanding checkpoint and WAL seal work.
-    upkeep: Maintenance,
+    maintenance: Maintenance,
     /// The size of its forward queue before the write that it just received.
-    passed_on: Option<usize>,
-    /// Pending writes that it had no reason to refuse as busy.
-    welcome: BTreeSet<RequestId>,
+    forwarded_bytes_before: Option<usize>,
+    /// Pending writes that arrived while it had capacity, and so must not be refused as busy.
+    within_capacity: BTreeSet<RequestId>,
     quota: quota::Writes,
     decisions: decisions::Member,
     /// The term and time at which its shutdown began.
-    stops_in: Option<Term>,
-    stops_at: Time,
+    shutdown_term: Option<Term>,
+    shutdown_at: Time,
     /// Whether it has closed to new input for shutdown.
-    closed: bool,
+    is_closed: bool,
     /// Whether a checkpoint has just become durable.
-    saved: bool,
+    just_checkpointed: bool,
     /// Whether it knows that its disk is full (D12).
-    full: bool,
+    is_disk_full: bool,
     /// Whether a write has completed since its disk was last full.
     has_written_with_space: bool,
-    /// It refuses requests because it has fallen behind.
+    /// Whether it refuses requests because it has fallen behind.
     is_lagging: bool,
-    /// It was told that disk space is short.
+    /// Whether it was notified that disk space is short.
     is_under_pressure: bool,
     /// Whether a snapshot is replacing its tables.
-    switching: bool,
+    is_installing: bool,
     v3: v3::Member,
 }
 
 impl NodeRecord {
     /// The entries appended since the last check.
     fn new_entries<'a>(&self, raft: &'a Raft) -> impl Iterator<Item = &'a Entry> + use<'a> {
-        let known = self.last.max(raft.log_start().index);
-        (known.0 + 1..=raft.last().index.0).filter_map(|index| raft.entry(Index(index)))
+        let checked = self.last_index.max(raft.log_start().index);
+        (checked.0 + 1..=raft.last().index.0).filter_map(|index| raft.entry(Index(index)))
     }
 }
 
-/// The checkers' state for a node that outlives its restarts.
+/// What the checkers know about a node across its restarts.
 #[derive(Clone, Debug, Default)]
 struct Machine {
-    /// Its log on disk.
-    written: Written,
+    /// The expected size of its WAL.
+    wal_usage: WalUsage,
     /// Pending WAL trim requests, in order.
-    trims: Vec<Index>,
-    /// The highest entry it ever began to write, also where a crash came before the end.
-    highest: Index,
-    /// The bytes of the longest of these writes.
-    longest: u64,
-    /// Messages it has sent.
-    messages: u64,
+    pending_trims: Vec<Index>,
+    /// The highest index that it has submitted to its disk, even if a crash lost the write.
+    highest_written: Index,
+    /// The size in bytes of its largest WAL write.
+    largest_write: u64,
+    messages_sent: u64,
 }
 
 impl Checks {
-    /// Creates checkers for the nodes in `initial_members`. `grain` is the coarsest clock
-    /// resolution.
+    /// Creates checkers for the nodes in `initial_members`. `clock_resolution` is the coarsest
+    /// clock resolution.
     #[must_use]
-    pub fn new(on: bool, initial_members: Configuration, grain: Duration, config: Config) -> Self {
+    pub fn new(
+        enabled: bool,
+        initial_members: Configuration,
+        clock_resolution: Duration,
+        config: Config,
+    ) -> Self {
         // With fixed members a quorum is just a count, so the order of the IDs does not matter.
         let ids = initial_members.voters.iter().copied().collect();
-        Self::with_nodes(on, initial_members, ids, grain, config)
+        Self::with_nodes(enabled, initial_members, ids, clock_resolution, config)
     }
 
     /// As [`new`](Self::new), given the ID of each node, including nodes that may join later.
     pub(crate) fn with_nodes(
-        on: bool,
+        enabled: bool,
         initial_members: Configuration,
         ids: Vec<NodeId>,
-        grain: Duration,
+        clock_resolution: Duration,
         config: Config,
     ) -> Self {
         let node_count = ids.len();
-        let window = 2 * config.election_timeout;
+        let renewal_window = 2 * config.election_timeout;
         Self {
-            on,
-            closely: false,
-            drifts: false,
-            suspended: Time(0),
-            counts: true,
+            enabled,
+            audits_every_step: false,
+            clocks_drift: false,
+            suspended_until: Time(0),
+            keeps_counters: true,
             ledger: Ledger::default(),
             model: Model::new(),
             witness: ClientHistory::default(),
-            names: Forwarding::default(),
-            questions: ReadRounds::new(node_count),
+            forwarding: Forwarding::default(),
+            read_rounds: ReadRounds::new(node_count),
             read_quorum: read_quorum::State::default(),
             streams: Streams::default(),
             v3: v3::State::default(),
@@ -296,13 +303,13 @@ impl Checks {
             durability: Durability::new(node_count),
             states: States::default(),
             events: Events::default(),
-            windows: Windows::default(),
-            heard: BTreeMap::new(),
-            orders: Orders::default(),
+            windows: AppendWindows::default(),
+            last_response: BTreeMap::new(),
+            snapshot_requests: SnapshotRequests::default(),
             outages: Outages::new(node_count),
             ttl_periods: cluster_time::TtlPeriods::default(),
             grace: grace::State::default(),
-            answers: Answers::default(),
+            response_times: ResponseTimes::default(),
             leader_progress: Vec::new(),
             records: vec![NodeRecord::default(); node_count],
             machines: vec![Machine::default(); node_count],
@@ -311,67 +318,67 @@ impl Checks {
             ids,
             membership: membership::Changes::default(),
             decisions: decisions::State::default(),
-            expired: (LogId::ZERO, ClusterTime::ZERO, true),
-            grain,
-            window,
+            last_expiry: None,
+            clock_resolution,
+            renewal_window,
         }
     }
 
     /// Disables counters and timestamps, so that an exhaustive search can merge equivalent states.
-    pub const fn count_nothing(&mut self) {
-        self.counts = false;
+    pub const fn disable_counters(&mut self) {
+        self.keeps_counters = false;
     }
 
     /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`.
     ///
     /// # Errors
     /// Fails with B5 if it keeps doing so while an earlier snapshot is in flight.
-    pub fn wants_snapshot(
+    pub fn on_snapshot_request(
         &mut self,
         now: Time,
         node_index: usize,
         to: NodeId,
         term: Term,
     ) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
-        self.orders.wants(now, node_index, to, term)
+        self.snapshot_requests.on_request(now, node_index, to, term)
     }
 
-    /// Whether `node_index` has been shutting down long enough to give up its pending requests.
+    /// Whether `node_index` has been shutting down long enough to fail its pending requests.
     #[must_use]
-    pub fn has_waited(&self, node_index: usize, now: Time) -> bool {
-        let timeout = (self.config.election_timeout / 2).saturating_sub(self.grain);
-        self.drifts || now.since(self.records[node_index].stops_at) >= timeout
+    pub fn is_shutdown_overdue(&self, node_index: usize, now: Time) -> bool {
+        let timeout = (self.config.election_timeout / 2).saturating_sub(self.clock_resolution);
+        self.clocks_drift || now.since(self.records[node_index].shutdown_at) >= timeout
     }
 
-    /// From now on whole stores are compared with the model after every step.
-    pub const fn look_closely(&mut self) {
-        self.closely = true;
+    /// Compares whole stores with the model after every step from now on.
+    pub const fn audit_every_step(&mut self) {
+        self.audits_every_step = true;
     }
 
     /// Disables the checks that rely on bounded clock drift (C4).
-    pub const fn distrust_clocks(&mut self) {
-        self.drifts = true;
+    pub const fn allow_clock_drift(&mut self) {
+        self.clocks_drift = true;
     }
 
     /// Records that a machine's clock is suspended until `until` (C5).
-    pub fn suspends(&mut self, until: Time) {
-        self.suspended = self.suspended.max(until);
+    pub fn on_clock_suspended(&mut self, until: Time) {
+        self.suspended_until = self.suspended_until.max(until);
     }
 
     /// Whether checking is enabled.
     #[must_use]
-    pub const fn are_on(&self) -> bool {
-        self.on
+    pub const fn is_enabled(&self) -> bool {
+        self.enabled
     }
 
     /// Checks the state that a node recovered from its disk.
     ///
     /// # Errors
     /// Fails with R3 or R11 if durable state was lost, and with R4 or R7 if its log is wrong.
-    pub fn restarted(
+    pub fn on_restart(
         &mut self,
         now: Time,
         node_index: usize,
@@ -379,54 +386,58 @@ impl Checks {
         start: LogId,
         entries: &[Entry],
         applied: LogId,
-        held: Option<Index>,
+        repair_through: Option<Index>,
     ) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
-        self.outages.starts(now, node_index);
-        self.windows.restarts(node_index);
-        self.orders.restarts(node_index);
-        self.questions.restarts(node_index);
-        self.names.starts(node_index);
-        let found = Image::recovered(hard_state, applied, start, entries).owing(held);
-        let handed = &self.records[node_index].handed;
+        self.outages.on_start(now, node_index);
+        self.windows.on_restart(node_index);
+        self.snapshot_requests.on_restart(node_index);
+        self.read_rounds.on_restart(node_index);
+        self.forwarding.on_restart(node_index);
+        let recovered =
+            Image::recovered(hard_state, applied, start, entries).needing_repair(repair_through);
+        let submitted_image = &self.records[node_index].submitted_image;
         self.durability
-            .comes_back(node_index, found.clone(), handed)?;
+            .check_recovery(node_index, recovered.clone(), submitted_image)?;
         self.election
-            .restarted(node_index, found.hard_state().term)?;
-        let upkeep = self.records[node_index].upkeep.restarted(hard_state);
+            .on_restart(node_index, recovered.hard_state().term)?;
+        let maintenance = self.records[node_index]
+            .maintenance
+            .after_restart(hard_state);
         self.records[node_index] = NodeRecord {
-            loaded: true,
-            handed: found,
-            upkeep,
+            just_loaded: true,
+            submitted_image: recovered,
+            maintenance,
             ..NodeRecord::default()
         };
         let ledger = &self.ledger;
         self.logs
-            .restarted(now, node_index, start, entries, applied.index, ledger)
+            .on_restart(now, node_index, start, entries, applied.index, ledger)
     }
 
     /// P8: the disk of a stopped node is replaced by an older copy.
-    pub(crate) fn rolls_back(&mut self, node_index: usize) {
+    pub(crate) fn on_disk_rollback(&mut self, node_index: usize) {
         *self.durability.image_mut(node_index) = Image::default();
-        self.election.rolls_back(node_index);
+        self.election.on_disk_rollback(node_index);
     }
 
-    /// P8: a node that started on an older copy must not vouch until it holds `acknowledged` again.
-    pub(crate) fn owes(&mut self, node_index: usize, acknowledged: Index) {
+    /// P8: a node that started on an older copy must neither vote nor acknowledge until its log
+    /// reaches `acknowledged` again.
+    pub(crate) fn require_repair(&mut self, node_index: usize, acknowledged: Index) {
         let image = self.durability.image_mut(node_index);
-        *image = std::mem::take(image).owing(Some(acknowledged));
+        *image = std::mem::take(image).needing_repair(Some(acknowledged));
     }
 
-    /// A node steps aside, or no longer does.
-    pub(crate) fn steps_aside(&mut self, node_index: usize, impairment: Option<Impairment>) {
+    /// Records why a node steps aside, or that it serves again.
+    pub(crate) fn on_impairment(&mut self, node_index: usize, impairment: Option<Impairment>) {
         self.records[node_index].is_lagging = impairment == Some(Impairment::Lagging);
     }
 
-    /// A node stops.
-    pub fn stops(&mut self, now: Time, node_index: usize) {
-        self.outages.stops(now, node_index);
+    /// Records that a node's process has ended.
+    pub fn on_stop(&mut self, now: Time, node_index: usize) {
+        self.outages.on_stop(now, node_index);
     }
 
     /// Records an input before the replica handles it.
@@ -441,103 +452,105 @@ impl Checks {
         input: &Input,
         replica: &Replica,
     ) {
-        let state = &mut self.records[node_index];
-        let counter = replica.store().revision();
+        let record = &mut self.records[node_index];
+        let v2_index = replica.store().revision();
         match input {
             Input::Watch { watch, credit, .. } => {
                 let open = replica.watches().len();
-                self.streams.credits(*watch, *credit, counter);
-                self.streams.joins(*watch, open);
+                self.streams.on_credit(*watch, *credit, v2_index);
+                self.streams.set_other_watches(*watch, open);
             }
             Input::Credit { watch, events } => {
-                self.streams.credits(*watch, *events, counter);
-                state.v3.watches.add_credit(*watch, *events);
+                self.streams.on_credit(*watch, *events, v2_index);
+                record.v3.watches.add_credit(*watch, *events);
             }
             Input::ReclaimCredit { watch, bytes } => {
                 let revision = replica.store().v3_revision();
-                state.v3.watches.reclaim_credit(*watch, *bytes, revision);
+                record.v3.watches.reclaim_credit(*watch, *bytes, revision);
             }
-            Input::Unwatch { watch } => state.v3.watches.close(*watch),
-            Input::CloseStream { stream } => state.v3.watches.close_stream(*stream),
+            Input::Unwatch { watch } => record.v3.watches.close(*watch),
+            Input::CloseStream { stream } => record.v3.watches.close_stream(*stream),
             Input::Checkpointed { applied } => {
                 // A trim keeps the entries that the WAL does not hold yet, until the next trim.
-                state.needless = Some(applied.index.min(replica.raft().persisted_index()));
-                state.upkeep.saved();
-                state.saved = true;
+                record.trimmable_through =
+                    Some(applied.index.min(replica.raft().persisted_index()));
+                record.maintenance.on_checkpoint_durable();
+                record.just_checkpointed = true;
             }
             Input::HistoryRead { .. } => {
-                state.oldest = replica.store().oldest_available();
+                record.oldest_event = replica.store().oldest_available();
             }
-            Input::CheckpointFailed { .. } => state.upkeep.fails(now),
-            Input::Persisted { .. } => state.has_written_with_space = !state.full,
+            Input::CheckpointFailed { .. } => record.maintenance.on_checkpoint_failed(now),
+            Input::Persisted { .. } => record.has_written_with_space = !record.is_disk_full,
             Input::DiskFull(full) => {
-                state.full = *full;
-                state.has_written_with_space &= !full;
+                record.is_disk_full = *full;
+                record.has_written_with_space &= !full;
             }
-            Input::DiskPressure(is_short) => state.is_under_pressure = *is_short,
+            Input::DiskPressure(is_short) => record.is_under_pressure = *is_short,
             Input::Propose { request, command } => {
-                if self.on {
-                    state.quota.admit(*request, command, replica, &self.model);
+                if self.enabled {
+                    record.quota.admit(*request, command, replica, &self.model);
                 }
-                let waits = replica.queues();
-                state.passed_on = Some(waits.forwarded_bytes);
+                let queued = replica.queues();
+                record.forwarded_bytes_before = Some(queued.forwarded_bytes);
                 let weight = command.weight() + ENTRY_BYTES;
-                let may_refuse = queues::may_refuse(&waits, weight, &self.config);
+                let may_refuse = queues::may_refuse(&queued, weight, &self.config);
                 if !(may_refuse
-                    || state.decisions.may_throttle() && decisions::is_new_data(command))
+                    || record.decisions.may_throttle() && decisions::is_new_data(command))
                 {
-                    state.welcome.insert(*request);
+                    record.within_capacity.insert(*request);
                 }
             }
             Input::Shutdown => {
-                state.upkeep.stops();
-                state.stops_in = Some(replica.raft().hard_state().term);
-                state.stops_at = now;
+                record.maintenance.on_shutdown();
+                record.shutdown_term = Some(replica.raft().hard_state().term);
+                record.shutdown_at = now;
             }
             Input::Unreachable { peer } => {
-                self.windows.hears(node_index, *peer);
-                self.names.forgets(node_index);
+                self.windows.reset(node_index, *peer);
+                self.forwarding.on_disconnect(node_index);
             }
             Input::SnapshotStarted { to, .. } => {
-                state.sending.insert(*to);
-                self.windows.hears(node_index, *to);
+                record.snapshot_targets.insert(*to);
+                record.snapshot_bytes = record.snapshot_bytes.max(replica.store().row_bytes());
+                self.windows.reset(node_index, *to);
             }
             Input::SnapshotSent { to, .. } => {
-                state.sending.remove(to);
-                self.orders.ends(node_index, *to);
-                self.windows.hears(node_index, *to);
+                record.snapshot_targets.remove(to);
+                self.snapshot_requests.on_finished(node_index, *to);
+                self.windows.reset(node_index, *to);
             }
             _ => {}
         }
-        state.decisions.on_input(input);
-        state.quota.is_exact &= matches!(input, Input::SetPolicy(_));
+        record.decisions.on_input(input);
+        record.quota.is_exact &= matches!(input, Input::SetPolicy(_));
     }
 
-    /// Checks that keys expire although leaders were killed every 2 E.
+    /// Checks that keys expire although the leader was killed every two election timeouts.
     ///
     /// # Errors
-    /// Fails with T4 if one has lived longer than three times its TTL or `least`, whichever is
+    /// Fails with T4 if one has lived longer than three times its TTL or `ttl_min`, whichever is
     /// longer.
-    pub fn churned(&self, now: Time, least: Duration) -> Verdict {
-        if !self.on {
+    pub fn check_expiry_under_churn(&self, now: Time, ttl_min: Duration) -> Verdict {
+        if !self.enabled {
             return Ok(());
         }
-        ttl::churned(&self.model, &self.ledger, now, least)
+        ttl::check_expiry_under_churn(&self.model, &self.ledger, now, ttl_min)
     }
 
     /// Compares every path of an idle node's store with the model, including hidden ones.
     ///
     /// # Errors
     /// Fails with E5 if they differ.
-    pub fn holds_everything(&self, node_index: usize, replica: &Replica) -> Verdict {
+    pub fn check_all_paths(&self, node_index: usize, replica: &Replica) -> Verdict {
         let store = replica.store();
-        if !self.on || store.is_mid_entry() {
+        if !self.enabled || store.is_mid_entry() {
             return Ok(());
         }
         self.check_v3_state(node_index, store)?;
         for path in self.model.paths() {
             let tree = store.get(path, true).ok();
-            States::holds(
+            States::check_subtree(
                 node_index,
                 store.applied().index,
                 tree.as_ref(),
@@ -549,16 +562,7 @@ impl Checks {
     }
 }
 
-/// Empty entries of the first term.
-#[cfg(test)]
-fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
-    let entry = |index| Entry {
-        id: LogId {
-            term: Term(1),
-            index: Index(index),
-        },
-        stamp: ClusterTime::ZERO,
-        payload: quorate_core::raft::Payload::Empty,
-    };
-    indexes.map(entry).collect()
+/// Converts a log or v2 index to a position in a vector.
+fn to_usize(index: u64) -> usize {
+    usize::try_from(index).expect("an index of a simulated run fits in usize")
 }

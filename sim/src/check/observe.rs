@@ -6,14 +6,14 @@ use quorate_core::raft::Payload;
 use quorate_core::replica::Input;
 use quorate_core::{Index, Replica};
 
-use super::log::Marks;
-use super::rule::{Apply, Commit, Rest, Step, enforce};
-use super::state::{Kept, Origin};
+use super::log::LogIndexes;
+use super::rule::{Apply, Commit, Idle, Step, enforce};
+use super::state::{Origin, RetainedHistory};
 use super::{Checks, Verdict, ttl};
 use crate::env::clock::Time;
 
 /// The number of entries between two full comparisons of a store with the model.
-const AUDIT_EVERY: u64 = 64;
+const AUDIT_INTERVAL: u64 = 64;
 
 impl Checks {
     /// Checks what changed on a node in its last step.
@@ -21,65 +21,64 @@ impl Checks {
     /// # Errors
     /// Fails with the first violation found.
     pub fn observe(&mut self, now: Time, node_index: usize, replica: &Replica) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
-        let (raft, state) = (replica.raft(), &mut self.records[node_index]);
-        let leads = raft.is_leader().then_some(raft.hard_state().term);
-        let led = std::mem::replace(&mut state.leads, leads);
-        let installs = self.logs.is_replaced(node_index, raft.log_start());
-        if installs {
-            state.installed = true;
-            state.replaced = true;
-            state.kept = Kept::default();
+        let (raft, record) = (replica.raft(), &mut self.records[node_index]);
+        let leader_term = raft.is_leader().then_some(raft.hard_state().term);
+        let previous_leader_term = std::mem::replace(&mut record.leader_term, leader_term);
+        let installed_snapshot = self.logs.is_replaced(node_index, raft.log_start());
+        if installed_snapshot {
+            record.just_installed = true;
+            record.has_installed_snapshot = true;
+            record.retained_history = RetainedHistory::default();
         }
         let step = Step {
             now,
             node_index,
             replica,
-            led,
-            leads,
-            installs,
+            previous_leader_term,
+            leader_term,
+            installed_snapshot,
         };
         enforce!(self, step, &step);
-        self.follow_commit(&step)?;
-        self.follow_log(&step)?;
-        self.follow_store(&step)
+        self.track_commit_index(&step)?;
+        self.track_log_indexes(&step)?;
+        self.track_store(&step)
     }
 
-    /// Checks a node that has become idle. `snapshots` counts the received snapshots that it holds,
-    /// and `reading` the history slices being read.
+    /// Checks a node that has become idle.
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub fn rests(
+    pub fn on_idle(
         &mut self,
         now: Time,
         node_index: usize,
         replica: &Replica,
-        (snapshots, reading): (usize, usize),
+        (received_snapshots, slices_being_read): (usize, usize),
     ) -> Verdict {
-        if self.on {
-            let rest = Rest {
+        if self.enabled {
+            let idle = Idle {
                 now,
                 node_index,
                 replica,
-                snapshots,
-                reading,
+                received_snapshots,
+                slices_being_read,
             };
-            enforce!(self, rest, &rest);
+            enforce!(self, idle, &idle);
         }
         Ok(())
     }
 
     /// Adds newly committed entries to the ledger and applies them to the model.
-    fn follow_commit(&mut self, step: &Step<'_>) -> Verdict {
+    fn track_commit_index(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, raft) = (step.node_index, step.replica.raft());
-        let (known, committed) = (self.ledger.last(), raft.committed());
+        let (previously_committed, committed) = (self.ledger.last(), raft.committed());
         if committed > self.logs.committed(node_index) {
             let entry = |index| raft.entry(index).expect("new entries are in memory");
             let term = raft.hard_state().term;
-            self.logs.commits(
+            self.logs.on_commit(
                 step.now,
                 node_index,
                 term,
@@ -88,20 +87,20 @@ impl Checks {
                 entry,
             )?;
         }
-        if committed <= known {
+        if committed <= previously_committed {
             return Ok(());
         }
         let last = self.ledger.iter().next_back().expect("just committed").id;
         let is_quorum = |node_indexes: &[usize]| self.is_quorum(raft.configuration(), node_indexes);
         self.durability
-            .commits_with(node_index, last, step.leads, &is_quorum)?;
-        for index in (known.0 + 1..=last.index.0).map(Index) {
-            let entry = self.ledger.get(index).expect("up to the last");
-            let renews = matches!(entry.payload, Payload::Renew { .. });
+            .check_commit_with(node_index, last, step.leader_term, &is_quorum)?;
+        for index in (previously_committed.0 + 1..=last.index.0).map(Index) {
+            let entry = self.ledger.get(index).expect("the ledger has no gaps");
+            let is_renewal = matches!(entry.payload, Payload::Renew { .. });
             let commit = Commit {
                 index,
-                changes: self.model.changes().len(),
-                renewed: renews.then(|| ttl::leases(&self.model)),
+                change_count_before: self.model.changes().len(),
+                ttls_before_renewal: is_renewal.then(|| ttl::leases(&self.model)),
             };
             self.model.apply(entry.stamp, &entry.payload);
             enforce!(self, commit, &commit);
@@ -109,52 +108,58 @@ impl Checks {
         Ok(())
     }
 
-    fn follow_log(&mut self, step: &Step<'_>) -> Verdict {
-        let (replica, state) = (step.replica, &mut self.records[step.node_index]);
+    fn track_log_indexes(&mut self, step: &Step<'_>) -> Verdict {
+        let (replica, record) = (step.replica, &mut self.records[step.node_index]);
         let (raft, applied) = (replica.raft(), replica.store().applied().index);
         let log = (raft.log_start().index, raft.committed(), raft.last().index);
-        if log == (state.start, state.committed, state.last) && applied == state.applied {
+        if log == (record.log_start, record.committed, record.last_index)
+            && applied == record.applied
+        {
             return Ok(());
         }
-        (state.start, state.committed, state.last) = log;
-        let marks = Marks {
-            first: state.start.next(),
+        (record.log_start, record.committed, record.last_index) = log;
+        let indexes = LogIndexes {
+            first: record.log_start.next(),
             checkpointed: replica.checkpointed().index,
             applied,
-            committed: state.committed,
-            last: state.last,
+            committed: record.committed,
+            last: record.last_index,
         };
-        self.logs.progress(step.node_index, marks)
+        self.logs.observe_indexes(step.node_index, indexes)
     }
 
-    fn follow_store(&mut self, step: &Step<'_>) -> Verdict {
-        let (index, state) = (
-            step.replica.store().applied().index,
-            &mut self.records[step.node_index],
-        );
-        if index == state.applied && !state.loaded || step.replica.store().is_mid_entry() {
+    fn track_store(&mut self, step: &Step<'_>) -> Verdict {
+        let index = step.replica.store().applied().index;
+        let record = &mut self.records[step.node_index];
+        if index == record.applied && !record.just_loaded || step.replica.store().is_mid_entry() {
             return Ok(());
         }
-        let origin = match (state.installed, state.loaded) {
-            (true, _) => Origin::Snapshot,
-            (false, true) => Origin::Disk,
-            (false, false) => Origin::Log,
+        let origin = if record.just_installed {
+            Origin::Snapshot
+        } else if record.just_loaded {
+            Origin::Disk
+        } else {
+            Origin::Log
         };
-        (state.installed, state.loaded) = (false, false);
+        (record.just_installed, record.just_loaded) = (false, false);
         let replica = without_backlog(step.replica);
         let apply = Apply {
             now: step.now,
             node_index: step.node_index,
             replica: &replica,
             origin,
-            since: std::mem::replace(&mut state.applied, index),
+            since: std::mem::replace(&mut record.applied, index),
             index,
         };
         enforce!(self, apply, &apply);
-        let apart = if self.closely { 1 } else { AUDIT_EVERY };
-        let audited = &mut self.records[step.node_index].audited;
-        if index.0 >= audited.0 + apart || origin != Origin::Log {
-            let since = std::mem::replace(audited, index);
+        let audit_interval = if self.audits_every_step {
+            1
+        } else {
+            AUDIT_INTERVAL
+        };
+        let audited_at = &mut self.records[step.node_index].audited_at;
+        if index.0 >= audited_at.0 + audit_interval || origin != Origin::Log {
+            let since = std::mem::replace(audited_at, index);
             enforce!(self, audit, &Apply { since, ..apply });
         }
         Ok(())

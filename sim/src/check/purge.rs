@@ -23,14 +23,18 @@ const PREFIX_BYTES: usize = 8;
 
 fn purged_revisions_are_gone(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, store) = (apply.node_index, apply.replica.store());
-    let (index, revision) = checks.model.v3.purge(apply.index);
-    let holds = match store.last_purge() {
+    let purge = checks.model.v3.purge(apply.index);
+    let (index, revision) = (purge.index, purge.revision);
+    let is_purged = match store.last_purge() {
         Some(it) => it.index == index && it.revision >= revision && store.v3_floor() > it.revision,
         None => revision == 0,
     };
-    ensure(holds, "A8", &[node_index], || {
+    ensure(is_purged, "A8", &[node_index], || {
         let (purge, floor) = (store.last_purge(), store.v3_floor());
-        format!("n{node_index} has {purge:?} and the floor {floor}; {index} purged {revision}")
+        format!(
+            "n{node_index} has {purge:?} and the floor {floor}; expected revision {revision} \
+             purged at {index}"
+        )
     })
 }
 
@@ -38,18 +42,20 @@ fn purged_revisions_are_gone(checks: &mut Checks, apply: &Apply<'_>) -> Verdict 
 fn find_entry(entries: &BTreeMap<Vec<u8>, Index>, bytes: &[u8]) -> Option<Index> {
     // An entry begins with its term, which is not zero.
     let starts = (0..bytes.len()).filter(|&at| bytes[at] != 0);
-    starts.map(|at| &bytes[at..]).find_map(|rest| {
-        let prefix = rest.get(..PREFIX_BYTES)?;
+    starts.map(|at| &bytes[at..]).find_map(|tail| {
+        let prefix = tail.get(..PREFIX_BYTES)?;
         let mut candidates = entries.range::<[u8], _>((Included(prefix), Unbounded));
         let (entry, &index) = candidates.next()?;
-        rest.starts_with(entry).then_some(index)
+        tail.starts_with(entry).then_some(index)
     })
 }
 
 impl Checks {
     /// Records that the WAL of `node_index` has begun a new segment for a purge.
-    pub(crate) fn log_rotated(&mut self, node_index: usize, last: Index, segment: u64) {
-        self.machines[node_index].written.rotates(last, segment);
+    pub(crate) fn on_log_rotated(&mut self, node_index: usize, last: Index, segment: u64) {
+        self.machines[node_index]
+            .wal_usage
+            .on_rotation(last, segment);
     }
 
     /// Records that `node_index` starts a checkpoint, which a purge may have requested early.
@@ -58,7 +64,9 @@ impl Checks {
             replica.purge_stage(),
             PurgeStage::Log | PurgeStage::DiskFull
         ) {
-            self.records[node_index].upkeep.expects_checkpoint();
+            self.records[node_index]
+                .maintenance
+                .allow_early_checkpoint();
         }
     }
 
@@ -72,24 +80,27 @@ impl Checks {
         tables: &Tables,
         segments: &[(String, Vec<u8>)],
     ) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
         self.model.marks.add(CoverageMark::Purged);
-        let require = |holds: bool, place: String| {
-            ensure(holds, "A8", &[node_index], || {
-                format!("n{node_index} finishes the purge at {index}, but keeps {place}")
+        let require = |is_gone: bool, remnant: String| {
+            ensure(is_gone, "A8", &[node_index], || {
+                format!("n{node_index} finishes the purge at {index}, but keeps {remnant}")
             })
         };
         let start = replica.raft().log_start().index;
         require(start >= index, format!("the log after {start} in memory"))?;
-        let saved = tables.applied.index;
-        require(saved >= index, format!("the checkpoint at {saved}"))?;
-        let old = tables.rows.iter().find_map(|(key, row)| {
+        let checkpointed = tables.applied.index;
+        require(
+            checkpointed >= index,
+            format!("the checkpoint at {checkpointed}"),
+        )?;
+        let stale_row = tables.rows.iter().find_map(|(key, row)| {
             let row = Row::decode(&RowKey::decode(key)?, row)?;
             self.is_purged(index, &row).then_some(row)
         });
-        require(old.is_none(), format!("{old:?}"))?;
+        require(stale_row.is_none(), format!("{stale_row:?}"))?;
         let commands = self.ledger.iter().filter(|it| it.id.index <= index);
         let commands = commands.filter(|it| matches!(it.payload, Payload::Command(_)));
         let encode = |entry| postcard::to_allocvec(&entry).expect("an entry encodes");
@@ -121,13 +132,11 @@ impl Checks {
     /// Checks a member that has long been healthy, unless it waits to retry a checkpoint.
     pub(crate) fn check_purge_finished(&self, node_index: usize, replica: &Replica) -> Verdict {
         let stage = replica.purge_stage();
-        let is_excused = !self.on || self.records[node_index].upkeep.is_failing();
-        ensure(
-            stage == PurgeStage::Done || is_excused,
-            "A8",
-            &[node_index],
-            || format!("n{node_index} does not finish its purge; it is at the stage {stage:?}"),
-        )
+        let is_excused = !self.enabled || self.records[node_index].maintenance.is_failing();
+        let is_done = stage == PurgeStage::Done;
+        ensure(is_done || is_excused, "A8", &[node_index], || {
+            format!("n{node_index} does not finish its purge; it is at the stage {stage:?}")
+        })
     }
 }
 

@@ -22,21 +22,47 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// The least and the most bytes that a member may count for a write.
-type Bounds = (usize, usize);
-const UNKNOWN: Bounds = (0, u32::MAX as usize);
+/// The range of bytes that a member may count against the quota for a write.
+#[derive(Clone, Copy, Debug)]
+struct Bounds {
+    min: usize,
+    max: usize,
+}
 
-/// The unanswered writes of one process.
+impl Bounds {
+    const ZERO: Self = Self::exactly(0);
+    const UNKNOWN: Self = Self {
+        min: 0,
+        max: u32::MAX as usize,
+    };
+
+    const fn exactly(bytes: usize) -> Self {
+        Self {
+            min: bytes,
+            max: bytes,
+        }
+    }
+
+    const fn plus(self, other: Self) -> Self {
+        Self {
+            min: self.min + other.min,
+            max: self.max + other.max,
+        }
+    }
+}
+
+/// The pending writes of one process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Writes {
     /// Whether the quota must refuse each, where that is certain.
     must_refuse: BTreeMap<RequestId, bool>,
     reserved: BTreeMap<RequestId, Bounds>,
-    /// Whether every reply has left the member, so that all these writes still count.
+    /// Whether the member has no unsent response, so that it still counts all of `reserved`.
     pub is_exact: bool,
 }
 
 impl Writes {
+    /// Records a write on arrival, and predicts whether the quota refuses it.
     pub(super) fn admit(
         &mut self,
         request: RequestId,
@@ -48,23 +74,27 @@ impl Writes {
             self.must_refuse.insert(request, false);
             return;
         };
-        let (least, most) = bounds(command, replica, model);
+        let Bounds { min, max } = write_bounds(command, replica, model);
         // A retry that has a stored response adds nothing.
-        let least = if command.client.is_some() { 0 } else { least };
-        let (sure, possible) = self.reserved.values().copied().fold((0, 0), add);
-        let sure = if self.is_exact { sure } else { 0 };
+        let min = if command.client.is_some() { 0 } else { min };
+        let reserved = self
+            .reserved
+            .values()
+            .copied()
+            .fold(Bounds::ZERO, Bounds::plus);
+        let reserved_min = if self.is_exact { reserved.min } else { 0 };
         let exceeds = |bytes: usize| replica.store().live_bytes() + bytes as u64 > quota;
-        if most == 0 || !exceeds(possible + most) {
+        if max == 0 || !exceeds(reserved.max + max) {
             self.must_refuse.insert(request, false);
-        } else if least > 0 && exceeds(sure + least) {
+        } else if min > 0 && exceeds(reserved_min + min) {
             self.must_refuse.insert(request, true);
         }
-        self.reserved.insert(request, (least, most));
+        self.reserved.insert(request, Bounds { min, max });
     }
 
-    /// Notes a write that meets the quota at an unknown later moment.
+    /// Records a write that the member checks against the quota at an unknown later time.
     pub(super) fn admit_later(&mut self, request: RequestId) {
-        self.reserved.insert(request, UNKNOWN);
+        self.reserved.insert(request, Bounds::UNKNOWN);
     }
 
     pub(super) fn release(&mut self, request: RequestId) {
@@ -72,7 +102,7 @@ impl Writes {
     }
 
     /// Checks a response. Another refusal may come before the quota's.
-    pub(super) fn responds(
+    pub(super) fn on_response(
         &mut self,
         node_index: usize,
         request: RequestId,
@@ -82,38 +112,29 @@ impl Writes {
         let Some(must_refuse) = self.must_refuse.remove(&request) else {
             return Ok(());
         };
-        ensure(
-            is_exceeded(result) == must_refuse || is_refusal(result),
-            "B7",
-            &[node_index],
-            || {
-                let side = if must_refuse { "beyond" } else { "within" };
-                format!("n{node_index} responds to a write {side} the quota with {result:?}")
-            },
-        )
+        let is_expected = is_exceeded(result) == must_refuse || is_refusal(result);
+        ensure(is_expected, "B7", &[node_index], || {
+            let side = if must_refuse { "beyond" } else { "within" };
+            format!("n{node_index} responds to a write {side} the quota with {result:?}")
+        })
     }
 }
 
-const fn add(one: Bounds, other: Bounds) -> Bounds {
-    (one.0 + other.0, one.1 + other.1)
-}
-
-fn bounds(command: &Command, replica: &Replica, model: &Model) -> Bounds {
+fn write_bounds(command: &Command, replica: &Replica, model: &Model) -> Bounds {
     let at = replica.store().applied().index;
-    let exactly = |bytes| (bytes, bytes);
     match call_in(command).map(|call| &call.request) {
-        Some(request) if !adds_data(request) => exactly(0),
-        _ if replica.store().is_mid_entry() => UNKNOWN,
+        Some(request) if !adds_data(request) => Bounds::exactly(0),
+        _ if replica.store().is_mid_entry() => Bounds::UNKNOWN,
         // Such a put cannot add data, so it does not matter which error it gets.
-        None if targets_shadowed_key(&command.operation, at, model) => UNKNOWN,
-        None if matches!(command.operation, Operation::Guarded { .. }) => UNKNOWN,
-        None => exactly(growth(&command.operation, at, model)),
+        None if targets_shadowed_key(&command.operation, at, model) => Bounds::UNKNOWN,
+        None if matches!(command.operation, Operation::Guarded { .. }) => Bounds::UNKNOWN,
+        None => Bounds::exactly(growth(&command.operation, at, model)),
         Some(Request::Kv(op)) => op_bounds(op, at, model),
         Some(Request::Import { kvs, .. }) => kvs
             .iter()
             .map(|kv| put_bounds(&kv.key, &kv.value, at, model))
-            .fold((0, 0), add),
-        Some(_) => exactly(LEASE_BYTES),
+            .fold(Bounds::ZERO, Bounds::plus),
+        Some(_) => Bounds::exactly(LEASE_BYTES),
     }
 }
 
@@ -122,14 +143,17 @@ fn op_bounds(op: &Op, at: Index, model: &Model) -> Bounds {
     let branch = |ops: &[Op]| {
         ops.iter()
             .map(|op| op_bounds(op, at, model))
-            .fold((0, 0), add)
+            .fold(Bounds::ZERO, Bounds::plus)
     };
     match op {
-        Op::Range(_) | Op::Delete(_) => (0, 0),
+        Op::Range(_) | Op::Delete(_) => Bounds::ZERO,
         Op::Put(put) => put_bounds(&put.key, &put.value, at, model),
         Op::Txn(txn) => {
             let (success, failure) = (branch(&txn.success), branch(&txn.failure));
-            (success.0.max(failure.0), success.1.max(failure.1))
+            Bounds {
+                min: success.min.max(failure.min),
+                max: success.max.max(failure.max),
+            }
         }
     }
 }
@@ -138,11 +162,14 @@ fn op_bounds(op: &Op, at: Index, model: &Model) -> Bounds {
 fn put_bounds(key: &Value, value: &Value, at: Index, model: &Model) -> Bounds {
     if let Some(old) = model.v3.get_at(at, key) {
         let growth = value.len().saturating_sub(old.value.len());
-        return (growth, growth);
+        return Bounds::exactly(growth);
     }
     let own = NODE_BYTES + key.len() + value.len();
     let parents = key.iter().filter(|&&byte| byte == b'/').count();
-    (own, own + parents * (NODE_BYTES + key.len()))
+    Bounds {
+        min: own,
+        max: own + parents * (NODE_BYTES + key.len()),
+    }
 }
 
 /// The size that the quota limits is the documented one.

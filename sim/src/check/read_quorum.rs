@@ -22,7 +22,7 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// A position in the order of all events.
+/// A sequence number in the order of all simulation events.
 type Moment = u64;
 
 /// When a read or a request for a read index began, and the last entry committed by then.
@@ -84,7 +84,7 @@ impl Rounds {
 }
 
 impl Checks {
-    pub(super) fn read_arrives(&mut self, node_index: usize, request: RequestId) {
+    pub(super) fn on_read(&mut self, node_index: usize, request: RequestId) {
         let (moment, committed) = (self.read_quorum.next_moment(), self.ledger.last());
         let member = &mut self.records[node_index].read_quorum;
         member.reads.insert(request, Start { moment, committed });
@@ -102,25 +102,21 @@ impl Checks {
         let (Some(start), Some(header)) = (member.reads.remove(&request), header) else {
             return Ok(());
         };
-        ensure(
-            start.moment < member.confirmed,
-            "R20",
-            &[node_index],
-            || {
-                format!(
-                    "n{node_index} serves {request}, but no quorum has confirmed a leader since \
-                     that read arrived at moment {}; the echoes are {:?}",
-                    start.moment,
-                    member.terms.get(&header.term).map(|it| &it.echoes)
-                )
-            },
-        )?;
-        is_recent(node_index, header.index(), start)
+        let is_confirmed = start.moment < member.confirmed;
+        ensure(is_confirmed, "R20", &[node_index], || {
+            format!(
+                "n{node_index} serves {request}, but no quorum has confirmed a leader since that \
+                 read arrived at moment {}; the echoes are {:?}",
+                start.moment,
+                member.terms.get(&header.term).map(|it| &it.echoes)
+            )
+        })?;
+        check_read_index(node_index, header.index(), start)
     }
 
     /// Records a message before the replica handles it.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the rest confirm nothing")]
-    pub(super) fn note_confirmation(
+    pub(super) fn record_confirmation(
         &mut self,
         node_index: usize,
         from: NodeId,
@@ -158,7 +154,7 @@ impl Checks {
 }
 
 /// R17: a read index includes everything that was committed when the read began.
-fn is_recent(node_index: usize, index: Index, start: Start) -> Verdict {
+fn check_read_index(node_index: usize, index: Index, start: Start) -> Verdict {
     ensure(index >= start.committed, "R17", &[node_index], || {
         format!("n{node_index} uses index {index} for a read that began with {start:?}")
     })
@@ -166,7 +162,10 @@ fn is_recent(node_index: usize, index: Index, start: Start) -> Verdict {
 
 fn count_confirmations(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let member = &mut checks.records[step.node_index].read_quorum;
-    if let Some(term) = step.leads.filter(|_| member.latest > member.confirmed) {
+    if let Some(term) = step
+        .leader_term
+        .filter(|_| member.latest > member.confirmed)
+    {
         let (raft, now) = (step.replica.raft(), checks.read_quorum.next_moment());
         let rounds = member.terms.entry(term).or_default();
         let confirmed = rounds.confirmed(raft.configuration(), raft.id(), now);
@@ -179,14 +178,12 @@ fn count_confirmations(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the rest confirm nothing")]
 fn check_message(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
-    if !checks.counts {
+    if !checks.keeps_counters {
         return Ok(());
     }
     let (node_index, raft, body) = (sent.node_index, sent.replica.raft(), &sent.message.body);
-    let (state, member) = (
-        &mut checks.read_quorum,
-        &mut checks.records[node_index].read_quorum,
-    );
+    let state = &mut checks.read_quorum;
+    let member = &mut checks.records[node_index].read_quorum;
     let rounds = member.terms.entry(sent.message.term).or_default();
     // A member under repair may have forgotten a vote for a later leader.
     let may_confirm = raft.repairing().is_none();
@@ -208,7 +205,7 @@ fn check_message(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
         }
         MessageBody::ReadIndexReply { nonce, index } => {
             if let Some(&start) = state.requests.get(&(sent.to, nonce)) {
-                is_recent(node_index, index, start)?;
+                check_read_index(node_index, index, start)?;
             }
             let arrival = rounds.requests.get(&(sent.to, nonce));
             arrival.is_some_and(|&arrival| arrival == 0 || arrival < member.confirmed)
@@ -217,8 +214,8 @@ fn check_message(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     };
     ensure(is_justified, "R20", &[node_index], || {
         format!(
-            "n{node_index} confirms a read to {} without grounds: {body:?} in {:?}, with the \
-             echoes {:?}",
+            "n{node_index} confirms a read to {} without a quorum or a valid round: {body:?} in \
+             {:?}, with the echoes {:?}",
             sent.to,
             raft.configuration(),
             rounds.echoes
@@ -235,7 +232,7 @@ mod tests {
         let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
         let rounds = Rounds {
             echoes: [(2, 20), (3, 10), (5, 50)]
-                .map(|it| (NodeId(it.0), it.1))
+                .map(|(id, moment)| (NodeId(id), moment))
                 .into(),
             ..Rounds::default()
         };

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use quorate_core::raft::{MessageBody, Raft, Role};
 use quorate_core::{NodeId, Term};
 
-use super::rule::{Rest, Rules, Sent};
+use super::rule::{Idle, Rules, Sent};
 use super::{Checks, Verdict, ensure};
 
 pub(super) const RULES: Rules = Rules {
-    send: &[answers_are_noted],
-    rest: &[no_read_is_forgotten],
+    send: &[track_responses],
+    idle: &[no_read_is_starved],
     ..Rules::NONE
 };
 
@@ -28,12 +28,12 @@ struct NodeRecord {
     term: Term,
     /// The arrival position of each peer's pending request. `None` if the peer sent another before
     /// getting a response, because the new request may replace the old one or queue behind it.
-    asked: BTreeMap<NodeId, Option<u64>>,
+    pending: BTreeMap<NodeId, Option<u64>>,
     /// The highest position answered since the node was last idle.
-    answered: u64,
+    highest_answered: u64,
     /// As a follower: the latest round received, and the latest confirmed.
-    heard: u64,
-    told: u64,
+    received_round: u64,
+    confirmed_round: u64,
 }
 
 impl ReadRounds {
@@ -47,42 +47,47 @@ impl ReadRounds {
     }
 
     /// Records a restart of `node_index`.
-    pub fn restarts(&mut self, node_index: usize) {
+    pub fn on_restart(&mut self, node_index: usize) {
         self.records[node_index] = NodeRecord::default();
     }
 
     /// Records that `node_index`, the leader of `term`, received a read-index request from `from`.
-    pub fn asks(&mut self, node_index: usize, term: Term, from: NodeId) {
+    pub fn on_request(&mut self, node_index: usize, term: Term, from: NodeId) {
         self.count += 1;
-        if let Some(NodeRecord { asked, .. }) = self.records[node_index].of(term) {
-            let is_first = !asked.contains_key(&from);
-            asked.insert(from, is_first.then_some(self.count));
+        if let Some(NodeRecord { pending, .. }) = self.records[node_index].in_term(term) {
+            let is_first = !pending.contains_key(&from);
+            pending.insert(from, is_first.then_some(self.count));
         }
     }
 
     /// Records that `node_index` responded to the read-index request of `to` in `term`.
-    pub fn answers(&mut self, node_index: usize, term: Term, to: NodeId) {
+    pub fn on_response(&mut self, node_index: usize, term: Term, to: NodeId) {
         if let Some(NodeRecord {
-            asked, answered, ..
-        }) = self.records[node_index].of(term)
-            && let Some(position) = asked.get(&to).copied().flatten()
+            pending,
+            highest_answered,
+            ..
+        }) = self.records[node_index].in_term(term)
+            && let Some(position) = pending.get(&to).copied().flatten()
         {
-            asked.remove(&to);
-            *answered = position.max(*answered);
+            pending.remove(&to);
+            *highest_answered = position.max(*highest_answered);
         }
     }
 
     /// Records that `node_index` received `round` from the leader of `term`.
-    pub fn hears(&mut self, node_index: usize, term: Term, round: u64) {
-        if let Some(NodeRecord { heard, .. }) = self.records[node_index].of(term) {
-            *heard = round.max(*heard);
+    pub fn on_round_received(&mut self, node_index: usize, term: Term, round: u64) {
+        if let Some(NodeRecord { received_round, .. }) = self.records[node_index].in_term(term) {
+            *received_round = round.max(*received_round);
         }
     }
 
     /// Records that `node_index` confirmed `round` to the leader of `term`.
-    pub fn vouches(&mut self, node_index: usize, term: Term, round: u64) {
-        if let Some(NodeRecord { told, .. }) = self.records[node_index].of(term) {
-            *told = round.max(*told);
+    pub fn on_round_confirmed(&mut self, node_index: usize, term: Term, round: u64) {
+        if let Some(NodeRecord {
+            confirmed_round, ..
+        }) = self.records[node_index].in_term(term)
+        {
+            *confirmed_round = round.max(*confirmed_round);
         }
     }
 
@@ -91,37 +96,42 @@ impl ReadRounds {
     /// # Errors
     /// Fails with V3 if a leader served a later request before an earlier one, or if a follower has
     /// not confirmed the latest round.
-    pub fn rests(&mut self, node_index: usize, raft: &Raft) -> Verdict {
+    pub fn check_idle(&mut self, node_index: usize, raft: &Raft) -> Verdict {
         let term = raft.hard_state().term;
-        let follows = raft.role() == Role::Follower
+        let is_follower = raft.role() == Role::Follower
             && raft.leader_to_ask().is_some()
             && raft.repairing().is_none();
-        self.owes_nothing(node_index, term, follows)
+        self.check_no_backlog(node_index, term, is_follower)
     }
 
-    fn owes_nothing(&mut self, node_index: usize, term: Term, follows: bool) -> Verdict {
-        let of = &mut self.records[node_index];
-        if of.term != term {
+    fn check_no_backlog(&mut self, node_index: usize, term: Term, is_follower: bool) -> Verdict {
+        let record = &mut self.records[node_index];
+        if record.term != term {
             return Ok(());
         }
-        let answered = std::mem::take(&mut of.answered);
-        let mut asked = of.asked.iter();
-        let overtaken =
-            asked.find(|(_, position)| position.is_some_and(|position| position < answered));
+        let highest_answered = std::mem::take(&mut record.highest_answered);
+        let mut pending = record.pending.iter();
+        let overtaken = pending
+            .find(|(_, position)| position.is_some_and(|position| position < highest_answered));
         ensure(overtaken.is_none(), "V3", &[node_index], || {
             format!("n{node_index} serves later read-index requests before {overtaken:?}")
         })?;
         // Reset, since a snapshot or a lost leader can make an unconfirmed round obsolete.
-        let (heard, told) = (std::mem::take(&mut of.heard), of.told);
-        ensure(!follows || told >= heard, "V3", &[node_index], || {
-            format!("n{node_index} confirmed read round {told} but has received round {heard}")
+        let received_round = std::mem::take(&mut record.received_round);
+        let confirmed_round = record.confirmed_round;
+        let is_confirmed = !is_follower || confirmed_round >= received_round;
+        ensure(is_confirmed, "V3", &[node_index], || {
+            format!(
+                "n{node_index} confirmed read round {confirmed_round} but has received round \
+                 {received_round}"
+            )
         })
     }
 }
 
 impl NodeRecord {
     /// The state for `term`, which is reset for a new term. Returns `None` for a past term.
-    fn of(&mut self, term: Term) -> Option<&mut Self> {
+    fn in_term(&mut self, term: Term) -> Option<&mut Self> {
         if self.term < term {
             *self = Self {
                 term,
@@ -132,67 +142,74 @@ impl NodeRecord {
     }
 }
 
-fn answers_are_noted(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
-    if !checks.counts {
+fn track_responses(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+    if !checks.keeps_counters {
         return Ok(());
     }
     let (node_index, term) = (sent.node_index, sent.message.term);
     if let MessageBody::AppendReply { round, .. } | MessageBody::HeartbeatReply { round, .. } =
         sent.message.body
     {
-        checks.questions.vouches(node_index, term, round);
+        checks
+            .read_rounds
+            .on_round_confirmed(node_index, term, round);
     }
     if let MessageBody::ReadIndexReply { .. } = sent.message.body {
-        checks.questions.answers(node_index, term, sent.to);
+        checks.read_rounds.on_response(node_index, term, sent.to);
     }
     Ok(())
 }
 
-fn no_read_is_forgotten(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
-    if rest.replica.is_closed() {
+fn no_read_is_starved(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
+    if idle.replica.is_closed() {
         return Ok(());
     }
-    checks.questions.rests(rest.node_index, rest.replica.raft())
+    checks
+        .read_rounds
+        .check_idle(idle.node_index, idle.replica.raft())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::id_of;
     use super::*;
+    use crate::check::testing::id_of;
 
     const TERM: Term = Term(3);
 
-    /// Checks a leader that received requests from `asked`, in order, and served `answered`.
-    fn leader(asked: &[u64], answered: &[u64]) -> &'static str {
+    /// Checks a leader that received requests from `requests`, in order, and served `responses`.
+    fn leader(requests: &[u64], responses: &[u64]) -> &'static str {
         let mut rounds = ReadRounds::new(1);
-        for &from in asked {
-            rounds.asks(0, TERM, NodeId(from));
+        for &from in requests {
+            rounds.on_request(0, TERM, NodeId(from));
         }
-        for &to in answered {
-            rounds.answers(0, TERM, NodeId(to));
+        for &to in responses {
+            rounds.on_response(0, TERM, NodeId(to));
         }
-        id_of(&rounds.owes_nothing(0, TERM, false))
+        id_of(&rounds.check_no_backlog(0, TERM, false))
     }
 
     #[test]
-    fn v3_a_later_read_request_hides_an_earlier_one() {
+    fn v3_a_later_read_request_does_not_overtake_an_earlier_one() {
         assert_eq!(leader(&[1, 2], &[1]), "holds");
-        assert_eq!(leader(&[1, 2], &[2, 1]), "holds", "together");
+        assert_eq!(leader(&[1, 2], &[2, 1]), "holds", "both in one step");
         assert_eq!(leader(&[1, 2], &[2]), "V3");
-        assert_eq!(leader(&[1, 2, 1], &[2]), "holds", "it was asked again");
+        let result = leader(&[1, 2, 1], &[2]);
+        assert_eq!(result, "holds", "a repeated request loses its position");
     }
 
     #[test]
-    fn v3_a_round_that_waits_for_a_disk() {
+    fn v3_an_idle_follower_has_confirmed_the_latest_round() {
         let mut rounds = ReadRounds::new(1);
-        rounds.hears(0, TERM, 7);
-        rounds.vouches(0, TERM, 6);
-        assert_eq!(id_of(&rounds.owes_nothing(0, TERM, true)), "V3");
-        assert_eq!(rounds.owes_nothing(0, TERM, true), Ok(()), "only then");
-        rounds.hears(0, TERM, 7);
-        rounds.vouches(0, TERM, 7);
-        assert_eq!(rounds.owes_nothing(0, TERM, true), Ok(()));
-        rounds.hears(0, Term(4), 1);
-        assert_eq!(rounds.owes_nothing(0, TERM, true), Ok(()), "not its term");
+        rounds.on_round_received(0, TERM, 7);
+        rounds.on_round_confirmed(0, TERM, 6);
+        assert_eq!(id_of(&rounds.check_no_backlog(0, TERM, true)), "V3");
+        let result = rounds.check_no_backlog(0, TERM, true);
+        assert_eq!(result, Ok(()), "the check resets the round");
+        rounds.on_round_received(0, TERM, 7);
+        rounds.on_round_confirmed(0, TERM, 7);
+        assert_eq!(rounds.check_no_backlog(0, TERM, true), Ok(()));
+        rounds.on_round_received(0, Term(4), 1);
+        let result = rounds.check_no_backlog(0, TERM, true);
+        assert_eq!(result, Ok(()), "the round is from another term");
     }
 }

@@ -1,7 +1,7 @@
 //! F1 to F4: the decisions of the disk-space policy, as docs/operations.md states them.
 //!
-//! F1 and F2 leave open how much space a member wants, between the least that its next writes need
-//! and an amount that is ample by any measure.
+//! F1 and F2 do not fix how much free space a member aims for. Any amount is allowed between what
+//! its next writes require and an *ample* amount, beyond which evicting history is never justified.
 
 use std::sync::Arc;
 
@@ -11,19 +11,20 @@ use quorate_core::store::{Changes, Row, SliceInfo};
 
 use super::{Verdict, Violation, ensure};
 
-/// Core's reclaimer, and a record of what really happened to its disk.
+/// Wraps core's [`Reclaimer`], and checks each decision against the actual state of the disk.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedReclaimer {
     node_index: usize,
     reclaimer: Reclaimer,
     limits: SpaceLimits,
-    deleted: V2Index,
-    /// The free bytes after the last eviction, and the measurement before it.
-    last: (u64, Usage),
+    deleted_through: V2Index,
+    /// The latest measurement of the disk, and the free bytes after the eviction that followed it.
+    usage: Usage,
+    free_bytes: u64,
     was_ample: bool,
     /// Whether space has been ample ever since the tables were last rewritten.
     has_stayed_ample: bool,
-    is_rewritten: bool,
+    was_rewritten: bool,
 }
 
 impl CheckedReclaimer {
@@ -32,11 +33,12 @@ impl CheckedReclaimer {
             node_index,
             reclaimer: Reclaimer::new(limits),
             limits,
-            deleted: V2Index::ZERO,
-            last: (0, Usage::default()),
+            deleted_through: V2Index::ZERO,
+            usage: Usage::default(),
+            free_bytes: 0,
             was_ample: true,
             has_stayed_ample: true,
-            is_rewritten: false,
+            was_rewritten: false,
         }
     }
 
@@ -44,14 +46,14 @@ impl CheckedReclaimer {
         self.reclaimer.is_under_pressure()
     }
 
-    /// The least free bytes that the log, a released reserve and `checkpoint` need, and an ample
-    /// number.
+    /// Returns the free bytes that the log, a released reserve and `checkpoint` require, and the
+    /// free bytes that are ample.
     pub(crate) fn bounds(&self, usage: Usage, checkpoint: Option<&Changes>) -> (u64, u64) {
         let limits = &self.limits;
         let (mut writes, mut rows) = (u64::from(usage.is_full) * limits.reserve_bytes, 0);
         if let Some(changes) = checkpoint {
             let closed = changes.closed.iter().map(|slice| &slice.info);
-            let written = closed.filter(|slice| slice.last_index > self.deleted);
+            let written = closed.filter(|slice| slice.last_index > self.deleted_through);
             writes += written.map(|slice| slice.bytes).sum::<u64>() + payload_bytes(changes);
             rows = changes.len() as u64 * limits.row_overhead_bytes;
         }
@@ -71,60 +73,63 @@ impl CheckedReclaimer {
         checkpoint: Option<&Changes>,
     ) -> Result<Option<Eviction>, Violation> {
         let eviction = self.reclaimer.make_room(usage, stored, checkpoint);
-        let (least, ample) = self.bounds(usage, checkpoint);
+        let (required, ample) = self.bounds(usage, checkpoint);
         let closed = checkpoint.iter().flat_map(|changes| &changes.closed);
         let slices = stored.iter().chain(closed.map(|slice| &slice.info));
-        let is_deleted = |slice: &SliceInfo| slice.last_index <= self.deleted;
-        let knows = |slice| self.reclaimer.is_evicted(slice) == is_deleted(slice);
-        let is_known = slices.clone().all(|slice| knows(slice));
+        let is_deleted = |slice: &SliceInfo| slice.last_index <= self.deleted_through;
+        let is_tracked = |slice| self.reclaimer.is_evicted(slice) == is_deleted(slice);
+        let tracks_all = slices.clone().all(|slice| is_tracked(slice));
         let existing = Vec::from_iter(slices.filter(|slice| !is_deleted(slice)).cloned());
         let count = eviction.as_ref().map_or(0, |it| it.slices.len());
         let (evicted, kept) = existing.split_at(count.min(existing.len()));
-        evicts(self.node_index, eviction.as_ref(), evicted)?;
+        check_eviction(self.node_index, eviction.as_ref(), evicted)?;
 
         let free = usage.available_bytes + evicted.iter().map(|it| it.bytes).sum::<u64>();
-        let is_needless = evicted.last().is_some_and(|it| free - it.bytes >= ample);
-        let is_enough = free >= least || kept.is_empty();
-        self.ensure(is_known && is_enough && !is_needless, "F1", || {
+        let is_excessive = evicted.last().is_some_and(|it| free - it.bytes >= ample);
+        let is_enough = free >= required || kept.is_empty();
+        self.ensure(tracks_all && is_enough && !is_excessive, "F1", || {
             format!(
-                "evicts {count} of {existing:?} at {usage:?}; it needs {least} to {ample} bytes"
+                "evicts {count} of {existing:?} at {usage:?}; it needs {required} to {ample} bytes"
             )
         })?;
-        self.last = (free, usage);
+        (self.free_bytes, self.usage) = (free, usage);
         self.was_ample = !usage.is_full && usage.available_bytes >= ample;
         self.has_stayed_ample &= self.was_ample;
-        let is_right = if self.is_under_pressure() {
+        let is_allowed = if self.is_under_pressure() {
             usage.is_full || free < ample && kept.is_empty()
         } else {
-            !usage.is_full && free >= least
+            !usage.is_full && free >= required
         };
-        self.ensure(is_right, "F2", || {
-            format!("misjudges the pressure with {free} free bytes; it needs {least} to {ample}")
+        self.ensure(is_allowed, "F2", || {
+            let pressure = self.is_under_pressure();
+            format!(
+                "reports pressure={pressure} with {free} free bytes; it needs {required} to {ample}"
+            )
         })?;
         Ok(eviction)
     }
 
     pub(crate) fn on_evicted(&mut self, slice: &SliceInfo) {
         self.reclaimer.on_evicted(slice);
-        self.deleted = self.deleted.max(slice.last_index);
+        self.deleted_through = self.deleted_through.max(slice.last_index);
     }
 
     pub(crate) const fn on_checkpoint(&mut self) {
         self.reclaimer.on_checkpoint();
-        self.is_rewritten = false;
+        self.was_rewritten = false;
     }
 
     /// F2: compaction never runs under pressure, resumes only if it fits, and runs in ample space.
     pub(crate) fn pauses_compaction(&self, is_paused: bool) -> Result<bool, Violation> {
-        let (pauses, (free, usage)) = (self.reclaimer.pauses_compaction(is_paused), self.last);
-        let fits = free >= usage.table_bytes.min(self.limits.compaction_bytes_max);
-        let is_right = if pauses {
+        let pauses = self.reclaimer.pauses_compaction(is_paused);
+        let fits = self.free_bytes >= self.usage.table_bytes.min(self.limits.compaction_bytes_max);
+        let is_allowed = if pauses {
             !self.was_ample
         } else {
             !self.is_under_pressure() && (fits || !is_paused)
         };
-        self.ensure(is_right, "F2", || {
-            format!("changes the pause of compaction from {is_paused} to {pauses}")
+        self.ensure(is_allowed, "F2", || {
+            format!("wrongly sets paused={pauses} for compaction, after paused={is_paused}")
         })?;
         Ok(pauses)
     }
@@ -133,20 +138,19 @@ impl CheckedReclaimer {
     /// once per checkpoint. Under pressure, tables that are mostly dead are rewritten if they fit.
     pub(crate) fn should_rewrite(&mut self, live: u64, usage: Usage) -> Result<bool, Violation> {
         let rewrites = self.reclaimer.should_rewrite(live, || Some(usage));
-        let (free, dead) = (
-            usage.available_bytes,
-            usage.table_bytes.saturating_sub(live),
-        );
-        let is_right = if rewrites {
-            !self.is_rewritten && !self.has_stayed_ample && free >= live && dead > live / 8
+        let free = usage.available_bytes;
+        let dead_bytes = usage.table_bytes.saturating_sub(live);
+        let is_allowed = if rewrites {
+            !self.was_rewritten && !self.has_stayed_ample && free >= live && dead_bytes > live / 8
         } else {
-            let is_worthwhile = dead > live + 2 * self.limits.dead_bytes_min && free > 2 * live;
-            self.is_rewritten || !self.is_under_pressure() || !is_worthwhile
+            let is_worthwhile =
+                dead_bytes > live + 2 * self.limits.dead_bytes_min && free > 2 * live;
+            self.was_rewritten || !self.is_under_pressure() || !is_worthwhile
         };
-        self.ensure(is_right, "F2", || {
-            format!("decides {rewrites} on rewriting {live} live bytes at {usage:?}")
+        self.ensure(is_allowed, "F2", || {
+            format!("wrongly decides rewrite={rewrites} for {live} live bytes at {usage:?}")
         })?;
-        self.is_rewritten |= rewrites;
+        self.was_rewritten |= rewrites;
         self.has_stayed_ample |= rewrites;
         Ok(rewrites)
     }
@@ -163,8 +167,8 @@ impl CheckedReclaimer {
     }
 }
 
-/// F1: `eviction` is of exactly the `expected` slices.
-pub(crate) fn evicts(
+/// F1: checks that `eviction` covers exactly the `expected` slices.
+pub(crate) fn check_eviction(
     node_index: usize,
     eviction: Option<&Eviction>,
     expected: &[Arc<SliceInfo>],
@@ -193,7 +197,7 @@ pub(crate) fn payload_bytes(changes: &Changes) -> u64 {
     rows.chain(events).sum::<usize>() as u64
 }
 
-/// What one job of the WAL thread met with, and what the member made of it.
+/// The conditions during one job of the WAL thread, and the member's reaction to them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LogJob {
     pub(crate) was_full: bool,
@@ -203,22 +207,28 @@ pub(crate) struct LogJob {
     pub(crate) is_waiting: bool,
     /// The disk has space for the reserve.
     pub(crate) has_space: bool,
+    /// How often the member released its reserve.
     pub(crate) releases: u32,
+    /// Whether the member reported that the disk is no longer full.
     pub(crate) recovered: bool,
     pub(crate) is_full: bool,
 }
 
 /// F3: a disk counts as full from a failed allocation until nothing waits and the reserve fits.
 /// The reserve is released once, at the start.
-pub(crate) fn full_disk(node_index: usize, job: LogJob) -> Verdict {
-    let (is_full, releases) = match job.was_full {
-        true => (job.is_waiting || !job.has_space, 0),
-        false => (job.lacked_space, job.lacked_space.into()),
+pub(crate) fn check_full_disk(node_index: usize, job: LogJob) -> Verdict {
+    let (is_full, releases) = if job.was_full {
+        (job.is_waiting || !job.has_space, 0)
+    } else {
+        (job.lacked_space, job.lacked_space.into())
     };
     let expected = (is_full, releases, job.was_full && !is_full);
     let found = (job.is_full, job.releases, job.recovered);
     ensure(found == expected, "F3", &[node_index], || {
-        format!("n{node_index} misjudges its disk: {job:?}")
+        format!(
+            "n{node_index} has (is_full, releases, recovered) = {found:?}; expected {expected:?} \
+             after {job:?}"
+        )
     })
 }
 
@@ -227,8 +237,8 @@ pub(crate) fn full_disk(node_index: usize, job: LogJob) -> Verdict {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CheckedAlarm {
     alarm: QuotaAlarm,
-    /// The live bytes at the last refusal, and the least since.
-    refusal: Option<(u64, u64)>,
+    /// The live bytes at the last refusal, until they shrink or the alarm is disarmed.
+    refused_at_bytes: Option<u64>,
 }
 
 /// What happens to the alarm besides a change of size.
@@ -246,26 +256,22 @@ impl CheckedAlarm {
         event: Option<AlarmEvent>,
     ) -> Verdict {
         self.alarm.on_size(live, quota);
-        self.refusal = match event {
+        self.refused_at_bytes = match event {
             Some(AlarmEvent::Refusal) => {
                 self.alarm.on_refusal();
-                Some((live, live))
+                Some(live)
             }
             Some(AlarmEvent::Disarm) => {
                 self.alarm.disarm();
                 None
             }
-            None => self.refusal.map(|(at, least)| (at, least.min(live))),
+            None => self.refused_at_bytes.filter(|&bytes| live >= bytes),
         };
-        let is_refusing = self
-            .refusal
-            .is_some_and(|(at, least)| at > 0 && least == at);
+        let is_refusing = self.refused_at_bytes.is_some_and(|bytes| bytes > 0);
         let expected = is_refusing || live > quota.unwrap_or(u64::MAX);
-        ensure(
-            self.alarm.is_raised() == expected,
-            "F4",
-            &[node_index],
-            || format!("the alarm should be {expected} at {live} of {quota:?} bytes: {self:?}"),
-        )
+        let is_raised = self.alarm.is_raised();
+        ensure(is_raised == expected, "F4", &[node_index], || {
+            format!("the alarm has raised={is_raised} at {live} of {quota:?} bytes: {self:?}")
+        })
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct Rules {
     /// Like `apply`, but only run occasionally, for rules that scan the whole store or log.
     pub audit: &'static [fn(&mut Checks, &Apply<'_>) -> Verdict],
     pub send: &'static [fn(&mut Checks, &Sent<'_>) -> Verdict],
-    pub rest: &'static [fn(&mut Checks, &Rest<'_>) -> Verdict],
+    pub idle: &'static [fn(&mut Checks, &Idle<'_>) -> Verdict],
 }
 
 impl Rules {
@@ -30,25 +30,25 @@ impl Rules {
         apply: &[],
         audit: &[],
         send: &[],
-        rest: &[],
+        idle: &[],
     };
 }
 
-/// Runs the rules of all families for one moment, and returns the first violation from the caller.
+/// Runs the rules of all families for one hook. The first violation returns from the caller.
 /// More specific families come first: an expiry in the wrong order is reported as T7, not E5.
 ///
 /// This is a macro so that the calls, made several times per event, are direct.
 macro_rules! enforce {
-    ($checks:expr, $moment:ident, $seen:expr) => {
-        enforce!($checks, $moment, $seen;
+    ($checks:expr, $hook:ident, $context:expr) => {
+        enforce!($checks, $hook, $context;
             durability election log membership events ttl watch queues state v3 space traffic
             linearizability liveness read_rounds forwarding maintenance decisions quota purge
             cluster_time grace read_quorum)
     };
-    ($checks:expr, $moment:ident, $seen:expr; $($family:ident)*) => {{
-        let seen = $seen;
-        $(for rule in $crate::check::$family::RULES.$moment {
-            rule($checks, seen)?;
+    ($checks:expr, $hook:ident, $context:expr; $($family:ident)*) => {{
+        let context = $context;
+        $(for rule in $crate::check::$family::RULES.$hook {
+            rule($checks, context)?;
         })*
     }};
 }
@@ -61,31 +61,32 @@ pub(super) struct Step<'a> {
     pub node_index: usize,
     pub replica: &'a Replica,
     /// The term in which it led before, if it did.
-    pub led: Option<Term>,
+    pub previous_leader_term: Option<Term>,
     /// The term in which it leads now, if it does.
-    pub leads: Option<Term>,
+    pub leader_term: Option<Term>,
     /// Whether a snapshot has replaced its log.
-    pub installs: bool,
+    pub installed_snapshot: bool,
 }
 
 impl Step<'_> {
-    pub(super) fn still_leads(&self) -> bool {
-        self.leads.is_some() && self.leads == self.led
+    pub(super) fn is_still_leader(&self) -> bool {
+        self.leader_term.is_some() && self.leader_term == self.previous_leader_term
     }
 
-    /// The term in which it has begun to lead just now.
-    pub(super) fn elected(&self) -> Option<Term> {
-        self.leads.filter(|_| self.leads != self.led)
+    /// The term in which it was elected in this step, if it was.
+    pub(super) fn elected_term(&self) -> Option<Term> {
+        self.leader_term
+            .filter(|_| self.leader_term != self.previous_leader_term)
     }
 }
 
-/// An entry is new in the ledger, and the model has applied it.
+/// An entry was added to the ledger, and the model has applied it.
 pub(super) struct Commit {
     pub index: Index,
     /// How many changes the model had made before.
-    pub changes: usize,
+    pub change_count_before: usize,
     /// The TTLs before the entry, if it renews them.
-    pub renewed: Option<BTreeMap<Path, Lease>>,
+    pub ttls_before_renewal: Option<BTreeMap<Path, Lease>>,
 }
 
 impl Commit {
@@ -93,7 +94,7 @@ impl Commit {
         ledger.get(self.index).expect("just committed")
     }
 
-    pub(super) fn before<'a>(&self, ledger: &'a Ledger) -> Option<&'a Committed> {
+    pub(super) fn previous_entry<'a>(&self, ledger: &'a Ledger) -> Option<&'a Committed> {
         ledger.get(Index(self.index.0 - 1))
     }
 }
@@ -110,7 +111,7 @@ pub(super) struct Apply<'a> {
     pub index: Index,
 }
 
-/// A message leaves a node.
+/// A node sends a message.
 pub(super) struct Sent<'a> {
     pub now: Time,
     pub node_index: usize,
@@ -119,13 +120,13 @@ pub(super) struct Sent<'a> {
     pub message: &'a Message,
 }
 
-/// A node has nothing left to do for now.
-pub(super) struct Rest<'a> {
+/// A node has no more output until its next input.
+pub(super) struct Idle<'a> {
     pub now: Time,
     pub node_index: usize,
     pub replica: &'a Replica,
     /// The number of received snapshots that it holds.
-    pub snapshots: usize,
+    pub received_snapshots: usize,
     /// The number of history slices being read.
-    pub reading: usize,
+    pub slices_being_read: usize,
 }

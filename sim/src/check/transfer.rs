@@ -1,6 +1,7 @@
 //! H1 to H3: the decisions at both ends of a snapshot transfer.
 //!
-//! Each type wraps one of core's machines, and records what really happened to it.
+//! Each type wraps one of core's state machines, and checks its decisions against the actual
+//! course of the transfer.
 
 use std::time::Duration;
 
@@ -13,14 +14,14 @@ use quorate_core::{Instant, LogId};
 
 use super::{Verdict, Violation, ensure};
 
-/// H1: a sender reports the true result, keeps to its pace, and gives up only after its limit of
-/// streams without progress.
+/// H1: a sender reports the correct result, respects its rate limit, and gives up only after its
+/// limit of streams without progress.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedSender {
     node_index: usize,
     sender: Sender,
     limits: TransferLimits,
-    /// For each stream, the position that the receiver asked for.
+    /// For each stream, the position that the receiver requested.
     streams: Vec<Option<Cursor>>,
     /// When the previous frame was sent, and its size.
     sent: Option<(Instant, usize)>,
@@ -45,7 +46,9 @@ impl CheckedSender {
         let step = self.sender.on_reply(reply.clone());
         let current = self.streams.last_mut().expect("there is a stream");
         let expected = match reply {
-            SnapshotReply::From { .. } if current.is_some() => return self.interrupted(step),
+            SnapshotReply::From { .. } if current.is_some() => {
+                return self.check_interruption(step);
+            }
             SnapshotReply::From { cursor, .. } => {
                 *current = Some(cursor.clone());
                 None
@@ -56,22 +59,25 @@ impl CheckedSender {
             }
             SnapshotReply::Refused(_) => Some((false, self.limits.retry_pause)),
         };
-        let is_right = match expected {
-            Some(result) => finish_of(&step) == Some(result),
+        let is_expected = match expected {
+            Some(result) => result_of(&step) == Some(result),
             None => matches!(step, SendStep::Stream(_)),
         };
-        ensure(is_right, "H1", &[self.node_index], || {
-            format!("a snapshot sender responds to {reply:?} with {step:?}")
+        ensure(is_expected, "H1", &[self.node_index], || {
+            format!(
+                "a snapshot sender responds to {reply:?} with {step:?}; expected the result \
+                 {expected:?}"
+            )
         })?;
         Ok(step)
     }
 
     pub(crate) fn on_interrupted(&mut self) -> Result<SendStep, Violation> {
         let step = self.sender.on_interrupted();
-        self.interrupted(step)
+        self.check_interruption(step)
     }
 
-    fn interrupted(&mut self, step: SendStep) -> Result<SendStep, Violation> {
+    fn check_interruption(&mut self, step: SendStep) -> Result<SendStep, Violation> {
         let (mut stalled, mut reached) = (0, &None);
         for cursor in &self.streams {
             stalled += 1;
@@ -80,35 +86,37 @@ impl CheckedSender {
             }
         }
         let expected = self.limits.retry_pause;
-        let is_right = match stalled < self.limits.stalled_streams_max {
-            true => matches!(step, SendStep::Reconnect { pause } if pause == expected),
-            false => finish_of(&step) == Some((false, expected)),
+        let is_expected = if stalled < self.limits.stalled_streams_max {
+            matches!(step, SendStep::Reconnect { pause } if pause == expected)
+        } else {
+            result_of(&step) == Some((false, expected))
         };
-        ensure(is_right, "H1", &[self.node_index], || {
-            format!("after {stalled} streams without progress, a snapshot sender does {step:?}")
+        ensure(is_expected, "H1", &[self.node_index], || {
+            format!(
+                "after {stalled} streams without progress, a snapshot sender wrongly chooses \
+                 {step:?}"
+            )
         })?;
         self.streams.push(None);
         Ok(step)
     }
 
-    /// How long a frame that is ready at `now` waits.
+    /// Returns how long a frame that is ready at `now` must wait.
     pub(crate) fn delay(&mut self, now: Instant, bytes: usize) -> Result<Duration, Violation> {
         let at = self.sender.schedule_frame(now, bytes);
         let allowed = self.sent.map_or(now, |(at, bytes)| {
             let nanos = bytes as u64 * 1_000_000_000 / self.limits.bytes_per_second;
             now.max(at + Duration::from_nanos(nanos))
         });
-        ensure(
-            at.0.abs_diff(allowed.0) < 1_000,
-            "H1",
-            &[self.node_index],
-            || format!("a snapshot frame is sent at {at}, but its rate allows it at {allowed}"),
-        )?;
+        let is_on_time = at.0.abs_diff(allowed.0) < 1_000;
+        ensure(is_on_time, "H1", &[self.node_index], || {
+            format!("a snapshot frame is sent at {at}; its rate limit implies {allowed}")
+        })?;
         self.sent = Some((at, bytes));
         Ok(at.since(now))
     }
 
-    /// A frame is filled to the limit, and exceeds it by at most its last row.
+    /// Checks that a frame is filled to the limit, and exceeds it by at most its last row.
     pub(crate) fn check_size(&self, header: &SnapshotHeader, frame: &SnapshotFrame) -> Verdict {
         let limit = self.limits.frame_bytes;
         let fits = match frame {
@@ -118,8 +126,8 @@ impl CheckedSender {
                 bytes,
             } => {
                 let file = header.slices.get(*place as usize).and_then(|it| it.bytes);
-                let left = file.unwrap_or(0).saturating_sub(*offset);
-                bytes.len() as u64 == left.min(limit as u64)
+                let remaining = file.unwrap_or(0).saturating_sub(*offset);
+                bytes.len() as u64 == remaining.min(limit as u64)
             }
             SnapshotFrame::Rows(rows) => {
                 let sizes = rows.iter().rev().skip(1);
@@ -133,7 +141,8 @@ impl CheckedSender {
     }
 }
 
-fn finish_of(step: &SendStep) -> Option<(bool, Duration)> {
+/// Whether the snapshot was delivered, and the pause before the next, if `step` ends the transfer.
+fn result_of(step: &SendStep) -> Option<(bool, Duration)> {
     let SendStep::Finish { delivered, pause } = step else {
         return None;
     };
@@ -142,22 +151,23 @@ fn finish_of(step: &SendStep) -> Option<(bool, Duration)> {
 
 /// A snapshot that has begun to arrive.
 #[derive(Clone, Debug)]
-struct Partial {
+struct PartialSnapshot {
     header: SnapshotHeader,
-    /// When its stream broke, if it has none.
-    interrupted: Option<Instant>,
+    /// When its stream broke, unless it has been resumed.
+    interrupted_at: Option<Instant>,
 }
 
-/// H2: a receiver takes one snapshot at a time, refuses only for cause, and keeps what has arrived
-/// when a stream breaks. It ends up with the newest history that fits, and is sent none twice.
+/// H2: a receiver takes one snapshot at a time, refuses only for a valid reason, and keeps what has
+/// arrived when a stream breaks. It ends up with the newest history that fits, and is sent no slice
+/// that it already has.
 ///
-/// That it resumes at the right position shows in the result, which must equal what was sent.
+/// The resume position is checked indirectly: the received snapshot must equal the sent one.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedReceiver {
     node_index: usize,
     receiver: Receiver,
     resume_timeout: Duration,
-    partial: Option<Partial>,
+    partial: Option<PartialSnapshot>,
     ready: Option<LogId>,
     installed: Option<LogId>,
     /// A verification has failed since the last installation.
@@ -190,42 +200,42 @@ impl CheckedReceiver {
         available: Option<u64>,
     ) -> Result<Offer, Violation> {
         let offer = self.receiver.on_header(header.clone(), local, available);
-        let is_receiving = (self.partial.as_ref()).is_some_and(|it| it.interrupted.is_none());
+        let is_receiving = (self.partial.as_ref()).is_some_and(|it| it.interrupted_at.is_none());
         let is_busy = is_receiving || self.ready.is_some();
         let is_installed = self.installed >= Some(header.last);
         let is_valid = header.slices.is_sorted_by(|one, next| one.id < next.id);
         let resumes = (self.partial.as_ref()).is_some_and(|it| it.header == *header);
-        let is_right = match (&offer.reply, &offer.build) {
+        let is_expected = match (&offer.reply, &offer.build) {
             (SnapshotReply::From { .. }, _) if is_busy || is_installed || !is_valid => false,
             (SnapshotReply::From { .. }, None) => resumes,
             (SnapshotReply::From { have, .. }, Some(build)) => {
-                !resumes && self.selects_history(header, build, have, local, available)
+                !resumes && self.is_valid_history_selection(header, build, have, local, available)
             }
             (SnapshotReply::Received, None) => is_installed,
             (SnapshotReply::Refused(SnapshotRefusal::Busy), None) => is_busy,
             (SnapshotReply::Refused(SnapshotRefusal::Damaged), None) => !is_valid,
             (SnapshotReply::Received | SnapshotReply::Refused(_), _) => false,
         };
-        self.ensure(is_right, || {
+        self.ensure(is_expected, || {
             format!(
                 "with {available:?} free bytes and the slices {local:?} responds to {header:?} \
                  with {offer:?}: {self:?}"
             )
         })?;
         if let SnapshotReply::From { .. } = offer.reply {
-            let (header, interrupted) = (header.clone(), None);
-            self.partial = Some(Partial {
+            let (header, interrupted_at) = (header.clone(), None);
+            self.partial = Some(PartialSnapshot {
                 header,
-                interrupted,
+                interrupted_at,
             });
         }
         Ok(offer)
     }
 
     /// Whether `build` keeps the newest slices of `header` without a gap, each of them is either
-    /// here or sent, and those that are sent leave space for the tables. None is declined while
-    /// space is ample.
-    fn selects_history(
+    /// local or sent, and those that are sent leave a quarter of the free space for the tables. No
+    /// slice may be declined while all missing ones would fit in a quarter.
+    fn is_valid_history_selection(
         &self,
         header: &SnapshotHeader,
         build: &SnapshotHeader,
@@ -233,22 +243,22 @@ impl CheckedReceiver {
         local: &[Option<u64>],
         available: Option<u64>,
     ) -> bool {
-        let (available, mut sent, mut lacking) = (available.unwrap_or(u64::MAX), 0, 0);
+        let (available, mut sent, mut missing) = (available.unwrap_or(u64::MAX), 0, 0);
         let mut has_declined = false;
         for (position, (file, kept)) in header.slices.iter().zip(&build.slices).enumerate().rev() {
             let Some(bytes) = file.bytes else {
                 continue;
             };
             // After a failed verification, a local file may be the cause.
-            let is_here = local[position] == file.bytes && !self.has_failed;
+            let is_local = local[position] == file.bytes && !self.has_failed;
             let is_sent = !skipped.iter().any(|&it| it as usize == position);
-            lacking += if is_here { 0 } else { bytes };
+            missing += if is_local { 0 } else { bytes };
             sent += if is_sent { bytes } else { 0 };
-            let is_right = match kept.bytes {
-                Some(_) => kept == file && !has_declined && is_sent != is_here,
-                None => !is_sent && lacking > available / 4,
+            let is_expected = match kept.bytes {
+                Some(_) => kept == file && !has_declined && is_sent != is_local,
+                None => !is_sent && missing > available / 4,
             };
-            if !is_right {
+            if !is_expected {
                 return false;
             }
             has_declined |= kept.bytes.is_none();
@@ -256,7 +266,7 @@ impl CheckedReceiver {
         sent <= available - available / 4
     }
 
-    /// Passes on a frame that an honest sender sent.
+    /// Passes a valid frame to the receiver, which must accept it.
     pub(crate) fn on_frame(&mut self, frame: SnapshotFrame) -> Result<Part, Violation> {
         self.receiver.on_frame(frame).map_err(|description| {
             let description = format!(
@@ -267,8 +277,8 @@ impl CheckedReceiver {
         })
     }
 
-    /// A copy of the receiver must refuse `frame`, which is not the next one.
-    pub(crate) fn refuses(&self, frame: &SnapshotFrame) -> Verdict {
+    /// Checks that a copy of the receiver rejects `frame`, which is out of sequence.
+    pub(crate) fn check_rejects(&self, frame: &SnapshotFrame) -> Verdict {
         let result = self.receiver.clone().on_frame(frame.clone());
         self.ensure(result.is_err(), || {
             format!("accepts {frame:?} at {:?}", self.partial)
@@ -278,7 +288,7 @@ impl CheckedReceiver {
     pub(crate) fn on_interrupted(&mut self, now: Instant) {
         self.receiver.on_interrupted(now);
         if let Some(partial) = &mut self.partial {
-            partial.interrupted = Some(now);
+            partial.interrupted_at = Some(now);
         }
     }
 
@@ -289,13 +299,16 @@ impl CheckedReceiver {
 
     /// Returns whether an interrupted snapshot has expired.
     pub(crate) fn on_time(&mut self, now: Instant) -> Result<bool, Violation> {
-        let since = self.partial.as_ref().and_then(|it| it.interrupted);
+        let since = self.partial.as_ref().and_then(|it| it.interrupted_at);
         let deadline = since.map(|since| since + self.resume_timeout);
         let is_due = deadline.is_some_and(|deadline| deadline <= now);
         let found = (self.receiver.deadline(), self.receiver.on_deadline(now));
-        let is_right = found == (deadline, is_due) && self.receiver.ready() == self.ready;
-        self.ensure(is_right, || {
-            format!("interrupted at {since:?} has the deadline and expiry {found:?} at {now}")
+        let is_expected = found == (deadline, is_due) && self.receiver.ready() == self.ready;
+        self.ensure(is_expected, || {
+            format!(
+                "interrupted at {since:?} has (deadline, expired) = {found:?} at {now}; expected \
+                 {deadline:?}"
+            )
         })?;
         self.partial.take_if(|_| is_due);
         Ok(is_due)
@@ -310,7 +323,7 @@ impl CheckedReceiver {
         self.has_failed |= result == Err(SnapshotRefusal::Damaged);
         let expected = result.map_or_else(SnapshotReply::Refused, |_| SnapshotReply::Received);
         self.ensure(reply == expected, || {
-            format!("reports {result:?} as {reply:?}")
+            format!("reports {result:?} as {reply:?}; expected {expected:?}")
         })?;
         Ok(reply)
     }
@@ -330,8 +343,8 @@ impl CheckedReceiver {
     }
 }
 
-/// H3: `header` has verified `store`, so it must reject every alteration of itself or a slice.
-pub(crate) fn verification_is_strict(
+/// H3: given that `header` verifies `store`, any change to the header or a slice must be rejected.
+pub(crate) fn check_verification(
     node_index: usize,
     header: &SnapshotHeader,
     store: &Store,
@@ -352,6 +365,8 @@ pub(crate) fn verification_is_strict(
     }
     is_strict &= altered.iter().all(|it| it.verify(store, &sum_of).is_err());
     ensure(is_strict, "H3", &[node_index], || {
-        format!("n{node_index} misjudges an altered copy of the snapshot {header:?}")
+        format!(
+            "verification at n{node_index} gives the wrong result for an altered copy of {header:?}"
+        )
     })
 }

@@ -37,7 +37,7 @@ pub type Verdict = Result<(), Violation>;
 /// Fails with `id` unless `holds`.
 ///
 /// # Errors
-/// The violation.
+/// Fails with a violation of `id` that has the given `description`.
 pub fn ensure(
     holds: bool,
     id: &'static str,
@@ -49,12 +49,4 @@ pub fn ensure(
     } else {
         Err(Violation::new(id, nodes, description()))
     }
-}
-
-#[cfg(test)]
-pub(crate) fn id_of(verdict: &Verdict) -> &'static str {
-    verdict
-        .as_ref()
-        .err()
-        .map_or("holds", |violation| violation.id)
 }

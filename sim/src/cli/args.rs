@@ -33,7 +33,7 @@ pub(crate) enum Command {
     /// Run a seed or plan, then run it again to check determinism.
     Run {
         #[command(flatten)]
-        what: Target,
+        target: Target,
         /// Print the trace hash as the last line.
         #[arg(long)]
         hash: bool,
@@ -58,7 +58,7 @@ pub(crate) enum Command {
     /// Minimize a failing run and write its plan.
     Shrink {
         #[command(flatten)]
-        what: Target,
+        target: Target,
         /// Output file [default: standard output].
         #[arg(short, long)]
         output: Option<PathBuf>,
@@ -72,7 +72,7 @@ pub(crate) enum Command {
     /// Write an HTML space-time diagram of a run.
     Show {
         #[command(flatten)]
-        what: Target,
+        target: Target,
         /// Output file [default: `<profile>-<seed>.html`, or named after the plan].
         #[arg(short, long)]
         output: Option<PathBuf>,

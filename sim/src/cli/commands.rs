@@ -11,12 +11,13 @@ use quorate_sim::options::{Options, Profile, Run};
 use quorate_sim::plan::Plan;
 use quorate_sim::report::diagram;
 use quorate_sim::run::{
-    Failure, Instrumentation, Report, planned, replay, replay_plan, run_plan, run_with,
+    Failure, Instrumentation, Report, plan_replay_command, replay_command, run_and_record,
+    run_plan, run_with,
 };
 use quorate_sim::search::exhaustive::{Bounds, Budget, search_within};
 use quorate_sim::search::shrink::Shrink;
 use quorate_sim::search::sweep::{Totals, sweep};
-use quorate_sim::trace::log::LAST;
+use quorate_sim::trace::log::FAILURE_LOG_LINES;
 use quorate_sim::trace::timeline::Span;
 
 use super::args::{Command, Target};
@@ -26,27 +27,27 @@ use super::progress::Progress;
 pub(crate) fn execute(out: &mut impl Write, command: Command) -> io::Result<bool> {
     match command {
         Command::Run {
-            what,
+            target,
             hash,
             trace,
             node,
             until,
         } => {
-            let look = Instrumentation {
+            let instrumentation = Instrumentation {
                 checks: true,
                 lines: if trace { usize::MAX } else { 0 },
                 until,
                 ..Instrumentation::default()
             };
-            run_one(out, &what.read()?, look, hash, node)
+            run_one(out, &target.read()?, instrumentation, hash, node)
         }
         Command::Plan { run, output } => {
-            let (report, plan) = planned(Options::new(run), Instrumentation::default());
+            let (report, plan) = run_and_record(Options::new(run), Instrumentation::default());
             write_plan(out, &plan, output.as_deref())?;
             Ok(report.failure.is_none())
         }
         Command::Shrink {
-            what,
+            target,
             output,
             seconds,
             mark,
@@ -54,14 +55,14 @@ pub(crate) fn execute(out: &mut impl Write, command: Command) -> io::Result<bool
             let limit = Duration::from_secs(seconds.into());
             shrink(
                 out,
-                &what.read()?,
+                &target.read()?,
                 output.as_deref(),
                 mark.as_deref(),
                 limit,
             )
         }
         Command::Show {
-            what,
+            target,
             output,
             until,
             from,
@@ -75,19 +76,19 @@ pub(crate) fn execute(out: &mut impl Write, command: Command) -> io::Result<bool
             if span.to < span.from {
                 return Err(io::Error::other("--to is before --from"));
             }
-            let look = Instrumentation {
+            let instrumentation = Instrumentation {
                 until,
                 scene: Some(span),
                 ..Instrumentation::default()
             };
-            show(out, &what.read()?, look, output)
+            show(out, &target.read()?, instrumentation, output)
         }
         Command::Sweep {
             seeds,
             from,
             profile,
             fail_fast,
-        } => run_many(out, profile, from, seeds, fail_fast),
+        } => run_sweep(out, profile, from, seeds, fail_fast),
         Command::Exhaust {
             elections,
             lapses,
@@ -146,10 +147,10 @@ impl Subject {
         }
     }
 
-    fn run(&self, look: Instrumentation) -> Report {
+    fn run(&self, instrumentation: Instrumentation) -> Report {
         let mut report = match self {
-            Self::Seed(run) => run_with(Options::new(*run), look),
-            Self::Plan(_, plan) => run_plan(plan, look),
+            Self::Seed(run) => run_with(Options::new(*run), instrumentation),
+            Self::Plan(_, plan) => run_plan(plan, instrumentation),
         };
         if let Some(failure) = &mut report.failure {
             failure.replay = self.replay();
@@ -160,7 +161,7 @@ impl Subject {
     /// The subject as an explicit plan.
     fn plan(&self) -> Plan {
         match self {
-            Self::Seed(run) => planned(Options::new(*run), Instrumentation::default()).1,
+            Self::Seed(run) => run_and_record(Options::new(*run), Instrumentation::default()).1,
             Self::Plan(_, plan) => (**plan).clone(),
         }
     }
@@ -168,8 +169,8 @@ impl Subject {
     /// The command that runs it again.
     fn replay(&self) -> String {
         match self {
-            Self::Seed(run) => replay(*run),
-            Self::Plan(path, _) => replay_plan(path.display()),
+            Self::Seed(run) => replay_command(*run),
+            Self::Plan(path, _) => plan_replay_command(path.display()),
         }
     }
 
@@ -194,9 +195,9 @@ fn write_file(path: &Path, text: &str) -> io::Result<()> {
 }
 
 fn read_plan(path: &Path) -> io::Result<Plan> {
-    let named = |error: String| io::Error::other(format!("{}: {error}", path.display()));
-    let text = fs::read_to_string(path).map_err(|error| named(error.to_string()))?;
-    Plan::parse(&text).map_err(named)
+    let with_path = |error: String| io::Error::other(format!("{}: {error}", path.display()));
+    let text = fs::read_to_string(path).map_err(|error| with_path(error.to_string()))?;
+    Plan::parse(&text).map_err(with_path)
 }
 
 /// Minimizes a failing run. Returns true if the run passes and there was nothing to do.
@@ -221,12 +222,12 @@ fn shrink(
     let on_progress = |shrink: &Shrink| {
         let Plan {
             run,
-            knobs,
+            knobs: parameters,
             operations,
             faults,
             ..
         } = &shrink.plan;
-        let (nodes, operations, faults) = (knobs.members, operations.len(), faults.len());
+        let (nodes, operations, faults) = (parameters.members, operations.len(), faults.len());
         // Print the run's name too, since shrinking may switch to another seed.
         let _ = writeln!(
             io::stderr(),
@@ -238,13 +239,13 @@ fn shrink(
     shrink.run(on_progress);
     write_plan(out, &shrink.plan, output)?;
     let lines = Instrumentation {
-        lines: LAST,
+        lines: FAILURE_LOG_LINES,
         mark,
         ..Instrumentation::default()
     };
     if let Some(mut failure) = run_plan(&shrink.plan, lines).failure {
         if let Some(path) = output {
-            failure.replay = replay_plan(path.display());
+            failure.replay = plan_replay_command(path.display());
         }
         writeln!(io::stderr(), "{failure}")?;
     }
@@ -254,7 +255,7 @@ fn shrink(
 fn run_one(
     out: &mut impl Write,
     subject: &Subject,
-    look: Instrumentation,
+    instrumentation: Instrumentation,
     hash: bool,
     node: Option<usize>,
 ) -> io::Result<bool> {
@@ -267,21 +268,25 @@ fn run_one(
         return Err(io::Error::other(description));
     }
     writeln!(out, "{options}")?;
-    let begun = Instant::now();
-    let report = subject.run(look);
-    let real = begun.elapsed();
-    if look.lines > 0 {
+    let start = Instant::now();
+    let report = subject.run(instrumentation);
+    let elapsed = start.elapsed();
+    if instrumentation.lines > 0 {
         let nodes: Vec<usize> = node.into_iter().collect();
         for line in report.log.last(&nodes, usize::MAX) {
             writeln!(out, "{line}")?;
         }
     }
-    figures(out, &report, real)?;
+    print_statistics(out, &report, elapsed)?;
     let second = subject.run(Instrumentation {
-        lines: if report.failure.is_some() { LAST } else { 0 },
-        ..look
+        lines: if report.failure.is_some() {
+            FAILURE_LOG_LINES
+        } else {
+            0
+        },
+        ..instrumentation
     });
-    let same = determinism::equal(report.hash, second.hash);
+    let same = determinism::check_hashes_equal(report.hash, second.hash);
     if let Some(failure) = &second.failure {
         writeln!(out, "{failure}")?;
     }
@@ -302,10 +307,10 @@ fn run_one(
 fn show(
     out: &mut impl Write,
     subject: &Subject,
-    look: Instrumentation,
+    instrumentation: Instrumentation,
     output: Option<PathBuf>,
 ) -> io::Result<bool> {
-    let report = subject.run(look);
+    let report = subject.run(instrumentation);
     let path = output.unwrap_or_else(|| subject.page());
     let page = diagram::page(&subject.options(), &report, &subject.replay());
     write_file(&path, &page)?;
@@ -321,15 +326,15 @@ fn show(
     Ok(true)
 }
 
-fn figures(out: &mut impl Write, report: &Report, real: Duration) -> io::Result<()> {
+fn print_statistics(out: &mut impl Write, report: &Report, elapsed: Duration) -> io::Result<()> {
     let mut totals = Totals::default();
-    totals.add(report, real);
+    totals.add(report, elapsed);
     writeln!(out, "faults injected: {}", report.counters)?;
     writeln!(out, "{}", totals.tally)?;
-    speed(out, &totals)
+    print_speed(out, &totals)
 }
 
-fn speed(out: &mut impl Write, totals: &Totals) -> io::Result<()> {
+fn print_speed(out: &mut impl Write, totals: &Totals) -> io::Result<()> {
     writeln!(
         out,
         "{} steps, {} entries, {} operations, {} snapshots, {} faults in {:.1?} simulated, {:.2?} \
@@ -346,7 +351,7 @@ fn speed(out: &mut impl Write, totals: &Totals) -> io::Result<()> {
     )
 }
 
-fn run_many(
+fn run_sweep(
     out: &mut impl Write,
     profile: Option<String>,
     from: u64,
@@ -382,21 +387,21 @@ fn run_many(
     progress.clear();
     writeln!(out, "faults injected: {}", totals.counters)?;
     writeln!(out, "{}", totals.tally)?;
-    speed(out, &totals)?;
-    let (passed, failed, took) = (totals.passed, totals.failed, progress.begun.elapsed());
-    let rate = (passed + failed) as f64 / took.as_secs_f64();
+    print_speed(out, &totals)?;
+    let (passed, failed, elapsed) = (totals.passed, totals.failed, progress.start.elapsed());
+    let rate = (passed + failed) as f64 / elapsed.as_secs_f64();
     writeln!(
         out,
-        "{passed} seeds passed, {failed} failed in {took:.1?}: {rate:.1} seeds/s"
+        "{passed} seeds passed, {failed} failed in {elapsed:.1?}: {rate:.1} seeds/s"
     )?;
     writeln!(out, "{}", totals.marks)?;
 
-    let lacking = match profile {
-        None => totals.lacking(),
+    let missing = match profile {
+        None => totals.missing_coverage(),
         Some(_) => Vec::new(),
     };
-    if !lacking.is_empty() {
-        writeln!(out, "missing required coverage: {}", lacking.join(" "))?;
+    if !missing.is_empty() {
+        writeln!(out, "missing required coverage: {}", missing.join(" "))?;
     }
     if !totals.tally.is_decided() {
         writeln!(
@@ -404,14 +409,14 @@ fn run_many(
             "the black-box checker left too many partitions undecided"
         )?;
     }
-    Ok(totals.failed == 0 && totals.tally.is_decided() && lacking.is_empty())
+    Ok(totals.failed == 0 && totals.tally.is_decided() && missing.is_empty())
 }
 
 fn exhaust(out: &mut impl Write, bounds: &Bounds) -> io::Result<bool> {
     writeln!(out, "{bounds}")?;
-    let begun = Instant::now();
+    let start = Instant::now();
     let report = search_within(bounds.clone());
-    writeln!(out, "{report}; {:.1?}", begun.elapsed())?;
+    writeln!(out, "{report}; {:.1?}", start.elapsed())?;
     if let Some(failure) = &report.failure {
         writeln!(out, "{failure}")?;
     } else if !report.complete {

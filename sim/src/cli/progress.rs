@@ -10,36 +10,36 @@ use quorate_sim::search::sweep::Totals;
 #[derive(Debug)]
 pub(super) struct Progress {
     seeds: u64,
-    pub(super) begun: Instant,
+    pub(super) start: Instant,
     /// When the line was last drawn, or `None` if stderr is not a terminal.
-    written: Option<Mutex<Instant>>,
+    last_drawn: Option<Mutex<Instant>>,
 }
 
 impl Progress {
     /// The minimum interval between redraws.
-    const EVERY: Duration = Duration::from_millis(200);
+    const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
     pub(super) fn new(seeds: u64) -> Self {
-        let begun = Instant::now();
+        let start = Instant::now();
         Self {
             seeds,
-            begun,
-            written: io::stderr().is_terminal().then(|| Mutex::new(begun)),
+            start,
+            last_drawn: io::stderr().is_terminal().then(|| Mutex::new(start)),
         }
     }
 
     pub(super) fn update(&self, totals: &Totals) {
-        let Some(written) = &self.written else {
+        let Some(last_drawn) = &self.last_drawn else {
             return;
         };
-        let mut written = written.lock().expect("the lock is not poisoned");
-        if written.elapsed() < Self::EVERY {
+        let mut last_drawn = last_drawn.lock().expect("the lock is not poisoned");
+        if last_drawn.elapsed() < Self::REDRAW_INTERVAL {
             return;
         }
-        *written = Instant::now();
+        *last_drawn = Instant::now();
         let done = totals.passed + totals.failed;
         let (seeds, failed) = (self.seeds, totals.failed);
-        let rate = u128::from(done) * 1_000 / self.begun.elapsed().as_millis().max(1);
+        let rate = u128::from(done) * 1_000 / self.start.elapsed().as_millis().max(1);
         let filled = usize::try_from(done * 30 / seeds.max(1)).unwrap_or(30);
         let bar = "#".repeat(filled.min(30));
         let _ = write!(
@@ -49,7 +49,7 @@ impl Progress {
     }
 
     pub(super) fn clear(&self) {
-        if self.written.is_some() {
+        if self.last_drawn.is_some() {
             let _ = write!(io::stderr(), "\r\x1b[K");
         }
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod bandwidth;
 pub mod clock;
+mod compat;
 pub mod disk;
 pub mod network;
 pub mod process;

@@ -45,7 +45,17 @@ pub const fn kind_of(body: &MessageBody) -> u8 {
     }
 }
 
-const MILLI: u64 = 1_000_000;
+const NANOS_PER_MILLI: u64 = 1_000_000;
+
+/// Which links of a node a partition blocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Direction {
+    Both,
+    /// The node can still send.
+    Incoming,
+    /// The node can still receive.
+    Outgoing,
+}
 
 /// All links of a cluster.
 #[derive(Debug)]
@@ -53,7 +63,7 @@ pub struct Network {
     seed: Seed,
     node_count: usize,
     /// The longest election timeout, which is the unit for partition durations.
-    unit: Duration,
+    timeout_max: Duration,
     /// Per directed link, `from * node_count + to`.
     links: Vec<Link>,
     cuts: Vec<Cut>,
@@ -63,23 +73,23 @@ pub struct Network {
 struct Link {
     /// The number of messages sent, which selects the random stream for the next one.
     sent: u64,
-    base: Duration,
-    mean: Duration,
+    base_latency: Duration,
+    mean_jitter: Duration,
     /// Arrival times of messages in flight, for queue overflow (N10).
     in_flight: VecDeque<Time>,
-    capacity: usize,
+    queue_capacity: usize,
     /// The bandwidth limit (N15), if any.
     bandwidth: Option<Bandwidth>,
-    clogged_until: Time,
-    /// Intermittent stalls (N9), applied after `clogged_until`.
-    stutter: Option<Stutter>,
+    stalled_until: Time,
+    /// Intermittent stalls (N9), applied after `stalled_until`.
+    bursts: Option<Bursts>,
     /// The last connection reset (N11). Messages in flight at that time are lost.
     reset: Time,
 }
 
 /// A link that delivers in periodic bursts, so that each link is slow at different times.
 #[derive(Clone, Copy, Debug)]
-struct Stutter {
+struct Bursts {
     since: Time,
     period: Duration,
     until: Time,
@@ -90,7 +100,7 @@ struct Stutter {
 pub(crate) struct Cut {
     pub(crate) fault: Fault,
     pub(crate) until: Time,
-    /// Links that are cut.
+    /// By link index: whether the link is blocked.
     pub(crate) links: Vec<bool>,
     /// If set, only messages of this kind are dropped (N12).
     pub(crate) kind: Option<u8>,
@@ -106,17 +116,17 @@ impl Network {
         seed: Seed,
         node_count: usize,
         schedule: &mut FaultSchedule,
-        unit: Duration,
+        timeout_max: Duration,
     ) -> Self {
         let links = (0..node_count * node_count).map(|link| {
             let place = Place::Link(link / node_count, link % node_count);
             let mut draw = seed.draw(Purpose::Message, link as u64, 0);
-            Link::new(schedule.at(place, 0), &mut draw)
+            Link::new(schedule.site(place, 0), &mut draw)
         });
         Self {
             seed,
             node_count,
-            unit,
+            timeout_max,
             links: links.collect(),
             cuts: Vec::new(),
         }
@@ -131,31 +141,35 @@ impl Network {
         kind: u8,
         schedule: &mut FaultSchedule,
     ) -> Arrivals {
-        let name = from * self.node_count + to;
-        let link = &mut self.links[name];
+        let link_index = from * self.node_count + to;
+        let link = &mut self.links[link_index];
         link.sent += 1;
-        let mut draw = self.seed.draw(Purpose::Message, name as u64, link.sent);
-        if self.cut(now, from, to, kind).is_some() {
+        let mut draw = self
+            .seed
+            .draw(Purpose::Message, link_index as u64, link.sent);
+        if self.blocking_fault(now, from, to, kind).is_some() {
             return Arrivals {
                 noticed: draw.one_in(32),
                 ..Arrivals::default()
             };
         }
-        let link = &mut self.links[name];
-        let mut here = schedule.at(Place::Link(from, to), link.sent);
-        let chance = |here: &FaultSite<'_>, draw: &mut Draw, fault, full| {
-            draw.percent(here.dials().scale(fault, full))
+        let link = &mut self.links[link_index];
+        let mut site = schedule.site(Place::Link(from, to), link.sent);
+        let chance = |site: &FaultSite<'_>, draw: &mut Draw, fault, full| {
+            draw.percent(site.intensities().scale(fault, full))
         };
-        let is_lost = chance(&here, &mut draw, Fault::N2, 30);
-        if here.strikes(Fault::N2, is_lost) {
+        let is_lost = chance(&site, &mut draw, Fault::MESSAGE_LOSS, 30);
+        if site.try_inject(Fault::MESSAGE_LOSS, is_lost) {
             return Arrivals::default();
         }
-        if here.dials().on(Fault::N13) {
-            let mut spoils = self.seed.draw(Purpose::Spoil, name as u64, link.sent);
-            let is_spoiled = spoils.percent(here.dials().scale(Fault::N13, 10));
-            if here.strikes(Fault::N13, is_spoiled) {
+        if site.intensities().is_enabled(Fault::CORRUPT_FRAME) {
+            let mut corruption =
+                self.seed
+                    .draw(Purpose::FRAME_CORRUPTION, link_index as u64, link.sent);
+            let is_corrupt = corruption.percent(site.intensities().scale(Fault::CORRUPT_FRAME, 10));
+            if site.try_inject(Fault::CORRUPT_FRAME, is_corrupt) {
                 return Arrivals {
-                    spoiled: Some(spoils.next_u64()),
+                    spoiled: Some(corruption.next_u64()),
                     ..Arrivals::default()
                 };
             }
@@ -167,32 +181,36 @@ impl Network {
         {
             link.in_flight.pop_front();
         }
-        if link.in_flight.len() >= link.capacity {
-            here.count(Fault::N10);
+        if link.in_flight.len() >= link.queue_capacity {
+            site.count(Fault::QUEUE_OVERFLOW);
             return Arrivals::default();
         }
         let mut arrivals = Arrivals::default();
         let mut at = link.arrival(now, &mut draw);
-        let is_overtaken = chance(&here, &mut draw, Fault::N5, 50);
-        if here.strikes(Fault::N5, is_overtaken) {
-            at = at + Duration::from_nanos(draw.skewed(2 * nanos(link.base + link.mean)));
+        let is_overtaken = chance(&site, &mut draw, Fault::MESSAGE_REORDERING, 50);
+        if site.try_inject(Fault::MESSAGE_REORDERING, is_overtaken) {
+            at = at
+                + Duration::from_nanos(
+                    draw.skewed(2 * nanos(link.base_latency + link.mean_jitter)),
+                );
         }
-        let through = link.lets_through(at);
-        if through > at {
-            here.count(Fault::N9);
+        let delivery = link.delivery_time(at);
+        if delivery > at {
+            site.count(Fault::LINK_STALL);
             // Order is kept by the queue's insertion numbers.
-            at = through;
+            at = delivery;
         }
         link.in_flight.push_back(at);
         arrivals.push(at);
-        let is_doubled = chance(&here, &mut draw, Fault::N3, 50);
-        if here.strikes(Fault::N3, is_doubled) {
-            arrivals.push(link.lets_through(link.arrival(now, &mut draw)));
+        let is_duplicated = chance(&site, &mut draw, Fault::MESSAGE_DUPLICATION, 50);
+        if site.try_inject(Fault::MESSAGE_DUPLICATION, is_duplicated) {
+            arrivals.push(link.delivery_time(link.arrival(now, &mut draw)));
         }
-        let replays = here.dials().scale(Fault::N4, 200);
-        let is_replayed = here.dials().on(Fault::N4) && draw.below(10_000) < replays;
-        if here.strikes(Fault::N4, is_replayed) {
-            arrivals.push(at + Duration::from_nanos(draw.skewed(nanos(self.unit) * 12)));
+        let replays = site.intensities().scale(Fault::MESSAGE_REPLAY, 200);
+        let is_replayed =
+            site.intensities().is_enabled(Fault::MESSAGE_REPLAY) && draw.below(10_000) < replays;
+        if site.try_inject(Fault::MESSAGE_REPLAY, is_replayed) {
+            arrivals.push(at + draw.duration_around(self.timeout_max * 12));
         }
         arrivals
     }
@@ -207,7 +225,7 @@ impl Network {
     ) -> Option<Duration> {
         match &mut self.links[from * self.node_count + to].bandwidth {
             None => Some(Duration::ZERO),
-            Some(link) if link.backlog(now, lane) > self.unit * 4 => None,
+            Some(link) if link.backlog(now, lane) > self.timeout_max * 4 => None,
             Some(link) => Some(link.transmit(now, lane, bytes)),
         }
     }
@@ -228,11 +246,11 @@ impl Network {
 
     /// The fault that blocks a packet of `kind` now, if any.
     #[must_use]
-    pub fn cut(&self, now: Time, from: usize, to: usize, kind: u8) -> Option<Fault> {
+    pub fn blocking_fault(&self, now: Time, from: usize, to: usize, kind: u8) -> Option<Fault> {
         let link = from * self.node_count + to;
         self.cuts
             .iter()
-            .find(|cut| cut.stops(now, link, kind))
+            .find(|cut| cut.blocks(now, link, kind))
             .map(|cut| cut.fault)
     }
 
@@ -242,23 +260,23 @@ impl Network {
     }
 
     /// If all links of `node` are stalled, when the first of them resumes.
-    pub(crate) fn clogged(&self, node: usize, now: Time) -> Option<Time> {
-        let own = self.pairs().filter(|&(_, from, to)| {
+    pub(crate) fn stalled_until(&self, node: usize, now: Time) -> Option<Time> {
+        let own = self.directed_links().filter(|&(_, from, to)| {
             let is_own = from == node || to == node;
             is_own && from != to
         });
-        let until = own.map(|(link, _, _)| self.links[link].clogged_until).min();
+        let until = own.map(|(link, _, _)| self.links[link].stalled_until).min();
         until.filter(|&until| until > now)
     }
 
     /// Whether any link is cut or stalled.
     #[must_use]
     pub fn is_disturbed(&self, now: Time) -> bool {
-        let clogged = |link: &Link| {
-            let stutters = link.stutter.is_some_and(|stutter| stutter.until > now);
-            stutters || link.clogged_until > now
+        let is_stalled = |link: &Link| {
+            let is_bursty = link.bursts.is_some_and(|bursts| bursts.until > now);
+            is_bursty || link.stalled_until > now
         };
-        self.cuts.iter().any(|cut| cut.until > now) || self.links.iter().any(clogged)
+        self.cuts.iter().any(|cut| cut.until > now) || self.links.iter().any(is_stalled)
     }
 
     /// Whether a packet sent at `sent` was lost to a connection reset.
@@ -276,18 +294,18 @@ impl Network {
 
     /// The arrival time of a stream chunk sent now. Streams are reliable, so chunks are only
     /// delayed.
-    pub fn stream(&self, now: Time, from: usize, to: usize, draw: &mut Draw) -> Time {
+    pub fn stream_arrival(&self, now: Time, from: usize, to: usize, draw: &mut Draw) -> Time {
         let link = &self.links[from * self.node_count + to];
-        let way = link.base + Duration::from_nanos(draw.skewed(nanos(link.mean)));
-        link.lets_through(now + way)
+        let latency = link.base_latency + draw.duration_around(link.mean_jitter);
+        link.delivery_time(now + latency)
     }
 
     /// Injects a scheduled network fault at `victim`, or at a random node. Returns that node.
     #[expect(
         clippy::wildcard_enum_match_arm,
-        reason = "faults of the network that have occasions of their own, and all others"
+        reason = "the other faults are not scheduled network faults"
     )]
-    pub fn strike(
+    pub fn inject(
         &mut self,
         fault: Fault,
         now: Time,
@@ -295,14 +313,16 @@ impl Network {
         draw: &mut Draw,
     ) -> usize {
         self.cuts.retain(|cut| cut.until > now);
-        // 1–100 E, mostly short.
-        let held = Duration::from_nanos(draw.skewed(nanos(self.unit) * 6) + nanos(self.unit));
-        let drawn = draw.place(self.node_count);
+        // At least one election timeout, with a long tail.
+        let duration = Duration::from_nanos(
+            draw.skewed(nanos(self.timeout_max) * 6) + nanos(self.timeout_max),
+        );
+        let drawn = draw.index(self.node_count);
         let node = victim.unwrap_or(drawn);
         let mut kind = None;
         let mut period = None;
         let links: Vec<bool> = match fault {
-            Fault::N6 => {
+            Fault::PARTITION => {
                 let side: Vec<bool> = match draw.below(3) {
                     0 => (0..self.node_count)
                         .map(|node_index| node_index == node)
@@ -312,31 +332,38 @@ impl Network {
                 };
                 self.links_where(|from, to| side[from] != side[to])
             }
-            Fault::N7 => {
-                let deaf = draw.percent(50);
-                self.links_where(|from, to| if deaf { to == node } else { from == node })
+            Fault::ONE_WAY_PARTITION => {
+                let blocks_incoming = draw.percent(50);
+                self.links_where(|from, to| {
+                    if blocks_incoming {
+                        to == node
+                    } else {
+                        from == node
+                    }
+                })
             }
-            Fault::N8 => {
+            Fault::BRIDGED_PARTITION => {
                 let side = self.halves(node);
                 self.links_where(|from, to| side[from] != side[to] && from != node && to != node)
             }
-            Fault::N9 => {
-                let until = now + Duration::from_nanos(draw.between(MILLI, 5_000 * MILLI));
-                self.clog(node, until);
+            Fault::LINK_STALL => {
+                let until = now
+                    + Duration::from_nanos(draw.between(NANOS_PER_MILLI, 5_000 * NANOS_PER_MILLI));
+                self.stall(node, until);
                 if draw.percent(50) {
-                    self.stutter(node, until, until + held, draw);
+                    self.start_bursts(node, until, until + duration, draw);
                 }
                 return node;
             }
-            Fault::N12 => {
+            Fault::MESSAGE_KIND_LOSS => {
                 kind = Some(u8::try_from(draw.below(KINDS)).expect("a few kinds"));
                 self.links_where(|from, _| from == node)
             }
-            Fault::N14 => {
+            Fault::FLAPPING_LINK => {
                 period = Some(Duration::from_nanos(
-                    draw.between(MILLI, nanos(self.unit) / 2),
+                    draw.between(NANOS_PER_MILLI, nanos(self.timeout_max) / 2),
                 ));
-                let peer = (node + 1 + draw.place(self.node_count - 1)) % self.node_count;
+                let peer = (node + 1 + draw.index(self.node_count - 1)) % self.node_count;
                 self.links_where(|from, to| {
                     (from, to) == (node, peer) || (from, to) == (peer, node)
                 })
@@ -345,7 +372,7 @@ impl Network {
         };
         self.cuts.push(Cut {
             fault,
-            until: now + held,
+            until: now + duration,
             links,
             kind,
             period,
@@ -361,27 +388,29 @@ impl Network {
             *link = Link {
                 sent: link.sent,
                 reset: link.reset,
-                ..Link::quick()
+                ..Link::healthy()
             };
         }
     }
 
     /// Holds all messages to and from `node` until `until`.
-    pub fn clog(&mut self, node: usize, until: Time) {
-        for (link, from, to) in self.pairs() {
+    pub fn stall(&mut self, node: usize, until: Time) {
+        for (link, from, to) in self.directed_links() {
             if from == node || to == node {
                 let link = &mut self.links[link];
-                link.clogged_until = link.clogged_until.max(until);
+                link.stalled_until = link.stalled_until.max(until);
             }
         }
     }
 
     /// Makes the links of `node` deliver in bursts, each with its own period (N9).
-    fn stutter(&mut self, node: usize, since: Time, until: Time, draw: &mut Draw) {
-        for (link, from, to) in self.pairs() {
+    fn start_bursts(&mut self, node: usize, since: Time, until: Time, draw: &mut Draw) {
+        for (link, from, to) in self.directed_links() {
             if from == node || to == node {
-                let period = Duration::from_nanos(draw.between(MILLI, nanos(self.unit) / 2));
-                self.links[link].stutter = Some(Stutter {
+                let period = Duration::from_nanos(
+                    draw.between(NANOS_PER_MILLI, nanos(self.timeout_max) / 2),
+                );
+                self.links[link].bursts = Some(Bursts {
                     since,
                     period,
                     until,
@@ -394,7 +423,7 @@ impl Network {
     pub fn cut_off(&mut self, node: usize, now: Time, until: Time) {
         let links = self.links_where(|from, to| to == node || from == node);
         self.cuts.push(Cut {
-            fault: Fault::N6,
+            fault: Fault::PARTITION,
             until,
             links,
             kind: None,
@@ -403,31 +432,36 @@ impl Network {
         });
     }
 
-    /// Permanently partitions `node`. It can still receive if `hears`, and send if `speaks`.
-    pub fn isolate(&mut self, node: usize, hears: bool, speaks: bool) {
-        let is_own = |from, to| (to == node && !hears) || (from == node && !speaks);
-        self.cut_for_ever(Fault::N7, self.links_where(is_own));
+    /// Permanently blocks the given links of `node`.
+    pub(crate) fn block(&mut self, node: usize, direction: Direction) {
+        let is_blocked = |from, to| match direction {
+            Direction::Both => from == node || to == node,
+            Direction::Incoming => to == node,
+            Direction::Outgoing => from == node,
+        };
+        self.cut_permanently(Fault::ONE_WAY_PARTITION, self.links_where(is_blocked));
     }
 
-    /// The least time from `from` to `to` and back.
+    /// The shortest round-trip time between two nodes.
     pub(crate) fn round_trip(&self, from: usize, to: usize) -> Duration {
-        self.links[from * self.node_count + to].base + self.links[to * self.node_count + from].base
+        self.links[from * self.node_count + to].base_latency
+            + self.links[to * self.node_count + from].base_latency
     }
 
     /// Sets a constant latency on every link.
-    pub fn level(&mut self, base: Duration) {
+    pub fn set_latency(&mut self, base_latency: Duration) {
         for link in &mut self.links {
-            (link.base, link.mean) = (base, Duration::ZERO);
+            (link.base_latency, link.mean_jitter) = (base_latency, Duration::ZERO);
         }
     }
 
-    /// Cuts the links between two nodes for ever, in both directions.
-    pub fn part(&mut self, one: usize, other: usize) {
+    /// Permanently blocks the links between two nodes, in both directions.
+    pub fn cut_between(&mut self, one: usize, other: usize) {
         let is_between = |from, to| [(one, other), (other, one)].contains(&(from, to));
-        self.cut_for_ever(Fault::N8, self.links_where(is_between));
+        self.cut_permanently(Fault::BRIDGED_PARTITION, self.links_where(is_between));
     }
 
-    fn cut_for_ever(&mut self, fault: Fault, links: Vec<bool>) {
+    pub(super) fn cut_permanently(&mut self, fault: Fault, links: Vec<bool>) {
         self.cuts.push(Cut {
             fault,
             until: Time(u64::MAX),
@@ -438,6 +472,7 @@ impl Network {
         });
     }
 
+    /// Splits the nodes in two. Returns, by node index, whether a node is on the side of `first`.
     fn halves(&self, first: usize) -> Vec<bool> {
         (0..self.node_count)
             .map(|node_index| {
@@ -447,88 +482,90 @@ impl Network {
             .collect()
     }
 
-    fn links_where(&self, cut: impl Fn(usize, usize) -> bool) -> Vec<bool> {
-        self.pairs().map(|(_, from, to)| cut(from, to)).collect()
+    pub(super) fn links_where(&self, cut: impl Fn(usize, usize) -> bool) -> Vec<bool> {
+        self.directed_links()
+            .map(|(_, from, to)| cut(from, to))
+            .collect()
     }
 
-    fn pairs(&self) -> impl Iterator<Item = (usize, usize, usize)> + use<> {
+    /// The index, sender and receiver of each link.
+    fn directed_links(&self) -> impl Iterator<Item = (usize, usize, usize)> + use<> {
         let node_count = self.node_count;
         (0..node_count * node_count).map(move |link| (link, link / node_count, link % node_count))
     }
 }
 
 impl Link {
-    fn new(mut here: FaultSite<'_>, draw: &mut Draw) -> Self {
-        let mut link = Self::quick();
-        let is_slow = here.dials().on(Fault::N1);
-        if here.strikes(Fault::N1, is_slow) {
-            let most = |full| here.dials().scale(Fault::N1, full);
-            link.base = Duration::from_nanos(draw.below(1 + most(30 * MILLI)));
-            link.mean = Duration::from_nanos(draw.below(1 + most(70 * MILLI)));
+    fn new(mut site: FaultSite<'_>, draw: &mut Draw) -> Self {
+        let mut link = Self::healthy();
+        let is_slow = site.intensities().is_enabled(Fault::MESSAGE_DELAY);
+        if site.try_inject(Fault::MESSAGE_DELAY, is_slow) {
+            let scaled = |full| site.intensities().scale(Fault::MESSAGE_DELAY, full);
+            link.base_latency = Duration::from_nanos(draw.below(1 + scaled(30 * NANOS_PER_MILLI)));
+            link.mean_jitter = Duration::from_nanos(draw.below(1 + scaled(70 * NANOS_PER_MILLI)));
         }
-        if here.befalls(Fault::N10, draw) {
-            link.capacity = usize::try_from(draw.between(2, 20)).expect("up to 20");
+        if site.try_arm(Fault::QUEUE_OVERFLOW, draw) {
+            link.queue_capacity = usize::try_from(draw.between(2, 20)).expect("up to 20");
         }
-        if here.befalls(Fault::N15, draw) {
+        if site.try_arm(Fault::LIMITED_BANDWIDTH, draw) {
             // From 20 kB/s to 8 MB/s.
-            let rate = draw.between(2_000_000, 8_000_000) / here.dials().of(Fault::N15).max(1);
+            let rate = draw.between(2_000_000, 8_000_000)
+                / site.intensities().of(Fault::LIMITED_BANDWIDTH).max(1);
             link.bandwidth = Some(Bandwidth::new(rate));
         }
         link
     }
 
-    fn quick() -> Self {
+    fn healthy() -> Self {
         Self {
             sent: 0,
-            base: Duration::from_micros(200),
-            mean: Duration::from_micros(50),
+            base_latency: Duration::from_micros(200),
+            mean_jitter: Duration::from_micros(50),
             in_flight: VecDeque::new(),
-            capacity: usize::MAX,
+            queue_capacity: usize::MAX,
             bandwidth: None,
-            clogged_until: Time(0),
-            stutter: None,
+            stalled_until: Time(0),
+            bursts: None,
             reset: Time(0),
         }
     }
 
     fn arrival(&self, now: Time, draw: &mut Draw) -> Time {
-        let mut tail = draw.skewed(nanos(self.mean));
+        let mut tail = draw.skewed(nanos(self.mean_jitter));
         // Occasionally delay a packet beyond every timeout.
-        if nanos(self.mean) > MILLI && draw.one_in(500) {
-            tail = draw.below(5_000 * MILLI);
+        if nanos(self.mean_jitter) > NANOS_PER_MILLI && draw.one_in(500) {
+            tail = draw.below(5_000 * NANOS_PER_MILLI);
         }
-        now + self.base + Duration::from_nanos(tail)
+        now + self.base_latency + Duration::from_nanos(tail)
     }
-}
 
-impl Link {
     /// The actual arrival time of a packet due at `at`, given the link's stalls.
-    fn lets_through(&self, at: Time) -> Time {
-        let at = at.max(self.clogged_until);
-        match self.stutter {
-            Some(stutter) if at < stutter.until => stutter.next(at),
+    fn delivery_time(&self, at: Time) -> Time {
+        let at = at.max(self.stalled_until);
+        match self.bursts {
+            Some(bursts) if at < bursts.until => bursts.next(at),
             Some(_) | None => at,
         }
     }
 }
 
-impl Stutter {
+impl Bursts {
     /// The time of the first burst at or after `at`.
     fn next(&self, at: Time) -> Time {
-        let (past, period) = (nanos(at.since(self.since)), nanos(self.period));
-        let next = self.since + Duration::from_nanos(past.div_ceil(period) * period);
+        let (elapsed, period) = (nanos(at.since(self.since)), nanos(self.period));
+        let next = self.since + Duration::from_nanos(elapsed.div_ceil(period) * period);
         next.min(self.until)
     }
 }
 
 impl Cut {
-    fn stops(&self, now: Time, link: usize, kind: u8) -> bool {
-        let in_turn = self.period.is_none_or(|period| {
+    fn blocks(&self, now: Time, link: usize, kind: u8) -> bool {
+        let is_blocking = self.period.is_none_or(|period| {
             (now.since(self.since).as_nanos() / period.as_nanos()).is_multiple_of(2)
         });
         now < self.until
             && self.links[link]
-            && in_turn
+            && is_blocking
             && self.kind.is_none_or(|dropped| dropped == kind)
     }
 }
@@ -545,6 +582,11 @@ pub struct Arrivals {
 }
 
 impl Arrivals {
+    /// If the frame is corrupt (N13), a number that selects the bit to flip.
+    pub(crate) const fn corruption(&self) -> Option<u64> {
+        self.spoiled
+    }
+
     /// Applies the result of [`Network::transmit`].
     pub(crate) fn delay(&mut self, by: Option<Duration>) {
         match by {
@@ -571,7 +613,7 @@ mod tests {
     use crate::faults::kind::Intensities;
 
     fn network(intensities: &Intensities) -> (Network, FaultSchedule) {
-        let mut schedule = FaultSchedule::of_chance(intensities.clone());
+        let mut schedule = FaultSchedule::random(intensities.clone());
         let network = Network::new(Seed::new(1), 3, &mut schedule, Duration::from_secs(1));
         (network, schedule)
     }
@@ -589,47 +631,50 @@ mod tests {
     }
 
     #[test]
-    fn loss_and_duplication_are_as_strong_as_their_dials() {
-        let lossy = Intensities::off().with(&[(Fault::N2, 100)]);
+    fn loss_and_duplication_follow_their_intensities() {
+        let lossy = Intensities::off().with(&[(Fault::MESSAGE_LOSS, 100)]);
         assert!((600..800).contains(&arrivals(&lossy, 1000)));
-        let doubling = Intensities::off().with(&[(Fault::N3, 100)]);
-        assert!((1400..1600).contains(&arrivals(&doubling, 1000)));
+        let duplicating = Intensities::off().with(&[(Fault::MESSAGE_DUPLICATION, 100)]);
+        assert!((1400..1600).contains(&arrivals(&duplicating, 1000)));
     }
 
     #[test]
-    fn a_one_way_cut_stops_one_way() {
+    fn a_one_way_partition_blocks_one_direction() {
         let (mut network, _) = network(&Intensities::off());
-        network.isolate(1, true, false);
-        assert_eq!(network.cut(Time(9), 1, 0, 0), Some(Fault::N7));
-        assert_eq!(network.cut(Time(9), 0, 1, 0), None);
+        network.block(1, Direction::Outgoing);
+        assert_eq!(
+            network.blocking_fault(Time(9), 1, 0, 0),
+            Some(Fault::ONE_WAY_PARTITION)
+        );
+        assert_eq!(network.blocking_fault(Time(9), 0, 1, 0), None);
         network.heal();
-        assert_eq!(network.cut(Time(9), 1, 0, 0), None);
+        assert_eq!(network.blocking_fault(Time(9), 1, 0, 0), None);
     }
 
     #[test]
-    fn a_link_that_stutters_delivers_now_and_then() {
-        let mut link = Link::quick();
-        link.clogged_until = Time(100);
-        link.stutter = Some(Stutter {
+    fn a_stalled_link_delivers_in_periodic_bursts() {
+        let mut link = Link::healthy();
+        link.stalled_until = Time(100);
+        link.bursts = Some(Bursts {
             since: Time(100),
             period: Duration::from_nanos(30),
             until: Time(180),
         });
-        let through = |at| link.lets_through(Time(at));
-        assert_eq!([through(50), through(100)], [Time(100); 2]);
-        assert_eq!([through(101), through(130)], [Time(130); 2]);
-        assert_eq!([through(161), through(179)], [Time(180); 2]);
-        assert_eq!(through(181), Time(181));
+        let delivery = |at| link.delivery_time(Time(at));
+        assert_eq!([delivery(50), delivery(100)], [Time(100); 2]);
+        assert_eq!([delivery(101), delivery(130)], [Time(130); 2]);
+        assert_eq!([delivery(161), delivery(179)], [Time(180); 2]);
+        assert_eq!(delivery(181), Time(181));
     }
 
     #[test]
     fn a_bridge_reaches_both_halves() {
         let (mut network, _) = network(&Intensities::off());
         let mut draw = Seed::new(4).draw(Purpose::Fault, 0, 0);
-        network.strike(Fault::N8, Time(0), None, &mut draw);
+        network.inject(Fault::BRIDGED_PARTITION, Time(0), None, &mut draw);
         let cut: Vec<_> = network
-            .pairs()
-            .filter(|&(link, ..)| network.cuts[0].stops(Time(1), link, 0))
+            .directed_links()
+            .filter(|&(link, ..)| network.cuts[0].blocks(Time(1), link, 0))
             .collect();
         assert_eq!(cut.len(), 2, "one pair of nodes, both ways: {cut:?}");
     }

@@ -6,32 +6,32 @@ use crate::env::clock::nanos;
 use crate::faults::kind::Kind;
 use crate::rng::Draw;
 
-/// How long a crashed node stays down: mostly shorter than it takes to elect another leader, now
-/// and then much longer.
-pub fn downtime(unit: Duration, draw: &mut Draw) -> Duration {
+/// How long a crashed node stays down. This is mostly shorter than an election, and sometimes much
+/// longer.
+pub fn downtime(timeout_max: Duration, draw: &mut Draw) -> Duration {
     let mean = match draw.below(4) {
-        0 => nanos(unit) / 20,
-        1 | 2 => nanos(unit),
-        _ => 5 * nanos(unit),
+        0 => nanos(timeout_max) / 20,
+        1 | 2 => nanos(timeout_max),
+        _ => 5 * nanos(timeout_max),
     };
     Duration::from_nanos(draw.skewed(mean))
 }
 
-/// How long a pause lasts: 1 ms to 60 s, seldom more than some election timeouts.
-pub fn pause(unit: Duration, draw: &mut Draw) -> Duration {
-    let mean = *draw.pick(&[10_000_000, nanos(unit) / 2, 2 * nanos(unit)]);
+/// How long a pause lasts: from 1 ms to 60 s, and rarely more than a few election timeouts.
+pub fn pause(timeout_max: Duration, draw: &mut Draw) -> Duration {
+    let mean = *draw.pick(&[10_000_000, nanos(timeout_max) / 2, 2 * nanos(timeout_max)]);
     Duration::from_nanos(draw.skewed(mean).clamp(1_000_000, 60_000_000_000))
 }
 
 /// The time until the next fault of `kind`, at `intensity` percent.
-pub fn gap(kind: &Kind, intensity: u64, unit: Duration, draw: &mut Draw) -> Duration {
+pub fn gap(kind: &Kind, intensity: u64, timeout_max: Duration, draw: &mut Draw) -> Duration {
     assert!(
         intensity > 0 && kind.gap > 0,
         "{} is not a scheduled fault",
         kind.fault
     );
-    let mean = u128::from(nanos(unit)) * u128::from(kind.gap) * 100 / u128::from(intensity);
+    let mean = u128::from(nanos(timeout_max)) * u128::from(kind.gap) * 100 / u128::from(intensity);
     // Uniform up to twice the mean, which gives both bursts and quiet periods.
-    let most = u64::try_from(2 * mean).unwrap_or(u64::MAX);
-    Duration::from_nanos(draw.below(most.max(1)))
+    let interval_max = u64::try_from(2 * mean).unwrap_or(u64::MAX);
+    Duration::from_nanos(draw.below(interval_max.max(1)))
 }

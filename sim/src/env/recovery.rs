@@ -22,11 +22,11 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    fn of_log(error: WalError) -> Self {
+    fn from_wal_error(error: WalError) -> Self {
         if error == WalError::Full {
             Self::Full
         } else {
-            Self::Broken(format!("the log: {error}"))
+            Self::Broken(format!("cannot recover the log: {error}"))
         }
     }
 }
@@ -42,8 +42,8 @@ pub struct Log {
     pub wal: Wal<SimFiles>,
 }
 
-/// Recovers a disk as a starting member does, repairing what it can. `impaired` says that its log
-/// was corrupted.
+/// Recovers a disk as a starting member does, repairing what it can. `is_corrupted` says whether a
+/// fault has corrupted its log.
 ///
 /// # Errors
 /// Fails if the disk is full or unrecoverable.
@@ -53,27 +53,27 @@ pub fn recover(
     disk: &Rc<RefCell<Disk>>,
     tables: &Tables,
     limits: WalLimits,
-    impaired: bool,
+    is_corrupted: bool,
     seed: u64,
 ) -> Result<(RecoveredState, Wal<SimFiles>), Refusal> {
     let store = if tables.rows.is_empty() {
         Store::new()
     } else {
         let loaded = Store::load(tables.rows.iter());
-        loaded.map_err(|error| Refusal::Broken(format!("the tables: {error}")))?
+        loaded.map_err(|error| Refusal::Broken(format!("cannot load the tables: {error}")))?
     };
-    let (applied, listed) = (
+    let (applied, slices) = (
         store.applied(),
         store.slices().map(|info| info.id).collect(),
     );
-    if (applied, &listed) != (tables.applied, &tables.slices) {
-        let description = format!("the tables hold {applied} and {listed:?}, not {tables:?}");
+    if (applied, &slices) != (tables.applied, &tables.slices) {
+        let description = format!("the tables hold {applied} and {slices:?}, not {tables:?}");
         return Err(Refusal::Broken(description));
     }
-    let is_alone =
+    let is_sole_voter =
         |log: &[Entry]| Membership::recovered(bootstrap, &store, log).is_sole_voter(node);
-    let log = open_log(disk, tables, limits, impaired, &is_alone)?;
-    let opening = RecoveredState {
+    let log = open_log(disk, tables, limits, is_corrupted, &is_sole_voter)?;
+    let recovered = RecoveredState {
         birth: bootstrap.clone(),
         node,
         hard_state: log.hard_state,
@@ -84,7 +84,7 @@ pub fn recover(
         held: log.tail.held,
         seed,
     };
-    Ok((opening, log.wal))
+    Ok((recovered, log.wal))
 }
 
 /// As [`recover`], without loading the tables. Only for clusters whose members never change.
@@ -96,9 +96,9 @@ pub fn recover_log(
     disk: &Rc<RefCell<Disk>>,
     tables: &Tables,
     limits: WalLimits,
-    impaired: bool,
+    is_corrupted: bool,
 ) -> Result<Log, Refusal> {
-    open_log(disk, tables, limits, impaired, &|_| {
+    open_log(disk, tables, limits, is_corrupted, &|_| {
         bootstrap.founders.len() == 1
     })
 }
@@ -107,31 +107,32 @@ fn open_log(
     disk: &Rc<RefCell<Disk>>,
     tables: &Tables,
     limits: WalLimits,
-    impaired: bool,
-    is_alone: &dyn Fn(&[Entry]) -> bool,
+    is_corrupted: bool,
+    is_sole_voter: &dyn Fn(&[Entry]) -> bool,
 ) -> Result<Log, Refusal> {
     let broken = |description: String| Err(Refusal::Broken(description));
     let mut files = SimFiles::new(disk.clone());
-    let (mut wal, recovered) = Wal::recover(files.clone(), limits).map_err(Refusal::of_log)?;
-    if let Some(damage) = &recovered.damage
-        && !impaired
+    let (mut wal, recovered) =
+        Wal::recover(files.clone(), limits).map_err(Refusal::from_wal_error)?;
+    if let Some(corruption) = &recovered.damage
+        && !is_corrupted
     {
-        return broken(format!("the log is corrupt: {damage:?}"));
+        return broken(format!("the log is corrupt: {corruption:?}"));
     }
-    disk.borrow_mut().forget();
+    disk.borrow_mut().evict_dropped_data();
     let hard_state = recovered.hard_state;
-    let alone = is_alone(&recovered.entries);
+    let sole_voter = is_sole_voter(&recovered.entries);
     let tail = recovered
-        .beside(tables.applied, alone)
+        .beside(tables.applied, sole_voter)
         .map_err(|mismatch| Refusal::Broken(mismatch.to_string()))?;
-    wal.resume_with(&tail).map_err(Refusal::of_log)?;
+    wal.resume_with(&tail).map_err(Refusal::from_wal_error)?;
     for &slice in &tables.slices {
         if read_slice(&files, slice).is_err() {
             return broken(format!("the slice {slice} is listed and cannot be read"));
         }
     }
     if let Err(error) = remove_slices(&mut files, &tables.slices) {
-        return broken(format!("slices: {error}"));
+        return broken(format!("cannot remove unused slices: {error}"));
     }
     Ok(Log {
         hard_state,

@@ -10,9 +10,8 @@ use quorate_core::snapshot::{
 use quorate_core::store::{SliceId, Value};
 use quorate_core::wal::{FileError, Files, MemoryFiles, slice};
 
-use crate::check::Violation;
 #[doc(hidden)]
-pub use crate::compat::transfer::Source;
+pub use crate::env::compat::Source;
 use crate::env::disk::SimFiles;
 use crate::env::tables::{Rows, SLICE_PART, Tables, read_slice};
 use crate::rng::Draw;
@@ -54,8 +53,12 @@ impl SnapshotData {
 
     /// A copy with the files of only these slices.
     pub(crate) fn with_only(&self, slices: &BTreeSet<SliceId>) -> Self {
-        let files = self.tables.slices.iter().zip(&self.files);
-        let files = files.filter(|(id, _)| slices.contains(id));
+        let files = self
+            .tables
+            .slices
+            .iter()
+            .zip(&self.files)
+            .filter(|(id, _)| slices.contains(id));
         Self {
             tables: self.tables.clone(),
             files: files.map(|(_, file)| file.clone()).collect(),
@@ -68,22 +71,26 @@ impl SnapshotData {
 
     /// The size of the transfer in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        let rows = self.tables.rows.iter();
-        let rows: usize = rows.map(|(key, row)| key.len() + row.len()).sum();
+        let rows: usize = self
+            .tables
+            .rows
+            .iter()
+            .map(|(key, row)| key.len() + row.len())
+            .sum();
         let files: usize = self.files.iter().map(|(_, bytes)| bytes.len()).sum();
         rows + files
     }
 
     /// Corrupts the snapshot (D14), and returns whether it changed. An empty one cannot.
-    pub fn damage(&mut self, draw: &mut Draw) -> bool {
+    pub fn corrupt(&mut self, draw: &mut Draw) -> bool {
         let before = self.clone();
         if !self.files.is_empty() && draw.percent(40) {
-            let position = draw.place(self.files.len());
+            let position = draw.index(self.files.len());
             let bytes = &mut self.files[position].1;
             match draw.below(3) {
                 0 => drop(self.files.remove(position)),
-                1 => bytes.truncate(draw.place(bytes.len())),
-                _ => flip(bytes, draw),
+                1 => bytes.truncate(draw.index(bytes.len())),
+                _ => flip_bit(bytes, draw),
             }
         } else {
             let rows = Rc::make_mut(&mut self.tables.rows);
@@ -95,7 +102,7 @@ impl SnapshotData {
             match draw.below(3) {
                 0 => drop(rows.remove(key)),
                 1 => drop(rows.split_off(key)),
-                _ => flip(rows.get_mut(key).expect("one of the keys"), draw),
+                _ => flip_bit(rows.get_mut(key).expect("the key exists"), draw),
             }
         }
         *self != before
@@ -107,8 +114,8 @@ impl SnapshotData {
     /// Fails if the disk is full.
     pub fn unpack(&self, disk: &mut SimFiles) -> Result<(), FileError> {
         for (name, bytes) in &self.files {
-            let is_there = slice::id_of(name).is_some_and(|id| read_slice(disk, id).is_ok());
-            if is_there || !is_whole(name, bytes) {
+            let exists = slice::id_of(name).is_some_and(|id| read_slice(disk, id).is_ok());
+            if exists || !is_intact_slice(name, bytes) {
                 continue;
             }
             // Write atomically, since a checkpoint may be about to list a slice of that name.
@@ -125,8 +132,9 @@ impl CheckpointReader for &SnapshotData {
     fn read_slice(&mut self, position: usize, offset: u64, length: usize) -> Result<Value, String> {
         let start = usize::try_from(offset).expect("slices are small");
         let file = self.files.get(position);
-        let bytes = file.and_then(|(_, bytes)| bytes.get(start..start + length));
-        bytes.map(Value::new).ok_or_else(|| "no such data".into())
+        file.and_then(|(_, bytes)| bytes.get(start..start + length))
+            .map(Value::new)
+            .ok_or_else(|| "no such data".into())
     }
 
     fn next_row(&mut self, after: Option<&[u8]>) -> Result<Option<(Value, Value)>, String> {
@@ -140,12 +148,13 @@ impl CheckpointReader for &SnapshotData {
 }
 
 /// Whether `bytes` are an intact slice file for `name`.
-fn is_whole(name: &str, bytes: &[u8]) -> bool {
+fn is_intact_slice(name: &str, bytes: &[u8]) -> bool {
     let mut files = MemoryFiles::new();
-    let put = files
+    files
         .allocate(name, bytes.len() as u64)
-        .and_then(|()| files.write_at(name, 0, bytes));
-    put.is_ok() && slice::id_of(name).is_some_and(|id| slice::read(&files, id).is_ok())
+        .and_then(|()| files.write_at(name, 0, bytes))
+        .is_ok()
+        && slice::id_of(name).is_some_and(|id| slice::read(&files, id).is_ok())
 }
 
 /// A snapshot as its sender holds it.
@@ -157,11 +166,15 @@ pub(crate) struct Outgoing {
 
 impl Outgoing {
     pub(crate) fn new(data: Rc<SnapshotData>, hash: u128, evicted: &BTreeSet<SliceId>) -> Self {
-        let slices = data.tables.slices.iter().zip(&data.files);
-        let slices = slices.map(|(&id, (_, bytes))| SliceFile {
-            id,
-            bytes: (!evicted.contains(&id)).then_some(bytes.len() as u64),
-        });
+        let slices = data
+            .tables
+            .slices
+            .iter()
+            .zip(&data.files)
+            .map(|(&id, (_, bytes))| SliceFile {
+                id,
+                bytes: (!evicted.contains(&id)).then_some(bytes.len() as u64),
+            });
         let header = SnapshotHeader {
             last: data.tables.applied,
             hash,
@@ -171,48 +184,39 @@ impl Outgoing {
     }
 
     /// The next frame of a stream that has not sent its end.
-    pub(crate) fn next_frame(
-        &self,
-        node_index: usize,
-        framer: &mut Framer,
-    ) -> Result<SnapshotFrame, Violation> {
+    pub(crate) fn next_frame(&self, framer: &mut Framer) -> Result<SnapshotFrame, String> {
         let frame = framer.next_frame(&self.header, &mut &*self.data);
-        let frame = frame.unwrap_or_else(|| Err("it stops before the end".into()));
-        frame.map_err(|description| {
-            Violation::new(
-                "H1",
-                &[node_index],
-                format!("cannot send a snapshot: {description}"),
-            )
-        })
+        frame
+            .unwrap_or_else(|| Err("it stops before the end".into()))
+            .map_err(|error| format!("cannot send a snapshot: {error}"))
     }
 }
 
 /// A partly received snapshot, which is kept if its stream is interrupted.
 #[derive(Clone, Debug)]
 pub struct Incoming {
-    /// The transfer that last brought a part of it.
+    /// The number of the transfer that last delivered a part of it.
     pub transfer: Option<u64>,
     /// Holds the header. Only the released `accept` advances it.
     pub(crate) assembly: Assembly,
     files: BTreeMap<SliceId, Vec<u8>>,
     /// The slices that are complete.
-    whole: BTreeSet<SliceId>,
+    complete: BTreeSet<SliceId>,
     rows: Rows,
 }
 
 impl Incoming {
-    /// Nothing yet of a snapshot whose header a receiver has accepted.
-    pub(crate) fn building(header: SnapshotHeader) -> Self {
-        Self::with(Assembly::new(header, Vec::new()).expect("the header was accepted"))
+    /// Starts receiving a snapshot whose header has been accepted.
+    pub(crate) fn for_header(header: SnapshotHeader) -> Self {
+        Self::with_assembly(Assembly::new(header, Vec::new()).expect("the header was accepted"))
     }
 
-    pub(crate) const fn with(assembly: Assembly) -> Self {
+    pub(crate) const fn with_assembly(assembly: Assembly) -> Self {
         Self {
             transfer: None,
             assembly,
             files: BTreeMap::new(),
-            whole: BTreeSet::new(),
+            complete: BTreeSet::new(),
             rows: Rows::new(),
         }
     }
@@ -227,7 +231,7 @@ impl Incoming {
         !self.files.is_empty() || !self.rows.is_empty()
     }
 
-    /// The slices it lists: those that are here already must stay.
+    /// The slices that the snapshot lists. Those already on disk must be kept.
     pub fn slices(&self) -> impl Iterator<Item = SliceId> + '_ {
         let slices = &self.assembly.header().slices;
         slices.iter().map(|slice| slice.id)
@@ -239,7 +243,7 @@ impl Incoming {
             Part::Slice { id, bytes, is_last } => {
                 self.files.entry(id).or_default().extend_from_slice(&bytes);
                 if is_last {
-                    self.whole.insert(id);
+                    self.complete.insert(id);
                 }
             }
             Part::Rows(rows) => {
@@ -253,16 +257,19 @@ impl Incoming {
 
     /// The received snapshot.
     #[must_use]
-    pub fn into_parcel(self) -> SnapshotData {
+    pub fn into_data(self) -> SnapshotData {
         let tables = Tables {
             applied: self.assembly.header().last,
             slices: self.slices().collect(),
             rows: Rc::new(self.rows),
         };
         // Incomplete slices were never synced.
-        let whole = |(id, _): &(SliceId, _)| self.whole.contains(id);
-        let files = self.files.into_iter().filter(whole);
-        let files = files.map(|(id, bytes)| (slice::file_name(id), bytes));
+        let is_complete = |(id, _): &(SliceId, _)| self.complete.contains(id);
+        let files = self
+            .files
+            .into_iter()
+            .filter(is_complete)
+            .map(|(id, bytes)| (slice::file_name(id), bytes));
         SnapshotData {
             tables,
             files: files.collect(),
@@ -270,9 +277,9 @@ impl Incoming {
     }
 }
 
-fn flip(bytes: &mut [u8], draw: &mut Draw) {
+fn flip_bit(bytes: &mut [u8], draw: &mut Draw) {
     if !bytes.is_empty() {
-        bytes[draw.place(bytes.len())] ^= 1 << draw.below(8);
+        bytes[draw.index(bytes.len())] ^= 1 << draw.below(8);
     }
 }
 
@@ -285,7 +292,7 @@ mod tests {
     use super::*;
     use crate::env::disk::Disk;
 
-    fn parcel() -> SnapshotData {
+    fn snapshot_data() -> SnapshotData {
         let slices = [1, 9].map(|revision| ChangeId {
             revision: V2Index(revision),
             sub: 0,
@@ -306,7 +313,7 @@ mod tests {
     }
 
     /// Transfers up to `frames` frames, and returns whether the snapshot is complete.
-    fn travels(source: &mut Source, incoming: &mut Incoming, frames: usize) -> bool {
+    fn transfer_frames(source: &mut Source, incoming: &mut Incoming, frames: usize) -> bool {
         (0..frames).any(|_| {
             incoming
                 .accept(source.frame())
@@ -316,30 +323,34 @@ mod tests {
 
     #[test]
     fn a_snapshot_arrives_wherever_its_stream_breaks() {
-        let sent = Rc::new(parcel());
+        let sent = Rc::new(snapshot_data());
         let files = SimFiles::new(Rc::new(RefCell::new(Disk::default())));
         for frames in 0.. {
             let mut source = Source::new(sent.clone());
-            let begun = Incoming::new(source.header().clone(), &files);
-            let mut incoming = begun.expect("a valid header");
+            let incoming_result = Incoming::new(source.header().clone(), &files);
+            let mut incoming = incoming_result.expect("a valid header");
             assert!(!incoming.has_begun());
-            if travels(&mut source, &mut incoming, frames) {
+            if transfer_frames(&mut source, &mut incoming, frames) {
                 assert!(
                     frames > 10,
-                    "a snapshot of {frames} frames breaks off nowhere"
+                    "the snapshot must have enough frames to interrupt, but has {frames}"
                 );
                 break;
             }
             let mut source = Source::new(sent.clone());
             source.resume(incoming.assembly().resume());
-            assert!(travels(&mut source, &mut incoming, usize::MAX));
-            assert_eq!(incoming.into_parcel(), *sent, "broken off after {frames}");
+            assert!(transfer_frames(&mut source, &mut incoming, usize::MAX));
+            assert_eq!(
+                incoming.into_data(),
+                *sent,
+                "interrupted after {frames} frames"
+            );
         }
     }
 
     #[test]
     fn a_corrupt_slice_is_not_installed() {
-        let mut sent = parcel();
+        let mut sent = snapshot_data();
         let id = ChangeId {
             revision: V2Index(1),
             sub: 0,
@@ -347,26 +358,26 @@ mod tests {
         let mut memory = MemoryFiles::new();
         slice::write(&mut memory, id, &[b"event"]).expect("the disk has space");
         let name = slice::file_name(id);
-        let whole = memory.bytes(&name).to_vec();
+        let intact = memory.bytes(&name).to_vec();
         let mut files = SimFiles::new(Rc::new(RefCell::new(Disk::default())));
-        for (at, is_put) in [(Some(40), false), (None, true)] {
-            let mut bytes = whole.clone();
+        for (at, is_installed) in [(Some(40), false), (None, true)] {
+            let mut bytes = intact.clone();
             if let Some(at) = at {
                 bytes[at] ^= 1;
             }
             sent.files = vec![(name.clone(), bytes)];
             sent.unpack(&mut files).expect("the disk has space");
-            assert_eq!(slice::read(&files, id).is_ok(), is_put);
-            assert_eq!(files.len(&name).is_ok(), is_put);
+            assert_eq!(slice::read(&files, id).is_ok(), is_installed);
+            assert_eq!(files.len(&name).is_ok(), is_installed);
         }
     }
 
     #[test]
     fn repeated_or_missing_frames_are_refused() {
-        let mut source = Source::new(Rc::new(parcel()));
+        let mut source = Source::new(Rc::new(snapshot_data()));
         let files = SimFiles::new(Rc::new(RefCell::new(Disk::default())));
-        let begun = Incoming::new(source.header().clone(), &files);
-        let mut incoming = begun.expect("a valid header");
+        let incoming_result = Incoming::new(source.header().clone(), &files);
+        let mut incoming = incoming_result.expect("a valid header");
         let first = source.frame();
         assert!(incoming.clone().accept(source.frame()).is_err());
         assert_eq!(incoming.accept(first.clone()), Ok(false));

@@ -1,475 +1,185 @@
-//! The description, frequency and presentation of every fault kind.
+//! The name, frequency, presentation and description of every fault kind.
+//!
+//! Reports, plans and the manual use a fault's ID, such as `N2`. Code uses its named constant, such
+//! as `Fault::MESSAGE_LOSS`. [`Kind`] explains the other columns.
 
 use super::kind::{Fault, Kind, Shown};
 
-/// Network faults.
-pub const NETWORK: &[Kind] = &[
-    Kind {
-        fault: Fault::N1,
-        what: "delay with a long tail",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N2,
-        what: "a message is lost",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N3,
-        what: "a message is duplicated",
-        gap: 0,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N4,
-        what: "an old message is replayed much later, across terms and restarts",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N5,
-        what: "a message is overtaken by later ones",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N6,
-        what: "a symmetric partition",
-        gap: 12,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N7,
-        what: "a one-way partition: a node can only send or only receive",
-        gap: 12,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N8,
-        what: "two halves both reach one node, but not each other",
-        gap: 16,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N9,
-        what: "a node's links stall, then deliver in bursts",
-        gap: 8,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N10,
-        what: "a link's queue overflows",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N11,
-        what: "a connection reset loses messages in flight; both ends notice later",
-        gap: 8,
-        disturbs: true,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::N12,
-        what: "one kind of message from one node is dropped for a while",
-        gap: 10,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N13,
-        what: "a bit flips in a message, which must then be rejected",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N14,
-        what: "a link goes up and down faster than the election timeout",
-        gap: 10,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::N15,
-        what: "a link has little bandwidth; control messages overtake queued appends",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-];
+/// Defines the table of one family of faults, and a named constant for each row.
+macro_rules! family {
+    (#[$doc:meta] $table:ident: $(
+        $id:ident $name:ident gap: $gap:literal disturbs: $disturbs:literal shown: $shown:ident
+        $what:literal,
+    )*) => {
+        impl Fault {
+            $(#[doc = $what] pub(crate) const $name: Self = Self::$id;)*
+        }
 
-/// Disk faults.
-pub const DISK: &[Kind] = &[
-    Kind {
-        fault: Fault::D1,
-        what: "a sync takes up to a second",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::D2,
-        what: "a sync or a history read stalls for up to 30 s",
-        gap: 0,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::D3,
-        what: "a crash loses unsynced writes",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::D4,
-        what: "a sector is torn by a crash",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::D5,
-        what: "unsynced sectors survive a crash out of order",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::D6,
-        what: "a bit flips in a synced WAL record while the node is down",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::D7,
-        what: "consecutive synced WAL records are zeroed",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::D8,
-        what: "a misdirected write overwrites a synced WAL record",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::D9,
-        what: "a synced WAL write is lost and the old content remains",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::D10,
-        what: "reading the WAL, the tables or history fails",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::D11,
-        what: "a sync fails and its data is dropped for good",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::D12,
-        what: "a disk is temporarily full",
-        gap: 20,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::D13,
-        what: "a crash loses unsynced directory entries",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::D14,
-        what: "a received snapshot is truncated or corrupt",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::D15,
-        what: "one node's disk is slow for the whole run",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-];
+        #[$doc]
+        pub const $table: &[Kind] = &[$(Kind {
+            fault: Fault::$name,
+            what: $what,
+            gap: $gap,
+            disturbs: $disturbs,
+            shown: Shown::$shown,
+        },)*];
+    };
+}
 
-/// Clock faults.
-pub const CLOCK: &[Kind] = &[
-    Kind {
-        fault: Fault::C1,
-        what: "the wall clock jumps forward; members never read it",
-        gap: 10,
-        disturbs: false,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::C2,
-        what: "the wall clock jumps back; members never read it",
-        gap: 10,
-        disturbs: false,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::C3,
-        what: "the monotonic clock drifts at a varying rate within 0.1%",
-        gap: 10,
-        disturbs: false,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::C4,
-        what: "a monotonic clock drifts by more than 0.1%, which voids TTL guarantees",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::C5,
-        what: "a machine is suspended, including its monotonic clock",
-        gap: 8,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::C6,
-        what: "the monotonic clock has steps of 1, 10 or 16 ms, so that deadlines tie",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::C7,
-        what: "a timer fires late, by up to two election timeouts",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-];
+family! {
+    /// Network faults.
+    NETWORK:
+    N1 MESSAGE_DELAY gap: 0 disturbs: true shown: ByItsEffects
+        "delay with a long tail",
+    N2 MESSAGE_LOSS gap: 0 disturbs: true shown: ByItsEffects
+        "a message is lost",
+    N3 MESSAGE_DUPLICATION gap: 0 disturbs: false shown: ByItsEffects
+        "a message is duplicated",
+    N4 MESSAGE_REPLAY gap: 0 disturbs: true shown: ByItsEffects
+        "an old message is replayed much later, across terms and restarts",
+    N5 MESSAGE_REORDERING gap: 0 disturbs: true shown: ByItsEffects
+        "a message is overtaken by later ones",
+    N6 PARTITION gap: 12 disturbs: true shown: ByItsEffects
+        "a symmetric partition",
+    N7 ONE_WAY_PARTITION gap: 12 disturbs: true shown: ByItsEffects
+        "a one-way partition: a node can only send or only receive",
+    N8 BRIDGED_PARTITION gap: 16 disturbs: true shown: ByItsEffects
+        "two halves both reach one node, but not each other",
+    N9 LINK_STALL gap: 8 disturbs: true shown: ByItsEffects
+        "a node's links stall, then deliver in bursts",
+    N10 QUEUE_OVERFLOW gap: 0 disturbs: true shown: ByItsEffects
+        "a link's queue overflows",
+    N11 CONNECTION_RESET gap: 8 disturbs: true shown: AtOnce
+        "a connection reset loses messages in flight; both ends notice later",
+    N12 MESSAGE_KIND_LOSS gap: 10 disturbs: true shown: ByItsEffects
+        "one kind of message from one node is dropped for a while",
+    N13 CORRUPT_FRAME gap: 0 disturbs: true shown: ByItsEffects
+        "a bit flips in a message, which must then be rejected",
+    N14 FLAPPING_LINK gap: 10 disturbs: true shown: ByItsEffects
+        "a link goes up and down faster than the election timeout",
+    N15 LIMITED_BANDWIDTH gap: 0 disturbs: true shown: ByItsEffects
+        "a link has little bandwidth; control messages overtake queued appends",
+}
 
-/// Process faults.
-pub const PROCESS: &[Kind] = &[
-    Kind {
-        fault: Fault::P1,
-        what: "a node loses power or its process is killed",
-        gap: 8,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::P2,
-        what: "a node crashes between two effects of one step",
-        gap: 8,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::P3,
-        what: "a node crashes repeatedly during recovery",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::P4,
-        what: "all nodes lose power at one instant",
-        gap: 25,
-        disturbs: true,
-        shown: Shown::WithCrashes,
-    },
-    Kind {
-        fault: Fault::P5,
-        what: "a process is paused while its clock runs",
-        gap: 8,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::P6,
-        what: "one node has a slow processor",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::P7,
-        what: "a message arrives from a replaced disk or another cluster",
-        gap: 4,
-        disturbs: false,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::P8,
-        what: "an older copy of a disk is restored",
-        gap: 0,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::P9,
-        what: "a node restarts with a newer or, before activation, an older cluster format",
-        gap: 2,
-        disturbs: true,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::P10,
-        what: "a node shuts down gracefully and restarts",
-        gap: 12,
-        disturbs: true,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::M8,
-        what: "leadership is transferred to a random member",
-        gap: 6,
-        disturbs: true,
-        shown: Shown::AtOnce,
-    },
-];
+family! {
+    /// Disk faults.
+    DISK:
+    D1 SLOW_SYNC gap: 0 disturbs: true shown: ByItsEffects
+        "a sync takes up to a second",
+    D2 STALLED_SYNC gap: 0 disturbs: false shown: ByItsEffects
+        "a sync or a history read stalls for up to 30 s",
+    D3 UNSYNCED_LOSS gap: 0 disturbs: true shown: WithCrashes
+        "a crash loses unsynced writes",
+    D4 TORN_WRITE gap: 0 disturbs: true shown: WithCrashes
+        "a sector is torn by a crash",
+    D5 REORDERED_WRITES gap: 0 disturbs: true shown: WithCrashes
+        "unsynced sectors survive a crash out of order",
+    D6 BIT_ROT gap: 0 disturbs: true shown: WithCrashes
+        "a bit flips in a synced WAL record while the node is down",
+    D7 ZEROED_RECORDS gap: 0 disturbs: true shown: WithCrashes
+        "consecutive synced WAL records are zeroed",
+    D8 MISDIRECTED_WRITE gap: 0 disturbs: true shown: WithCrashes
+        "a misdirected write overwrites a synced WAL record",
+    D9 LOST_WRITE gap: 0 disturbs: true shown: WithCrashes
+        "a synced WAL write is lost and the old content remains",
+    D10 READ_ERROR gap: 0 disturbs: true shown: WithCrashes
+        "reading the WAL, the tables or history fails",
+    D11 SYNC_ERROR gap: 0 disturbs: true shown: WithCrashes
+        "a sync fails and its data is dropped for good",
+    D12 FULL_DISK gap: 20 disturbs: false shown: ByItsEffects
+        "a disk is temporarily full",
+    D13 LOST_RENAME gap: 0 disturbs: true shown: WithCrashes
+        "a crash loses unsynced directory entries",
+    D14 CORRUPT_SNAPSHOT gap: 0 disturbs: true shown: ByItsEffects
+        "a received snapshot is truncated or corrupt",
+    D15 SLOW_DISK gap: 0 disturbs: true shown: ByItsEffects
+        "one node's disk is slow for the whole run",
+}
 
-/// Membership changes. They need the spare machines of the `churn` profile.
-pub const MEMBERSHIP: &[Kind] = &[
-    Kind {
-        fault: Fault::M1,
-        what: "a member is added, promoted or given new URLs, or its ID is claimed again",
-        gap: 3,
-        disturbs: true,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::M2,
-        what: "a follower, a learner or a member that never started is removed",
-        gap: 10,
-        disturbs: true,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::M3,
-        what: "the leader is removed",
-        gap: 10,
-        disturbs: true,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::M4,
-        what: "a member is lost for good, removed and replaced",
-        gap: 20,
-        disturbs: true,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::M5,
-        what: "two nodes receive different changes at once, and the leader may be isolated",
-        gap: 12,
-        disturbs: true,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::M6,
-        what: "a partition, crash or leadership transfer interrupts a change",
-        gap: 4,
-        disturbs: true,
-        shown: Shown::AtOnce,
-    },
-    Kind {
-        fault: Fault::M7,
-        what: "a removed member keeps running and campaigning",
-        gap: 16,
-        disturbs: true,
-        shown: Shown::AtOnce,
-    },
-];
+family! {
+    /// Clock faults.
+    CLOCK:
+    C1 CLOCK_JUMP_FORWARD gap: 10 disturbs: false shown: AtOnce
+        "the wall clock jumps forward; members never read it",
+    C2 CLOCK_JUMP_BACK gap: 10 disturbs: false shown: AtOnce
+        "the wall clock jumps back; members never read it",
+    C3 CLOCK_DRIFT gap: 10 disturbs: false shown: AtOnce
+        "the monotonic clock drifts at a varying rate within 0.1%",
+    C4 EXCESSIVE_DRIFT gap: 0 disturbs: true shown: ByItsEffects
+        "a monotonic clock drifts by more than 0.1%, which voids TTL guarantees",
+    C5 SUSPEND gap: 8 disturbs: true shown: ByItsEffects
+        "a machine is suspended, including its monotonic clock",
+    C6 COARSE_CLOCK gap: 0 disturbs: true shown: ByItsEffects
+        "the monotonic clock has steps of 1, 10 or 16 ms, so that deadlines tie",
+    C7 LATE_TIMER gap: 0 disturbs: true shown: ByItsEffects
+        "a timer fires late, by up to two election timeouts",
+}
 
-/// Client faults.
-pub const CLIENT: &[Kind] = &[
-    Kind {
-        fault: Fault::K1,
-        what: "a client times out early, with an unknown outcome",
-        gap: 0,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::K2,
-        what: "a client retries a request with the same ID at another node",
-        gap: 0,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::K3,
-        what: "a request reaches its node twice",
-        gap: 0,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::K4,
-        what: "a client dies: its request, its session and its watches are left behind",
-        gap: 10,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::K5,
-        what: "a slow watcher pauses for a second between reads",
-        gap: 0,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::K6,
-        what: "a watch disconnects and resumes at any node",
-        gap: 4,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::K7,
-        what: "all watches disconnect and resume at once",
-        gap: 15,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::K8,
-        what: "a value is a hundred times as large as others",
-        gap: 0,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-    Kind {
-        fault: Fault::K9,
-        what: "a client sends a request to any node instead of the last known leader",
-        gap: 0,
-        disturbs: false,
-        shown: Shown::ByItsEffects,
-    },
-];
+family! {
+    /// Process faults.
+    PROCESS:
+    P1 CRASH gap: 8 disturbs: true shown: WithCrashes
+        "a node loses power or its process is killed",
+    P2 CRASH_MID_STEP gap: 8 disturbs: true shown: WithCrashes
+        "a node crashes between two effects of one step",
+    P3 CRASH_IN_RECOVERY gap: 0 disturbs: true shown: WithCrashes
+        "a node crashes repeatedly during recovery",
+    P4 POWER_LOSS gap: 25 disturbs: true shown: WithCrashes
+        "all nodes lose power at one instant",
+    P5 PAUSE gap: 8 disturbs: true shown: ByItsEffects
+        "a process is paused while its clock runs",
+    P6 SLOW_CPU gap: 0 disturbs: true shown: ByItsEffects
+        "one node has a slow processor",
+    P7 UNKNOWN_PEER gap: 4 disturbs: false shown: AtOnce
+        "a message arrives from a replaced disk or another cluster",
+    P8 DISK_ROLLBACK gap: 0 disturbs: true shown: ByItsEffects
+        "an older copy of a disk is restored",
+    P9 UPGRADE gap: 2 disturbs: true shown: AtOnce
+        "a node restarts with a newer or, before activation, an older cluster format",
+    P10 SHUTDOWN gap: 12 disturbs: true shown: ByItsEffects
+        "a node shuts down gracefully and restarts",
+    M8 TRANSFER_LEADERSHIP gap: 6 disturbs: true shown: AtOnce
+        "leadership is transferred to a random member",
+}
+
+family! {
+    /// Membership changes. They need the spare machines of the `churn` profile.
+    MEMBERSHIP:
+    M1 ADD_MEMBER gap: 3 disturbs: true shown: AtOnce
+        "a member is added, promoted or given new URLs, or its ID is claimed again",
+    M2 REMOVE_FOLLOWER gap: 10 disturbs: true shown: AtOnce
+        "a follower, a learner or a member that never started is removed",
+    M3 REMOVE_LEADER gap: 10 disturbs: true shown: AtOnce
+        "the leader is removed",
+    M4 REPLACE_MEMBER gap: 20 disturbs: true shown: AtOnce
+        "a member is lost for good, removed and replaced",
+    M5 CONCURRENT_CHANGES gap: 12 disturbs: true shown: AtOnce
+        "two nodes receive different changes at once, and the leader may be isolated",
+    M6 INTERRUPTED_CHANGE gap: 4 disturbs: true shown: AtOnce
+        "a partition, crash or leadership transfer interrupts a change",
+    M7 IGNORED_REMOVAL gap: 16 disturbs: true shown: AtOnce
+        "a removed member keeps running and campaigning",
+}
+
+family! {
+    /// Client faults.
+    CLIENT:
+    K1 EARLY_TIMEOUT gap: 0 disturbs: false shown: ByItsEffects
+        "a client times out early, with an unknown outcome",
+    K2 RETRY_ELSEWHERE gap: 0 disturbs: false shown: ByItsEffects
+        "a client retries a request with the same ID at another node",
+    K3 DUPLICATE_REQUEST gap: 0 disturbs: false shown: ByItsEffects
+        "a request reaches its node twice",
+    K4 CLIENT_DEATH gap: 10 disturbs: false shown: ByItsEffects
+        "a client dies: its request, its session and its watches are left behind",
+    K5 SLOW_WATCHER gap: 0 disturbs: false shown: ByItsEffects
+        "a slow watcher pauses for a second between reads",
+    K6 WATCH_RESUME gap: 4 disturbs: false shown: ByItsEffects
+        "a watch disconnects and resumes at any node",
+    K7 MASS_RECONNECT gap: 15 disturbs: false shown: ByItsEffects
+        "all watches disconnect and resume at once",
+    K8 LARGE_REQUEST gap: 0 disturbs: false shown: ByItsEffects
+        "a value is a hundred times as large as others",
+    K9 ANY_NODE gap: 0 disturbs: false shown: ByItsEffects
+        "a client sends a request to any node instead of the last known leader",
+}

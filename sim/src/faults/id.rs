@@ -1,8 +1,9 @@
-//! The open set of fault kinds.
+//! The IDs of all fault kinds: those of the released [`Fault`] enum, and those added since.
 //!
 //! To add a fault, add a row to the table below and inject it where the
 //! [`FaultSchedule`](super::schedule::FaultSchedule) allows. One with a `gap` is scheduled, and
-//! needs an arm in `World::inject_added`. Seeds, plans, sweeps and the shrinker need no change.
+//! needs an arm in `Simulation::inject_added`. Seeds, plans, sweeps and the shrinker need no
+//! change.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,7 +20,7 @@ pub struct AddedKind {
     pub id: FaultId,
     /// The ID as it appears in the manual and in plans.
     pub name: &'static str,
-    /// What happens.
+    /// A description of the fault.
     pub what: &'static str,
     /// The percentage of runs, in every profile, that enable it.
     pub runs: u64,
@@ -81,13 +82,19 @@ faults! {
 pub(crate) const COUNT: usize = KINDS + ADDED.len();
 
 impl FaultId {
+    pub(crate) const SLOW_STEPS: Self = Self::P11;
+    pub(crate) const LOW_THRESHOLDS: Self = Self::P12;
+    pub(crate) const QUICK_CANCEL: Self = Self::K10;
+    pub(crate) const BACKUP: Self = Self::O1;
+
     /// Every kind.
     pub fn all() -> impl Iterator<Item = Self> {
-        let released = kinds().map(|kind| Self::Released(kind.fault));
-        released.chain(ADDED.iter().map(|kind| kind.id))
+        kinds()
+            .map(|kind| Self::Released(kind.fault))
+            .chain(ADDED.iter().map(|kind| kind.id))
     }
 
-    /// The same kind as a [`Fault`], if that has it.
+    /// Converts the ID to a [`Fault`]. Returns `None` for an added kind.
     #[must_use]
     pub const fn released(self) -> Option<Fault> {
         if let Self::Released(fault) = self {
@@ -103,7 +110,7 @@ impl FaultId {
         ADDED.get(self.index().checked_sub(KINDS)?)
     }
 
-    /// Separates its random numbers from those of other kinds, wherever its row stands.
+    /// The kind's random stream. It depends on the name, so rows can be reordered.
     pub(crate) fn stream(self) -> u64 {
         xxhash_rust::xxh3::xxh3_64(self.to_string().as_bytes())
     }

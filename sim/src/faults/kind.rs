@@ -13,7 +13,7 @@ use super::id::{COUNT, FaultId};
 use crate::rng::Draw;
 
 /// A released kind of fault, by its ID in the manual. [`FaultId`] covers all kinds.
-#[expect(missing_docs, reason = "the tables of the families say what each is")]
+#[expect(missing_docs, reason = "the catalog describes each fault")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fault {
     N1,
@@ -82,7 +82,7 @@ pub enum Fault {
     N15,
 }
 
-/// How many kinds there are.
+/// The number of [`Fault`] variants.
 pub const KINDS: usize = catalog::NETWORK.len()
     + catalog::DISK.len()
     + catalog::CLOCK.len()
@@ -94,8 +94,9 @@ impl Fault {
     /// The fault's catalog entry.
     #[must_use]
     pub fn kind(self) -> &'static Kind {
-        let found = kinds().find(|kind| kind.fault == self);
-        found.expect("every kind is in a table")
+        kinds()
+            .find(|kind| kind.fault == self)
+            .expect("every kind is in a table")
     }
 }
 
@@ -110,8 +111,8 @@ impl FromStr for Fault {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut all = kinds().map(|kind| kind.fault);
-        let found = all.find(|fault| fault.to_string() == text);
-        found.ok_or_else(|| format!("unknown fault `{text}`"))
+        all.find(|fault| fault.to_string() == text)
+            .ok_or_else(|| format!("unknown fault `{text}`"))
     }
 }
 
@@ -159,24 +160,23 @@ pub fn kinds() -> impl Iterator<Item = &'static Kind> {
 pub struct Intensities([u64; COUNT]);
 
 impl Intensities {
-    /// All off.
+    /// Disables every kind.
     #[must_use]
     pub const fn off() -> Self {
         Self([0; COUNT])
     }
 
-    /// Swarm: a random half of the kinds is off, the others have an intensity of
-    /// their own.
+    /// Disables a random half of the kinds, and gives the others random intensities.
     #[must_use]
     pub fn swarm(draw: &mut Draw) -> Self {
         let mut intensities = Self::off();
         let mut faults: Vec<Fault> = kinds().map(|kind| kind.fault).collect();
         faults.sort_unstable();
         for fault in faults {
-            let on = draw.percent(50);
+            let is_enabled = draw.percent(50);
             // Favor low intensities, since a cluster that rarely commits exercises little.
             let intensity = draw.between(1, 10) * draw.between(1, 10);
-            if on {
+            if is_enabled {
                 intensities.set(fault, intensity);
             }
         }
@@ -185,13 +185,13 @@ impl Intensities {
 
     /// Sets the intensity of `fault`.
     pub const fn set(&mut self, fault: Fault, percent: u64) {
-        assert!(percent <= 100, "an intensity over 100 %");
+        assert!(percent <= 100, "an intensity is at most 100%");
         self.0[fault as usize] = percent;
     }
 
     /// Sets the intensity of any kind.
     pub fn set_level(&mut self, fault: impl Into<FaultId>, percent: u64) {
-        assert!(percent <= 100, "an intensity over 100 %");
+        assert!(percent <= 100, "an intensity is at most 100%");
         self.0[fault.into().index()] = percent;
     }
 
@@ -218,7 +218,7 @@ impl Intensities {
 
     /// Whether `fault` is enabled.
     #[must_use]
-    pub const fn on(&self, fault: Fault) -> bool {
+    pub const fn is_enabled(&self, fault: Fault) -> bool {
         self.of(fault) > 0
     }
 
@@ -231,8 +231,9 @@ impl Intensities {
 
 impl From<Intensities> for BTreeMap<Fault, u64> {
     fn from(intensities: Intensities) -> Self {
-        let on = kinds().filter(|kind| intensities.on(kind.fault));
-        on.map(|kind| (kind.fault, intensities.of(kind.fault)))
+        kinds()
+            .filter(|kind| intensities.is_enabled(kind.fault))
+            .map(|kind| (kind.fault, intensities.of(kind.fault)))
             .collect()
     }
 }
@@ -275,17 +276,17 @@ impl TryFrom<IntensityMap> for Intensities {
 
 impl fmt::Display for Intensities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut first = true;
+        let mut is_first = true;
         for id in FaultId::all().filter(|&id| self.level(id) > 0) {
-            let space = if first { "" } else { " " };
-            write!(f, "{space}{id}={}", self.level(id))?;
-            first = false;
+            let separator = if is_first { "" } else { " " };
+            write!(f, "{separator}{id}={}", self.level(id))?;
+            is_first = false;
         }
-        if first { write!(f, "none") } else { Ok(()) }
+        if is_first { write!(f, "none") } else { Ok(()) }
     }
 }
 
-/// How often each kind happened.
+/// The number of occurrences of each fault kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counters([u64; COUNT]);
 
@@ -318,10 +319,10 @@ impl Counters {
         self.0[fault.into().index()]
     }
 
-    /// Adds those of another run.
+    /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
-        for (mine, theirs) in self.0.iter_mut().zip(&other.0) {
-            *mine += theirs;
+        for (count, other_count) in self.0.iter_mut().zip(&other.0) {
+            *count += other_count;
         }
     }
 
@@ -334,10 +335,10 @@ impl Counters {
 
 impl fmt::Display for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut space = "";
+        let mut separator = "";
         for id in FaultId::all().filter(|&id| self.times(id) > 0) {
-            write!(f, "{space}{id}={}", self.times(id))?;
-            space = " ";
+            write!(f, "{separator}{id}={}", self.times(id))?;
+            separator = " ";
         }
         Ok(())
     }

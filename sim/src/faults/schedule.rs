@@ -9,10 +9,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::env::clock::Time;
 use crate::faults::id::FaultId;
 use crate::faults::kind::{Counters, Fault, Intensities};
 use crate::rng::Draw;
+use crate::time::Time;
 
 /// Where a fault happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,28 +23,31 @@ pub enum Place {
     Node(usize),
     /// The link from one node to another.
     Link(usize, usize),
-    /// A client's request: its operation's number.
+    /// A client request, by the number of its operation.
     Request(u64),
-    /// A snapshot on its way, by its number.
+    /// A snapshot transfer, by its number.
     Snapshot(u64),
 }
 
 impl Place {
-    /// This place after removing node `gone`, or `None` if it involves that node.
+    /// This place after removing node `removed`, or `None` if it involves that node.
     #[must_use]
-    pub fn without(self, gone: usize) -> Option<Self> {
+    pub fn without(self, removed: usize) -> Option<Self> {
         Some(match self {
-            Self::Node(at) => Self::Node(seat_without(at, gone)?),
-            Self::Link(from, to) => Self::Link(seat_without(from, gone)?, seat_without(to, gone)?),
+            Self::Node(at) => Self::Node(index_after_removal(at, removed)?),
+            Self::Link(from, to) => Self::Link(
+                index_after_removal(from, removed)?,
+                index_after_removal(to, removed)?,
+            ),
             Self::Cluster | Self::Request(_) | Self::Snapshot(_) => self,
         })
     }
 }
 
-/// The index of `node_index` after removing node `gone`, or `None` for `gone` itself.
+/// The new index of a node after removing node `removed`, or `None` for that node itself.
 #[must_use]
-pub fn seat_without(node_index: usize, gone: usize) -> Option<usize> {
-    (node_index != gone).then(|| node_index - usize::from(node_index > gone))
+pub fn index_after_removal(node_index: usize, removed: usize) -> Option<usize> {
+    (node_index != removed).then(|| node_index - usize::from(node_index > removed))
 }
 
 impl fmt::Display for Place {
@@ -65,9 +68,9 @@ impl FromStr for Place {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("invalid fault location `{text}`");
-        let number = |text: &str, letter: char| {
-            let digits = text.strip_prefix(letter);
+        let invalid = || format!("invalid fault location `{text}`");
+        let number = |text: &str, prefix: char| {
+            let digits = text.strip_prefix(prefix);
             digits.and_then(|digits| digits.parse::<u64>().ok())
         };
         let node_index =
@@ -84,18 +87,19 @@ impl FromStr for Place {
             let request = |(client, number)| Self::Request((client << 32) | u64::from(number));
             number(client, 'c').zip(operation).map(request)
         } else {
-            let node = node_index(text).map(Self::Node);
-            node.or_else(|| number(text, 's').map(Self::Snapshot))
+            node_index(text)
+                .map(Self::Node)
+                .or_else(|| number(text, 's').map(Self::Snapshot))
         };
-        place.ok_or_else(bad)
+        place.ok_or_else(invalid)
     }
 }
 
-/// An opportunity for a fault.
+/// An opportunity for a fault, such as the fifth message on one link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Occasion {
-    /// Which fault.
+    /// The kind of fault.
     pub fault: Fault,
     /// Where it occurs.
     pub place: Place,
@@ -183,49 +187,49 @@ impl FromStr for AnyOccasion {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("invalid fault `{text}`; expected an ID, a location and a number");
+        let invalid = || format!("invalid fault `{text}`; expected an ID, a location and a number");
         let mut words = text.split(' ');
-        let mut word = || words.next().ok_or_else(bad);
+        let mut word = || words.next().ok_or_else(invalid);
         let (fault, place, count) = (word()?.parse()?, word()?.parse()?, word()?);
-        let count = count.parse().map_err(|_| bad())?;
+        let count = count.parse().map_err(|_| invalid())?;
         match words.next() {
             None => Ok(Self {
                 fault,
                 place,
                 count,
             }),
-            Some(_) => Err(bad()),
+            Some(_) => Err(invalid()),
         }
     }
 }
 
-/// Decides about the faults of one run, counts them, and remembers them where a plan is wanted.
+/// Decides which faults occur in one run, counts them, and optionally records them for a plan.
 #[derive(Clone, Debug)]
 pub struct FaultSchedule {
-    /// How strong each kind is.
+    /// The intensity of each kind.
     pub dials: Intensities,
     /// How often each kind happened.
     pub counters: Counters,
     /// The planned faults, or `None` if they are random.
     planned: Option<BTreeSet<AnyOccasion>>,
     /// The faults that occurred and when, if they are being recorded.
-    happened: Option<Vec<(Time, Occasion)>>,
+    recorded: Option<Vec<(Time, Occasion)>>,
     /// The same for the kinds that [`Fault`] does not have.
-    pub(crate) happened_added: Vec<(Time, AnyOccasion)>,
+    pub(crate) recorded_added: Vec<(Time, AnyOccasion)>,
     /// True time.
     pub now: Time,
 }
 
 impl FaultSchedule {
-    /// A schedule of random faults with the intensities `dials`.
+    /// Creates a schedule of random faults.
     #[must_use]
-    pub fn of_chance(dials: Intensities) -> Self {
+    pub fn random(intensities: Intensities) -> Self {
         Self {
-            dials,
+            dials: intensities,
             counters: Counters::default(),
             planned: None,
-            happened: None,
-            happened_added: Vec::new(),
+            recorded: None,
+            recorded_added: Vec::new(),
             now: Time(0),
         }
     }
@@ -235,30 +239,55 @@ impl FaultSchedule {
     pub fn planned(intensities: Intensities, occasions: BTreeSet<Occasion>) -> Self {
         Self {
             planned: Some(occasions.into_iter().map(AnyOccasion::from).collect()),
-            ..Self::of_chance(intensities)
+            ..Self::random(intensities)
         }
     }
 
+    /// The intensity of each kind.
+    pub(crate) const fn intensities(&self) -> &Intensities {
+        &self.dials
+    }
+
+    /// The intensity of `fault` in percent.
+    pub(crate) fn intensity(&self, fault: impl Into<FaultId>) -> u64 {
+        self.dials.level(fault)
+    }
+
+    pub(crate) const fn is_enabled(&self, fault: Fault) -> bool {
+        self.dials.is_enabled(fault)
+    }
+
+    /// Scales `full` by the intensity of `fault`.
+    pub(crate) const fn scale(&self, fault: Fault, full: u64) -> u64 {
+        self.dials.scale(fault, full)
+    }
+
     /// Adds occasions to a planned schedule.
-    pub(crate) fn plan_more(&mut self, occasions: impl Iterator<Item = AnyOccasion>) {
+    pub(crate) fn extend_plan(&mut self, occasions: impl Iterator<Item = AnyOccasion>) {
         self.planned.get_or_insert_default().extend(occasions);
     }
 
     /// Starts recording the faults that occur.
-    pub fn remember(&mut self) {
-        self.happened = Some(Vec::new());
+    pub fn start_recording(&mut self) {
+        self.recorded = Some(Vec::new());
     }
 
     /// The recorded faults, in order.
     #[must_use]
-    pub fn happened(&self) -> &[(Time, Occasion)] {
-        self.happened.as_deref().unwrap_or_default()
+    pub fn recorded(&self) -> &[(Time, Occasion)] {
+        self.recorded.as_deref().unwrap_or_default()
     }
 
     /// Whether `fault` may occur here, according to the plan or else to `chance`. If it does, call
-    /// [`note`](Self::note) or [`remember_one`](Self::remember_one).
+    /// [`Self::record_and_count`] or [`Self::record`].
     #[must_use]
-    pub fn allow(&self, fault: impl Into<FaultId>, place: Place, count: u64, chance: bool) -> bool {
+    pub fn should_inject(
+        &self,
+        fault: impl Into<FaultId>,
+        place: Place,
+        count: u64,
+        chance: bool,
+    ) -> bool {
         match &self.planned {
             None => chance,
             Some(planned) => planned.contains(&AnyOccasion::new(fault, place, count)),
@@ -266,25 +295,25 @@ impl FaultSchedule {
     }
 
     /// Records and counts a fault that took effect.
-    pub fn note(&mut self, fault: impl Into<FaultId>, place: Place, count: u64) {
+    pub fn record_and_count(&mut self, fault: impl Into<FaultId>, place: Place, count: u64) {
         let fault = fault.into();
         self.counters.record(fault);
-        self.remember_one(fault, place, count);
+        self.record(fault, place, count);
     }
 
     /// Records a fault whose effects, if any, are counted later.
-    pub fn remember_one(&mut self, fault: impl Into<FaultId>, place: Place, count: u64) {
-        if let Some(happened) = &mut self.happened {
+    pub fn record(&mut self, fault: impl Into<FaultId>, place: Place, count: u64) {
+        if let Some(recorded) = &mut self.recorded {
             let occasion = AnyOccasion::new(fault, place, count);
             match occasion.released() {
-                Some(released) => happened.push((self.now, released)),
-                None => self.happened_added.push((self.now, occasion)),
+                Some(released) => recorded.push((self.now, released)),
+                None => self.recorded_added.push((self.now, occasion)),
             }
         }
     }
 
     /// Decides whether `fault` occurs here, and records and counts it if so.
-    pub fn strikes(
+    pub fn try_inject(
         &mut self,
         fault: impl Into<FaultId>,
         place: Place,
@@ -292,15 +321,15 @@ impl FaultSchedule {
         chance: bool,
     ) -> bool {
         let fault = fault.into();
-        let strikes = self.allow(fault, place, count, chance);
-        if strikes {
-            self.note(fault, place, count);
+        let is_injected = self.should_inject(fault, place, count, chance);
+        if is_injected {
+            self.record_and_count(fault, place, count);
         }
-        strikes
+        is_injected
     }
 
     /// Decides whether `fault` occurs here, and records it if so. The caller counts its effects.
-    pub fn befalls(
+    pub fn try_arm(
         &mut self,
         fault: impl Into<FaultId>,
         place: Place,
@@ -308,11 +337,11 @@ impl FaultSchedule {
         chance: bool,
     ) -> bool {
         let fault = fault.into();
-        let befalls = self.allow(fault, place, count, chance);
-        if befalls {
-            self.remember_one(fault, place, count);
+        let is_armed = self.should_inject(fault, place, count, chance);
+        if is_armed {
+            self.record(fault, place, count);
         }
-        befalls
+        is_armed
     }
 
     /// Counts an effect of a fault that was recorded earlier.
@@ -320,16 +349,16 @@ impl FaultSchedule {
         self.counters.count(fault);
     }
 
-    /// All faults end.
-    pub fn end(&mut self) {
+    /// Stops all faults.
+    pub fn stop(&mut self) {
         self.dials = Intensities::off();
         self.planned = None;
     }
 
     /// The schedule for one place and sequence number.
-    pub const fn at(&mut self, place: Place, count: u64) -> FaultSite<'_> {
+    pub const fn site(&mut self, place: Place, count: u64) -> FaultSite<'_> {
         FaultSite {
-            fates: self,
+            faults: self,
             place,
             count,
         }
@@ -339,48 +368,53 @@ impl FaultSchedule {
 /// The fault schedule for one place and sequence number.
 #[derive(Debug)]
 pub struct FaultSite<'a> {
-    fates: &'a mut FaultSchedule,
+    faults: &'a mut FaultSchedule,
     place: Place,
     count: u64,
 }
 
 impl FaultSite<'_> {
-    /// How strong each kind is.
+    /// The intensity of each kind.
     #[must_use]
-    pub const fn dials(&self) -> &Intensities {
-        &self.fates.dials
+    pub const fn intensities(&self) -> &Intensities {
+        self.faults.intensities()
     }
 
     /// Draws whether `fault` applies. If it is enabled, the probability is at least one half and
     /// rises with its intensity.
     pub fn chance(&self, fault: Fault, draw: &mut Draw) -> bool {
-        let dial = self.fates.dials.of(fault);
-        draw.percent(if dial > 0 { 50 + dial / 2 } else { 0 })
+        let intensity = self.faults.intensity(fault);
+        draw.percent(if intensity > 0 { 50 + intensity / 2 } else { 0 })
     }
 
     /// Decides on `fault` by [chance](Self::chance) or by plan. The caller counts its effects.
-    pub fn befalls(&mut self, fault: Fault, draw: &mut Draw) -> bool {
+    pub fn try_arm(&mut self, fault: Fault, draw: &mut Draw) -> bool {
         let chance = self.chance(fault, draw);
-        self.fates.befalls(fault, self.place, self.count, chance)
+        self.faults.try_arm(fault, self.place, self.count, chance)
     }
 
     /// [`FaultSchedule::count`].
     pub const fn count(&mut self, fault: Fault) {
-        self.fates.count(fault);
+        self.faults.count(fault);
     }
 
-    /// [`FaultSchedule::strikes`].
-    pub fn strikes(&mut self, fault: impl Into<FaultId>, chance: bool) -> bool {
-        self.fates.strikes(fault, self.place, self.count, chance)
+    /// [`FaultSchedule::try_inject`].
+    pub fn try_inject(&mut self, fault: impl Into<FaultId>, chance: bool) -> bool {
+        self.faults
+            .try_inject(fault, self.place, self.count, chance)
     }
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::index_after_removal as seat_without;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn occasions_are_read_back() {
+    fn occasions_round_trip_through_text() {
         let places = [
             Place::Cluster,
             Place::Node(3),
@@ -390,13 +424,13 @@ mod tests {
         ];
         for place in places {
             let occasion = Occasion {
-                fault: Fault::N12,
+                fault: Fault::MESSAGE_KIND_LOSS,
                 place,
                 count: 1 << 33,
             };
             assert_eq!(occasion.to_string().parse(), Ok(occasion));
         }
-        for bad in [
+        for invalid in [
             "",
             "N2",
             "N2 n0",
@@ -405,26 +439,26 @@ mod tests {
             "N2 n0>n 1",
             "N2 n0 1 2",
         ] {
-            assert!(bad.parse::<Occasion>().is_err(), "{bad}");
+            assert!(invalid.parse::<Occasion>().is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn a_plan_overrides_random_faults_and_faults_are_recorded() {
         let occasion = Occasion {
-            fault: Fault::N2,
+            fault: Fault::MESSAGE_LOSS,
             place: Place::Link(0, 1),
             count: 5,
         };
-        let mut fates = FaultSchedule::planned(Intensities::off(), BTreeSet::from([occasion]));
-        fates.remember();
-        assert!(fates.strikes(Fault::N2, Place::Link(0, 1), 5, false));
-        assert!(!fates.strikes(Fault::N2, Place::Link(0, 1), 6, true));
-        assert_eq!(fates.happened(), [(Time(0), occasion)]);
-        assert_eq!(fates.counters.of(Fault::N2), 1);
-        let mut fates = FaultSchedule::of_chance(Intensities::off());
-        assert!(fates.strikes(Fault::N2, Place::Link(0, 1), 6, true));
-        assert_eq!(fates.happened(), []);
+        let mut faults = FaultSchedule::planned(Intensities::off(), BTreeSet::from([occasion]));
+        faults.start_recording();
+        assert!(faults.try_inject(Fault::MESSAGE_LOSS, Place::Link(0, 1), 5, false));
+        assert!(!faults.try_inject(Fault::MESSAGE_LOSS, Place::Link(0, 1), 6, true));
+        assert_eq!(faults.recorded(), [(Time(0), occasion)]);
+        assert_eq!(faults.counters.of(Fault::MESSAGE_LOSS), 1);
+        let mut faults = FaultSchedule::random(Intensities::off());
+        assert!(faults.try_inject(Fault::MESSAGE_LOSS, Place::Link(0, 1), 6, true));
+        assert_eq!(faults.recorded(), []);
     }
 
     #[test]

@@ -18,15 +18,14 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::env::clock::Time;
 use crate::faults::id::FaultId;
 use crate::faults::kind::Fault;
-use crate::faults::schedule::seat_without;
+use crate::faults::schedule::index_after_removal;
 use crate::options::{Options, longest_election};
-use crate::plan::KILLS;
-use crate::plan::{End, Knobs, Plan, PlannedOperation};
-use crate::run::{Failure, Instrumentation, Report, planned, replanned};
+use crate::plan::{End, LEADER_KILL, Parameters, Plan, PlannedOperation};
+use crate::run::{Failure, Instrumentation, Report, run_and_record, run_plan_and_record};
 use crate::trace::coverage::Mark;
 use crate::workload::PlannedRequest;
 
-/// A plan that is being made smaller.
+/// The state of a minimization.
 #[derive(Debug)]
 pub struct Shrink {
     /// The smallest plan so far that fails.
@@ -36,7 +35,7 @@ pub struct Shrink {
     tries: AtomicU64,
     /// Hashes of plans known not to reproduce the failure.
     rejected_plans: Mutex<HashSet<u128>>,
-    look: Instrumentation,
+    instrumentation: Instrumentation,
     end: Instant,
 }
 
@@ -44,29 +43,29 @@ pub struct Shrink {
 type Candidates = Vec<Plan>;
 
 /// The plan of a run up to its failure, and that failure.
-type Failed = (Plan, Failure);
+type FailingRun = (Plan, Failure);
 
 impl Shrink {
     /// Prepares to minimize `plan` within `limit`, or returns `None` if it passes. With a `mark`,
     /// reaching that mark counts as the failure.
     #[must_use]
     pub fn new(plan: &Plan, mark: Option<Mark>, limit: Duration) -> Option<Self> {
-        let look = Instrumentation {
+        let instrumentation = Instrumentation {
             mark,
             ..Instrumentation::default()
         };
         // An attempt cannot be interrupted, so leave time for the last one and for the report.
         let end = Instant::now() + limit / 10 * 9;
-        let (report, plan) = replanned(plan, look);
+        let (report, plan) = run_plan_and_record(plan, instrumentation);
         let mut shrink = Self {
             plan,
             failure: report.failure?,
             tries: AtomicU64::new(1),
             rejected_plans: Mutex::default(),
-            look,
+            instrumentation,
             end,
         };
-        shrink.watched();
+        shrink.sample_constantly();
         Some(shrink)
     }
 
@@ -78,11 +77,11 @@ impl Shrink {
 
     /// For a property that is only sampled, checks as often as possible. Otherwise any removal
     /// could move the violation between two samples.
-    fn watched(&mut self) {
-        if SEEN_NOW_AND_THEN.contains(&self.failure.violation.id) {
+    fn sample_constantly(&mut self) {
+        if SAMPLED_PROPERTIES.contains(&self.failure.violation.id) {
             let mut plan = self.plan.clone();
-            plan.knobs.fork_every = 0;
-            self.take(vec![plan]);
+            plan.parameters_mut().check_power_cuts_constantly();
+            self.adopt_first_failing(vec![plan]);
         }
     }
 
@@ -91,24 +90,24 @@ impl Shrink {
     /// Each round removes smaller pieces than the one before. Most of a plan goes in large pieces,
     /// and every removal speeds up later attempts.
     pub fn run(&mut self, on_progress: impl Fn(&Self)) {
-        self.with_early_checkpoints();
-        self.with_shorter_runs();
+        self.try_early_checkpoints();
+        self.try_shorter_runs();
         let mut parts = 4;
         loop {
             let before = self.plan.clone();
-            self.without_kinds();
-            self.with_timed_crashes();
-            self.without_nodes();
-            self.without_clients();
-            self.without_time(parts);
-            self.without_faults(parts);
-            self.without_operations(parts);
-            self.without_history(parts);
-            self.with_earlier_faults();
-            self.with_plain_knobs();
+            self.remove_fault_kinds();
+            self.try_timed_crashes();
+            self.remove_nodes();
+            self.remove_clients();
+            self.remove_time(parts);
+            self.remove_faults(parts);
+            self.remove_operations(parts);
+            self.remove_history(parts);
+            self.try_earlier_faults();
+            self.reset_parameters();
             on_progress(self);
-            let is_whole = parts >= longest(&self.plan);
-            if is_whole && self.plan == before || self.is_over() {
+            let is_finest = parts >= item_count_max(&self.plan);
+            if is_finest && self.plan == before || self.is_out_of_time() {
                 return;
             }
             parts = parts.saturating_mul(4);
@@ -116,18 +115,18 @@ impl Shrink {
     }
 
     /// Tries frequent checkpoints, which expose sooner any failure that needs one.
-    fn with_early_checkpoints(&mut self) {
+    fn try_early_checkpoints(&mut self) {
         let mut plan = self.plan.clone();
-        plan.knobs.config.checkpoint_interval = Duration::from_millis(100);
-        plan.knobs.config.checkpoint_bytes = 1;
+        plan.parameters_mut().config.checkpoint_interval = Duration::from_millis(100);
+        plan.parameters_mut().config.checkpoint_bytes = 1;
         if plan != self.plan {
-            self.take(vec![plan]);
+            self.adopt_first_failing(vec![plan]);
         }
     }
 
     /// Looks for a shorter run of another seed with the same failure, for up to a third of the
     /// time. For a common failure this is faster than shrinking a long run.
-    fn with_shorter_runs(&mut self) {
+    fn try_shorter_runs(&mut self) {
         let now = Instant::now();
         let end = self.end;
         self.end = now + end.saturating_duration_since(now) / 3;
@@ -150,10 +149,12 @@ impl Shrink {
                 shorter
             });
             let candidates: Vec<Options> = candidates.collect();
-            let found = self.first(&candidates, |options| {
-                let (plan, _) = self.failed(planned(options.clone(), self.look))?;
+            let found = self.first_failing(&candidates, |options| {
+                let (plan, _) =
+                    self.same_failure(run_and_record(options.clone(), self.instrumentation))?;
                 let is_shorter = plan.operations.len() < length;
-                is_shorter.then(|| self.failed(replanned(&plan, self.look)))?
+                is_shorter
+                    .then(|| self.same_failure(run_plan_and_record(&plan, self.instrumentation)))?
             });
             if self.accept(found).is_some() {
                 return;
@@ -161,53 +162,57 @@ impl Shrink {
         }
     }
 
-    fn is_over(&self) -> bool {
+    fn is_out_of_time(&self) -> bool {
         Instant::now() >= self.end
     }
 
     /// Adopts the first candidate that reproduces the failure, as it actually ran, and returns its
     /// index.
-    fn take(&mut self, candidates: Candidates) -> Option<usize> {
-        let found = self.first(&candidates, |plan| {
-            let name = xxh3_128(plan.to_string().as_bytes());
-            let failed_attempts = || {
+    fn adopt_first_failing(&mut self, candidates: Candidates) -> Option<usize> {
+        let found = self.first_failing(&candidates, |plan| {
+            let hash = xxh3_128(plan.to_string().as_bytes());
+            let rejected = || {
                 self.rejected_plans
                     .lock()
                     .expect("the lock is not poisoned")
             };
-            if failed_attempts().contains(&name) {
+            if rejected().contains(&hash) {
                 return None;
             }
-            let found = self.failed(replanned(&patient(plan), self.look));
+            let found = self.same_failure(run_plan_and_record(
+                &with_extra_time(plan),
+                self.instrumentation,
+            ));
             if found.is_none() {
-                failed_attempts().insert(name);
+                rejected().insert(hash);
             }
             found
         });
         self.accept(found)
     }
 
-    fn accept(&mut self, found: Option<(usize, Failed)>) -> Option<usize> {
-        let (place, failed) = found?;
+    fn accept(&mut self, found: Option<(usize, FailingRun)>) -> Option<usize> {
+        let (index, failed) = found?;
         (self.plan, self.failure) = failed;
-        Some(place)
+        Some(index)
     }
 
     /// The plan and failure of an attempt, if it violated the same property.
-    fn failed(&self, (report, happened): (Report, Plan)) -> Option<Failed> {
+    fn same_failure(&self, (report, plan): (Report, Plan)) -> Option<FailingRun> {
         self.tries.fetch_add(1, Ordering::Relaxed);
         let id = self.failure.violation.id;
         let failure = report.failure.filter(|it| it.violation.id == id)?;
-        Some((happened, failure))
+        Some((plan, failure))
     }
 
-    /// The first of `candidates` that fails when it is `tried`, on all processors.
-    fn first<T: Sync>(
+    /// Runs `attempt` on the candidates in parallel, and returns the first one that fails, with its
+    /// index.
+    fn first_failing<T: Sync>(
         &self,
         candidates: &[T],
-        tried: impl Fn(&T) -> Option<Failed> + Sync,
-    ) -> Option<(usize, Failed)> {
-        let found = Mutex::new(None::<(usize, Failed)>);
+        attempt: impl Fn(&T) -> Option<FailingRun> + Sync,
+    ) -> Option<(usize, FailingRun)> {
+        let found = Mutex::new(None::<(usize, FailingRun)>);
         let next = AtomicUsize::new(0);
         let is_found = AtomicBool::new(false);
         let threads = thread::available_parallelism().map_or(1, usize::from);
@@ -215,18 +220,18 @@ impl Shrink {
             for _ in 0..threads {
                 scope.spawn(|| {
                     loop {
-                        let place = next.fetch_add(1, Ordering::Relaxed);
-                        let done = is_found.load(Ordering::Relaxed) || self.is_over();
-                        let Some(candidate) = candidates.get(place).filter(|_| !done) else {
+                        let index = next.fetch_add(1, Ordering::Relaxed);
+                        let done = is_found.load(Ordering::Relaxed) || self.is_out_of_time();
+                        let Some(candidate) = candidates.get(index).filter(|_| !done) else {
                             return;
                         };
-                        let Some(failed) = tried(candidate) else {
+                        let Some(failed) = attempt(candidate) else {
                             continue;
                         };
                         is_found.store(true, Ordering::Relaxed);
                         let mut found = found.lock().expect("the lock is not poisoned");
-                        if found.as_ref().is_none_or(|(first, _)| place < *first) {
-                            *found = Some((place, failed));
+                        if found.as_ref().is_none_or(|(first, _)| index < *first) {
+                            *found = Some((index, failed));
                         }
                     }
                 });
@@ -236,8 +241,8 @@ impl Shrink {
     }
 
     /// Removes whole fault kinds, trying all of them first.
-    fn without_kinds(&mut self) {
-        self.without(
+    fn remove_fault_kinds(&mut self) {
+        self.remove_ranges(
             usize::MAX,
             |plan| kinds_in(plan).len(),
             |plan, range| {
@@ -245,7 +250,7 @@ impl Shrink {
                     plan.faults
                         .retain(|planned| kind != planned.fault.fault.into());
                     plan.added_faults.retain(|(_, it)| it.fault != kind);
-                    plan.knobs.dials.set_level(kind, 0);
+                    plan.parameters_mut().intensities_mut().set_level(kind, 0);
                 }
             },
         );
@@ -253,7 +258,7 @@ impl Shrink {
 
     /// Replaces crashes at the n-th write with crashes at a fixed time, so that earlier writes can
     /// be removed.
-    fn with_timed_crashes(&mut self) {
+    fn try_timed_crashes(&mut self) {
         loop {
             let faults = self.plan.faults.iter().map(|planned| planned.fault.fault);
             let counted = faults
@@ -262,15 +267,15 @@ impl Shrink {
             let unused = unused_crash(&self.plan);
             let candidates = counted
                 .take(COUNTED_TRIED)
-                .flat_map(|(place, _)| (0..CRASHES_TRIED).map(move |draw| (place, unused + draw)));
-            let candidates = candidates.map(|(place, count)| {
+                .flat_map(|(index, _)| (0..CRASHES_TRIED).map(move |draw| (index, unused + draw)));
+            let candidates = candidates.map(|(index, count)| {
                 let mut plan = self.plan.clone();
-                let crash = &mut plan.faults[place].fault;
-                (crash.fault, crash.count) = (Fault::P1, count);
+                let crash = &mut plan.faults[index].fault;
+                (crash.fault, crash.count) = (Fault::CRASH, count);
                 plan
             });
             let candidates: Candidates = candidates.collect();
-            if self.take(candidates).is_none() {
+            if self.adopt_first_failing(candidates).is_none() {
                 return;
             }
         }
@@ -278,72 +283,75 @@ impl Shrink {
 
     /// Tries faults on earlier occasions, since one on the n-th message or write needs all the
     /// earlier ones.
-    fn with_earlier_faults(&mut self) {
+    fn try_earlier_faults(&mut self) {
         if self.plan.faults.len() > EARLIER_TRIED {
             return;
         }
         loop {
             let faults = self.plan.faults.iter().enumerate();
-            let counts = faults.flat_map(|(place, planned)| {
+            let counts = faults.flat_map(|(index, planned)| {
                 // The upper half of the number says what is counted.
-                let what = planned.fault.count >> 32 << 32;
-                let count = planned.fault.count - what;
+                let counter_kind = planned.fault.count >> 32 << 32;
+                let count = planned.fault.count - counter_kind;
                 let parts = (0..16).map(|part| count * part / 16);
                 let earlier: BTreeSet<u64> = parts.chain(count.checked_sub(1)).collect();
-                let earlier = earlier.into_iter().filter(move |it| *it < count);
-                earlier.map(move |it| (place, what + it))
+                earlier
+                    .into_iter()
+                    .filter(move |it| *it < count)
+                    .map(move |it| (index, counter_kind + it))
             });
-            let candidates = counts.map(|(place, count)| {
-                let mut plan = self.plan.clone();
-                plan.faults[place].fault.count = count;
-                plan
-            });
-            let candidates: Candidates = candidates.collect();
-            if self.take(candidates).is_none() {
+            let candidates: Candidates = counts
+                .map(|(index, count)| {
+                    let mut plan = self.plan.clone();
+                    plan.faults[index].fault.count = count;
+                    plan
+                })
+                .collect();
+            if self.adopt_first_failing(candidates).is_none() {
                 return;
             }
         }
     }
 
-    fn without_nodes(&mut self) {
-        while self.plan.knobs.members > 1 {
-            let node_indexes = 0..self.plan.knobs.members;
-            let candidates = node_indexes
+    fn remove_nodes(&mut self) {
+        while self.plan.parameters().members > 1 {
+            let node_indexes = 0..self.plan.parameters().members;
+            let candidates: Candidates = node_indexes
                 .rev()
-                .map(|node_index| without_node(&self.plan, node_index));
-            let candidates: Candidates = candidates.collect();
-            if self.take(candidates).is_none() {
+                .map(|node_index| without_node(&self.plan, node_index))
+                .collect();
+            if self.adopt_first_failing(candidates).is_none() {
                 return;
             }
         }
     }
 
-    fn without_clients(&mut self) {
-        self.without(
+    fn remove_clients(&mut self) {
+        self.remove_ranges(
             usize::MAX,
             |plan| clients(plan).len(),
             |plan, range| {
-                let gone = &clients(plan)[range];
-                plan.operations.retain(|it| !gone.contains(&it.client));
+                let removed = &clients(plan)[range];
+                plan.operations.retain(|it| !removed.contains(&it.client));
             },
         );
     }
 
-    fn without_faults(&mut self, parts: usize) {
-        self.without(
+    fn remove_faults(&mut self, parts: usize) {
+        self.remove_ranges(
             parts,
             |plan| plan.faults.len(),
             |plan, range| drop(plan.faults.drain(range)),
         );
-        self.without(
+        self.remove_ranges(
             parts,
             |plan| plan.added_faults.len(),
             |plan, range| drop(plan.added_faults.drain(range)),
         );
     }
 
-    fn without_operations(&mut self, parts: usize) {
-        self.without(
+    fn remove_operations(&mut self, parts: usize) {
+        self.remove_ranges(
             parts,
             |plan| plan.operations.len(),
             |plan, range| drop(plan.operations.drain(range)),
@@ -351,26 +359,26 @@ impl Shrink {
     }
 
     /// Removes writes, and lowers the start indexes of later watches to match.
-    fn without_history(&mut self, parts: usize) {
+    fn remove_history(&mut self, parts: usize) {
         let mut operations = self.plan.operations.iter_mut();
         if operations.all(|operation| since(operation).is_none()) {
             return;
         }
-        self.without(
+        self.remove_ranges(
             parts,
             |plan| plan.operations.len(),
             |plan, range| {
                 let start = range.start;
-                let gone = plan.operations.drain(range).filter(writes).count() as u64;
+                let removed = plan.operations.drain(range).filter(is_write).count() as u64;
                 for since in plan.operations[start..].iter_mut().filter_map(since) {
-                    since.0 = since.0.saturating_sub(gone).max(1);
+                    since.0 = since.0.saturating_sub(removed).max(1);
                 }
             },
         );
     }
 
     /// Delta debugging: removes pieces of a list, from the largest down to one in `parts`.
-    fn without(
+    fn remove_ranges(
         &mut self,
         parts: usize,
         len: fn(&Plan) -> usize,
@@ -381,20 +389,23 @@ impl Shrink {
         while piece >= smallest {
             // Start at the end, since removing later items does not affect earlier ones.
             let mut end = len(&self.plan);
-            while end > 0 && !self.is_over() {
+            while end > 0 && !self.is_out_of_time() {
                 let starts: Vec<usize> = (0..4)
                     .map_while(|n| {
                         (end > n * piece).then(|| (end - n * piece).saturating_sub(piece))
                     })
                     .collect();
-                let candidates = starts.iter().enumerate().map(|(n, &start)| {
-                    let mut plan = self.plan.clone();
-                    drain(&mut plan, start..end - n * piece);
-                    plan
-                });
-                let candidates: Candidates = candidates.collect();
-                end = match self.take(candidates) {
-                    Some(place) => starts[place].min(len(&self.plan)),
+                let candidates: Candidates = starts
+                    .iter()
+                    .enumerate()
+                    .map(|(n, &start)| {
+                        let mut plan = self.plan.clone();
+                        drain(&mut plan, start..end - n * piece);
+                        plan
+                    })
+                    .collect();
+                end = match self.adopt_first_failing(candidates) {
+                    Some(index) => starts[index].min(len(&self.plan)),
                     None => starts.last().copied().unwrap_or(0),
                 };
             }
@@ -403,26 +414,26 @@ impl Shrink {
     }
 
     /// Removes spans of time with everything in them, and moves later items forward.
-    fn without_time(&mut self, parts: usize) {
-        self.without(parts, slices, |plan, range| {
-            let [from, to] = [range.start, range.end].map(|n| Time(n as u64 * SLICE_OF_TIME));
+    fn remove_time(&mut self, parts: usize) {
+        self.remove_ranges(parts, time_slices, |plan, range| {
+            let [from, to] = [range.start, range.end].map(|n| Time(n as u64 * TIME_SLICE_NANOS));
             cut_out(plan, from, to);
         });
     }
 
     /// Resets parameters to their defaults one by one, then starts the heal phase earlier.
-    fn with_plain_knobs(&mut self) {
-        for plain in PLAIN {
+    fn reset_parameters(&mut self) {
+        for reset in PARAMETER_RESETS {
             let mut plan = self.plan.clone();
-            plain(&mut plan.knobs);
+            reset(plan.parameters_mut());
             if plan != self.plan {
-                self.take(vec![plan]);
+                self.adopt_first_failing(vec![plan]);
             }
         }
         while let End::Heal(at) = self.plan.end {
             let mut plan = self.plan.clone();
             plan.end = End::Heal(Time(at.0 / 2));
-            if at.0 < 1_000_000 || self.take(vec![plan]).is_none() {
+            if at.0 < 1_000_000 || self.adopt_first_failing(vec![plan]).is_none() {
                 return;
             }
         }
@@ -430,35 +441,36 @@ impl Shrink {
 }
 
 /// The properties that are only sampled, on copied disks or in whole-store comparisons.
-const SEEN_NOW_AND_THEN: [&str; 4] = ["R11", "B2", "E5", "W6"];
+const SAMPLED_PROPERTIES: [&str; 4] = ["R11", "B2", "E5", "W6"];
 
 /// Each function resets parameters to their defaults.
-const PLAIN: [fn(&mut Knobs); 18] = [
-    |knobs| knobs.births = false,
-    |knobs| knobs.turn = Duration::ZERO,
-    |knobs| knobs.waits = 1,
-    |knobs| knobs.segment_bytes = 65_536,
-    |knobs| knobs.settings = Settings::default(),
-    |knobs| knobs.patience = longest_election(&knobs.config),
-    |knobs| knobs.config.batch_bytes_max = Config::default().batch_bytes_max,
-    |knobs| knobs.config.batch_entries_max = Config::default().batch_entries_max,
-    |knobs| knobs.config.uncommitted_bytes_max = Config::default().uncommitted_bytes_max,
-    |knobs| knobs.config.proposals_max = Config::default().proposals_max,
-    |knobs| knobs.config.reads_max = Config::default().reads_max,
-    |knobs| knobs.config.watches_max = Config::default().watches_max,
-    |knobs| knobs.config.watch_scan_max = Config::default().watch_scan_max,
-    |knobs| knobs.config.history_hot_bytes = Config::default().history_hot_bytes,
-    |knobs| knobs.config.cold_slices_max = Config::default().cold_slices_max,
-    |knobs| knobs.config.expiry_batch_max = Config::default().expiry_batch_max,
-    |knobs| knobs.config.checkpoint_interval = Config::default().checkpoint_interval,
-    |knobs| {
-        knobs.config.checkpoint_bytes = Config::default().checkpoint_bytes;
-        knobs.config.log_bytes_max = Config::default().log_bytes_max;
+const PARAMETER_RESETS: [fn(&mut Parameters); 18] = [
+    // No bootstrap simulation, no poll delay, and normal client timeouts.
+    |parameters| parameters.births = false,
+    |parameters| parameters.turn = Duration::ZERO,
+    |parameters| parameters.waits = 1,
+    |parameters| parameters.segment_bytes = 65_536,
+    |parameters| parameters.settings = Settings::default(),
+    |parameters| parameters.patience = longest_election(&parameters.config),
+    |parameters| parameters.config.batch_bytes_max = Config::default().batch_bytes_max,
+    |parameters| parameters.config.batch_entries_max = Config::default().batch_entries_max,
+    |parameters| parameters.config.uncommitted_bytes_max = Config::default().uncommitted_bytes_max,
+    |parameters| parameters.config.proposals_max = Config::default().proposals_max,
+    |parameters| parameters.config.reads_max = Config::default().reads_max,
+    |parameters| parameters.config.watches_max = Config::default().watches_max,
+    |parameters| parameters.config.watch_scan_max = Config::default().watch_scan_max,
+    |parameters| parameters.config.history_hot_bytes = Config::default().history_hot_bytes,
+    |parameters| parameters.config.cold_slices_max = Config::default().cold_slices_max,
+    |parameters| parameters.config.expiry_batch_max = Config::default().expiry_batch_max,
+    |parameters| parameters.config.checkpoint_interval = Config::default().checkpoint_interval,
+    |parameters| {
+        parameters.config.checkpoint_bytes = Config::default().checkpoint_bytes;
+        parameters.config.log_bytes_max = Config::default().log_bytes_max;
     },
 ];
 
 /// `plan` with extra time at its end, since a smaller plan may fail later.
-fn patient(plan: &Plan) -> Plan {
+fn with_extra_time(plan: &Plan) -> Plan {
     let mut plan = plan.clone();
     if let End::Cut(at) = &mut plan.end {
         at.0 += at.0 / 4 + 1_000_000_000;
@@ -467,9 +479,9 @@ fn patient(plan: &Plan) -> Plan {
 }
 
 /// The crashes that occur at the n-th effect or write.
-const COUNTED_CRASHES: [Fault; 2] = [Fault::D11, Fault::P2];
+const COUNTED_CRASHES: [Fault; 2] = [Fault::SYNC_ERROR, Fault::CRASH_MID_STEP];
 
-/// How many of them are tried in one go.
+/// How many of those crashes are tried in one round.
 const COUNTED_TRIED: usize = 4;
 
 /// How many variants of a timed crash are tried. They differ in power loss and downtime.
@@ -478,18 +490,22 @@ const CRASHES_TRIED: u64 = 8;
 /// How many shorter runs are tried, of each length.
 const SHORTER_TRIED: u64 = 200;
 
-/// With no more faults than these, each is tried on earlier occasions.
+/// Earlier occasions are tried only for a plan with at most this many faults.
 const EARLIER_TRIED: usize = 4;
 
-/// A number that none of the plan's crashes has.
+/// A sequence number that none of the plan's crashes has.
 fn unused_crash(plan: &Plan) -> u64 {
-    let crashes = plan.faults.iter().map(|planned| planned.fault);
-    let crashes = crashes.filter(|fault| fault.fault == Fault::P1 && fault.count < KILLS);
-    crashes.map(|fault| fault.count + 1).max().unwrap_or(0)
+    plan.faults
+        .iter()
+        .map(|planned| planned.fault)
+        .filter(|fault| fault.fault == Fault::CRASH && fault.count < LEADER_KILL)
+        .map(|fault| fault.count + 1)
+        .max()
+        .unwrap_or(0)
 }
 
 /// The unit in which time is removed, in nanoseconds.
-const SLICE_OF_TIME: u64 = 50_000_000;
+const TIME_SLICE_NANOS: u64 = 50_000_000;
 
 /// Removes the span from `from` to `to` and everything in it. Items at time zero stay.
 fn cut_out(plan: &mut Plan, from: Time, to: Time) {
@@ -520,36 +536,37 @@ fn cut_out(plan: &mut Plan, from: Time, to: Time) {
 }
 
 /// `plan` for a cluster that lacks one node.
-fn without_node(plan: &Plan, gone: usize) -> Plan {
+fn without_node(plan: &Plan, removed: usize) -> Plan {
     let mut plan = plan.clone();
-    plan.knobs.members -= 1;
+    plan.parameters_mut().members -= 1;
     plan.faults = plan
         .faults
         .into_iter()
         .filter_map(|mut planned| {
-            planned.fault.place = planned.fault.place.without(gone)?;
+            planned.fault.place = planned.fault.place.without(removed)?;
             Some(planned)
         })
         .collect();
     plan.added_faults.retain_mut(|(_, it)| {
-        let place = it.place.without(gone);
+        let place = it.place.without(removed);
         it.place = place.unwrap_or(it.place);
         place.is_some()
     });
     for operation in &mut plan.operations {
-        operation.wanted.seat = seat_without(operation.wanted.seat, gone).unwrap_or_default();
+        let details = operation.details_mut();
+        details.redirect(index_after_removal(details.node_index(), removed).unwrap_or_default());
     }
     plan
 }
 
 /// Whether it is a write.
-fn writes(operation: &PlannedOperation) -> bool {
-    matches!(operation.wanted.wish, PlannedRequest::Write(_))
+fn is_write(operation: &PlannedOperation) -> bool {
+    matches!(operation.details().request(), PlannedRequest::Write(_))
 }
 
 /// The start index of a watch, if it has one.
 fn since(operation: &mut PlannedOperation) -> Option<&mut V2Index> {
-    match &mut operation.wanted.wish {
+    match operation.details_mut().request_mut() {
         PlannedRequest::Watch { since, .. } => since.as_mut(),
         PlannedRequest::Write(_) | PlannedRequest::Read(_) => None,
     }
@@ -559,8 +576,8 @@ fn since(operation: &mut PlannedOperation) -> Option<&mut V2Index> {
 fn kinds_in(plan: &Plan) -> Vec<FaultId> {
     let released = plan.faults.iter().map(|it| it.fault.fault.into());
     let added = plan.added_faults.iter().map(|(_, it)| it.fault);
-    let on = FaultId::all().filter(|&id| plan.knobs.dials.level(id) > 0);
-    let kinds: BTreeSet<FaultId> = released.chain(added).chain(on).collect();
+    let enabled = FaultId::all().filter(|&id| plan.parameters().intensities().level(id) > 0);
+    let kinds: BTreeSet<FaultId> = released.chain(added).chain(enabled).collect();
     kinds.into_iter().collect()
 }
 
@@ -571,38 +588,40 @@ fn clients(plan: &Plan) -> Vec<usize> {
 }
 
 /// The largest of the numbers of time slices, faults and operations.
-fn longest(plan: &Plan) -> usize {
-    let slices = slices(plan);
+fn item_count_max(plan: &Plan) -> usize {
+    let time_slices = time_slices(plan);
     let faults = plan.faults.len().max(plan.added_faults.len());
-    slices.max(faults).max(plan.operations.len())
+    time_slices.max(faults).max(plan.operations.len())
 }
 
-/// How many pieces of time there are.
-fn slices(plan: &Plan) -> usize {
-    (plan.end.time().0 / SLICE_OF_TIME) as usize
+/// The number of time slices in the fault phase.
+fn time_slices(plan: &Plan) -> usize {
+    (plan.end.time().0 / TIME_SLICE_NANOS) as usize
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::{planned, run_plan};
+    use crate::run::{run_and_record, run_plan};
 
     /// The minimized plan that reaches `mark` from `run`, and its instrumentation.
-    fn way_to(mark: Mark, run: &str) -> (Plan, Instrumentation) {
-        let (_, plan) = planned(
+    fn shrink_towards(mark: Mark, run: &str) -> (Plan, Instrumentation) {
+        let (_, plan) = run_and_record(
             Options::new(run.parse().expect("a run")),
             Instrumentation::default(),
         );
         let mut shrink = Shrink::new(&plan, Some(mark), Duration::from_secs(60))
             .expect("the run reaches the mark");
         shrink.run(|_| {});
-        (shrink.plan, shrink.look)
+        (shrink.plan, shrink.instrumentation)
     }
 
     #[test]
     fn a_shrunk_plan_is_smaller_and_still_fails() {
-        let (plan, look) = way_to(Mark::RepeatedInLog, "swarm:3");
-        let failure = run_plan(&plan, look).failure.expect("it fails alone");
+        let (plan, instrumentation) = shrink_towards(Mark::RepeatedInLog, "swarm:3");
+        let failure = run_plan(&plan, instrumentation)
+            .failure
+            .expect("the shrunk plan fails");
         assert_eq!(failure.violation.id, "mark");
         assert!(plan.operations.len() <= 3, "{plan}");
         assert!(plan.faults.len() <= 3, "{plan}");
@@ -610,7 +629,7 @@ mod tests {
 
     #[test]
     fn a_passing_plan_is_not_shrunk() {
-        let (_, plan) = planned(
+        let (_, plan) = run_and_record(
             Options::new("tiny:1".parse().expect("a run")),
             Instrumentation::default(),
         );

@@ -5,22 +5,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::check::blackbox::Tally;
+use crate::check::blackbox::PartitionCounts;
 use crate::faults::id::FaultId;
 use crate::faults::kind::Counters;
 use crate::options::{Profile, Run};
 use crate::run::{Failure, Instrumentation, Report, run};
 use crate::trace::coverage::{Marks, SEEDS};
-use crate::trace::log::LAST;
+use crate::trace::log::FAILURE_LOG_LINES;
 
 /// The totals of a sweep.
 #[derive(Debug, Default)]
 pub struct Totals {
-    /// Seeds that passed.
+    /// The number of seeds that passed.
     pub passed: u64,
-    /// Seeds that failed.
+    /// The number of seeds that failed.
     pub failed: u64,
-    /// Events.
+    /// The number of events.
     pub steps: u64,
     /// True time in all of them.
     pub simulated: Duration,
@@ -33,8 +33,8 @@ pub struct Totals {
     /// Snapshots installed.
     pub snapshots: u64,
     /// The black-box checker's partition counts.
-    pub tally: Tally,
-    /// Faults.
+    pub tally: PartitionCounts,
+    /// The number of faults of each kind.
     pub counters: Counters,
     /// The coverage marks reached.
     pub marks: Marks,
@@ -61,17 +61,18 @@ impl Totals {
     /// The names of the required marks and faults that were not reached. Empty if the sweep was too
     /// short to require them.
     #[must_use]
-    pub fn lacking(&self) -> Vec<String> {
+    pub fn missing_coverage(&self) -> Vec<String> {
         if self.passed + self.failed < SEEDS {
             return Vec::new();
         }
         let marks = self.marks.missing_due().into_iter();
-        let faults = FaultId::all().filter(|&id| self.counters.times(id) == 0);
-        let faults = faults.map(String::from);
+        let faults = FaultId::all()
+            .filter(|&id| self.counters.times(id) == 0)
+            .map(String::from);
         marks.map(str::to_owned).chain(faults).collect()
     }
 
-    /// True time over real time, on one thread.
+    /// The ratio of simulated to real time, on one thread.
     #[must_use]
     pub const fn speed(&self) -> u128 {
         let real = self.real.as_micros();
@@ -86,15 +87,14 @@ impl Totals {
 }
 
 /// Runs the seeds `from..from + seeds` of `profile` on all processors. Without a profile,
-/// [`default_run`] picks each run. Calls `failed` for each failure and `on_progress` after each
-/// seed. With
-/// `fail_fast`, stops at the first failure.
+/// [`default_run`] picks each run. Calls `on_failure` for each failure and `on_progress` after each
+/// seed. With `fail_fast`, stops at the first failure.
 pub fn sweep(
     profile: Option<Profile>,
     from: u64,
     seeds: u64,
     fail_fast: bool,
-    failed: impl Fn(&Failure) + Sync,
+    on_failure: impl Fn(&Failure) + Sync,
     on_progress: impl Fn(&Totals) + Sync,
 ) -> Totals {
     let next = AtomicU64::new(0);
@@ -104,24 +104,27 @@ pub fn sweep(
         for _ in 0..threads {
             scope.spawn(|| {
                 loop {
-                    let more = |taken| (taken < seeds).then(|| taken + 1);
-                    let Ok(taken) = next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+                    let advance = |offset| (offset < seeds).then(|| offset + 1);
+                    let Ok(offset) =
+                        next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance)
                     else {
                         return;
                     };
-                    let seed = from + taken;
+                    let seed = from + offset;
                     let name = match profile {
                         None => default_run(seed),
                         Some(profile) => Run { profile, seed },
                     };
-                    let begun = Instant::now();
+                    let start = Instant::now();
                     let report = run(name, Instrumentation::default());
-                    let real = begun.elapsed();
+                    let real = start.elapsed();
                     if let Some(failure) = &report.failure {
                         if fail_fast {
                             next.store(seeds, Ordering::Relaxed);
                         }
-                        failed(&explained(failure, |look| run(failure.run, look)));
+                        on_failure(&with_last_events(failure, |instrumentation| {
+                            run(failure.run, instrumentation)
+                        }));
                     }
                     let mut totals = totals.lock().expect("the lock is not poisoned");
                     totals.add(&report, real);
@@ -133,14 +136,17 @@ pub fn sweep(
     totals.into_inner().expect("the lock is not poisoned")
 }
 
-/// Reruns a failure through `again` with logging enabled, to add its last events.
+/// Reruns a failure through `rerun` with logging enabled, to add its last events.
 #[must_use]
-pub fn explained(failure: &Failure, again: impl FnOnce(Instrumentation) -> Report) -> Failure {
-    let look = Instrumentation {
-        lines: LAST,
+pub fn with_last_events(
+    failure: &Failure,
+    rerun: impl FnOnce(Instrumentation) -> Report,
+) -> Failure {
+    let instrumentation = Instrumentation {
+        lines: FAILURE_LOG_LINES,
         ..Instrumentation::default()
     };
-    again(look).failure.unwrap_or_else(|| Failure {
+    rerun(instrumentation).failure.unwrap_or_else(|| Failure {
         violation: crate::check::Violation::new(
             "X1",
             &[],
@@ -156,38 +162,42 @@ pub fn explained(failure: &Failure, again: impl FnOnce(Instrumentation) -> Repor
     })
 }
 
-/// The run of a seed where no profile is named. One in five has churn, and five in seven have v3
+/// The run for a seed of the default sweep. One in five has churn, and five in seven have v3
 /// clients, as does every seed from [`Run::with_v3`].
 #[must_use]
 pub fn default_run(seed: u64) -> Run {
-    let given = Run {
+    let requested = Run {
         profile: Profile::Swarm,
         seed,
     };
-    let seed = given.number();
+    let seed = requested.number();
     let run = match seed % 5 {
         3 => Run::churn(seed),
         _ => Run {
-            profile: usual(seed),
+            profile: default_profile(seed),
             seed,
         },
     };
-    if given.has_v3() || seed % 7 < 5 {
+    if requested.has_v3() || seed % 7 < 5 {
         run.with_v3()
     } else {
         run
     }
 }
 
-/// The profile of a seed where none is named.
+/// The profile for a seed of the default sweep, apart from churn.
 #[must_use]
-pub fn usual(seed: u64) -> Profile {
+pub fn default_profile(seed: u64) -> Profile {
     let directed = &Profile::ALL[1..];
     match (seed % 5, usize::try_from(seed / 5)) {
-        (4, Ok(turn)) => directed[turn % directed.len()],
+        (4, Ok(round)) => directed[round % directed.len()],
         (_, _) => Profile::Swarm,
     }
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::{default_profile as usual, with_last_events as explained};
 
 #[cfg(test)]
 mod tests {
@@ -204,14 +214,18 @@ mod tests {
         for row in TABLE.iter().filter(|row| row.mark != Mark::TwoLeaders) {
             totals.marks.add_if(row.reach == Reach::Due, row.mark);
         }
-        for id in FaultId::all().filter(|&id| id != Fault::D10.into()) {
+        for id in FaultId::all().filter(|&id| id != Fault::READ_ERROR.into()) {
             totals.counters.record(id);
         }
-        assert_eq!(totals.lacking(), [] as [&str; 0], "too few to tell");
+        assert_eq!(
+            totals.missing_coverage(),
+            [] as [&str; 0],
+            "a short sweep requires nothing"
+        );
         totals.failed = 1;
         let added = crate::marks::NAMES;
         assert_eq!(
-            totals.lacking(),
+            totals.missing_coverage(),
             [&["two-leaders"], added, &["D10"]].concat()
         );
     }

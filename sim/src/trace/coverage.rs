@@ -107,7 +107,7 @@ marks! {
     CrashWhileStoring Due "crash-while-storing" "a crash while a snapshot is stored",
     CrashWhileSending Due "crash-while-sending" "a crash while a snapshot is sent",
     CrashWhileImpaired Due "crash-while-impaired" "a crash during log repair",
-    // Times to live.
+    // TTLs.
     RefreshWithExpiry Due "refresh-with-expiry" "a refresh and an expiry in one batch",
     EqualDeadlines Due "equal-deadlines" "one entry expires two nodes with one deadline",
     ExpiryAfterElection Due "expiry-after-election" "a new leader starts by expiring keys",
@@ -156,9 +156,9 @@ impl Marks {
         self.add_if(true, mark);
     }
 
-    /// Records `mark` as reached if `is_so`.
-    pub const fn add_if(&mut self, is_so: bool, mark: Mark) {
-        self.0[mark as usize] |= is_so as u64;
+    /// Records `mark` as reached if `is_reached`.
+    pub const fn add_if(&mut self, is_reached: bool, mark: Mark) {
+        self.0[mark as usize] |= is_reached as u64;
     }
 
     pub(crate) fn add_reached(&mut self, reached: &Reached) {
@@ -167,7 +167,7 @@ impl Marks {
         }
     }
 
-    /// The names of the v3 marks that were not reached. All of them are due.
+    /// The names of the v3 marks that were not reached. All of them are required.
     #[must_use]
     pub fn missing_v3(&self) -> Vec<&'static str> {
         let mut missing = self.missing_added();
@@ -184,8 +184,8 @@ impl Marks {
     fn missing_added(&self) -> Vec<&'static str> {
         self.counts()
             .skip(TABLE.len())
-            .filter(|it| it.1 == 0)
-            .map(|it| it.0)
+            .filter(|&(_, runs)| runs == 0)
+            .map(|(name, _)| name)
             .collect()
     }
 
@@ -209,25 +209,28 @@ impl Marks {
         self.of(mark) > 0
     }
 
-    /// Adds other runs.
+    /// Adds the counts of other runs.
     pub fn merge(&mut self, other: &Self) {
-        for (mine, theirs) in self.0.iter_mut().zip(&other.0) {
-            *mine += theirs;
+        for (count, other_count) in self.0.iter_mut().zip(&other.0) {
+            *count += other_count;
         }
     }
 
-    /// How many were reached at least once.
+    /// The number of marks that at least one run reached.
     #[must_use]
     pub fn reached(&self) -> usize {
-        self.0.iter().filter(|&&times| times > 0).count()
+        self.0.iter().filter(|&&runs| runs > 0).count()
     }
 
     /// The names of the unreached marks of this `reach`.
     #[must_use]
     pub fn missing(&self, reach: Reach) -> Vec<&'static str> {
-        let missing = TABLE.iter().filter(|row| !self.contains(row.mark));
-        let missing = missing.filter(|row| row.reach == reach);
-        missing.map(|row| row.name).collect()
+        TABLE
+            .iter()
+            .filter(|row| !self.contains(row.mark))
+            .filter(|row| row.reach == reach)
+            .map(|row| row.name)
+            .collect()
     }
 }
 
@@ -235,10 +238,10 @@ impl Marks {
 impl fmt::Display for Marks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "marks reached: {} of {COUNT}", self.reached())?;
-        let mut mark = ":";
-        for (name, runs) in self.counts().filter(|it| it.1 > 0) {
-            write!(f, "{mark} {name}={runs}")?;
-            mark = "";
+        let mut separator = ":";
+        for (name, runs) in self.counts().filter(|&(_, runs)| runs > 0) {
+            write!(f, "{separator} {name}={runs}")?;
+            separator = "";
         }
         for (missing, title) in [
             (self.missing_due(), "not reached"),

@@ -8,22 +8,22 @@ use crate::env::clock::Time;
 
 /// A replica submits a write to its disk. This kind and the following ones are not queue events,
 /// whose kinds have lower numbers.
-pub const PERSISTS: u8 = 100;
+pub const PERSIST: u8 = 100;
 /// A replica sends a message.
-pub const SENDS: u8 = 101;
+pub const SEND: u8 = 101;
 /// A replica delivers an event to watches.
-pub const NOTIFIES: u8 = 102;
+pub const NOTIFY: u8 = 102;
 /// A member's process ends.
-pub const ENDS: u8 = 103;
+pub const PROCESS_END: u8 = 103;
 /// A replica responds to a request.
-pub const ANSWERS: u8 = 104;
+pub const RESPONSE: u8 = 104;
 /// The bootstrap simulation has run.
-pub const FOUNDED: u8 = 105;
+pub const BOOTSTRAP: u8 = 105;
 /// A restricted client or one of its tasks acts.
 pub(crate) const SESSION: u8 = 140;
 
-/// The hash of a run so far; equal runs have equal ones. Checks and printing do not feed it
-/// (X5).
+/// The hash of a run so far. Equal runs have equal hashes, and neither checking nor logging changes
+/// it (X5).
 pub struct Trace {
     hasher: Xxh3,
     steps: u64,
@@ -39,18 +39,18 @@ impl Trace {
         }
     }
 
-    /// Something of `kind` happened at `node`, with this payload.
+    /// Adds an event of `kind` at `node` to the hash.
     pub fn event(&mut self, now: Time, kind: u8, node: u64, payload: u64) {
         self.steps += 1;
-        let mut line = [0; 25];
-        line[0] = kind;
-        line[1..9].copy_from_slice(&now.0.to_le_bytes());
-        line[9..17].copy_from_slice(&node.to_le_bytes());
-        line[17..].copy_from_slice(&payload.to_le_bytes());
-        self.hasher.update(&line);
+        let mut bytes = [0; 25];
+        bytes[0] = kind;
+        bytes[1..9].copy_from_slice(&now.0.to_le_bytes());
+        bytes[9..17].copy_from_slice(&node.to_le_bytes());
+        bytes[17..].copy_from_slice(&payload.to_le_bytes());
+        self.hasher.update(&bytes);
     }
 
-    /// How many events.
+    /// The number of events so far.
     #[must_use]
     pub const fn steps(&self) -> u64 {
         self.steps
@@ -75,12 +75,19 @@ impl fmt::Debug for Trace {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+pub use self::{
+    BOOTSTRAP as FOUNDED, NOTIFY as NOTIFIES, PERSIST as PERSISTS, PROCESS_END as ENDS,
+    RESPONSE as ANSWERS, SEND as SENDS,
+};
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn every_part_of_an_event_counts() {
+    fn every_field_of_an_event_changes_the_hash() {
         let hash = |time, kind, node, payload| {
             let mut trace = Trace::new();
             trace.event(Time(time), kind, node, payload);
@@ -93,8 +100,8 @@ mod tests {
             hash(1, 1, 2, 1),
             hash(1, 1, 1, 2),
         ];
-        for (position, one) in all.iter().enumerate() {
-            assert!(!all[..position].contains(one));
+        for (position, hash_value) in all.iter().enumerate() {
+            assert!(!all[..position].contains(hash_value));
         }
     }
 }

@@ -14,17 +14,17 @@ use crate::check::linearizability::Invocation;
 use crate::check::v3::request::Access;
 
 /// Labels are truncated to this many characters.
-const LONGEST: usize = 240;
+const LABEL_CHARS_MAX: usize = 240;
 
 /// A request's description, its key, and whether it is a write.
 #[must_use]
-pub fn asked(asked: &Invocation) -> (String, String, bool) {
-    match asked {
+pub fn request(request: &Invocation) -> (String, String, bool) {
+    match request {
         Invocation::Write(command) => {
             let (description, key) = self::command(command);
-            (description, key, !Access::of(asked).is_read())
+            (description, key, !Access::of(request).is_read())
         }
-        Invocation::Read(query) => (question(query), query.path.to_string(), false),
+        Invocation::Read(query) => (read_query(query), query.path.to_string(), false),
     }
 }
 
@@ -68,15 +68,17 @@ pub fn command(command: &Command) -> (String, String) {
             };
             (description, path)
         }
-        Operation::V3(call) => return (cut(format!("v3 {:?}", call.request)), String::new()),
+        Operation::V3(call) => return (truncate(format!("v3 {:?}", call.request)), String::new()),
         Operation::Guarded { .. } => return ("guarded write".to_owned(), String::new()),
         Operation::Configure(_) => return ("settings".to_owned(), String::new()),
         Operation::Publish(publish) => return (format!("publish {}", publish.name), String::new()),
-        Operation::Authorize(edits) => return (cut(format!("authorize {edits:?}")), String::new()),
+        Operation::Authorize(edits) => {
+            return (truncate(format!("authorize {edits:?}")), String::new());
+        }
     };
-    let lives = command.granted().map(|ttl| format!(" for {ttl:?}"));
+    let ttl_suffix = command.granted().map(|ttl| format!(" for {ttl:?}"));
     (
-        cut(description + lives.as_deref().unwrap_or("")),
+        truncate(description + ttl_suffix.as_deref().unwrap_or("")),
         key.to_string(),
     )
 }
@@ -92,18 +94,18 @@ fn condition(compare: &Compare) -> String {
     text
 }
 
-fn question(query: &Query) -> String {
+fn read_query(query: &Query) -> String {
     let Query {
         path,
         recursive,
         consistency,
     } = query;
-    let deep = if *recursive { "/**" } else { "" };
-    let stale = match consistency {
+    let recursive_suffix = if *recursive { "/**" } else { "" };
+    let local_suffix = match consistency {
         Consistency::Linearizable => String::new(),
         Consistency::Local { at_least } => format!(" locally, ≥ {at_least}"),
     };
-    cut(format!("get {path}{deep}{stale}"))
+    truncate(format!("get {path}{recursive_suffix}{local_suffix}"))
 }
 
 /// An entry's description and key.
@@ -123,30 +125,32 @@ pub fn entry(entry: &Entry) -> (String, String) {
 
 /// A response's description, and the last entry applied when it was produced.
 #[must_use]
-pub fn answer(result: &Result<Response, RequestError>) -> (String, Option<LogId>) {
+pub fn response(result: &Result<Response, RequestError>) -> (String, Option<LogId>) {
     match result {
         Ok(Response { header, body }) => {
             let text = match body {
                 Body::Done => "done".to_owned(),
                 Body::Changed(event) => format!("{} at {}", event.action, event.id.index()),
-                Body::Found(tree) => found(tree),
+                Body::Found(tree) => tree_summary(tree),
             };
-            (cut(text), Some(header.applied))
+            (truncate(text), Some(header.applied))
         }
         Err(RequestError::Store { header, error }) => {
-            (cut(error.to_string()), Some(header.applied))
+            (truncate(error.to_string()), Some(header.applied))
         }
         Err(error) => (error.to_string(), None),
     }
 }
 
-fn found(tree: &Tree) -> String {
+fn tree_summary(tree: &Tree) -> String {
     let modified = tree.node.modified.index();
     match &tree.node.value {
         Some(value) => format!("{value} of {modified}"),
         None => {
-            let names = tree.children.iter().take(6);
-            let names: Vec<_> = names
+            let names: Vec<_> = tree
+                .children
+                .iter()
+                .take(6)
                 .map(|child| child.path.name().escape_ascii().to_string())
                 .collect();
             format!("{} children: {}", tree.children.len(), names.join(" "))
@@ -157,11 +161,14 @@ fn found(tree: &Tree) -> String {
 /// An event, as a watcher sees it.
 #[must_use]
 pub fn event(event: &Event) -> String {
-    let value = event.node.value.as_ref();
-    let value = value.filter(|_| !event.action.removes());
+    let value = event
+        .node
+        .value
+        .as_ref()
+        .filter(|_| !event.action.removes());
     let value = value.map_or(String::new(), |value| format!(" = {value}"));
     let (action, path) = (event.action, &event.path);
-    cut(format!("{action} {path}{value} at {}", event.id.index()))
+    truncate(format!("{action} {path}{value} at {}", event.id.index()))
 }
 
 /// An update of a v3 watch.
@@ -177,22 +184,29 @@ pub(crate) fn v3_update(update: &WatchUpdate) -> String {
             event.kv.mod_revision
         )
     });
-    cut(Vec::from_iter(events).join(", "))
+    truncate(Vec::from_iter(events).join(", "))
 }
 
 /// Describes a v2 watch request.
 #[must_use]
 pub fn watch(filter: &Filter, since: Option<V2Index>) -> String {
-    let deep = if filter.recursive { "/**" } else { "" };
+    let recursive_suffix = if filter.recursive { "/**" } else { "" };
     let since = since.map_or("now".to_owned(), |since| since.to_string());
-    cut(format!("watch {}{deep} from {since}", filter.path))
+    truncate(format!(
+        "watch {}{recursive_suffix} from {since}",
+        filter.path
+    ))
 }
 
 /// Truncates a long label.
 #[must_use]
-pub fn cut(text: String) -> String {
-    match text.char_indices().nth(LONGEST) {
+pub fn truncate(text: String) -> String {
+    match text.char_indices().nth(LABEL_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     }
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::{request as asked, response as answer, truncate as cut};

@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 use quorate_core::protocol::PeerMessage;
 use quorate_core::replica::{Input, Output, Reply};
 
-use super::labels;
 #[doc(hidden)]
-pub use crate::compat::trace_log::{describe, describe_input};
+pub use super::compat::{describe, describe_input};
+use super::labels;
 use crate::env::clock::Time;
 
 /// The number of lines kept for a failure report.
-pub const LAST: usize = 20_000;
+pub const FAILURE_LOG_LINES: usize = 20_000;
 
 /// The event log.
 #[derive(Debug, Default)]
@@ -31,16 +31,16 @@ pub struct Line {
 }
 
 impl Log {
-    /// A log that keeps the last `most` lines.
+    /// A log that keeps the last `lines_max` lines.
     #[must_use]
-    pub const fn new(most: usize) -> Self {
-        match most {
+    pub const fn new(lines_max: usize) -> Self {
+        match lines_max {
             0 => Self::Off,
-            most => Self::Keep(most, VecDeque::new()),
+            lines_max => Self::Keep(lines_max, VecDeque::new()),
         }
     }
 
-    /// Whether lines are written at all.
+    /// Whether logging is enabled.
     #[must_use]
     pub const fn is_on(&self) -> bool {
         matches!(self, Self::Keep(..))
@@ -54,8 +54,8 @@ impl Log {
         nodes: &[usize],
         description: impl FnOnce() -> String,
     ) {
-        if let Self::Keep(most, lines) = self {
-            if lines.len() == *most {
+        if let Self::Keep(lines_max, lines) = self {
+            if lines.len() == *lines_max {
                 lines.pop_front();
             }
             lines.push_back(Line {
@@ -71,12 +71,12 @@ impl Log {
         let Self::Keep(_, lines) = self else {
             return Vec::new();
         };
-        let concerns =
+        let is_relevant =
             |line: &&Line| nodes.is_empty() || line.nodes.iter().any(|node| nodes.contains(node));
         let mut last: Vec<&str> = lines
             .iter()
             .rev()
-            .filter(concerns)
+            .filter(is_relevant)
             .take(count)
             .map(|line| line.text.as_str())
             .collect();
@@ -136,3 +136,7 @@ pub(crate) fn output_line(node_index: usize, output: &Output) -> String {
         _ => format!("n{node_index} > {output:?}"),
     }
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::FAILURE_LOG_LINES as LAST;

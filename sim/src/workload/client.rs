@@ -2,6 +2,9 @@
 //!
 //! After a lost response the outcome is unknown; a request with an ID is retried at another node.
 //! Clients react only to responses, never to checker state.
+//!
+//! Public fields keep their released names, which plans also use: `seat` is a node's index, `asked`
+//! and `wish` are the request, and `pace` is a watcher's credit and reading time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,9 +22,9 @@ use crate::faults::kind::{Fault, Intensities};
 use crate::faults::schedule::FaultSite;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
-use crate::workload::{Memory, PlannedRequest, contend, v3, wish};
+use crate::workload::{Memory, PlannedRequest, contend, generate, v3};
 
-/// Open watches of one client; one more closes the oldest.
+/// The open watches of one client. Opening another closes the oldest.
 const STREAMS_MAX: usize = 4;
 
 /// The time that the slowest watchers take to read (K5).
@@ -35,7 +38,7 @@ const ATTEMPTS_MAX: u64 = 12;
 pub struct Client {
     /// The client's number.
     pub number: usize,
-    /// Operations begun.
+    /// The number of operations begun.
     pub begun: u64,
     /// Its operation in flight.
     pub pending: Option<Pending>,
@@ -47,14 +50,14 @@ pub struct Client {
     /// The sequence number of its last numbered request.
     sequence: u64,
     /// How often it has died (K4).
-    lives: u64,
-    /// The node it asks first.
+    deaths: u64,
+    /// The node that it tries first.
     pub favourite: usize,
     /// Whether this is the probe client, which retries forever with a request ID and never without.
-    is_persistent: bool,
+    is_probe: bool,
 }
 
-/// An operation without an answer yet.
+/// An operation that has no response yet.
 #[derive(Clone, Debug)]
 pub struct Pending {
     /// Its number, unique in the run.
@@ -63,14 +66,60 @@ pub struct Pending {
     pub asked: Invocation,
     /// The attempt's number.
     pub attempt: u64,
-    /// The node asked.
+    /// The index of the node that it is sent to.
     pub seat: usize,
 }
 
 impl Pending {
-    /// Whether it carries a request id, and so may be repeated.
+    /// The first attempt of an operation.
+    pub(crate) const fn new(operation: u64, request: Invocation, node_index: usize) -> Self {
+        Self {
+            operation,
+            asked: request,
+            attempt: 1,
+            seat: node_index,
+        }
+    }
+
+    pub(crate) const fn request(&self) -> &Invocation {
+        &self.asked
+    }
+
+    /// The node that the current attempt goes to.
+    pub(crate) const fn node_index(&self) -> usize {
+        self.seat
+    }
+
+    pub(crate) const fn redirect(&mut self, node_index: usize) {
+        self.seat = node_index;
+    }
+
+    /// Identifies the current attempt of this operation by `client`.
+    pub(crate) const fn attempt_id(&self, client: usize) -> AttemptId {
+        AttemptId {
+            client,
+            operation: self.operation,
+            number: self.attempt,
+        }
+    }
+
+    /// The current attempt of this operation by `client`. The client does not await the response
+    /// to a duplicate.
     #[must_use]
-    pub fn is_named(&self) -> bool {
+    pub fn current_attempt(&self, client: usize, is_duplicate: bool) -> Attempt {
+        Attempt {
+            client,
+            operation: self.operation,
+            attempt: self.attempt,
+            seat: self.seat,
+            asked: self.asked.clone(),
+            is_needless: is_duplicate,
+        }
+    }
+
+    /// Whether it carries a request ID, and so may be repeated.
+    #[must_use]
+    pub fn has_request_id(&self) -> bool {
         matches!(&self.asked, Invocation::Write(command) if command.client.is_some())
     }
 }
@@ -85,7 +134,7 @@ pub struct Attempt {
     pub operation: u64,
     /// The attempt's number.
     pub attempt: u64,
-    /// The node asked.
+    /// The index of the node that it is sent to.
     pub seat: usize,
     /// The request.
     pub asked: Invocation,
@@ -93,18 +142,34 @@ pub struct Attempt {
     pub is_needless: bool,
 }
 
-impl Pending {
-    /// The current attempt of this operation by `client`.
-    #[must_use]
-    pub fn letter(&self, client: usize, is_needless: bool) -> Attempt {
-        Attempt {
-            client,
+/// Identifies an [`Attempt`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AttemptId {
+    pub client: usize,
+    pub operation: u64,
+    /// Counts the attempts of the operation, from 1.
+    pub number: u64,
+}
+
+impl Attempt {
+    pub(crate) const fn id(&self) -> AttemptId {
+        AttemptId {
+            client: self.client,
             operation: self.operation,
-            attempt: self.attempt,
-            seat: self.seat,
-            asked: self.asked.clone(),
-            is_needless,
+            number: self.attempt,
         }
+    }
+
+    pub(crate) const fn request(&self) -> &Invocation {
+        &self.asked
+    }
+
+    pub(crate) const fn node_index(&self) -> usize {
+        self.seat
+    }
+
+    pub(crate) const fn is_duplicate(&self) -> bool {
+        self.is_needless
     }
 }
 
@@ -127,6 +192,18 @@ pub struct Stream {
     pub pace: (u32, Duration),
     /// More credit is requested when this much remains.
     pub early: u32,
+}
+
+impl Stream {
+    /// The credit that the watcher grants at a time, in events.
+    pub(crate) const fn credit_per_grant(&self) -> u32 {
+        self.pace.0
+    }
+
+    /// The time that the watcher takes to read that many events.
+    pub(crate) const fn read_time(&self) -> Duration {
+        self.pace.1
+    }
 }
 
 /// What a client does next.
@@ -153,30 +230,31 @@ impl Client {
             memory: Memory::default(),
             v3: v3::Memory::default(),
             sequence: 0,
-            lives: 0,
+            deaths: 0,
             favourite: number % options.members,
-            is_persistent: number == options.clients,
+            is_probe: number == options.clients,
         }
     }
 
     /// Generates the client's next operation.
-    pub fn wants(
+    pub fn generate(
         &mut self,
         seed: Seed,
         options: &Options,
         intensities: &Intensities,
         paths: &[Path],
-    ) -> Wanted {
+    ) -> GeneratedOperation {
         let number = self.begun + 1;
         let client = self.number as u64;
         let mut draw = seed.draw(Purpose::Workload, client, number);
-        let name = self.name(options, number, &mut draw);
-        let mut apart = seed.draw(Purpose::Wish, client, number);
-        let padding = apart
-            .percent(intensities.scale(Fault::K8, 20))
-            .then(|| apart.place(4_000));
+        // A second stream, so that new variations do not change the basic operations.
+        let mut variation = seed.draw(Purpose::VARIATION, client, number);
+        let id = self.request_id(options, number, &mut draw);
+        let padding = variation
+            .percent(intensities.scale(Fault::LARGE_REQUEST, 20))
+            .then(|| variation.index(4_000));
         let tag = format!("{client}.{number}");
-        let wish = if options.speaks_v3(self.number) {
+        let request = if options.uses_v3(self.number) {
             let mut generator = v3::Generator {
                 paths,
                 memory: &mut self.v3,
@@ -186,86 +264,83 @@ impl Client {
                 purges: options.purges(),
                 draw: &mut draw,
             };
-            generator.wish(
-                &mut seed.draw(Purpose::Workload, u64::MAX, 0),
-                name,
-                self.memory.authorized,
-            )
-        } else if options.run.has_v3() && apart.percent(15) {
-            contend(&self.memory, &tag, name, &mut draw)
+            let mut run_draw = seed.draw(Purpose::Workload, u64::MAX, 0);
+            generator.generate(&mut run_draw, id, self.memory.authorized)
+        } else if options.run.has_v3() && variation.percent(15) {
+            contend(&self.memory, &tag, id, &mut draw)
         } else {
-            let mut wish = wish(
+            let mut request = generate(
                 &options.mix,
                 paths,
                 client,
                 number,
                 &self.memory,
-                name,
+                id,
                 &mut draw,
             );
             if let Some(bytes) = padding {
-                wish.swell(bytes);
+                request.pad_value(bytes);
             }
-            wish.vary(&self.memory, &tag, &options.settings, &mut apart);
-            if apart.one_in(30) {
-                super::boundaries::apply(&mut wish, &mut apart);
-            }
-            // The black-box checker of v2 runs does not know this operation.
-            if options.run.has_v3()
-                && apart.one_in(300)
-                && let PlannedRequest::Write(command) = &mut wish
-            {
-                let to = self.memory.revision.plus(apart.below(30));
-                Arc::make_mut(command).operation = Operation::advance_index(to);
-            }
-            if options.keeps_history()
-                && let PlannedRequest::Write(command) = &mut wish
-                && let Operation::Configure(settings) = &mut Arc::make_mut(command).operation
-            {
-                settings.clone_from(&options.settings);
-            }
-            wish
+            self.vary_v2(&mut request, &tag, options, &mut variation);
+            request
         };
-        let (mut node_index, mut pace) = (self.favourite, (1_000, Duration::ZERO));
-        let mut early = 0;
-        match &wish {
-            PlannedRequest::Watch { .. } => {
-                let take = *draw.pick(&[1, 2, 10, 1_000]);
-                let slow = *draw.pick(&[0, 1, 20, SLOWEST_MILLIS]);
-                pace = (take, Duration::from_millis(slow));
-                if slow == SLOWEST_MILLIS && !intensities.on(Fault::K5) {
-                    pace.1 = Duration::ZERO;
-                }
-                // Some watchers renew their credit before it runs out.
-                if apart.percent(50) {
-                    early =
-                        u32::try_from(apart.below(u64::from(take))).expect("less than it takes");
-                }
+        let (mut node_index, mut credit, mut read_millis, mut early) =
+            (self.favourite, 1_000, 0, 0);
+        if matches!(request, PlannedRequest::Watch { .. }) {
+            credit = *draw.pick(&[1, 2, 10, 1_000]);
+            read_millis = *draw.pick(&[0, 1, 20, SLOWEST_MILLIS]);
+            if read_millis == SLOWEST_MILLIS && !intensities.is_enabled(Fault::SLOW_WATCHER) {
+                read_millis = 0;
             }
-            PlannedRequest::Write(_) | PlannedRequest::Read(_) => {
-                let is_local = matches!(&wish, PlannedRequest::Read(query)
-                    if matches!(query.consistency, Consistency::Local { .. }));
-                let strays = is_local || draw.one_in(10);
-                if strays || draw.percent(intensities.scale(Fault::K9, 95)) {
-                    node_index = draw.place(options.members);
-                }
+            // Some watchers renew their credit before it runs out.
+            if variation.percent(50) {
+                early =
+                    u32::try_from(variation.below(u64::from(credit))).expect("it is below a u32");
+            }
+        } else {
+            let is_local = matches!(&request, PlannedRequest::Read(query)
+                if matches!(query.consistency, Consistency::Local { .. }));
+            if is_local || draw.one_in(10) || draw.percent(intensities.scale(Fault::ANY_NODE, 95)) {
+                node_index = draw.index(options.members);
             }
         }
-        Wanted {
+        GeneratedOperation {
             number,
             seat: node_index,
-            pace,
+            pace: (credit, Duration::from_millis(read_millis)),
             early,
-            wish,
+            wish: request,
         }
     }
 
-    /// Begins `wanted`, as a pending operation or as a stream to open.
-    pub fn begin(&mut self, wanted: Wanted) -> Begun {
-        self.begun = wanted.number;
+    /// Occasionally turns a v2 request into an edge case.
+    fn vary_v2(&self, request: &mut PlannedRequest, tag: &str, options: &Options, draw: &mut Draw) {
+        request.vary(&self.memory, tag, &options.settings, draw);
+        if draw.one_in(30) {
+            super::boundaries::apply(request, draw);
+        }
+        // The black-box checker of v2 runs does not know this operation.
+        if options.run.has_v3()
+            && draw.one_in(300)
+            && let PlannedRequest::Write(command) = request
+        {
+            let to = self.memory.revision.plus(draw.below(30));
+            Arc::make_mut(command).operation = Operation::advance_index(to);
+        }
+        if options.keeps_history()
+            && let PlannedRequest::Write(command) = request
+            && let Operation::Configure(settings) = &mut Arc::make_mut(command).operation
+        {
+            settings.clone_from(&options.settings);
+        }
+    }
+
+    /// Begins an operation, as a pending operation or as a stream to open.
+    pub fn begin(&mut self, generated: GeneratedOperation) -> Started {
+        self.begun = generated.number;
         let operation = ((self.number as u64) << 32) | self.begun;
-        let node_index = wanted.seat;
-        let asked = match wanted.wish {
+        let node_index = generated.node_index();
+        let request = match generated.wish {
             PlannedRequest::Watch {
                 filter,
                 since,
@@ -278,15 +353,15 @@ impl Client {
                     opened: 0,
                     open: None,
                     credit: 0,
-                    pace: wanted.pace,
-                    early: wanted.early,
+                    pace: generated.pace,
+                    early: generated.early,
                 };
                 self.streams.insert(operation, stream);
                 let oldest = self.streams.first_key_value().map(|(&oldest, _)| oldest);
                 let closed = oldest
                     .filter(|_| self.streams.len() > STREAMS_MAX)
                     .and_then(|oldest| Some((oldest, self.streams.remove(&oldest)?)));
-                return Begun::Stream {
+                return Started::Stream {
                     opened: operation,
                     closed,
                 };
@@ -294,17 +369,12 @@ impl Client {
             PlannedRequest::Write(command) => Invocation::Write(command),
             PlannedRequest::Read(query) => Invocation::Read(query),
         };
-        self.pending = Some(Pending {
-            operation,
-            asked,
-            attempt: 1,
-            seat: node_index,
-        });
-        Begun::Operation { seat: node_index }
+        self.pending = Some(Pending::new(operation, request, node_index));
+        Started::Operation { seat: node_index }
     }
 
     /// Creates a stream for the first event from `since` on, at any key, and returns its number.
-    pub fn looks_back(&mut self, since: V2Index) -> u64 {
+    pub fn add_history_watch(&mut self, since: V2Index) -> u64 {
         self.begun += 1;
         let number = ((self.number as u64) << 32) | self.begun;
         let stream = Stream {
@@ -325,12 +395,12 @@ impl Client {
     }
 
     /// Handles the response to the current attempt, and returns the next step.
-    pub fn answered(
+    pub fn on_response(
         &mut self,
         result: &Result<Response, RequestError>,
         node_index_of: impl Fn(NodeId) -> Option<usize>,
         options: &Options,
-        here: FaultSite<'_>,
+        site: FaultSite<'_>,
         draw: &mut Draw,
     ) -> Step {
         match result {
@@ -345,62 +415,65 @@ impl Client {
             Err(RequestError::NotLeader { leader }) => {
                 self.favourite = match leader.and_then(node_index_of) {
                     Some(node_index) => node_index,
-                    None => draw.place(options.members),
+                    None => draw.index(options.members),
                 };
-                self.again(options.config.heartbeat_interval, draw)
+                self.retry(options.config.heartbeat_interval, draw)
             }
             Err(RequestError::Busy | RequestError::DiskFull | RequestError::Stopping) => {
-                self.again(options.config.heartbeat_interval * 2, draw)
+                self.retry(options.config.heartbeat_interval * 2, draw)
             }
-            Err(RequestError::Dropped) => self.lost(options, here, draw),
+            Err(RequestError::Dropped) => self.on_unknown_outcome(options, site, draw),
         }
     }
 
     /// Handles an attempt that ended without a response, so that its outcome is unknown.
-    pub fn lost(&mut self, options: &Options, mut here: FaultSite<'_>, draw: &mut Draw) -> Step {
+    pub fn on_unknown_outcome(
+        &mut self,
+        options: &Options,
+        mut site: FaultSite<'_>,
+        draw: &mut Draw,
+    ) -> Step {
         let Some(pending) = &self.pending else {
             return Step::Over;
         };
-        self.favourite = draw.place(options.members);
-        let persists = self.is_persistent;
-        let repeatable = match &pending.asked {
-            Invocation::Write(command) if Access::of(&pending.asked) == Access::Write => {
-                command.client.is_some() && (persists || draw.percent(80))
+        self.favourite = draw.index(options.members);
+        let is_retried = match pending.request() {
+            Invocation::Write(command) if Access::of(pending.request()) == Access::Write => {
+                command.client.is_some() && (self.is_probe || draw.percent(80))
             }
             Invocation::Write(_) | Invocation::Read(_) => draw.percent(50),
         };
-        let is_elsewhere = |draw: &mut Draw| draw.percent(here.dials().scale(Fault::K2, 100));
-        if pending.is_named() && options.members > 1 {
-            let is_elsewhere = is_elsewhere(draw);
-            if here.strikes(Fault::K2, is_elsewhere) {
-                let others = draw.place(options.members - 1);
-                self.favourite = (pending.seat + 1 + others) % options.members;
+        if pending.has_request_id() && options.members > 1 {
+            let is_elsewhere = draw.percent(site.intensities().scale(Fault::RETRY_ELSEWHERE, 100));
+            if site.try_inject(Fault::RETRY_ELSEWHERE, is_elsewhere) {
+                let offset = draw.index(options.members - 1);
+                self.favourite = (pending.node_index() + 1 + offset) % options.members;
             }
         }
-        if repeatable {
-            self.again(options.config.heartbeat_interval, draw)
+        if is_retried {
+            self.retry(options.config.heartbeat_interval, draw)
         } else {
             Step::Over
         }
     }
 
     /// Handles an attempt that the node did not accept.
-    pub fn refused(&mut self, options: &Options, draw: &mut Draw) -> Step {
-        self.favourite = draw.place(options.members);
-        self.again(options.config.heartbeat_interval, draw)
+    pub fn on_connection_refused(&mut self, options: &Options, draw: &mut Draw) -> Step {
+        self.favourite = draw.index(options.members);
+        self.retry(options.config.heartbeat_interval, draw)
     }
 
     /// Kills the client (K4). It loses its state and continues as a new client.
-    pub fn dies(&mut self) {
+    pub fn restart(&mut self) {
         self.pending = None;
         self.memory = Memory::default();
         self.v3 = v3::Memory::default();
         self.sequence = 0;
-        self.lives += 1;
+        self.deaths += 1;
     }
 
     /// Handles an event for `stream`, and returns what the watcher does next.
-    pub fn notified(&mut self, stream: u64, event: &Event) -> Read {
+    pub fn on_event(&mut self, stream: u64, event: &Event) -> Read {
         let Some(state) = self.streams.get_mut(&stream) else {
             return Read::On;
         };
@@ -412,14 +485,14 @@ impl Client {
             return Read::Enough;
         }
         if state.credit == state.early {
-            Read::Pause(state.pace.1)
+            Read::Pause(state.read_time())
         } else {
             Read::On
         }
     }
 
     /// Handles the end of a watch of `stream`, and returns whether to reopen it.
-    pub fn ended(&mut self, stream: u64, reason: EndReason, resume: V2Index) -> bool {
+    pub fn on_watch_end(&mut self, stream: u64, reason: EndReason, resume: V2Index) -> bool {
         let Some(state) = self.streams.get_mut(&stream) else {
             return false;
         };
@@ -437,30 +510,38 @@ impl Client {
         }
     }
 
-    fn again(&mut self, after: Duration, draw: &mut Draw) -> Step {
+    /// Schedules another attempt after one to three times `after`, unless the client gives up.
+    fn retry(&mut self, after: Duration, draw: &mut Draw) -> Step {
         let Some(pending) = &mut self.pending else {
             return Step::Over;
         };
         // The heal phase resends its own probes, to the member that it chooses.
-        let is_over = match self.is_persistent {
-            true => !pending.is_named(),
-            false => pending.attempt >= ATTEMPTS_MAX,
+        let is_over = if self.is_probe {
+            !pending.has_request_id()
+        } else {
+            pending.attempt >= ATTEMPTS_MAX
         };
         if is_over {
             return Step::Over;
         }
         pending.attempt += 1;
-        pending.seat = self.favourite;
+        pending.redirect(self.favourite);
         Step::Ask {
-            after: after * u32::try_from(draw.between(1, 3)).expect("small"),
+            after: after * u32::try_from(draw.between(1, 3)).expect("the factor fits u32"),
         }
     }
 
-    fn name(&mut self, options: &Options, number: u64, draw: &mut Draw) -> Option<ClientRequest> {
+    /// Picks the ID of the next request, if it gets one.
+    fn request_id(
+        &mut self,
+        options: &Options,
+        number: u64,
+        draw: &mut Draw,
+    ) -> Option<ClientRequest> {
         if !draw.percent(options.mix.named) {
             return None;
         }
-        let client = self.number as u64 + (self.lives << 16);
+        let client = self.number as u64 + (self.deaths << 16);
         if draw.percent(30) {
             let text = format!("{client}:{number}");
             return Some(ClientRequest::Opaque(Value::from(text.as_str())));
@@ -476,18 +557,18 @@ impl Client {
 
     fn learn(&mut self, response: &Response) {
         self.memory.revision = self.memory.revision.max(response.header.revision);
-        let mut saw = |path, node: &quorate_core::store::NodeState| {
+        let mut remember = |path, node: &quorate_core::store::NodeState| {
             if let Some(value) = &node.value {
-                self.memory.saw(path, value, node.modified.index());
+                self.memory.remember(path, value, node.modified.index());
             }
         };
         match &response.body {
             Body::Done => {}
-            Body::Changed(event) => saw(&event.path, &event.node),
+            Body::Changed(event) => remember(&event.path, &event.node),
             Body::Found(tree) => {
-                saw(&tree.path, &tree.node);
+                remember(&tree.path, &tree.node);
                 for child in &tree.children {
-                    saw(&child.path, &child.node);
+                    remember(&child.path, &child.node);
                 }
             }
         }
@@ -496,7 +577,7 @@ impl Client {
 
 /// A generated client operation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct GeneratedOperation {
     /// Its sequence number at the client.
     pub number: u64,
     /// The node to ask first. A watch is opened anywhere.
@@ -510,7 +591,24 @@ pub struct Wanted {
     pub wish: PlannedRequest,
 }
 
-impl Wanted {
+impl GeneratedOperation {
+    pub(crate) const fn request(&self) -> &PlannedRequest {
+        &self.wish
+    }
+
+    pub(crate) const fn request_mut(&mut self) -> &mut PlannedRequest {
+        &mut self.wish
+    }
+
+    /// The node of the first attempt.
+    pub(crate) const fn node_index(&self) -> usize {
+        self.seat
+    }
+
+    pub(crate) const fn redirect(&mut self, node_index: usize) {
+        self.seat = node_index;
+    }
+
     /// Whether this is a slow watcher (K5).
     #[must_use]
     pub fn is_slow(&self) -> bool {
@@ -521,17 +619,17 @@ impl Wanted {
 
 /// What a client begins.
 #[derive(Clone, Debug)]
-pub enum Begun {
+pub enum Started {
     /// An operation at this node.
     Operation {
         /// The node's index.
         seat: usize,
     },
-    /// A stream; perhaps another is closed for it.
+    /// A watch stream, which may replace the oldest one.
     Stream {
-        /// The new one.
+        /// The number of the new stream.
         opened: u64,
-        /// The old one.
+        /// The replaced stream and its number.
         closed: Option<(u64, Stream)>,
     },
 }
@@ -539,11 +637,11 @@ pub enum Begun {
 /// What a watcher does after an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Read {
-    /// Waits for the next.
+    /// Waits for the next event.
     On,
-    /// Has what it wanted.
+    /// Closes the watch, which was for one event.
     Enough,
-    /// Reads for that long before it asks for more.
+    /// Grants more credit after this long.
     Pause(Duration),
 }
 
@@ -561,3 +659,7 @@ pub fn digest(result: &Result<Response, RequestError>) -> u64 {
     };
     xxhash_rust::xxh3::xxh3_64(text.as_bytes())
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::{GeneratedOperation as Wanted, Started as Begun};

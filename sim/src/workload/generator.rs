@@ -1,9 +1,7 @@
 //! Generates random operations on a key space small enough to cause conflicts.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_core::store::{
     Append, AuthEdit, ClientRequest, Command, Compare, Consistency, Content, Delete, Filter,
@@ -12,176 +10,8 @@ use quorate_core::store::{
 use quorate_core::{Index, NodeId, V2Index};
 use serde::{Deserialize, Serialize};
 
-use crate::env::clock::nanos;
-use crate::options::Profile;
-use crate::rng::{Draw, Purpose, Seed};
-
-/// A kind of operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "named after the v2 operations")]
-pub enum Kind {
-    Get,
-    StaleGet,
-    List,
-    ListAll,
-    Set,
-    Create,
-    Update,
-    SwapValue,
-    SwapIndex,
-    DropMatching,
-    DeleteKey,
-    DeleteEmpty,
-    DeleteTree,
-    MakeDirectory,
-    Append,
-    SetTtl,
-    Refresh,
-    DirectoryTtl,
-    WatchOnce,
-    WatchStream,
-}
-
-impl Kind {
-    const ALL: [(Self, u64); 20] = [
-        (Self::Get, 12),
-        (Self::StaleGet, 5),
-        (Self::List, 5),
-        (Self::ListAll, 2),
-        (Self::Set, 14),
-        (Self::Create, 7),
-        (Self::Update, 7),
-        (Self::SwapValue, 6),
-        (Self::SwapIndex, 6),
-        (Self::DropMatching, 3),
-        (Self::DeleteKey, 6),
-        (Self::DeleteEmpty, 3),
-        (Self::DeleteTree, 3),
-        (Self::MakeDirectory, 3),
-        (Self::Append, 6),
-        (Self::SetTtl, 8),
-        (Self::Refresh, 4),
-        (Self::DirectoryTtl, 3),
-        (Self::WatchOnce, 3),
-        (Self::WatchStream, 4),
-    ];
-}
-
-/// The relative frequency of each kind of operation, and the keys that they use.
-#[derive(Clone, Debug)]
-pub struct Mix {
-    weights: [u64; Kind::ALL.len()],
-    /// How many keys there are.
-    pub keys: u64,
-    /// The percentage of writes that carry a request ID.
-    pub named: u64,
-    /// The percentage of operations that come in a burst.
-    pub bursts: u64,
-    ttl_max: Duration,
-    /// Whether TTLs come from a small set, so that many are equal.
-    equal_ttls: bool,
-}
-
-impl Mix {
-    /// The mix of one run: a random half of the kinds is off.
-    #[must_use]
-    pub fn new(profile: Profile, unit: Duration, draw: &mut Draw) -> Self {
-        let mut weights = Kind::ALL.map(|(_, weight)| {
-            let on = draw.percent(50);
-            let strength = draw.between(1, 4);
-            if on { weight * strength } else { 0 }
-        });
-        let mut favour = |kinds: &[(Kind, u64)]| {
-            for &(kind, weight) in kinds {
-                weights[kind as usize] = weight;
-            }
-        };
-        // Every run needs some writes.
-        favour(&[(Kind::Set, 10)]);
-        let mut ttl_max = unit * 8;
-        match profile {
-            Profile::TtlStorm | Profile::LeaderKiller => {
-                let storm = [
-                    (Kind::SetTtl, 60),
-                    (Kind::Refresh, 20),
-                    (Kind::DirectoryTtl, 15),
-                ];
-                favour(&storm);
-                ttl_max = unit * 20;
-            }
-            Profile::WatchChurn => favour(&[(Kind::WatchStream, 25), (Kind::WatchOnce, 20)]),
-            Profile::Lease => favour(&[(Kind::Get, 60), (Kind::Set, 20)]),
-            Profile::LongQuiet => ttl_max = unit * 100,
-            Profile::Swarm
-            | Profile::Figure8
-            | Profile::Powercut
-            | Profile::Tiny
-            | Profile::Snap
-            | Profile::Stall
-            | Profile::Drift
-            | Profile::Whole
-            | Profile::Rot
-            | Profile::SyncError
-            | Profile::Beyond => {}
-        }
-        Self {
-            weights,
-            keys: *draw.pick(&[1, 3, 10, 30, 100, 200]),
-            named: *draw.pick(&[0, 20, 60, 100]),
-            bursts: *draw.pick(&[0, 10, 50]),
-            ttl_max,
-            equal_ttls: draw.percent(50),
-        }
-    }
-
-    /// Generates the key paths. They include nested and hidden keys, siblings that share a prefix,
-    /// and a sibling that sorts immediately after a directory's contents.
-    #[must_use]
-    pub fn paths(&self, seed: Seed) -> Vec<Path> {
-        const NAMES: [&str; 8] = ["foo", "foobar", "_x", "a", "a!", "b", "dir", "dir0"];
-        let mut paths = Vec::new();
-        for number in 0..self.keys {
-            let mut draw = seed.draw(Purpose::Keys, number, 0);
-            let mut path = Path::root();
-            for _ in 0..draw.between(1, 5).min(draw.between(1, 5)) {
-                path = path.child(draw.pick(&NAMES).as_bytes());
-            }
-            if self.keys > 30 && draw.percent(60) {
-                path = path.child(format!("k{number}").as_bytes());
-            }
-            paths.push(path);
-        }
-        paths
-    }
-
-    fn ttl(&self, draw: &mut Draw) -> Duration {
-        const TICK: u64 = 100_000_000;
-        let ticks = nanos(self.ttl_max) / TICK;
-        let chosen = if self.equal_ttls {
-            *draw.pick(&[1, 5, ticks / 4 + 1])
-        } else {
-            draw.between(1, ticks.max(1))
-                .min(draw.between(1, ticks.max(1)))
-        };
-        // Occasionally use a TTL of zero, which expires at the next opportunity.
-        Duration::from_nanos(if draw.one_in(40) { 0 } else { chosen * TICK })
-    }
-}
-
-impl fmt::Display for Mix {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for ((kind, _), weight) in Kind::ALL.iter().zip(self.weights) {
-            if weight > 0 {
-                write!(f, "{kind:?}={weight} ")?;
-            }
-        }
-        write!(
-            f,
-            "keys={} with-id={}% ttl<={:?}",
-            self.keys, self.named, self.ttl_max
-        )
-    }
-}
+use crate::options::mix::{Kind, Mix};
+use crate::rng::Draw;
 
 #[doc(hidden)]
 pub use PlannedRequest as Wish;
@@ -209,15 +39,15 @@ const VALUE_BYTES_MAX: usize = 30;
 
 impl PlannedRequest {
     /// Pads the written value, if any, to `bytes` beyond the threshold for large requests (K8).
-    pub fn swell(&mut self, bytes: usize) {
+    pub fn pad_value(&mut self, bytes: usize) {
         let Self::Write(command) = self else {
             return;
         };
         if let Some(value) = value_of(&mut Arc::make_mut(command).operation) {
-            let mut long = value.to_vec();
-            long.push(b' ');
-            long.resize(VALUE_BYTES_MAX + 1 + bytes, b'x');
-            *value = Value::new(&long);
+            let mut padded = value.to_vec();
+            padded.push(b' ');
+            padded.resize(VALUE_BYTES_MAX + 1 + bytes, b'x');
+            *value = Value::new(&padded);
         }
     }
 
@@ -226,9 +56,9 @@ impl PlannedRequest {
     /// - a refresh that creates or compares;
     /// - an update to an empty value, which also works on a directory;
     /// - a request that acknowledges its own response;
-    /// - a member publishing its attributes under `name`;
+    /// - a member publishing its attributes under the name `tag`;
     /// - a change to the initial `settings`.
-    pub fn vary(&mut self, memory: &Memory, name: &str, settings: &Settings, draw: &mut Draw) {
+    pub fn vary(&mut self, memory: &Memory, tag: &str, settings: &Settings, draw: &mut Draw) {
         let at_root = draw.one_in(40);
         let command = match self {
             Self::Write(command) => Arc::make_mut(command),
@@ -250,26 +80,28 @@ impl PlannedRequest {
         if draw.one_in(60) {
             command.operation = Operation::Publish(Publish {
                 member: NodeId(1 + draw.below(3)),
-                name: name.to_owned(),
-                client_urls: vec![format!("https://{name}")],
+                name: tag.to_owned(),
+                client_urls: vec![format!("https://{tag}")],
             });
         }
         if draw.one_in(100) {
-            let history_events = match draw.percent(50) {
-                true => settings.history_events,
-                false => draw.between(0, 200),
+            let history_events = if draw.percent(50) {
+                settings.history_events
+            } else {
+                draw.between(0, 200)
             };
-            let (history_more, requests_more) = (draw.below(10_000), draw.below(3));
+            let (extra_history_bytes, extra_requests) = (draw.below(10_000), draw.below(3));
             // Leave the default limit alone, so that some runs evict nothing.
             let is_low = settings.request_bytes_max < Settings::default().request_bytes_max;
-            let request_bytes_max = match is_low && draw.percent(50) {
-                true => draw.between(100, 3_000),
-                false => settings.request_bytes_max,
+            let request_bytes_max = if is_low && draw.percent(50) {
+                draw.between(100, 3_000)
+            } else {
+                settings.request_bytes_max
             };
             command.operation = Operation::Configure(Settings {
                 history_events,
-                history_bytes: settings.history_bytes + history_more,
-                requests_max: settings.requests_max + requests_more,
+                history_bytes: settings.history_bytes + extra_history_bytes,
+                requests_max: settings.requests_max + extra_requests,
                 request_bytes_max,
                 ..settings.clone()
             });
@@ -277,13 +109,14 @@ impl PlannedRequest {
         match &mut command.operation {
             Operation::Put(put) => {
                 if put.content == Content::Kept && draw.one_in(3) {
-                    put.when = match draw.percent(50) {
-                        true => When::Missing,
-                        false => When::Matches(memory.compare(&put.path)),
+                    put.when = if draw.percent(50) {
+                        When::Missing
+                    } else {
+                        When::Matches(memory.compare(&put.path))
                     };
                 }
                 if let When::Matches(compare) = &mut put.when {
-                    memory.complete(&put.path, compare, draw);
+                    memory.add_condition(&put.path, compare, draw);
                 }
                 if let (When::Exists, Content::Value(value)) = (&put.when, &mut put.content)
                     && draw.one_in(12)
@@ -301,7 +134,7 @@ impl PlannedRequest {
             }
             Operation::Delete(delete) => {
                 if let Scope::Matches(compare) = &mut delete.scope {
-                    memory.complete(&delete.path, compare, draw);
+                    memory.add_condition(&delete.path, compare, draw);
                 }
                 if at_root {
                     delete.path = Path::root();
@@ -314,7 +147,7 @@ impl PlannedRequest {
             | Operation::Guarded { .. } => {}
         }
         if draw.one_in(80) {
-            command.operation = Operation::Authorize(edits(name, draw));
+            command.operation = Operation::Authorize(edits(tag, draw));
         }
         // Servers attach the version of users and roles that authorized a write. It may be stale.
         if draw.one_in(4) {
@@ -350,19 +183,19 @@ fn value_of(operation: &mut Operation) -> Option<&mut Value> {
     }
 }
 
-/// What a client remembers of the answers it got.
+/// What a v2 client remembers of its responses.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
     seen: BTreeMap<Path, (Value, V2Index)>,
     /// The highest store index seen.
     pub revision: V2Index,
-    /// The last change of users and roles seen.
+    /// The index of the last change to users and roles that the client has seen.
     pub authorized: Index,
 }
 
 impl Memory {
     /// Remembers a key.
-    pub fn saw(&mut self, path: &Path, value: &Value, modified: V2Index) {
+    pub fn remember(&mut self, path: &Path, value: &Value, modified: V2Index) {
         self.seen.insert(path.clone(), (value.clone(), modified));
     }
 
@@ -376,7 +209,7 @@ impl Memory {
     }
 
     /// Sometimes adds the missing condition for a known key, so that only one of the two may hold.
-    fn complete(&self, path: &Path, compare: &mut Compare, draw: &mut Draw) {
+    fn add_condition(&self, path: &Path, compare: &mut Compare, draw: &mut Draw) {
         if let Some((value, modified)) = self.seen.get(path)
             && draw.one_in(3)
         {
@@ -387,23 +220,23 @@ impl Memory {
 }
 
 /// Generates random edits to users, roles and whether authentication is enabled.
-fn edits(name: &str, draw: &mut Draw) -> Vec<AuthEdit> {
+fn edits(tag: &str, draw: &mut Draw) -> Vec<AuthEdit> {
     let names = |draw: &mut Draw| {
-        let some = draw.percent(70);
-        some.then(|| vec![name.to_owned(); draw.place(3)])
+        let is_some = draw.percent(70);
+        is_some.then(|| vec![tag.to_owned(); draw.index(3)])
     };
     let edit = |draw: &mut Draw| {
-        let which = (*draw.pick(&["a", "b", "root"])).to_owned();
-        let is_there = draw.percent(80);
+        let name = (*draw.pick(&["a", "b", "root"])).to_owned();
+        let exists = draw.percent(80);
         match draw.below(3) {
-            0 => AuthEdit::Enabled(is_there),
+            0 => AuthEdit::Enabled(exists),
             1 => {
-                let (password, roles) = (name.to_owned(), names(draw));
-                AuthEdit::User(which, is_there.then_some(User { password, roles }))
+                let (password, roles) = (tag.to_owned(), names(draw));
+                AuthEdit::User(name, exists.then_some(User { password, roles }))
             }
             _ => {
                 let (read, write) = (names(draw), names(draw));
-                AuthEdit::Role(which, is_there.then_some(Role { read, write }))
+                AuthEdit::Role(name, exists.then_some(Role { read, write }))
             }
         }
     };
@@ -412,16 +245,16 @@ fn edits(name: &str, draw: &mut Draw) -> Vec<AuthEdit> {
 
 /// Generates the `sequence`-th operation of `client`.
 #[must_use]
-pub fn wish(
+pub fn generate(
     mix: &Mix,
     paths: &[Path],
     client: u64,
     sequence: u64,
     memory: &Memory,
-    name: Option<ClientRequest>,
+    id: Option<ClientRequest>,
     draw: &mut Draw,
 ) -> PlannedRequest {
-    let (kind, _) = Kind::ALL[draw.weighted(&mix.weights)];
+    let kind = mix.kind(draw);
     let path = choose(paths, draw);
     // Values are unique, so each identifies its write.
     let value = Value::from(format!("{client}.{sequence}").as_str());
@@ -441,7 +274,7 @@ pub fn wish(
             consistency,
         })
     };
-    let above = path
+    let parent = path
         .parent()
         .filter(|parent| !parent.is_root())
         .unwrap_or_else(|| path.clone());
@@ -449,16 +282,16 @@ pub fn wish(
         value: Some(
             known
                 .as_ref()
-                .map_or_else(|| "nobody".into(), |known| known.0.clone()),
+                .map_or_else(|| "nobody".into(), |(value, _)| value.clone()),
         ),
         modified: None,
     };
     let compare_index = Compare {
         value: None,
-        modified: Some(known.map_or(V2Index(1 + draw.below(9)), |known| known.1)),
+        modified: Some(known.map_or(V2Index(1 + draw.below(9)), |(_, modified)| modified)),
     };
     let ttl = mix.ttl(draw);
-    let short = draw.one_in(8).then_some(ttl);
+    let optional_ttl = draw.one_in(8).then_some(ttl);
     let operation = match kind {
         Kind::Get => return query(path, false, Consistency::Linearizable),
         Kind::StaleGet => {
@@ -469,32 +302,32 @@ pub fn wish(
             };
             return query(path, draw.percent(20), Consistency::Local { at_least });
         }
-        Kind::List => return query(above, false, Consistency::Linearizable),
+        Kind::List => return query(parent, false, Consistency::Linearizable),
         Kind::ListAll => {
             let from = if draw.percent(50) {
                 Path::root()
             } else {
-                above
+                parent
             };
             return query(from, true, Consistency::Linearizable);
         }
         Kind::WatchOnce | Kind::WatchStream => {
-            return watch(path, above, memory, kind == Kind::WatchOnce, draw);
+            return watch(path, parent, memory, kind == Kind::WatchOnce, draw);
         }
-        Kind::Set => put(path, Content::Value(value), When::Always, short),
-        Kind::Create => put(path, Content::Value(value), When::Missing, short),
-        Kind::Update => put(path, Content::Value(value), When::Exists, short),
+        Kind::Set => put(path, Content::Value(value), When::Always, optional_ttl),
+        Kind::Create => put(path, Content::Value(value), When::Missing, optional_ttl),
+        Kind::Update => put(path, Content::Value(value), When::Exists, optional_ttl),
         Kind::SwapValue => put(
             path,
             Content::Value(value),
             When::Matches(compare_value),
-            short,
+            optional_ttl,
         ),
         Kind::SwapIndex => put(
             path,
             Content::Value(value),
             When::Matches(compare_index),
-            short,
+            optional_ttl,
         ),
         Kind::DropMatching => {
             let compare = if draw.percent(50) {
@@ -516,7 +349,7 @@ pub fn wish(
             scope: Scope::EmptyDirectory,
         }),
         Kind::DeleteTree => Operation::Delete(Delete {
-            path: above,
+            path: parent,
             scope: Scope::Tree,
         }),
         Kind::MakeDirectory => {
@@ -525,14 +358,14 @@ pub fn wish(
             } else {
                 When::Always
             };
-            put(path, Content::Directory, when, short)
+            put(path, Content::Directory, when, optional_ttl)
         }
         Kind::Append => {
             let value = draw.percent(90).then_some(value);
             Operation::Append(Append {
                 directory: path,
                 value,
-                ttl: short,
+                ttl: optional_ttl,
             })
         }
         Kind::SetTtl => put(path, Content::Value(value), When::Always, Some(ttl)),
@@ -550,11 +383,11 @@ pub fn wish(
             } else {
                 When::Exists
             };
-            put(above, Content::Directory, when, Some(ttl))
+            put(parent, Content::Directory, when, Some(ttl))
         }
     };
     PlannedRequest::Write(Arc::new(Command {
-        client: name,
+        client: id,
         admitted: None,
         operation,
     }))
@@ -594,11 +427,11 @@ pub(super) fn contend(
     }))
 }
 
-fn watch(path: Path, above: Path, memory: &Memory, once: bool, draw: &mut Draw) -> PlannedRequest {
+fn watch(path: Path, parent: Path, memory: &Memory, once: bool, draw: &mut Draw) -> PlannedRequest {
     let recursive = draw.percent(50);
     let path = match draw.below(4) {
         0 => Path::root(),
-        1 => above,
+        1 => parent,
         _ => path,
     };
     let now = memory.revision.0;
@@ -617,34 +450,33 @@ fn watch(path: Path, above: Path, memory: &Memory, once: bool, draw: &mut Draw) 
 
 /// Picks a path with a bias towards the first ones, so that some keys are hot.
 pub(super) fn choose(paths: &[Path], draw: &mut Draw) -> Path {
-    let end = draw.place(paths.len());
-    let skewed = draw.place(end + 1);
+    let end = draw.index(paths.len());
+    let skewed = draw.index(end + 1);
     paths[skewed].clone()
 }
 
+// Released names.
+#[doc(hidden)]
+pub use self::generate as wish;
+
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::options::Profile;
+    use crate::rng::{Purpose, Seed};
 
     #[test]
     fn keys_collide_and_the_first_ones_are_hot() {
         let mut draw = Seed::new(1).draw(Purpose::Workload, 0, 0);
-        let mix = Mix {
-            keys: 100,
-            ..Mix::new(Profile::Swarm, Duration::from_secs(1), &mut draw)
-        };
+        let mut mix = Mix::new(Profile::Swarm, Duration::from_secs(1), &mut draw);
+        mix.keys = 100;
         let paths = mix.paths(Seed::new(1));
         assert_eq!(paths.len(), 100);
         let hits = (0..1000)
             .filter(|_| choose(&paths, &mut draw) == paths[0])
             .count();
         assert!(hits > 30, "{hits}");
-    }
-
-    #[test]
-    fn every_kind_can_be_drawn() {
-        for (position, (kind, _)) in Kind::ALL.iter().enumerate() {
-            assert_eq!(*kind as usize, position);
-        }
     }
 }

@@ -7,3 +7,5 @@ pub(crate) mod session;
 pub(crate) mod v3;
 
 pub use generator::*;
+
+pub use crate::options::mix::{Kind, Mix};

@@ -1,4 +1,4 @@
-//! Draws the users, roles and requests of restricted clients.
+//! Generates the users, roles and requests of restricted clients.
 //!
 //! A few keys and permissions that nest and touch make about half of the requests allowed.
 
@@ -17,7 +17,7 @@ use crate::rng::Draw;
 
 /// Has the root role throughout a run.
 pub(crate) const ADMIN: &str = "admin";
-/// The names of locks and elections. Each is a prefix of the next, but their keys are apart.
+/// The names of locks and elections. Each is a prefix of the next, but their keys do not overlap.
 pub(crate) const QUEUES: [&str; 4] = ["/app/lock", "/app/lock", "/app/lock", "/app/lock0"];
 /// The leases that restricted clients share.
 pub(crate) const LEASES: [i64; 2] = [7_001, 7_002];
@@ -45,8 +45,11 @@ const PATTERNS: [&str; 10] = [
     "/app/*", "/app", "/app", "/app/", "/app/a", "/app/b", "/app/b*", "/key", "*", "key*",
 ];
 
-fn several<T>(draw: &mut Draw, most: u64, mut one: impl FnMut(&mut Draw) -> T) -> Vec<T> {
-    (0..draw.between(0, most)).map(|_| one(draw)).collect()
+/// Generates from zero to `count_max` items.
+fn up_to<T>(draw: &mut Draw, count_max: u64, mut generate: impl FnMut(&mut Draw) -> T) -> Vec<T> {
+    (0..draw.between(0, count_max))
+        .map(|_| generate(draw))
+        .collect()
 }
 
 fn user(name: &str, password: &str, roles: &[&str]) -> AuthEdit {
@@ -58,9 +61,9 @@ fn user(name: &str, password: &str, roles: &[&str]) -> AuthEdit {
 }
 
 fn role(name: &str, draw: &mut Draw) -> [AuthEdit; 2] {
-    let patterns = |draw: &mut Draw| Some(several(draw, 1, |it| (*it.pick(&PATTERNS)).to_owned()));
+    let patterns = |draw: &mut Draw| Some(up_to(draw, 1, |it| (*it.pick(&PATTERNS)).to_owned()));
     let (read, write) = (patterns(draw), patterns(draw));
-    let grants = several(draw, 4, |draw| {
+    let grants = up_to(draw, 4, |draw| {
         let (key, end) = draw.pick(&RANGES);
         let (read, write) = *draw.pick(&[(true, true), (true, true), (true, false), (false, true)]);
         Grant::new(key.as_bytes(), end.as_bytes(), read, write)
@@ -92,7 +95,7 @@ pub(crate) fn edit(draw: &mut Draw) -> Vec<AuthEdit> {
     let roles: [&[&str]; 5] = [&ROLES[..2], &ROLES[..2], &ROLES[..1], &[], &["root"]];
     vec![match draw.weighted(&[24, 12, 4, 2, 2, 3, 1]) {
         0 => return role(role_name, draw).into(),
-        1 => user(name, "first", roles[draw.place(roles.len())]),
+        1 => user(name, "first", roles[draw.index(roles.len())]),
         2 => user(name, "second", &ROLES[..2]),
         3 => AuthEdit::User(name.to_owned(), None),
         4 => AuthEdit::Role(role_name.to_owned(), None),
@@ -116,9 +119,10 @@ pub(crate) fn login(auth: &Auth, admin_percent: u64, draw: &mut Draw) -> Login {
 }
 
 fn range(draw: &mut Draw) -> KeyRange {
-    let (key, end) = match draw.percent(50) {
-        true => (*draw.pick(&PATHS), ""),
-        false => *draw.pick(&RANGES[..11]),
+    let (key, end) = if draw.percent(50) {
+        (*draw.pick(&PATHS), "")
+    } else {
+        *draw.pick(&RANGES[..11])
     };
     KeyRange::new(key.as_bytes(), end.as_bytes())
 }
@@ -173,12 +177,12 @@ fn op(value: &Value, depth: u32, draw: &mut Draw) -> Op {
             prev_kv: draw.percent(40),
         }),
         _ => Op::Txn(Txn {
-            compare: several(draw, 1, |draw| v3::Compare {
+            compare: up_to(draw, 1, |draw| v3::Compare {
                 keys: range(draw),
                 relation: v3::Relation::Greater,
                 target: v3::Target::Version(0),
             }),
-            success: several(draw, 1, |draw| op(value, depth + 1, draw)),
+            success: up_to(draw, 1, |draw| op(value, depth + 1, draw)),
             failure: vec![op(value, depth + 1, draw)],
         }),
     }
@@ -207,39 +211,41 @@ pub(crate) fn call(value: &Value, permissions: Permissions<'_>, draw: &mut Draw)
     })
 }
 
+/// A path as the client writes it, sometimes with a trailing slash, and in clean form.
 fn path(draw: &mut Draw) -> (Value, Path) {
     let name = *draw.pick(&PATHS);
-    let spelled = format!("{name}{}", if draw.one_in(5) { "/" } else { "" });
+    let raw_path = format!("{name}{}", if draw.one_in(5) { "/" } else { "" });
     (
-        spelled.as_str().into(),
+        raw_path.as_str().into(),
         Path::new(name.as_bytes()).expect("a clean path"),
     )
 }
 
 /// A v2 read.
 pub(crate) fn read(draw: &mut Draw) -> Intent {
-    let (spelled, path) = path(draw);
+    let (raw_path, path) = path(draw);
     let at_least = V2Index::ZERO;
     let query = Query {
         path,
         recursive: draw.percent(30),
-        consistency: match draw.percent(15) {
-            true => Consistency::Local { at_least },
-            false => Consistency::Linearizable,
+        consistency: if draw.percent(15) {
+            Consistency::Local { at_least }
+        } else {
+            Consistency::Linearizable
         },
     };
-    Intent::Read(spelled, query)
+    Intent::Read(raw_path, query)
 }
 
 /// A v2 watch.
 pub(crate) fn watch(draw: &mut Draw) -> Intent {
-    let ((spelled, path), recursive) = (path(draw), draw.percent(55));
-    Intent::Watch(spelled, Filter { path, recursive })
+    let ((raw_path, path), recursive) = (path(draw), draw.percent(55));
+    Intent::Watch(raw_path, Filter { path, recursive })
 }
 
-/// A v2 write in one of the forms that the server produces, and its path as spelled.
+/// A v2 write in one of the forms that the server produces, and its path as the client wrote it.
 pub(crate) fn write(value: &Value, draw: &mut Draw) -> (Value, Operation) {
-    let (spelled, path) = path(draw);
+    let (raw_path, path) = path(draw);
     let ttl = draw
         .percent(45)
         .then(|| Duration::from_secs(draw.between(2, 9)));
@@ -259,7 +265,7 @@ pub(crate) fn write(value: &Value, draw: &mut Draw) -> (Value, Operation) {
         7 => {
             let (directory, value) = (path, draw.percent(50).then(|| value.clone()));
             return (
-                spelled,
+                raw_path,
                 Operation::Append(Append {
                     directory,
                     value,
@@ -275,11 +281,11 @@ pub(crate) fn write(value: &Value, draw: &mut Draw) -> (Value, Operation) {
                 Scope::Matches(compare),
             ];
             let scope = draw.pick(&scopes).clone();
-            return (spelled, Operation::Delete(Delete { path, scope }));
+            return (raw_path, Operation::Delete(Delete { path, scope }));
         }
     };
     (
-        spelled,
+        raw_path,
         Operation::Put(Put {
             path,
             content,
@@ -303,9 +309,10 @@ pub(crate) fn stream_request(revision: i64, draw: &mut Draw) -> StreamRequest {
         _ => revision + 4,
     };
     let filter = Watch {
-        keys: match draw.one_in(8) {
-            true => KeyRange::new(b"/app/b", b"/app/a"),
-            false => range(draw),
+        keys: if draw.one_in(8) {
+            KeyRange::new(b"/app/b", b"/app/a")
+        } else {
+            range(draw)
         },
         start_revision: start,
         no_put: draw.one_in(10),

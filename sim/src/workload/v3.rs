@@ -78,7 +78,7 @@ impl Memory {
     }
 }
 
-/// Draws one operation of one client.
+/// Generates one operation of one client.
 pub(super) struct Generator<'a> {
     pub paths: &'a [Path],
     pub memory: &'a mut Memory,
@@ -119,14 +119,15 @@ const KINDS: [(u64, Kind); 16] = [
 ];
 
 impl Generator<'_> {
-    /// `mix` gives the same numbers throughout a run, and scales or disables each kind of request.
-    pub(super) fn wish(
+    /// Generates the next operation. `run_draw` gives the same numbers throughout a run, and scales
+    /// or disables each kind of request.
+    pub(super) fn generate(
         &mut self,
-        mix: &mut Draw,
+        run_draw: &mut Draw,
         id: Option<ClientRequest>,
         authorized: Index,
     ) -> PlannedRequest {
-        if self.draw.percent(*mix.pick(&[2, 8, 20])) {
+        if self.draw.percent(*run_draw.pick(&[2, 8, 20])) {
             let filter = Filter {
                 path: self.path(),
                 recursive: self.draw.percent(70),
@@ -141,9 +142,9 @@ impl Generator<'_> {
                 once: false,
             };
         }
-        let mut weights = KINDS.map(|(weight, _)| weight * mix.below(4));
+        let mut weights = KINDS.map(|(weight, _)| weight * run_draw.below(4));
         weights[0] += 10;
-        let keepalives = *mix.pick(&[0, 0, 0, 0, 40]);
+        let keepalives = *run_draw.pick(&[0, 0, 0, 0, 40]);
         let request = loop {
             let request = match self.memory.next_page.take_if(|_| self.draw.percent(40)) {
                 Some(page) => Request::Kv(Op::Range(page)),
@@ -181,13 +182,13 @@ impl Generator<'_> {
     fn key(&mut self) -> Value {
         let path = self.path();
         match self.draw.below(24) {
-            0 | 1 => Value::new(NON_PATHS[self.draw.place(NON_PATHS.len())]),
+            0 | 1 => Value::new(NON_PATHS[self.draw.index(NON_PATHS.len())]),
             2 => suffixed(&path, b"//x"),
             _ => path.as_key().clone(),
         }
     }
 
-    /// A single key, or a range `percent` times in a hundred.
+    /// A range with a probability of `percent`, and otherwise a single key.
     fn keys(&mut self, percent: u64) -> KeyRange {
         let key = self.key();
         if !self.draw.percent(percent) {
@@ -209,8 +210,10 @@ impl Generator<'_> {
     }
 
     fn lease(&mut self) -> i64 {
-        let own = self.memory.lease.filter(|_| self.draw.percent(70));
-        own.unwrap_or_else(|| *self.draw.pick(&LEASES))
+        self.memory
+            .lease
+            .filter(|_| self.draw.percent(70))
+            .unwrap_or_else(|| *self.draw.pick(&LEASES))
     }
 
     fn revision(&mut self) -> i64 {
@@ -223,6 +226,7 @@ impl Generator<'_> {
         }
     }
 
+    /// A number below `bound`.
     fn number(&mut self, bound: i64) -> i64 {
         self.draw.below(bound.cast_unsigned()).cast_signed()
     }
@@ -250,7 +254,7 @@ impl Generator<'_> {
         })
     }
 
-    /// Enough keys that ranges and deletes leave the store's paths for small requests.
+    /// Writes enough keys that later ranges and deletes no longer count as small requests.
     fn bulk_put(&mut self) -> Op {
         let (parent, lease) = (self.path(), self.memory.lease.unwrap_or(0));
         let success = (0..*self.draw.pick(&[3, 3, 8, 36])).map(|number: u8| {
@@ -417,9 +421,10 @@ impl Generator<'_> {
 /// each time that the watch is reopened.
 pub(crate) fn watch(filter: &Filter, next: Option<V2Index>, draw: &mut Draw) -> Watch {
     Watch {
-        keys: match filter.recursive {
-            true => range_around(&filter.path, draw),
-            false => KeyRange::new(&filter.path, b""),
+        keys: if filter.recursive {
+            range_around(&filter.path, draw)
+        } else {
+            KeyRange::new(&filter.path, b"")
         },
         start_revision: next.map_or(0, |next| i64::try_from(next.0).unwrap_or(i64::MAX)),
         no_put: draw.one_in(10),
@@ -428,7 +433,7 @@ pub(crate) fn watch(filter: &Filter, next: Option<V2Index>, draw: &mut Draw) -> 
 }
 
 fn range_around(key: &[u8], draw: &mut Draw) -> KeyRange {
-    let prefix = &key[..=draw.place(key.len())];
+    let prefix = &key[..=draw.index(key.len())];
     match draw.below(7) {
         0 => KeyRange::all(),
         1 => KeyRange::new(key, b"\0"),

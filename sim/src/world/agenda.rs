@@ -1,15 +1,15 @@
 //! The event queue, with the events that the released [`Event`] enum cannot gain.
 
 use super::deferred::{Backup, DeferredReply};
-use super::event::Event;
 use super::queue::{Queue, Ranked};
 use super::session::SessionEvent;
 use crate::env::clock::Time;
 use crate::faults::id::FaultId;
+use crate::trace::event::Event;
 
-/// Anything that can be due. New kinds of event are variants here.
+/// Anything that can be scheduled. New kinds of event are variants here.
 #[derive(Debug)]
-pub(crate) enum Due {
+pub(crate) enum Scheduled {
     Event(Event),
     /// A scheduled fault of an added kind. A plan also names the node.
     Inject {
@@ -25,13 +25,13 @@ pub(crate) enum Due {
     Session(SessionEvent),
 }
 
-impl From<Event> for Due {
+impl From<Event> for Scheduled {
     fn from(event: Event) -> Self {
         Self::Event(event)
     }
 }
 
-impl Ranked for Due {
+impl Ranked for Scheduled {
     fn rank(&self) -> (u8, u8) {
         match self {
             Self::Event(event) => event.rank(),
@@ -43,21 +43,21 @@ impl Ranked for Due {
     }
 }
 
-/// Everything that is due, in order.
+/// The queue of everything that is scheduled.
 #[derive(Debug, Default)]
-pub(crate) struct Agenda(Queue<Due>);
+pub(crate) struct EventQueue(Queue<Scheduled>);
 
-impl Agenda {
-    pub(crate) fn push(&mut self, time: Time, due: impl Into<Due>) {
+impl EventQueue {
+    pub(crate) fn push(&mut self, time: Time, due: impl Into<Scheduled>) {
         self.0.push(time, due.into());
     }
 
     /// See [`Queue::push_first`].
-    pub(crate) fn push_first(&mut self, time: Time, due: impl Into<Due>) {
+    pub(crate) fn push_first(&mut self, time: Time, due: impl Into<Scheduled>) {
         self.0.push_first(time, due.into());
     }
 
-    pub(crate) fn pop(&mut self) -> Option<(Time, Due)> {
+    pub(crate) fn pop(&mut self) -> Option<(Time, Scheduled)> {
         self.0.pop()
     }
 }

@@ -35,32 +35,33 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const ID: &str = "birth";
 
 /// Simulates the bootstrap of several clusters, restoring old disks at the intensity of P8.
-pub fn found(
+pub fn simulate(
     seed: Seed,
     intensities: &Intensities,
     marks: &mut Marks,
 ) -> (BootstrapStats, Verdict) {
-    let mut bootstrapped = BootstrapStats::default();
+    let mut stats = BootstrapStats::default();
     for cluster in 0..CLUSTERS {
-        let mut draw = seed.draw(Purpose::Birth, cluster, 0);
+        let mut draw = seed.draw(Purpose::BOOTSTRAP, cluster, 0);
         let mut bootstrapping = Bootstrapping::new(&mut draw);
-        let mut kind = seed.draw(Purpose::Birth, cluster, 1);
-        bootstrapping.returns = kind.percent(intensities.scale(Fault::P8, 80));
-        bootstrapping.is_late = kind.one_in(3);
+        let mut variant = seed.draw(Purpose::BOOTSTRAP, cluster, 1);
+        bootstrapping.may_restore_disk =
+            variant.percent(intensities.scale(Fault::DISK_ROLLBACK, 80));
+        bootstrapping.wipes_late = variant.one_in(3);
         let verdict = bootstrapping.run(&mut draw);
-        bootstrapped.events += bootstrapping.events;
-        bootstrapped.returned += u64::from(bootstrapping.returned);
-        let mut told = bootstrapping
+        stats.events += bootstrapping.events;
+        stats.returned += u64::from(bootstrapping.has_restored_disk);
+        let mut errors = bootstrapping
             .members
             .iter()
             .flat_map(|member| &member.errors);
-        let refused = told.any(|error| matches!(error, InitialClusterError::NotFounded { .. }));
+        let refused = errors.any(|error| matches!(error, InitialClusterError::NotFounded { .. }));
         marks.add_if(refused, Mark::EmptyRefused);
         if verdict.is_err() {
-            return (bootstrapped, verdict);
+            return (stats, verdict);
         }
     }
-    (bootstrapped, Ok(()))
+    (stats, Ok(()))
 }
 
 /// Statistics of the bootstrap simulation.
@@ -76,21 +77,24 @@ pub struct BootstrapStats {
 #[derive(Debug)]
 struct Bootstrapping {
     members: Vec<Member>,
+    /// The names of the initial members.
     listed: BTreeSet<String>,
     /// Every message ever sent. Each may arrive at any time, repeatedly or never.
     packets: Vec<Packet>,
+    /// The number of disk wipes allowed in total.
     wipes: u64,
     wipes_left: u64,
     /// Whether wipes wait until a member has finished bootstrapping.
-    is_late: bool,
+    wipes_late: bool,
     crashes_left: u64,
     /// Replaced disks and their members, kept so that they can be restored (P8).
     replaced_disks: Vec<(usize, MemberIdentity, BootstrapState)>,
-    /// Whether a replaced disk may be restored (P8), and whether one was.
-    returns: bool,
-    returned: bool,
+    /// Whether a replaced disk may be restored (P8).
+    may_restore_disk: bool,
+    /// Whether a replaced disk was restored.
+    has_restored_disk: bool,
     /// Every record that was ever on a disk.
-    held: BTreeSet<(DiskId, u128)>,
+    stored_records: BTreeSet<(DiskId, u128)>,
     now: Instant,
     events: u64,
 }
@@ -98,14 +102,16 @@ struct Bootstrapping {
 #[derive(Debug)]
 struct Member {
     bootstrap: Bootstrap,
-    own: MemberIdentity,
+    identity: MemberIdentity,
+    /// The durable bootstrap state.
     disk: BootstrapState,
+    /// The write in flight.
     writing: Option<BootstrapState>,
-    /// Responses to its challenges that are in flight.
-    answers: Vec<(u64, MemberIdentity)>,
+    /// The responses to its challenges that are in flight, by challenge number.
+    handshakes: Vec<(u64, MemberIdentity)>,
     challenges: u64,
     /// The disk that each peer last proved to have.
-    met: BTreeMap<String, DiskId>,
+    peer_disks: BTreeMap<String, DiskId>,
     /// The record with which it finished bootstrapping.
     initialized: Option<BootstrapRecord>,
     errors: BTreeSet<InitialClusterError>,
@@ -123,18 +129,19 @@ impl Bootstrapping {
     fn new(draw: &mut Draw) -> Self {
         let size = *draw.pick(&[1, 2, 2, 3, 3, 3, 4, 5]);
         let now = Instant(1);
-        let initial_members: Vec<_> = (0..size)
-            .map(|position| initial_member(position, 0))
+        let initial_members: Vec<_> = (0..size).map(|index| initial_member(index, 0)).collect();
+        let listed: BTreeSet<_> = initial_members
+            .iter()
+            .map(|identity| identity.name.clone())
             .collect();
-        let listed: BTreeSet<_> = initial_members.iter().map(|own| own.name.clone()).collect();
-        let member = |own: MemberIdentity| Member {
-            bootstrap: start(&own, &listed, BootstrapState::default(), now),
-            own,
+        let member = |identity: MemberIdentity| Member {
+            bootstrap: start(&identity, &listed, BootstrapState::default(), now),
+            identity,
             disk: BootstrapState::default(),
             writing: None,
-            answers: Vec::new(),
+            handshakes: Vec::new(),
             challenges: 0,
-            met: BTreeMap::new(),
+            peer_disks: BTreeMap::new(),
             initialized: None,
             errors: BTreeSet::new(),
         };
@@ -146,103 +153,106 @@ impl Bootstrapping {
             packets: Vec::new(),
             wipes,
             wipes_left: wipes,
-            is_late: false,
+            wipes_late: false,
             crashes_left: draw.below(4),
             replaced_disks: Vec::new(),
-            returns: false,
-            returned: false,
-            held: BTreeSet::new(),
+            may_restore_disk: false,
+            has_restored_disk: false,
+            stored_records: BTreeSet::new(),
             now,
             events: 0,
         }
     }
 
     fn run(&mut self, draw: &mut Draw) -> Verdict {
-        for position in 0..self.members.len() {
-            self.poll(position)?;
+        for index in 0..self.members.len() {
+            self.poll(index)?;
         }
-        let events = if self.is_late {
+        let events = if self.wipes_late {
             LATE_EVENTS_MAX
         } else {
             EVENTS_MAX
         };
         for _ in 0..draw.below(events) {
-            self.happen(draw)?;
-            self.is_sound()?;
+            self.random_event(draw)?;
+            self.check_safety()?;
         }
         for _ in 0..QUIET_ROUNDS {
             self.quiet_round()?;
-            self.is_sound()?;
+            self.check_safety()?;
         }
-        self.is_complete()
+        self.check_completion()
     }
 
     /// Runs one random event.
-    fn happen(&mut self, draw: &mut Draw) -> Verdict {
+    fn random_event(&mut self, draw: &mut Draw) -> Verdict {
         self.events += 1;
-        let position = draw.place(self.members.len());
+        let index = draw.index(self.members.len());
         match draw.below(20) {
             0 if self.may_wipe() && draw.one_in(2) => {
                 self.wipes_left -= 1;
                 // Wiping a member that has already bootstrapped is the hardest case.
-                let initialized =
-                    (0..self.members.len()).find(|&position| self.members[position].disk.born);
-                let position = initialized.filter(|_| draw.percent(50)).unwrap_or(position);
-                let formatted = self.wipes - self.wipes_left;
-                let member = &mut self.members[position];
-                let own = std::mem::replace(&mut member.own, initial_member(position, formatted));
+                let initialized = (0..self.members.len())
+                    .find(|&index| is_initialized(&self.members[index].disk));
+                let index = initialized.filter(|_| draw.percent(50)).unwrap_or(index);
+                let format_count = self.wipes - self.wipes_left;
+                let member = &mut self.members[index];
+                let identity =
+                    std::mem::replace(&mut member.identity, initial_member(index, format_count));
                 let disk = std::mem::take(&mut member.disk);
-                self.replaced_disks.push((position, own, disk));
-                self.restart(position)
+                self.replaced_disks.push((index, identity, disk));
+                self.restart(index)
             }
-            0 if self.returns && !self.replaced_disks.is_empty() => {
-                let (position, own, disk) = self
+            0 if self.may_restore_disk && !self.replaced_disks.is_empty() => {
+                let (index, identity, disk) = self
                     .replaced_disks
-                    .remove(draw.place(self.replaced_disks.len()));
-                let member = &mut self.members[position];
-                (member.own, member.disk) = (own, disk);
-                self.returned = true;
-                self.restart(position)
+                    .remove(draw.index(self.replaced_disks.len()));
+                let member = &mut self.members[index];
+                (member.identity, member.disk) = (identity, disk);
+                self.has_restored_disk = true;
+                self.restart(index)
             }
             1 if self.crashes_left > 0 => {
                 self.crashes_left -= 1;
                 // The write in flight may have completed without being acknowledged.
                 if draw.percent(50) {
-                    self.write(position);
+                    self.write(index);
                 }
-                self.restart(position)
+                self.restart(index)
             }
             2 => {
                 self.now = self.now + INTERVAL;
-                self.members[position]
-                    .bootstrap
-                    .step(BootstrapInput::Deadline);
-                self.poll(position)
+                self.members[index].bootstrap.step(BootstrapInput::Deadline);
+                self.poll(index)
             }
             3..8 => {
-                self.challenge(position, draw.place(self.members.len()));
+                self.challenge(index, draw.index(self.members.len()));
                 Ok(())
             }
             8..11 => {
-                let answers = self.members[position].answers.len();
-                if answers == 0 {
+                let handshakes = self.members[index].handshakes.len();
+                if handshakes == 0 {
                     return Ok(());
                 }
-                let nth = draw.place(answers);
-                self.answer(position, nth)
+                let nth = draw.index(handshakes);
+                self.complete_handshake(index, nth)
             }
-            11..14 => self.persist(position),
+            11..14 => self.persist(index),
             _ if self.packets.is_empty() => Ok(()),
             _ => {
                 let nth = self.next_packet(draw);
                 let packet = self.packets[nth].clone();
-                self.arrive(packet)
+                self.deliver(packet)
             }
         }
     }
 
     fn may_wipe(&self) -> bool {
-        let is_time = !self.is_late || self.members.iter().any(|member| member.disk.born);
+        let is_time = !self.wipes_late
+            || self
+                .members
+                .iter()
+                .any(|member| is_initialized(&member.disk));
         self.wipes_left > 0 && is_time
     }
 
@@ -252,77 +262,77 @@ impl Bootstrapping {
         let count = self.packets.len();
         let recent = count.saturating_sub(6);
         if draw.percent(60) {
-            return recent + draw.place(count - recent);
+            return recent + draw.index(count - recent);
         }
-        let shown =
-            |packet: &Packet| packet.confirmation.born && packet.confirmation.record.is_some();
+        let has_final_record = |packet: &Packet| {
+            is_final(&packet.confirmation) && packet.confirmation.record.is_some()
+        };
         let packets = self.packets.iter().enumerate();
-        let shown: Vec<usize> = packets
-            .filter(|(_, packet)| shown(packet))
+        let final_records: Vec<usize> = packets
+            .filter(|(_, packet)| has_final_record(packet))
             .map(|(nth, _)| nth)
             .collect();
-        if shown.is_empty() || draw.percent(50) {
-            return draw.place(count);
+        if final_records.is_empty() || draw.percent(50) {
+            return draw.index(count);
         }
-        *draw.pick(&shown)
+        *draw.pick(&final_records)
     }
 
     /// Runs a round in which every member retries and every message arrives.
     fn quiet_round(&mut self) -> Verdict {
         self.now = self.now + INTERVAL;
-        let mut heard = self.packets.len();
-        for position in 0..self.members.len() {
+        let mut delivered = self.packets.len();
+        for index in 0..self.members.len() {
             self.events += 1;
             for other in 0..self.members.len() {
-                let peer = &self.members[other].own;
-                if self.members[position].met.get(&peer.name) != Some(&peer.disk) {
-                    self.challenge(position, other);
+                let peer = &self.members[other].identity;
+                if self.members[index].peer_disks.get(&peer.name) != Some(&peer.disk) {
+                    self.challenge(index, other);
                 }
             }
-            while !self.members[position].answers.is_empty() {
-                self.answer(position, 0)?;
+            while !self.members[index].handshakes.is_empty() {
+                self.complete_handshake(index, 0)?;
             }
-            self.members[position]
-                .bootstrap
-                .step(BootstrapInput::Deadline);
-            self.poll(position)?;
+            self.members[index].bootstrap.step(BootstrapInput::Deadline);
+            self.poll(index)?;
             // One write stores the record, and a second that all members have confirmed it.
-            self.persist(position)?;
-            self.persist(position)?;
+            self.persist(index)?;
+            self.persist(index)?;
             // Responses trigger no further messages, so this terminates.
-            while heard < self.packets.len() {
-                let packet = self.packets[heard].clone();
-                heard += 1;
-                self.arrive(packet)?;
+            while delivered < self.packets.len() {
+                let packet = self.packets[delivered].clone();
+                delivered += 1;
+                self.deliver(packet)?;
             }
         }
         Ok(())
     }
 
-    fn challenge(&mut self, position: usize, other: usize) {
-        if position == other {
+    /// Starts a handshake, in which `other` proves its current disk to the member at `index`.
+    fn challenge(&mut self, index: usize, other: usize) {
+        if index == other {
             return;
         }
-        let peer = self.members[other].own.clone();
-        let member = &mut self.members[position];
+        let peer = self.members[other].identity.clone();
+        let member = &mut self.members[index];
         member.challenges += 1;
-        member.answers.push((member.challenges, peer));
+        member.handshakes.push((member.challenges, peer));
     }
 
-    fn answer(&mut self, position: usize, nth: usize) -> Verdict {
-        let member = &mut self.members[position];
-        let (challenge, initial_member) = member.answers.remove(nth);
+    fn complete_handshake(&mut self, index: usize, nth: usize) -> Verdict {
+        let member = &mut self.members[index];
+        let (challenge, initial_member) = member.handshakes.remove(nth);
         member
-            .met
+            .peer_disks
             .insert(initial_member.name.clone(), initial_member.disk);
         member.bootstrap.step(BootstrapInput::Handshake {
             challenge,
             founder: initial_member,
         });
-        self.poll(position)
+        self.poll(index)
     }
 
-    fn arrive(&mut self, packet: Packet) -> Verdict {
+    fn deliver(&mut self, packet: Packet) -> Verdict {
         let Packet {
             from,
             disk,
@@ -337,49 +347,55 @@ impl Bootstrapping {
         self.poll(to)
     }
 
-    fn persist(&mut self, position: usize) -> Verdict {
-        if !self.write(position) {
+    fn persist(&mut self, index: usize) -> Verdict {
+        if !self.write(index) {
             return Ok(());
         }
-        self.members[position]
+        self.members[index]
             .bootstrap
             .step(BootstrapInput::Persisted);
-        self.poll(position)
+        self.poll(index)
     }
 
     /// Completes the write in flight, and returns whether there was one.
-    fn write(&mut self, position: usize) -> bool {
-        let member = &mut self.members[position];
+    fn write(&mut self, index: usize) -> bool {
+        let member = &mut self.members[index];
         let Some(state) = member.writing.take() else {
             return false;
         };
         member.disk = state;
         if let Some(record) = &member.disk.record {
-            self.held.insert((member.own.disk, record.hash()));
+            self.stored_records
+                .insert((member.identity.disk, record.hash()));
         }
         true
     }
 
-    fn restart(&mut self, position: usize) -> Verdict {
-        let member = &mut self.members[position];
-        member.bootstrap = start(&member.own, &self.listed, member.disk.clone(), self.now);
+    fn restart(&mut self, index: usize) -> Verdict {
+        let member = &mut self.members[index];
+        member.bootstrap = start(
+            &member.identity,
+            &self.listed,
+            member.disk.clone(),
+            self.now,
+        );
         member.writing = None;
-        member.answers.clear();
+        member.handshakes.clear();
         member.challenges = 0;
-        member.met.clear();
+        member.peer_disks.clear();
         member.initialized = None;
-        self.poll(position)
+        self.poll(index)
     }
 
-    fn poll(&mut self, position: usize) -> Verdict {
-        while let Some(output) = self.members[position].bootstrap.poll(self.now) {
-            let member = &mut self.members[position];
+    fn poll(&mut self, index: usize) -> Verdict {
+        while let Some(output) = self.members[index].bootstrap.poll(self.now) {
+            let member = &mut self.members[index];
             match output {
                 BootstrapOutput::Persist(state) => {
                     assert!(member.writing.is_none(), "two writes in flight");
-                    let was_initialized = member.disk.born;
+                    let was_initialized = is_initialized(&member.disk);
                     let same = member.disk.record == state.record;
-                    ensure(!was_initialized || same, ID, &[position], || {
+                    ensure(!was_initialized || same, ID, &[index], || {
                         format!(
                             "already bootstrapped with {:?}, but writes {state:?}",
                             member.disk.record
@@ -389,27 +405,27 @@ impl Bootstrapping {
                 }
                 BootstrapOutput::Send { to, confirmation } => {
                     let on_disk = member.disk.record.as_ref().map(BootstrapRecord::hash);
-                    let initialized = member.disk.born || !confirmation.born;
-                    let said = on_disk == Some(confirmation.hash) && initialized;
-                    ensure(said, ID, &[position], || {
+                    let initialized = is_initialized(&member.disk) || !is_final(&confirmation);
+                    let is_durable = on_disk == Some(confirmation.hash) && initialized;
+                    ensure(is_durable, ID, &[index], || {
                         format!(
-                            "n{position} confirms {confirmation:?}, but its disk has {:?}",
+                            "n{index} confirms {confirmation:?}, but its disk has {:?}",
                             member.disk
                         )
                     })?;
                     let packet = Packet {
-                        from: position,
-                        disk: member.own.disk,
-                        to: place_of(&to),
+                        from: index,
+                        disk: member.identity.disk,
+                        to: index_of(&to),
                         confirmation,
                     };
                     self.packets.push(packet);
                 }
                 BootstrapOutput::Born(record) => {
                     let disk = &member.disk;
-                    let knows = disk.born && disk.record.as_ref() == Some(&record);
-                    ensure(knows, ID, &[position], || {
-                        format!("n{position} serves with {record:?}; its disk has {disk:?}")
+                    let is_durable = is_initialized(disk) && disk.record.as_ref() == Some(&record);
+                    ensure(is_durable, ID, &[index], || {
+                        format!("n{index} serves with {record:?}; its disk has {disk:?}")
                     })?;
                     member.initialized = Some(record);
                 }
@@ -423,7 +439,7 @@ impl Bootstrapping {
 
     /// Checks that every disk listed in a record in use has stored that record, and that no disk is
     /// in two such records. Restoring an old disk (P8) undetectably breaks the latter.
-    fn is_sound(&self) -> Verdict {
+    fn check_safety(&self) -> Verdict {
         let initialized: BTreeSet<_> = self
             .members
             .iter()
@@ -431,14 +447,14 @@ impl Bootstrapping {
             .collect();
         for record in &initialized {
             let hash = record.hash();
-            let never_held = |initial_member: &&MemberIdentity| {
-                !self.held.contains(&(initial_member.disk, hash))
+            let never_stored = |initial_member: &&MemberIdentity| {
+                !self.stored_records.contains(&(initial_member.disk, hash))
             };
-            let missing = record.founders.iter().find(never_held);
+            let missing = record.founders.iter().find(never_stored);
             ensure(missing.is_none(), ID, &[], || {
                 format!("bootstrapped with {record:?}, which {missing:?} never stored")
             })?;
-            if self.returned {
+            if self.has_restored_disk {
                 continue;
             }
             for other in initialized.iter().filter(|other| *other != record) {
@@ -453,8 +469,8 @@ impl Bootstrapping {
 
     /// Checks that with at most one wipe, all members listed in the record bootstrap with it and
     /// the others get an error.
-    fn is_complete(&self) -> Verdict {
-        if self.wipes - self.wipes_left > 1 || self.returned {
+    fn check_completion(&self) -> Verdict {
+        if self.wipes - self.wipes_left > 1 || self.has_restored_disk {
             return Ok(());
         }
         let Some(record) = self
@@ -470,20 +486,20 @@ impl Bootstrapping {
             let description = format!("no member finished bootstrap; waiting for {waiting:?}");
             return Err(Violation::new(ID, &[], description));
         };
-        for (position, member) in self.members.iter().enumerate() {
-            let left_out = InitialClusterError::NotFounded {
-                member: member.own.name.clone(),
+        for (index, member) in self.members.iter().enumerate() {
+            let not_initial = InitialClusterError::NotFounded {
+                member: member.identity.name.clone(),
             };
-            let right = if record.names(member.own.disk) {
+            let is_correct = if record.names(member.identity.disk) {
                 member.initialized.as_ref() == Some(record)
                     && member.bootstrap.waiting_for().is_empty()
             } else {
-                member.initialized.is_none() && member.errors.contains(&left_out)
+                member.initialized.is_none() && member.errors.contains(&not_initial)
             };
-            ensure(right, ID, &[position], || {
+            ensure(is_correct, ID, &[index], || {
                 let (initialized, errors) = (&member.initialized, &member.errors);
                 format!(
-                    "peers bootstrapped with {record:?}; n{position} has {initialized:?} and \
+                    "peers bootstrapped with {record:?}; n{index} has {initialized:?} and \
                      {errors:?}"
                 )
             })?;
@@ -492,33 +508,43 @@ impl Bootstrapping {
     }
 }
 
-fn name(position: usize) -> String {
-    format!("n{position}")
+/// Whether a disk records that its member has finished bootstrapping.
+const fn is_initialized(disk: &BootstrapState) -> bool {
+    disk.born
 }
 
-fn place_of(name: &str) -> usize {
-    name[1..].parse().expect("n and a number")
+/// Whether the sender of `confirmation` has finished bootstrapping.
+const fn is_final(confirmation: &Confirmation) -> bool {
+    confirmation.born
 }
 
-/// A member whose disk has been formatted `formatted` times before.
-fn initial_member(position: usize, formatted: u64) -> MemberIdentity {
+fn name(index: usize) -> String {
+    format!("n{index}")
+}
+
+fn index_of(name: &str) -> usize {
+    name[1..].parse().expect("a name is `n` and an index")
+}
+
+/// A member whose disk has been formatted `format_count` times before.
+fn initial_member(index: usize, format_count: u64) -> MemberIdentity {
     MemberIdentity {
-        name: name(position),
+        name: name(index),
         peer_urls: Vec::new(),
-        disk: DiskId(u128::from(formatted) + 100 * (1 + position as u128)),
+        disk: DiskId(u128::from(format_count) + 100 * (1 + index as u128)),
         key: [0; 32],
     }
 }
 
 fn start(
-    own: &MemberIdentity,
+    identity: &MemberIdentity,
     listed: &BTreeSet<String>,
     state: BootstrapState,
     now: Instant,
 ) -> Bootstrap {
     Bootstrap::new(
         "sim".to_owned(),
-        own.clone(),
+        identity.clone(),
         listed.clone(),
         state,
         INTERVAL,
@@ -526,29 +552,34 @@ fn start(
     )
 }
 
+// Released names.
+#[doc(hidden)]
+pub use self::simulate as found;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn many_clusters_are_founded_and_some_without_a_wiped_disk() {
+    fn clusters_bootstrap_safely_with_restored_disks() {
         let (mut marks, intensities) = (
             Marks::default(),
-            Intensities::off().with(&[(Fault::P8, 30)]),
+            Intensities::off().with(&[(Fault::DISK_ROLLBACK, 30)]),
         );
         for seed in (0..50).chain([900_659, 900_937, 900_978]) {
-            let (_, verdict) = found(Seed::new(seed), &intensities, &mut marks);
+            let (_, verdict) = simulate(Seed::new(seed), &intensities, &mut marks);
             assert_eq!(verdict, Ok(()), "seed {seed}");
         }
     }
 
     #[test]
-    fn a_record_that_a_disk_never_held_is_seen() {
-        let mut bootstrapping = Bootstrapping::new(&mut Seed::new(1).draw(Purpose::Birth, 0, 0));
+    fn a_record_that_a_disk_never_stored_is_a_violation() {
+        let mut bootstrapping =
+            Bootstrapping::new(&mut Seed::new(1).draw(Purpose::BOOTSTRAP, 0, 0));
         let initial_members = vec![initial_member(0, 0), initial_member(1, 0)];
         bootstrapping.members[0].initialized =
             Some(BootstrapRecord::new("sim".to_owned(), initial_members));
-        let verdict = bootstrapping.is_sound();
+        let verdict = bootstrapping.check_safety();
         assert_eq!(crate::check::id_of(&verdict), ID);
     }
 }

@@ -1,33 +1,35 @@
 //! Injects membership changes (M1 to M7).
 
-use std::time::Duration;
-
 use quorate_core::membership::{Identity, MembershipChange};
 use quorate_core::{DiskId, NodeId};
 
-use super::World;
-use super::event::Event;
+use super::Simulation;
 use crate::check::Verdict;
-use crate::env::clock::nanos;
 use crate::faults::kind::Fault;
 use crate::rng::Draw;
+use crate::trace::event::Event;
 
 const MEMBERS_MAX: usize = 7;
 
-impl World {
+impl Simulation {
     /// Injects `fault`, at `node_index` unless the fault implies its target.
     #[expect(clippy::wildcard_enum_match_arm, reason = "only membership faults")]
-    pub(super) fn churn(&mut self, fault: Fault, node_index: usize, draw: &mut Draw) -> Verdict {
+    pub(super) fn inject_membership_change(
+        &mut self,
+        fault: Fault,
+        node_index: usize,
+        draw: &mut Draw,
+    ) -> Verdict {
         let leader = self.leader().unwrap_or(node_index);
         let change = match fault {
-            Fault::M1 => {
+            Fault::ADD_MEMBER => {
                 if draw.percent(60) {
                     let change = self.likely_invalid_change(draw);
                     self.submit(change, draw)?;
                 }
-                self.growth(draw)
+                self.non_removal(draw)
             }
-            Fault::M5 => {
+            Fault::CONCURRENT_CHANGES => {
                 let change = self.any_change(draw);
                 self.submit_to(leader, change)?;
                 if draw.percent(50) {
@@ -35,27 +37,27 @@ impl World {
                 }
                 self.any_change(draw)
             }
-            Fault::M6 => {
-                if draw.one_in(5) && self.is_awake(leader) {
+            Fault::INTERRUPTED_CHANGE => {
+                if draw.one_in(5) && self.is_unpaused(leader) {
                     self.transfer_leadership(leader, self.nodes[node_index].id)?;
                 }
                 self.operator.interrupt_after = Some(draw.below(2));
                 self.any_change(draw)
             }
-            _ if !self.may_shrink(draw) => self.growth(draw),
-            Fault::M2 => {
+            _ if !self.may_shrink(draw) => self.non_removal(draw),
+            Fault::REMOVE_FOLLOWER => {
                 let others = self.nodes_where(|it| it != leader && self.is_member(it));
                 self.removal(pick(&others, draw).unwrap_or(node_index))
             }
-            Fault::M3 => self.removal(leader),
-            Fault::M4 => {
+            Fault::REMOVE_LEADER => self.removal(leader),
+            Fault::REPLACE_MEMBER => {
                 // The operator's periodic work removes the lost member.
                 if self.can_progress_without(&[node_index]) {
                     self.decommission(node_index);
                 }
-                self.growth(draw)
+                self.non_removal(draw)
             }
-            Fault::M7 => {
+            Fault::IGNORED_REMOVAL => {
                 self.roster.machines[node_index].ignores_removal = true;
                 self.removal(node_index)
             }
@@ -70,71 +72,69 @@ impl World {
         self.nodes[node_index].dead = true;
     }
 
-    /// M6: `leader` has appended a configuration that it has not sent yet.
+    /// May interrupt a membership change (M6). Called when `leader` has appended a configuration
+    /// that it has not sent yet.
     pub(super) fn interrupt_change(&mut self, leader: usize) {
-        let left = self.operator.interrupt_after;
-        self.operator.interrupt_after = left.and_then(|left| left.checked_sub(1));
-        if left != Some(0) || self.chaos_ended.is_some() {
+        let remaining = self.operator.interrupt_after;
+        self.operator.interrupt_after = remaining.and_then(|remaining| remaining.checked_sub(1));
+        if remaining != Some(0) || !self.is_fault_phase() {
             return;
         }
         let mut draw = self.operator_draw(1);
         let node_index = pick(&self.in_service(), &mut draw).unwrap_or(leader);
-        let unit = self.options.unit();
+        let timeout_max = self.options.election_timeout_max();
         match draw.below(5) {
-            0 | 1 => self.strand(leader, &mut draw),
+            0 | 1 => self.isolate_leader(leader, &mut draw),
             2 => self
                 .network
-                .cut_off(node_index, self.now, self.now + unit * 3),
+                .cut_off(node_index, self.now, self.now + timeout_max * 3),
             _ => {
-                let at = self.now + Duration::from_nanos(draw.skewed(nanos(unit) / 20));
+                let at = self.now + draw.duration_around(timeout_max / 20);
                 let incarnation = self.nodes[node_index].incarnation;
-                self.queue.push(
-                    at,
-                    Event::Burn {
-                        seat: node_index,
-                        incarnation,
-                    },
-                );
+                self.queue.push(at, Event::crash(node_index, incarnation));
             }
         }
     }
 
     /// The next machine to add. The last one is reserved for the heal phase.
-    fn spare(&self) -> Option<usize> {
+    fn next_spare(&self) -> Option<usize> {
         (0..self.nodes.len() - 1)
             .find(|&node_index| !self.is_member(node_index) && !self.is_removed(node_index))
     }
 
-    /// Keeps most clusters from spending the run with a single voter.
+    /// Whether to remove a member. Keeps most clusters from spending the run with a single voter.
     fn may_shrink(&self, draw: &mut Draw) -> bool {
-        self.voters().len() > 3 || draw.percent(if self.spare().is_some() { 60 } else { 10 })
+        self.voters().len() > 3 || draw.percent(if self.next_spare().is_some() { 60 } else { 10 })
     }
 
+    /// A random removal or other change.
     fn any_change(&mut self, draw: &mut Draw) -> MembershipChange {
-        match draw.percent(60) && self.may_shrink(draw) {
-            true => self.removal(*draw.pick(&self.voters())),
-            false => self.growth(draw),
+        if draw.percent(60) && self.may_shrink(draw) {
+            self.removal(*draw.pick(&self.voters()))
+        } else {
+            self.non_removal(draw)
         }
     }
 
     /// A request that is probably invalid, and must then be refused for the right reason.
     fn likely_invalid_change(&mut self, draw: &mut Draw) -> MembershipChange {
         // The last machine is reserved for the heal phase.
-        let any = draw.place(self.nodes.len() - 1);
-        let (id, committed) = (self.nodes[any].id, self.roster.committed.clone());
+        let machine = draw.index(self.nodes.len() - 1);
+        let (id, committed) = (self.nodes[machine].id, self.roster.committed.clone());
         let members = Vec::from_iter(committed.members().iter());
         let (&member, info) = *draw.pick(&members);
         let (&other, _) = *draw.pick(&members);
         let unstarted = members
             .iter()
-            .find(|(_, it)| it.identity.is_none())
-            .map(|it| *it.0);
+            .find(|(_, member)| member.identity.is_none())
+            .map(|&(&id, _)| id);
         let mut peer_urls = self.unique_urls();
         match (draw.below(12), unstarted, &info.identity) {
-            (0..4, Some(id), Some(taken)) => {
-                let (name, disk) = match draw.percent(50) {
-                    true => (taken.name.clone(), DiskId(draw.next_u64().into())),
-                    false => (peer_urls.remove(0), taken.disk),
+            (0..4, Some(id), Some(existing)) => {
+                let (name, disk) = if draw.percent(50) {
+                    (existing.name.clone(), DiskId(draw.next_u64().into()))
+                } else {
+                    (peer_urls.remove(0), existing.disk)
                 };
                 MembershipChange::Claim {
                     id,
@@ -149,13 +149,13 @@ impl World {
             (1 | 5, ..) => MembershipChange::Promote {
                 id: *draw.pick(&[id, member]),
             },
-            (2, ..) if !self.is_member(any) => self.removal(any),
+            (2, ..) if !self.is_member(machine) => self.removal(machine),
             (2 | 6, ..) => MembershipChange::UpdateUrls { id, peer_urls },
             (7, ..) => {
-                let borrowed = info.peer_urls[..1].to_vec();
+                let duplicate_urls = info.peer_urls[..1].to_vec();
                 MembershipChange::Add {
                     id,
-                    peer_urls: [peer_urls, borrowed].concat(),
+                    peer_urls: [peer_urls, duplicate_urls].concat(),
                     learner: true,
                 }
             }
@@ -186,7 +186,7 @@ impl World {
     }
 
     /// A change that removes no member. Some of these are invalid and must be refused.
-    fn growth(&mut self, draw: &mut Draw) -> MembershipChange {
+    fn non_removal(&mut self, draw: &mut Draw) -> MembershipChange {
         let members = self.nodes_where(|node_index| self.is_member(node_index));
         let learners = self.nodes_where(|it| self.roster.committed.is_learner(self.nodes[it].id));
         if let Some(node_index) = pick(&learners, draw).filter(|_| draw.percent(50)) {
@@ -195,7 +195,7 @@ impl World {
                 id: self.nodes[node_index].id,
             };
         }
-        if let Some(node_index) = self.spare()
+        if let Some(node_index) = self.next_spare()
             && members.len() < MEMBERS_MAX
             && draw.percent(75)
         {

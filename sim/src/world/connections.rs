@@ -1,7 +1,7 @@
 //! Peer handshakes, decided by core's roster.
 //!
 //! A connection is made when a node starts or a message arrives, and each direction is admitted on
-//! its own. That of a removed member stays open, so that the replica must ignore it too.
+//! its own. The connection of a removed member stays open, so that the replica must ignore it too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,26 +11,35 @@ use quorate_core::membership::{
 };
 use quorate_core::replica::Input;
 
-use super::World;
-use super::event::Event;
+use super::Simulation;
 use super::node::{disk_id, identity};
 use crate::check::admission::CheckedRoster;
 use crate::check::{Verdict, Violation, ensure};
+use crate::trace::event::Event;
 
 /// The transport of one process.
 #[derive(Debug)]
 pub(super) struct Connections {
     roster: CheckedRoster,
-    /// What the roster was last given.
+    /// The peer directory that the roster was last updated with.
     directory: Arc<PeerDirectory>,
-    /// By node index: the admitted process and its entry in the roster.
+    /// By node index: the incarnation of the admitted process, and its entry in the roster.
     admitted: Vec<Option<(u64, PeerHandle)>>,
 }
 
-impl World {
+/// The reason for a handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trigger {
+    /// A new connection, which is always reported to the replica.
+    Dial,
+    /// An arriving message. The replica is notified only if it lacks the peer's format.
+    Message,
+}
+
+impl Simulation {
     pub(super) fn new_connections(&self, node_index: usize) -> Result<Connections, Violation> {
         let node = &self.nodes[node_index];
-        let process = node.process().expect("the node has just started");
+        let process = node.running();
         let directory = process.replica.peer_directory().clone();
         let (token, limit) = (&self.bootstrap.token, PeerRoster::PEERS_MAX);
         let mut roster = CheckedRoster::new(
@@ -52,27 +61,27 @@ impl World {
     /// Connects a process to the peers that it can reach.
     pub(super) fn connect(&mut self, node_index: usize) -> Verdict {
         for peer in self.nodes_where(|peer| self.can_reach(node_index, peer)) {
-            self.handshake(node_index, peer, true)?;
-            self.handshake(peer, node_index, true)?;
+            self.handshake(node_index, peer, Trigger::Dial)?;
+            self.handshake(peer, node_index, Trigger::Dial)?;
             // The peer may have messages for the new process.
             let incarnation = self.nodes[peer].incarnation;
-            let turn = Event::Turn {
-                seat: peer,
-                incarnation,
-            };
-            self.queue.push(self.now, turn);
+            let poll = Event::poll(peer, incarnation);
+            self.queue.push(self.now, poll);
         }
         Ok(())
     }
 
     fn can_reach(&self, node_index: usize, peer: usize) -> bool {
-        let is_open = |from, to| self.network.cut(self.now, from, to, 0).is_none();
+        let is_open = |from, to| self.network.blocking_fault(self.now, from, to, 0).is_none();
         let is_running = peer != node_index && self.nodes[peer].process().is_some();
-        is_running && self.is_awake(peer) && is_open(node_index, peer) && is_open(peer, node_index)
+        is_running
+            && self.is_unpaused(peer)
+            && is_open(node_index, peer)
+            && is_open(peer, node_index)
     }
 
     /// Brings the roster of `node_index` up to date with its replica.
-    fn follow_directory(&mut self, node_index: usize) -> Verdict {
+    fn update_roster(&mut self, node_index: usize) -> Verdict {
         let (Some(process), Some(host)) = (
             self.nodes[node_index].process(),
             &mut self.hosts[node_index],
@@ -92,18 +101,18 @@ impl World {
         Ok(())
     }
 
-    /// Introduces `from` to `to` unless they are connected. Returns whether they are afterwards.
-    /// The replica always hears of a connection that `is_new`.
+    /// Performs the handshake of `from` at `to`, unless they are already connected. Returns whether
+    /// they are connected afterwards.
     pub(super) fn handshake(
         &mut self,
         from: usize,
         to: usize,
-        is_new: bool,
+        trigger: Trigger,
     ) -> Result<bool, Violation> {
         if self.nodes[to].process().is_none() {
             return Ok(false);
         }
-        self.follow_directory(to)?;
+        self.update_roster(to)?;
         let incarnation = self.nodes[from].incarnation;
         let link = self.host(to).connections.admitted[from];
         if link.is_none_or(|(admitted, _)| admitted != incarnation) && !self.admit(from, to)? {
@@ -111,15 +120,14 @@ impl World {
         }
         let (peer, format_max) = (self.nodes[from].id, self.versions[from].offered());
         let local = self.nodes[to].clock.read(self.now);
-        let known = self.nodes[to].process().map(|it| &it.replica);
-        if !is_new && known.and_then(|replica| replica.peer_format(peer)) == Some(format_max) {
+        let replica = self.nodes[to].process().map(|it| &it.replica);
+        if trigger == Trigger::Message
+            && replica.and_then(|replica| replica.peer_format(peer)) == Some(format_max)
+        {
             return Ok(true);
         }
         let round_trip = self.reported_round_trip(to, from);
-        let replica = &mut self.nodes[to]
-            .process_mut()
-            .expect("the process runs")
-            .replica;
+        let replica = &mut self.nodes[to].running_mut().replica;
         let connected = Input::PeerConnected {
             peer,
             disk: disk_id(from),
@@ -132,8 +140,10 @@ impl World {
         Ok(true)
     }
 
+    /// Builds the hello of `from` and has the roster of `to` decide on it. Returns whether it is
+    /// admitted.
     fn admit(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
-        self.follow_directory(from)?;
+        self.update_roster(from)?;
         let id = PeerId::new(self.nodes[from].id, &identity(from));
         let connections = &mut self.host_mut(to).connections;
         if let Some((_, handle)) = connections.admitted[from].take() {
@@ -145,7 +155,7 @@ impl World {
         let mut hello = Handshake::new(identity(from), self.bootstrap.token.clone());
         (hello.cluster, hello.node) = (Some(self.bootstrap.hash()), Some(id.node));
         hello.addressee = Some((identity(to).name, Some(self.nodes[to].id)));
-        let process = self.nodes[to].process().expect("the process runs");
+        let process = self.nodes[to].running();
         hello.has_leader = process.replica.raft().leader().is_some();
         let secret = self.host(from).connections.directory.secret;
         let incarnation = self.nodes[from].incarnation;
@@ -161,10 +171,10 @@ impl World {
         Ok(self.host(to).connections.admitted[from].is_some())
     }
 
-    /// The members that are connected to `node_index` have sent it their copies of the secret.
+    /// Gives `node_index` the cluster secrets that its connected peers would have sent it.
     fn collect_secrets(&mut self, node_index: usize) -> Verdict {
         for peer in self.nodes_where(|peer| self.can_reach(node_index, peer)) {
-            self.follow_directory(peer)?;
+            self.update_roster(peer)?;
             let directory = &self.host(peer).connections.directory;
             let is_listed = directory.peers.contains_key(&self.nodes[node_index].id);
             let (secret, node) = (directory.secret, Some(self.nodes[peer].id));
@@ -183,30 +193,26 @@ impl World {
         Ok(())
     }
 
-    /// `by` has refused `node_index` as removed, which `node_index` accepts from a known peer.
-    fn report_removal(&mut self, node_index: usize, by: usize) -> Verdict {
-        ensure(self.is_removed(node_index), "I1", &[node_index, by], || {
-            format!("n{by} refuses n{node_index} as removed, but no removal is committed")
-        })?;
+    /// Handles a connection that `refuser` has refused because `node_index` is removed. The removed
+    /// member believes this only from a known peer.
+    fn report_removal(&mut self, node_index: usize, refuser: usize) -> Verdict {
+        ensure(
+            self.is_removed(node_index),
+            "I1",
+            &[node_index, refuser],
+            || format!("n{refuser} refuses n{node_index} as removed, but no removal is committed"),
+        )?;
         let peers = &self.host(node_index).connections.directory.peers;
-        if peers.contains_key(&self.nodes[by].id)
-            && self.can_reach(by, node_index)
+        if peers.contains_key(&self.nodes[refuser].id)
+            && self.can_reach(refuser, node_index)
             && !self.ignores_removal(node_index)
             && !self.nodes[node_index].dead
         {
-            self.absorb(node_index, Input::Removed);
+            self.feed_input(node_index, Input::Removed);
             let incarnation = self.nodes[node_index].incarnation;
-            self.nodes[node_index]
-                .process_mut()
-                .expect("the process runs")
-                .turn_pending = true;
-            self.queue.push(
-                self.now,
-                Event::Turn {
-                    seat: node_index,
-                    incarnation,
-                },
-            );
+            self.nodes[node_index].running_mut().schedule_poll();
+            self.queue
+                .push(self.now, Event::poll(node_index, incarnation));
         }
         Ok(())
     }

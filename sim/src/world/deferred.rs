@@ -7,9 +7,9 @@ use quorate_core::RequestId;
 use quorate_core::replica::{Reply, ReplyBody};
 use quorate_core::store::Snapshot;
 
-use super::World;
-use super::agenda::Due;
-use super::node::Caller;
+use super::agenda::Scheduled;
+use super::node::PendingRequest;
+use super::{Simulation, streams};
 use crate::check::Verdict;
 use crate::env::clock::nanos;
 use crate::marks::CoverageMark;
@@ -21,7 +21,7 @@ pub(crate) struct DeferredReply {
     node_index: usize,
     incarnation: u64,
     request: RequestId,
-    caller: Caller,
+    caller: PendingRequest,
     reply: Reply,
 }
 
@@ -42,21 +42,25 @@ pub(super) fn is_deferred(reply: &Reply) -> bool {
     }
 }
 
-impl World {
+impl Simulation {
+    /// Schedules the evaluation of a large result.
     pub(super) fn defer_reply(
         &mut self,
         node_index: usize,
         request: RequestId,
-        caller: Caller,
+        caller: PendingRequest,
         reply: Reply,
     ) {
-        let (operation, attempt) = (caller.letter.operation, caller.letter.attempt);
-        let mut draw = self
-            .seed
-            .draw(Purpose::Request, operation, (1 << 34) | attempt);
-        let delay = match self.chaos_ended {
-            None => draw.skewed(nanos(self.options.unit()) / 32),
-            Some(_) => 1_000,
+        let attempt = caller.attempt().id();
+        let mut draw = self.seed.draw(
+            Purpose::Request,
+            attempt.operation,
+            streams::DEFERRED_REPLY | attempt.number,
+        );
+        let delay = if self.is_fault_phase() {
+            draw.skewed(nanos(self.options.election_timeout_max()) / 32)
+        } else {
+            1_000
         };
         let deferred = DeferredReply {
             node_index,
@@ -66,10 +70,10 @@ impl World {
             reply,
         };
         let at = self.now + Duration::from_nanos(delay);
-        self.queue.push(at, Due::Evaluate(Box::new(deferred)));
+        self.queue.push(at, Scheduled::Evaluate(Box::new(deferred)));
     }
 
-    /// If the process has ended meanwhile, the client times out.
+    /// Sends a deferred reply. If the process has ended meanwhile, the client times out.
     pub(super) fn evaluate(&mut self, deferred: DeferredReply) -> Verdict {
         let DeferredReply {
             node_index,
@@ -79,7 +83,8 @@ impl World {
             reply,
         } = deferred;
         let process = self.nodes[node_index].process();
-        let Some(process) = process.filter(|_| self.is(node_index, incarnation)) else {
+        let Some(process) = process.filter(|_| self.is_current_process(node_index, incarnation))
+        else {
             return Ok(());
         };
         let is_overtaken = process.replica.store().revision() > reply.header.revision;
@@ -90,7 +95,7 @@ impl World {
         self.respond(node_index, request, caller, Ok(reply))
     }
 
-    /// O1. Like the runtime, it takes no snapshot in the middle of an entry.
+    /// Starts a backup (O1). Like the runtime, it takes no snapshot in the middle of an entry.
     pub(super) fn take_backup(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
         let store = self.nodes[node_index]
             .process()
@@ -101,8 +106,8 @@ impl World {
                 node_index,
                 snapshot: store.snapshot(),
             };
-            let at = self.now + Duration::from_nanos(draw.skewed(nanos(self.options.unit())));
-            self.queue.push(at, Due::Restore(Box::new(backup)));
+            let at = self.now + draw.duration_around(self.options.election_timeout_max());
+            self.queue.push(at, Scheduled::Restore(Box::new(backup)));
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use quorate_core::store::Consistency;
 use quorate_core::{NodeId, PeerFault, Term};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::World;
+use super::Simulation;
 use super::coverage::CoverageTracker;
 use crate::check::linearizability::Invocation;
 use crate::check::reclaim::AlarmEvent;
@@ -24,16 +24,17 @@ use crate::faults::schedule::Place;
 use crate::rng::Purpose;
 use crate::trace;
 use crate::trace::coverage::Mark;
-use crate::world::event::Event;
+use crate::trace::event::Event;
 use crate::world::heal::Heal;
-use crate::world::node::{Caller, LogTask, ProcessState};
+use crate::world::node::{LogTask, PendingRequest, Process};
 
-/// The most turns that a replica gets to find the history that a watch needs.
+/// The most polls that a replica gets to find the history that a watch needs.
 const SCANS_MAX: usize = 10;
 /// The time that a unit of counted work takes.
 const WORK_UNIT_NANOS: u64 = 200;
 
-impl World {
+impl Simulation {
+    /// Delivers a peer message, unless it is lost or the receiver's transport refuses it.
     pub(super) fn deliver(
         &mut self,
         to: usize,
@@ -42,14 +43,22 @@ impl World {
         packet: &Packet,
         sent: Time,
     ) -> Verdict {
-        self.see_delivery(from, to, kind, packet, sent);
+        self.record_delivery(from, to, kind, packet, sent);
         let is_lost = self.network.was_reset(from, to, sent)
-            || self.network.cut(self.now, from, to, kind).is_some();
-        if is_lost || self.heal.as_ref().is_some_and(|heal| heal.loses(sent)) {
+            || self
+                .network
+                .blocking_fault(self.now, from, to, kind)
+                .is_some();
+        if is_lost
+            || self
+                .heal
+                .as_ref()
+                .is_some_and(|heal| heal.drops_old_message(sent))
+        {
             return Ok(());
         }
         // A leadership transfer from the fault phase (M8) must not depose the new leader.
-        if kind == TIMEOUT_NOW && self.heal.as_mut().is_some_and(Heal::loses_lead) {
+        if kind == TIMEOUT_NOW && self.heal.as_mut().is_some_and(Heal::drops_transfer) {
             return Ok(());
         }
         let message = match decode_message(packet) {
@@ -72,22 +81,25 @@ impl World {
         let description = || format!("n{to} < n{from} @{} {:?}", message.term, message.body);
         self.log
             .line(self.now, self.trace.steps(), &[to, from], description);
-        self.watchdog.hears(self.now, to, from);
+        self.watchdog.on_message(self.now, to, from);
         let replica = &process.replica;
         let before = if replica.membership().is_removed(from_id) {
             // M7: a removed member has no influence, even with a higher term.
             let is_notice = matches!(message.body, MessageBody::Membership(_));
             (
                 Term::ZERO,
-                self.checks.strange(local, replica).filter(|_| !is_notice),
+                self.checks
+                    .capture_state(local, replica)
+                    .filter(|_| !is_notice),
             )
         } else {
-            self.checks.hears(self.now, to, from_id, &message, replica);
+            self.checks
+                .on_receive(self.now, to, from_id, &message, replica);
             self.checks
                 .before_message(self.now, to, from_id, &message, replica);
-            self.checks.before(local, replica, &message)
+            self.checks.capture_before_message(local, replica, &message)
         };
-        let heard = CoverageTracker::hears(from_id, &message, &process.replica);
+        let election = CoverageTracker::before_message(from_id, &message, &process.replica);
         process.replica.handle_input(
             local,
             Input::Receive {
@@ -96,18 +108,21 @@ impl World {
             },
         );
         let raft = process.replica.raft();
-        self.marking.heard(self.now, (from, to), heard, raft);
-        self.checks.after(to, before, &process.replica)?;
-        self.take_turn(to)
+        self.coverage
+            .after_message(self.now, (from, to), election, raft);
+        self.checks
+            .check_after_message(to, before, &process.replica)?;
+        self.request_poll(to)
     }
 
     /// Feeds `input` to a replica, and polls it now or soon.
-    pub(crate) fn input(&mut self, node_index: usize, input: Input) -> Verdict {
-        self.absorb(node_index, input);
-        self.take_turn(node_index)
+    pub(crate) fn step_replica(&mut self, node_index: usize, input: Input) -> Verdict {
+        self.feed_input(node_index, input);
+        self.request_poll(node_index)
     }
 
-    pub(super) fn absorb(&mut self, node_index: usize, input: Input) {
+    /// Feeds `input` to a replica without polling it.
+    pub(super) fn feed_input(&mut self, node_index: usize, input: Input) {
         self.allow_activation(node_index);
         let local = self.nodes[node_index].clock.read(self.now);
         let Some(process) = self.nodes[node_index].process_mut() else {
@@ -122,13 +137,14 @@ impl World {
         process.replica.handle_input(local, input);
     }
 
-    pub(super) fn take_turn(&mut self, node_index: usize) -> Verdict {
-        let mut turn = self.options.turn;
+    /// Polls a replica now, or schedules that if it has a poll delay or is paused.
+    pub(super) fn request_poll(&mut self, node_index: usize) -> Verdict {
+        let mut delay = self.options.poll_delay();
         if self.is_last_slow && node_index == self.options.members - 1 {
-            turn += Duration::from_micros(self.fates.dials.scale(Fault::P6, 20_000));
+            delay += Duration::from_micros(self.faults.scale(Fault::SLOW_CPU, 20_000));
         }
-        let (is_awake, incarnation) = (
-            self.is_awake(node_index),
+        let (is_unpaused, incarnation) = (
+            self.is_unpaused(node_index),
             self.nodes[node_index].incarnation,
         );
         self.checks
@@ -139,36 +155,31 @@ impl World {
         self.checks
             .observe(self.now, node_index, &process.replica)?;
         // A paused node is polled when its pause ends.
-        if turn.is_zero() && is_awake {
-            return self.turn(node_index);
+        if delay.is_zero() && is_unpaused {
+            return self.poll_replica(node_index);
         }
-        if !process.turn_pending {
-            process.turn_pending = true;
-            self.queue.push(
-                self.now + turn,
-                Event::Turn {
-                    seat: node_index,
-                    incarnation,
-                },
-            );
+        if process.schedule_poll() {
+            self.queue
+                .push(self.now + delay, Event::poll(node_index, incarnation));
         }
         Ok(())
     }
 
-    pub(super) fn turn_of(&mut self, node_index: usize, incarnation: u64) -> Verdict {
-        if !self.is(node_index, incarnation) {
+    /// Runs a scheduled poll.
+    pub(super) fn on_poll(&mut self, node_index: usize, incarnation: u64) -> Verdict {
+        if !self.is_current_process(node_index, incarnation) {
             return Ok(());
         }
         if let Some(process) = self.nodes[node_index].process_mut() {
-            process.turn_pending = false;
+            process.clear_scheduled_poll();
         }
-        self.turn(node_index)
+        self.poll_replica(node_index)
     }
 
     /// Polls a replica until it has found the history that a new watch needs.
     pub(super) fn scan_history(&mut self, node_index: usize) -> Verdict {
         for _ in 0..SCANS_MAX {
-            self.turn(node_index)?;
+            self.poll_replica(node_index)?;
             let process = self.nodes[node_index].process();
             if process.is_none_or(|process| !process.replica.watches().has_work()) {
                 break;
@@ -178,7 +189,7 @@ impl World {
     }
 
     /// Polls a replica until there is nothing left to do.
-    fn turn(&mut self, node_index: usize) -> Verdict {
+    fn poll_replica(&mut self, node_index: usize) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
         loop {
             let local = self.nodes[node_index].clock.read(self.now);
@@ -193,33 +204,30 @@ impl World {
             let Some(output) = output else {
                 break;
             };
-            if let Some(fuse) = self.nodes[node_index]
+            if self.nodes[node_index]
                 .process_mut()
-                .and_then(|it| it.fuse.as_mut())
+                .is_some_and(Process::crashes_before_effect)
             {
-                if *fuse == 0 {
-                    self.fates.count(Fault::P2);
-                    self.marking.marks.add(Mark::CrashBetweenEffects);
-                    self.crash_for_a_while(node_index);
-                    return Ok(());
-                }
-                *fuse -= 1;
+                self.faults.count(Fault::CRASH_MID_STEP);
+                self.coverage.marks.add(Mark::CrashBetweenEffects);
+                self.crash_and_restart(node_index);
+                return Ok(());
             }
-            self.output(node_index, output)?;
-            if !self.is(node_index, incarnation) {
+            self.handle_output(node_index, output)?;
+            if !self.is_current_process(node_index, incarnation) {
                 return Ok(());
             }
         }
         if let Some(process) = self.nodes[node_index].process() {
             let jobs = (process.received.len(), process.reading.len());
             self.checks
-                .rests(self.now, node_index, &process.replica, jobs)?;
+                .on_idle(self.now, node_index, &process.replica, jobs)?;
         }
         self.update_alarm(node_index, None)?;
         self.compare_hashes(node_index)?;
-        self.set_alarm(node_index);
+        self.set_timer(node_index);
         self.check_pending_requests(node_index)?;
-        self.cancelled_are_answered(node_index)?;
+        self.check_cancelled_requests(node_index)?;
         self.exit_if_removed(node_index)?;
         self.maybe_stop(node_index)
     }
@@ -228,37 +236,36 @@ impl World {
     fn check_pending_requests(&self, node_index: usize) -> Verdict {
         let Some(process) = self.nodes[node_index]
             .process()
-            .filter(|_| self.checks.are_on())
+            .filter(|_| self.checks.is_enabled())
         else {
             return Ok(());
         };
-        let writes = process.requests.values().filter(|it| it.handed.is_some());
-        let writes = writes.count();
+        let writes = process.requests.values().filter(|it| it.is_write()).count();
         let reads = process.pending_reads();
-        queues::waiting(node_index, (writes, reads), &self.options.config)?;
+        queues::check_pending_requests(node_index, (writes, reads), &self.options.config)?;
         if process.replica.store().is_mid_entry() || process.replica.has_deferred_reads() {
             return Ok(());
         }
-        let has = process.replica.store().revision();
+        let revision = process.replica.store().revision();
         for caller in process.requests.values() {
-            if let Invocation::Read(query) = &caller.letter.asked
+            if let Invocation::Read(query) = caller.attempt().request()
                 && let Consistency::Local { at_least } = query.consistency
             {
-                liveness::read_here(node_index, at_least, has)?;
+                liveness::check_local_read(node_index, at_least, revision)?;
             }
         }
         Ok(())
     }
 
     /// Checks that cancelled requests got an immediate response.
-    fn cancelled_are_answered(&mut self, node_index: usize) -> Verdict {
+    fn check_cancelled_requests(&mut self, node_index: usize) -> Verdict {
         let Some(process) = self.nodes[node_index].process_mut() else {
             return Ok(());
         };
         let cancelled = std::mem::take(&mut process.cancelled);
         let mut cancelled = cancelled.into_iter();
         let open = cancelled.find(|request| process.requests.contains_key(request));
-        liveness::told_at_once(node_index, open)
+        liveness::check_cancel_answered(node_index, open)
     }
 
     /// Ends a process whose graceful shutdown (P10) is complete, and checks that it left nothing
@@ -271,51 +278,55 @@ impl World {
             return Ok(());
         }
         // A request that its client has abandoned needs no response.
-        let is_open = |caller: &Caller| self.awaits(&caller.letter);
-        let open = process.requests.iter().find(|(_, caller)| is_open(caller));
-        let open = open.map(|(&request, _)| request);
-        liveness::leaves(node_index, open, process.watches.keys().next().copied())?;
-        let hands_over = self
+        let is_open = |caller: &PendingRequest| self.is_awaited(caller.attempt());
+        let open = process
+            .requests
+            .iter()
+            .find(|(_, caller)| is_open(caller))
+            .map(|(&request, _)| request);
+        liveness::check_clean_shutdown(node_index, open, process.watches.keys().next().copied())?;
+        let should_transfer = self
             .heal
             .as_ref()
-            .is_some_and(|heal| heal.hands_over(node_index));
-        let leads = process.replica.raft().is_leader();
-        liveness::leaves_behind(node_index, leads && hands_over)?;
-        self.crash_for_a_while(node_index);
+            .is_some_and(|heal| heal.expects_transfer_from(node_index));
+        let is_leader = process.replica.raft().is_leader();
+        liveness::check_successor_known(node_index, is_leader && should_transfer)?;
+        self.crash_and_restart(node_index);
         Ok(())
     }
 
+    /// Checks and carries out one output of a replica.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
-    fn output(&mut self, node_index: usize, output: Output) -> Verdict {
+    fn handle_output(&mut self, node_index: usize, output: Output) -> Verdict {
         let step = self.trace.steps();
         self.log.line(self.now, step, &[node_index], || {
             trace::log::output_line(node_index, &output)
         });
-        self.mark_output(node_index, &output);
+        self.cover_output(node_index, &output);
         if let Some(process) = self.nodes[node_index].process() {
             self.checks
                 .check_output(self.now, node_index, &output, &process.replica)?;
         }
         match output {
             Output::Persist(write) => {
-                self.see_write(node_index, &write);
-                self.checks.persists(node_index, &write)?;
+                self.record_write(node_index, &write);
+                self.checks.on_write_submitted(node_index, &write)?;
                 self.trace
-                    .event(self.now, trace::PERSISTS, node_index as u64, write.seq.0);
+                    .event(self.now, trace::PERSIST, node_index as u64, write.seq.0);
                 if let Some(last) = write.install {
                     return self.install(node_index, last, write);
                 }
                 if let Some(process) = self.nodes[node_index].process_mut() {
                     process.backlog.push_back(LogTask::Append(write));
                 }
-                self.kick_log(node_index)
+                self.start_wal_job(node_index)
             }
             Output::TrimLog { below } => {
-                self.checks.trims(node_index, below);
+                self.checks.on_trim_requested(node_index, below);
                 if let Some(process) = self.nodes[node_index].process_mut() {
                     process.backlog.push_back(LogTask::Trim(below));
                 }
-                self.kick_log(node_index)
+                self.start_wal_job(node_index)
             }
             Output::Send {
                 to,
@@ -327,29 +338,31 @@ impl World {
                     process.nonce = nonce;
                 }
                 if let Some(process) = self.nodes[node_index].process() {
-                    self.scene.leaves(node_index, to, &message);
+                    self.timeline.record_outgoing(node_index, to, &message);
                     // A removed leader has already stepped down, so any successor will do.
                     if matches!(message.body, MessageBody::TimeoutNow)
                         && process.replica.raft().is_leader()
                         && let Some(to) = self.node_index_of(to)
                     {
                         let last = process.replica.raft().last();
-                        self.checks.hands_over(node_index, to, last)?;
+                        self.checks.check_transfer(node_index, to, last)?;
                     }
                     self.checks
-                        .sends(self.now, node_index, to, &process.replica, &message)?;
+                        .on_send(self.now, node_index, to, &process.replica, &message)?;
                 }
                 let bytes = encode_message(&message);
-                self.checks.sent(node_index, &message.body, bytes.len())?;
+                self.checks
+                    .check_message_size(node_index, &message.body, bytes.len())?;
                 self.trace
-                    .event(self.now, trace::SENDS, node_index as u64, xxh3_64(&bytes));
+                    .event(self.now, trace::SEND, node_index as u64, xxh3_64(&bytes));
                 self.send(node_index, to, &message.body, bytes.into())
             }
-            Output::Checkpoint(changes) => self.checkpoint(node_index, changes),
+            Output::Checkpoint(changes) => self.start_checkpoint(node_index, changes),
             Output::SendSnapshot { to } => {
                 if let Some(process) = self.nodes[node_index].process() {
                     let term = process.replica.raft().hard_state().term;
-                    self.checks.wants_snapshot(self.now, node_index, to, term)?;
+                    self.checks
+                        .on_snapshot_request(self.now, node_index, to, term)?;
                 }
                 self.send_snapshot(node_index, to)
             }
@@ -360,14 +373,8 @@ impl World {
                     process.reading.insert(slice);
                 }
                 let at = self.now + self.disk_latency(node_index, LatencyModel::slice_latency);
-                self.queue.push(
-                    at,
-                    Event::SliceRead {
-                        seat: node_index,
-                        incarnation,
-                        slice,
-                    },
-                );
+                self.queue
+                    .push(at, Event::slice_read(node_index, incarnation, slice));
                 Ok(())
             }
             Output::Reply { request, result } => {
@@ -383,12 +390,12 @@ impl World {
                         &change,
                         &result.map(Reply::into_response),
                     ),
-                    None => self.reply(node_index, request, result),
+                    None => self.on_reply(node_index, request, result),
                 }
             }
             Output::Watching { watch, header } => {
-                self.checks.streams.begins(watch, header.revision);
-                self.plan_mark(node_index, watch);
+                self.checks.streams.on_started(watch, header.revision);
+                self.schedule_progress_request(node_index, watch);
                 if let Some((client, stream)) = self.watcher(node_index, watch)
                     && let Some(state) = self.clients[client].streams.get_mut(&stream)
                 {
@@ -399,7 +406,7 @@ impl World {
             Output::Notify { watches, event } => {
                 self.trace.event(
                     self.now,
-                    trace::NOTIFIES,
+                    trace::NOTIFY,
                     node_index as u64,
                     event.id.index().0,
                 );
@@ -408,13 +415,13 @@ impl World {
                 }
                 Ok(())
             }
-            Output::Progress { watch, next } => self.mark(node_index, watch, next),
+            Output::Progress { watch, next } => self.on_progress(node_index, watch, next),
             Output::WatchEnd {
                 watch,
                 reason,
                 resume,
                 ..
-            } => self.watch_ends(node_index, watch, reason, resume),
+            } => self.on_watch_end(node_index, watch, reason, resume),
             Output::Fault {
                 fault:
                     PeerFault::WrongIdentity | PeerFault::NotAMember | PeerFault::Malformed { .. },
@@ -428,7 +435,7 @@ impl World {
             }
             Output::WatchUpdate(notification) => self.on_v3_update(node_index, &notification),
             Output::Impairment(impairment) => {
-                self.checks.steps_aside(node_index, impairment);
+                self.checks.on_impairment(node_index, impairment);
                 Ok(())
             }
             Output::Free(_) => Ok(()),
@@ -438,32 +445,36 @@ impl World {
         }
     }
 
+    /// Puts a peer message on the network, and schedules its arrivals.
     fn send(&mut self, from: usize, to: NodeId, body: &MessageBody, packet: Packet) -> Verdict {
         let kind = kind_of(body);
         let to = self.node_index_of(to).expect("members send to members");
-        let replays = self.fates.counters.of(Fault::N4);
-        let mut arrivals = self.network.send(self.now, from, to, kind, &mut self.fates);
+        let replays = self.faults.counters.of(Fault::MESSAGE_REPLAY);
+        let mut arrivals = self
+            .network
+            .send(self.now, from, to, kind, &mut self.faults);
         // The old version sends everything on one stream.
         let has_lanes = !self.versions[from].is_old() && !self.versions[to].is_old();
-        let lane = match has_lanes && body.is_control() {
-            true => Lane::Control,
-            false => Lane::Bulk,
+        let lane = if has_lanes && body.is_control() {
+            Lane::Control
+        } else {
+            Lane::Bulk
         };
         let delay = self
             .network
             .transmit(self.now, (from, to), lane, packet.len());
         if delay != Some(Duration::ZERO) {
-            self.fates.count(Fault::N15);
+            self.faults.count(Fault::LIMITED_BANDWIDTH);
             arrivals.delay(delay);
         }
         if let Some(heal) = &mut self.heal {
-            heal.sent(packet.len());
+            heal.on_message_sent(packet.len());
         }
-        if self.fates.counters.of(Fault::N4) > replays {
-            self.marking
-                .replays(from, to, kind, arrivals.times().last());
+        if self.faults.counters.of(Fault::MESSAGE_REPLAY) > replays {
+            self.coverage
+                .on_replay(from, to, kind, arrivals.times().last());
         }
-        self.see_sent(from, to, kind, &packet, arrivals.times().is_empty());
+        self.record_send(from, to, kind, &packet, arrivals.times().is_empty());
         for &at in arrivals.times() {
             let (packet, sent) = (packet.clone(), self.now);
             self.queue.push(
@@ -477,27 +488,22 @@ impl World {
                 },
             );
         }
-        if let Some(how) = arrivals.spoiled {
-            let is_refused = decode_message(&with_a_bit_flipped(&packet, how)).is_err();
-            integrity::message(from, to, is_refused)?;
+        if let Some(bit_choice) = arrivals.corruption() {
+            let is_refused = decode_message(&with_a_bit_flipped(&packet, bit_choice)).is_err();
+            integrity::check_corrupt_message(from, to, is_refused)?;
         }
         if arrivals.noticed {
             let at = self.now + Duration::from_millis(5);
-            self.queue.push(
-                at,
-                Event::GaveUp {
-                    seat: from,
-                    peer: to,
-                },
-            );
+            self.queue.push(at, Event::peer_unreachable(from, to));
         }
         Ok(())
     }
 
-    pub(super) fn set_alarm(&mut self, node_index: usize) {
+    /// Schedules a timer for the replica's deadline, unless an earlier one is pending.
+    pub(super) fn set_timer(&mut self, node_index: usize) {
         let now = self.now;
         let node = &mut self.nodes[node_index];
-        let ProcessState::Up(process) = &mut node.life else {
+        let Some(process) = node.process() else {
             return;
         };
         let Some(deadline) = process.replica.deadline() else {
@@ -508,69 +514,61 @@ impl World {
         let done = process.replica.work_done();
         let work = done.saturating_sub(self.work_done.insert(node_index, done).unwrap_or(0));
         let idle_at = Time(now.0 + 1_000 + work * WORK_UNIT_NANOS);
-        let at = node.clock.when(deadline).max(idle_at);
-        let (set, number) = &mut process.alarm;
-        if set.is_none_or(|set| set <= now || at < set) {
-            *number += 1;
-            *set = Some(at);
-            let number = (node.incarnation << 32) | *number;
-            let at = self.oversleep(node_index, number, at) + self.step_delay(node_index, number);
-            self.queue.push(
-                at,
-                Event::Alarm {
-                    seat: node_index,
-                    number,
-                },
-            );
+        let at = node.clock.true_time_of(deadline).max(idle_at);
+        if let Some(number) = node.running_mut().set_timer(now, at) {
+            let number = (node.incarnation << 32) | number;
+            let at = self.delay_timer(node_index, number, at) + self.step_delay(node_index, number);
+            self.queue.push(at, Event::timer(node_index, number));
         }
     }
 
     /// Recomputes the timer, after a change to the node's clock.
-    pub(crate) fn reset_alarm(&mut self, node_index: usize) {
+    pub(crate) fn reset_timer(&mut self, node_index: usize) {
         if let Some(process) = self.nodes[node_index].process_mut() {
-            process.alarm.0 = None;
+            process.clear_timer();
         }
-        self.set_alarm(node_index);
+        self.set_timer(node_index);
     }
 
     /// The time at which timer `number` fires, which may be later than `due` (C7).
-    fn oversleep(&mut self, node_index: usize, number: u64, due: Time) -> Time {
-        if !self.fates.dials.on(Fault::C7) {
+    fn delay_timer(&mut self, node_index: usize, number: u64, due: Time) -> Time {
+        if !self.faults.is_enabled(Fault::LATE_TIMER) {
             return due;
         }
-        let mut draw = self.seed.draw(Purpose::Alarm, node_index as u64, number);
-        let is_late = draw.percent(self.fates.dials.scale(Fault::C7, 20));
+        let mut draw = self.seed.draw(Purpose::TIMER, node_index as u64, number);
+        let is_late = draw.percent(self.faults.scale(Fault::LATE_TIMER, 20));
         if !self
-            .fates
-            .strikes(Fault::C7, Place::Node(node_index), number, is_late)
+            .faults
+            .try_inject(Fault::LATE_TIMER, Place::Node(node_index), number, is_late)
         {
             return due;
         }
-        let unit = nanos(self.options.unit());
-        let late = due + Duration::from_nanos(draw.skewed(unit / 8).min(2 * unit));
-        self.watchdog.oversleeps(node_index, late);
+        let timeout_max = nanos(self.options.election_timeout_max());
+        let late = due + Duration::from_nanos(draw.skewed(timeout_max / 8).min(2 * timeout_max));
+        self.watchdog.on_late_timer(node_index, late);
         late
     }
 
-    pub(super) fn alarm(&mut self, node_index: usize, number: u64) -> Verdict {
+    /// Fires a timer, unless a later one has replaced it.
+    pub(super) fn on_timer(&mut self, node_index: usize, number: u64) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
         let Some(process) = self.nodes[node_index].process_mut() else {
             return Ok(());
         };
-        if (incarnation << 32) | process.alarm.1 != number {
+        if (incarnation << 32) | process.timer_number() != number {
             return Ok(());
         }
-        process.alarm.0 = None;
-        self.input(node_index, Input::Deadline)
+        process.clear_timer();
+        self.step_replica(node_index, Input::Deadline)
     }
 }
 
 /// Corrupts a frame by flipping one bit (N13).
-fn with_a_bit_flipped(packet: &[u8], how: u64) -> Vec<u8> {
+fn with_a_bit_flipped(packet: &[u8], bit_choice: u64) -> Vec<u8> {
     let mut bytes = packet.to_vec();
-    let position = usize::try_from(how >> 3).unwrap_or(0) % bytes.len().max(1);
+    let position = usize::try_from(bit_choice >> 3).unwrap_or(0) % bytes.len().max(1);
     if let Some(byte) = bytes.get_mut(position) {
-        *byte ^= 1 << (how & 7);
+        *byte ^= 1 << (bit_choice & 7);
     }
     bytes
 }

@@ -1,5 +1,5 @@
-//! The machines that the runtime drives beside a replica: peers, snapshots, disk space and the
-//! comparison of state hashes.
+//! The state machines that the runtime drives beside a replica: for peer admission, snapshots, disk
+//! space and the comparison of state hashes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use quorate_core::snapshot::SnapshotHeader;
 use quorate_core::store::SliceInfo;
 use quorate_core::{Index, Instant, NodeId};
 
-use super::World;
+use super::Simulation;
 use super::connections::Connections;
 use super::purge::LogPurging;
 use super::space::{Space, slices_of};
@@ -46,8 +46,8 @@ pub(super) struct Host {
     pub(super) log_purge: LogPurging,
 }
 
-impl World {
-    /// Creates the machines of a process that has just started.
+impl Simulation {
+    /// Creates the state machines of a process that has just started.
     pub(super) fn start_host(&mut self, node_index: usize) -> Verdict {
         self.hosts[node_index] = Some(Host {
             connections: self.new_connections(node_index)?,
@@ -58,16 +58,14 @@ impl World {
             log_purge: LogPurging::default(),
         });
         self.hash_checks.members.remove(&self.nodes[node_index].id);
-        let process = self.nodes[node_index]
-            .process()
-            .expect("the node has just started");
+        let process = self.nodes[node_index].running();
         self.adopt_tables(node_index, slices_of(process.replica.store()))
     }
 
-    /// E6, after a turn.
+    /// Steps the comparison of state hashes (E6) after a poll.
     pub(super) fn compare_hashes(&mut self, node_index: usize) -> Verdict {
         let process = self.nodes[node_index].process();
-        if let Some(process) = process.filter(|_| self.checks.are_on()) {
+        if let Some(process) = process.filter(|_| self.checks.is_enabled()) {
             (self.hash_checks).step(Instant(self.now.0), node_index, &process.replica)?;
         }
         Ok(())

@@ -5,9 +5,9 @@ use std::time::Duration;
 use quorate_core::Replica;
 use quorate_core::replica::Input;
 
-use super::World;
+use super::{Simulation, streams};
 use crate::check::{Verdict, Violation};
-use crate::env::clock::{BEGINNING, Clock, Time, nanos};
+use crate::env::clock::{CLOCK_CREATION, Clock, Time};
 use crate::env::disk::LatencyModel;
 use crate::env::process;
 use crate::env::recovery::{Refusal, recover};
@@ -16,19 +16,28 @@ use crate::faults::schedule::Place;
 use crate::rng::Purpose;
 use crate::trace;
 use crate::trace::coverage::Mark;
-use crate::workload::client::Attempt;
-use crate::world::event::Event;
-use crate::world::node::{Caller, Process, ProcessState, Waiting};
+use crate::trace::event::Event;
+use crate::workload::client::AttemptId;
+use crate::world::node::{Process, Waiting};
 
 /// Separates the occasions of crashes during log repair from the others.
 const REPAIR: u64 = 1 << 32;
 /// Separates sync errors during recovery from those of WAL jobs.
 const RECOVERY: u64 = 1 << 45;
 
-impl World {
+/// How a process ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Termination {
+    /// Unsynced writes may be lost.
+    PowerLoss,
+    /// The page cache survives.
+    ProcessExit,
+}
+
+impl Simulation {
+    /// Begins the recovery of a node that is down, and schedules its end.
     pub(super) fn start(&mut self, node_index: usize) -> Verdict {
-        if self.nodes[node_index].dead || !matches!(self.nodes[node_index].life, ProcessState::Down)
-        {
+        if self.nodes[node_index].dead || !self.nodes[node_index].is_down() {
             return Ok(());
         }
         let incarnation = self.nodes[node_index].incarnation;
@@ -40,17 +49,17 @@ impl World {
         let mut clock_draw = self
             .seed
             .draw(Purpose::Clock, node_index as u64, incarnation + 1);
-        let here = self
-            .fates
-            .at(Place::Node(node_index), BEGINNING + incarnation + 1);
-        node.clock = Clock::new(self.now, here, &mut clock_draw);
+        let site = self
+            .faults
+            .site(Place::Node(node_index), CLOCK_CREATION + incarnation + 1);
+        node.clock = Clock::new(self.now, site, &mut clock_draw);
         let (bootstrap, id, limits) = (&self.bootstrap, node.id, self.limits);
         if node.impaired {
             // Discarding corrupt entries needs a new segment, so assume that the operator freed
             // space.
             node.disk.borrow_mut().set_full(false);
         }
-        let (impaired, own) = (node.impaired, draw.next_u64());
+        let (impaired, replica_seed) = (node.impaired, draw.next_u64());
         let recovered = recover(
             bootstrap,
             id,
@@ -58,167 +67,153 @@ impl World {
             &node.tables,
             limits,
             impaired,
-            own,
+            replica_seed,
         );
         if self.sync_failed(node_index, RECOVERY | incarnation, recovered.is_err())? {
             let disk = &self.nodes[node_index].disk;
             let job = disk.borrow_mut().take_job();
-            disk.borrow_mut().fail(job, &mut draw);
-            self.gives_up(node_index);
+            disk.borrow_mut().fail_sync(job, &mut draw);
+            self.exit_on_sync_error(node_index);
             return Ok(());
         }
         let node = &mut self.nodes[node_index];
         match recovered {
-            Ok((opening, wal)) => {
+            Ok((recovered, wal)) => {
                 let job = node.disk.borrow_mut().take_job();
-                let (opening, wal) = (Box::new(opening), Box::new(wal));
-                node.life = ProcessState::Starting { job, opening, wal };
+                node.begin_recovery(job, recovered, wal);
             }
             Err(Refusal::Full) => {
-                self.fates.count(Fault::D12);
-                self.has_no_space(node_index);
+                self.faults.count(Fault::FULL_DISK);
+                self.retry_start_on_full_disk(node_index);
                 return Ok(());
             }
-            Err(Refusal::Broken(what)) if impaired && self.options.goes_beyond() => {
-                self.refuses(node_index, &what);
+            Err(Refusal::Broken(reason)) if impaired && self.options.exceeds_fault_model() => {
+                self.refuse_to_start(node_index, &reason);
                 return Ok(());
             }
-            Err(Refusal::Broken(what)) => {
-                let what = format!("n{node_index} cannot start from its own disk: {what}");
-                return Err(Violation::new("R11", &[node_index], what));
+            Err(Refusal::Broken(reason)) => {
+                let description = format!("n{node_index} cannot start from its own disk: {reason}");
+                return Err(Violation::new("R11", &[node_index], description));
             }
         }
         let latency = self.disk_latency(node_index, LatencyModel::read_latency)
             + self.disk_latency(node_index, LatencyModel::sync_latency);
-        let fails = draw.percent(self.fates.dials.scale(Fault::P3, 60));
-        if self
-            .fates
-            .strikes(Fault::P3, Place::Node(node_index), incarnation, fails)
-        {
-            let at = self.now + Duration::from_nanos(draw.below(nanos(latency)));
-            self.queue.push(
-                at,
-                Event::FailStart {
-                    seat: node_index,
-                    incarnation,
-                },
-            );
+        let fails = draw.percent(self.faults.scale(Fault::CRASH_IN_RECOVERY, 60));
+        if self.faults.try_inject(
+            Fault::CRASH_IN_RECOVERY,
+            Place::Node(node_index),
+            incarnation,
+            fails,
+        ) {
+            let at = self.now + draw.duration_below(latency);
+            self.queue
+                .push(at, Event::crash_in_recovery(node_index, incarnation));
         } else {
             self.queue.push(
                 self.now + latency,
-                Event::Started {
-                    seat: node_index,
-                    incarnation,
-                },
+                Event::recovery_done(node_index, incarnation),
             );
         }
         Ok(())
     }
 
-    pub(super) fn started(&mut self, node_index: usize, incarnation: u64) -> Verdict {
+    /// Ends a node's recovery and starts its replica.
+    pub(super) fn on_recovery_done(&mut self, node_index: usize, incarnation: u64) -> Verdict {
         let node = &mut self.nodes[node_index];
         // The heal phase may have completed this job early.
-        if node.incarnation != incarnation || !matches!(node.life, ProcessState::Starting { .. }) {
+        if node.incarnation != incarnation {
             return Ok(());
         }
-        let ProcessState::Starting { job, opening, wal } =
-            std::mem::replace(&mut node.life, ProcessState::Down)
-        else {
+        let Some((recovered, wal)) = node.finish_recovery() else {
             return Ok(());
         };
-        node.disk.borrow_mut().complete(job);
-        let applied = opening.store.applied();
-        let (held, start) = (opening.hard_state, opening.log_start);
-        let (entries, owed) = (&opening.entries, opening.held);
-        self.watchdog.starts(node_index);
-        self.checks
-            .restarted(self.now, node_index, held, start, entries, applied, owed)?;
-        self.checks.log_found(node_index, wal.disk_bytes());
+        let applied = recovered.store.applied();
+        let (hard_state, start) = (recovered.hard_state, recovered.log_start);
+        let (entries, lost_tail) = (&recovered.entries, recovered.held);
+        self.watchdog.on_start(node_index);
+        self.checks.on_restart(
+            self.now, node_index, hard_state, start, entries, applied, lost_tail,
+        )?;
+        self.checks.on_wal_recovered(node_index, wal.disk_bytes());
         let local = node.clock.read(self.now);
-        self.started_on_copy(node_index);
-        let options = self.launch(node_index, &opening);
+        self.note_start_on_copy(node_index);
+        let options = self.select_version(node_index, &recovered);
         let mut replica =
-            Replica::with_cluster(self.options.config.clone(), *opening, options, local);
+            Replica::with_cluster(self.options.config.clone(), recovered, options, local);
         replica.handle_input(local, Input::SetPolicy(self.policy(node_index)));
         self.restore_purge_marker(node_index, &mut replica, local);
-        self.marking.started(node_index, &replica);
-        self.nodes[node_index].life = ProcessState::Up(Box::new(Process::new(replica, *wal)));
+        self.coverage.on_start(node_index, &replica);
+        self.nodes[node_index].start(Process::new(replica, wal));
         self.roster.machines[node_index].has_led = false;
         self.start_host(node_index)?;
         self.connect(node_index)?;
-        if self.log.is_on() {
-            self.log
-                .line(self.now, self.trace.steps(), &[node_index], || {
-                    format!("n{node_index} starts: {held:?}, log after {start}, applied {applied}")
-                });
-        }
-        self.fail_repair(node_index, incarnation);
+        self.log
+            .line(self.now, self.trace.steps(), &[node_index], || {
+                format!(
+                    "n{node_index} starts: {hard_state:?}, log after {start}, applied {applied}"
+                )
+            });
+        self.maybe_crash_in_repair(node_index, incarnation);
         if !self.nodes[node_index].disk.borrow_mut().hold_reserve() {
             // The previous process released the reserve, and the disk is still full (D12).
-            let process = self.nodes[node_index]
-                .process_mut()
-                .expect("the process was just created");
+            let process = self.nodes[node_index].running_mut();
             process.disk_full = true;
             self.host_mut(node_index).space.full_disk.on_no_space();
-            self.schedule_disk_space_check(node_index);
-            self.absorb(node_index, Input::DiskFull(true));
+            self.schedule_wal_retry(node_index);
+            self.feed_input(node_index, Input::DiskFull(true));
         }
-        self.take_turn(node_index)
+        self.request_poll(node_index)
     }
 
-    /// With a probability of `often` percent, schedules a crash (P2) within `latency`. `what`
+    /// With a probability of `percent`, schedules a crash (P2) within `latency`. `stream`
     /// selects the random stream.
     pub(super) fn arm_crash_within(
         &mut self,
         node_index: usize,
         latency: Duration,
-        often: u64,
-        what: u64,
+        percent: u64,
+        stream: u64,
     ) {
         let node = &self.nodes[node_index];
-        let (incarnation, count) = (node.incarnation, what | node.jobs);
+        let (incarnation, count) = (node.incarnation, stream | node.jobs);
         let mut draw = self
             .seed
-            .draw(Purpose::Fault, what | node_index as u64, node.jobs);
-        let crashes_now = draw.percent(self.fates.dials.scale(Fault::P2, often));
+            .draw(Purpose::Fault, stream | node_index as u64, node.jobs);
+        let crashes = draw.percent(self.faults.scale(Fault::CRASH_MID_STEP, percent));
         let place = Place::Node(node_index);
-        if self.fates.befalls(Fault::P2, place, count, crashes_now) {
-            let at = self.now + Duration::from_nanos(draw.below(nanos(latency)));
-            self.queue.push(
-                at,
-                Event::Burn {
-                    seat: node_index,
-                    incarnation,
-                },
-            );
+        if self
+            .faults
+            .try_arm(Fault::CRASH_MID_STEP, place, count, crashes)
+        {
+            let at = self.now + draw.duration_below(latency);
+            self.queue.push(at, Event::crash(node_index, incarnation));
         }
     }
 
     /// May schedule a crash during log repair, which counts as part of recovery (P3).
-    fn fail_repair(&mut self, node_index: usize, incarnation: u64) {
-        let mut draw = self
-            .seed
-            .draw(Purpose::Fault, (1 << 42) | node_index as u64, incarnation);
-        let fails = draw.percent(self.fates.dials.scale(Fault::P3, 60));
+    fn maybe_crash_in_repair(&mut self, node_index: usize, incarnation: u64) {
+        let mut draw = self.seed.draw(
+            Purpose::Fault,
+            streams::CRASH_IN_REPAIR | node_index as u64,
+            incarnation,
+        );
+        let fails = draw.percent(self.faults.scale(Fault::CRASH_IN_RECOVERY, 60));
         let place = Place::Node(node_index);
         let count = REPAIR | incarnation;
         if self.nodes[node_index].is_impaired()
-            && self.fates.befalls(Fault::P3, place, count, fails)
+            && self
+                .faults
+                .try_arm(Fault::CRASH_IN_RECOVERY, place, count, fails)
         {
-            let after = draw.skewed(nanos(self.options.unit()) / 10);
-            let at = self.now + Duration::from_nanos(after);
-            self.queue.push(
-                at,
-                Event::FailStart {
-                    seat: node_index,
-                    incarnation,
-                },
-            );
+            let after = draw.duration_around(self.options.election_timeout_max() / 10);
+            let at = self.now + after;
+            self.queue
+                .push(at, Event::crash_in_recovery(node_index, incarnation));
         }
     }
 
     /// Crashes the node (P3) if it is still recovering.
-    pub(super) fn fail_start(&mut self, node_index: usize, incarnation: u64) {
+    pub(super) fn on_crash_in_recovery(&mut self, node_index: usize, incarnation: u64) {
         if self.nodes[node_index].incarnation != incarnation {
             return;
         }
@@ -226,18 +221,24 @@ impl World {
             if self.heal.is_some() || !self.nodes[node_index].is_impaired() {
                 return;
             }
-            self.fates.count(Fault::P3);
+            self.faults.count(Fault::CRASH_IN_RECOVERY);
         }
         self.crash(node_index, Some(Duration::from_millis(1)));
     }
 
     /// Crashes a node, which starts again after `downtime`, if at all.
     pub(crate) fn crash(&mut self, node_index: usize, downtime: Option<Duration>) {
-        self.end_process(node_index, true, downtime);
+        self.end_process(node_index, Termination::PowerLoss, downtime);
     }
 
-    /// Ends a process, with a power loss if `power` is set.
-    fn end_process(&mut self, node_index: usize, power: bool, downtime: Option<Duration>) {
+    /// Ends a process, breaks its clients' connections, and restarts it after `downtime`, if any.
+    fn end_process(
+        &mut self,
+        node_index: usize,
+        termination: Termination,
+        downtime: Option<Duration>,
+    ) {
+        let loses_power = termination == Termination::PowerLoss;
         let incarnation = self.nodes[node_index].incarnation;
         let mut draw = self
             .seed
@@ -246,88 +247,90 @@ impl World {
             .line(self.now, self.trace.steps(), &[node_index], || {
                 format!("n{node_index} crashes")
             });
-        self.checks.stops(self.now, node_index);
+        self.checks.on_stop(self.now, node_index);
         self.drop_tasks(node_index);
         self.operator.pending.retain(|&(at, _), _| at != node_index);
-        let marking = self.mark_crash(node_index);
+        let before_crash = self.cover_before_crash(node_index);
         let node = &mut self.nodes[node_index];
-        let here = self.fates.at(Place::Node(node_index), incarnation);
-        let Waiting { callers, watchers } = node.crash(power, here, &mut draw);
-        self.mark_crashed(node_index, &marking);
-        if power {
-            self.damage(node_index, incarnation);
+        let site = self.faults.site(Place::Node(node_index), incarnation);
+        let Waiting { callers, watchers } = node.crash(loses_power, site, &mut draw);
+        self.cover_after_crash(node_index, &before_crash);
+        if loses_power {
+            self.maybe_corrupt_disk(node_index, incarnation);
         }
         self.maybe_copy_disk(node_index, incarnation);
         self.nodes[node_index].paused_until = Time(0);
         self.resume(node_index);
         let incarnation = self.nodes[node_index].incarnation;
         self.trace
-            .event(self.now, trace::ENDS, node_index as u64, incarnation);
-        for Caller { letter, .. } in callers {
-            let Attempt {
+            .event(self.now, trace::PROCESS_END, node_index as u64, incarnation);
+        for caller in callers {
+            let AttemptId {
                 client,
                 operation,
-                attempt,
-                ..
-            } = *letter;
+                number,
+            } = caller.attempt().id();
             // Some clients notice the broken connection, and the others time out.
             if draw.percent(50) {
                 let at = self.now + Duration::from_millis(draw.below(20));
-                self.queue.push(
-                    at,
-                    Event::Lose {
-                        client,
-                        operation,
-                        attempt,
-                    },
-                );
+                self.queue
+                    .push(at, Event::connection_lost(client, operation, number));
             }
         }
         for (watch, (client, stream)) in watchers {
-            self.checks.streams.drops(watch);
+            self.checks.streams.on_disconnect(watch);
             if let Some(state) = self.clients[client].streams.get_mut(&stream) {
                 state.open = None;
                 let at = self.now + Duration::from_millis(draw.between(1, 500));
-                self.queue.push(at, Event::Open { client, stream });
+                self.queue.push(at, Event::open_watch(client, stream));
             }
         }
         if let Some(downtime) = downtime {
             self.queue
-                .push(self.now + downtime, Event::Start { seat: node_index });
+                .push(self.now + downtime, Event::start(node_index));
         }
     }
 
     /// Records that a member refuses to start from a corrupt disk. An operator would replace it.
-    fn refuses(&mut self, node_index: usize, what: &str) {
+    fn refuse_to_start(&mut self, node_index: usize, reason: &str) {
         self.log
             .line(self.now, self.trace.steps(), &[node_index], || {
-                format!("n{node_index} refuses to start: {what}")
+                format!("n{node_index} refuses to start: {reason}")
             });
-        self.marking.marks.add(Mark::DamageRefused);
+        self.coverage.marks.add(Mark::DamageRefused);
         let node = &mut self.nodes[node_index];
         node.dead = true;
-        let job = node.disk.borrow_mut().take_job();
-        node.disk.borrow_mut().complete(job);
-        self.end_process(node_index, false, None);
+        node.disk.borrow_mut().complete_now();
+        self.end_process(node_index, Termination::ProcessExit, None);
     }
 
     /// May corrupt the disk of a stopped node (D6 to D10). Except in the `beyond` profile, a
     /// majority is spared so that committed entries survive.
-    fn damage(&mut self, node_index: usize, incarnation: u64) {
-        for fault in [Fault::D6, Fault::D7, Fault::D8, Fault::D9, Fault::D10] {
+    fn maybe_corrupt_disk(&mut self, node_index: usize, incarnation: u64) {
+        for fault in [
+            Fault::BIT_ROT,
+            Fault::ZEROED_RECORDS,
+            Fault::MISDIRECTED_WRITE,
+            Fault::LOST_WRITE,
+            Fault::READ_ERROR,
+        ] {
             let mut draw = self.seed.draw(
-                Purpose::Damage,
+                Purpose::DISK_CORRUPTION,
                 node_index as u64,
                 (incarnation << 8) | fault as u64,
             );
-            let strikes = draw.percent(self.fates.dials.scale(fault, 60));
+            let chance = draw.percent(self.faults.scale(fault, 60));
             let place = Place::Node(node_index);
-            let is_spared = !self.can_repair(node_index) && !self.options.goes_beyond();
-            if !is_spared && self.fates.allow(fault, place, incarnation, strikes) {
+            let is_spared = !self.can_repair(node_index) && !self.options.exceeds_fault_model();
+            if !is_spared && self.faults.should_inject(fault, place, incarnation, chance) {
                 let node = &mut self.nodes[node_index];
-                let seams = self.options.seams;
-                if node.disk.borrow_mut().damage(fault, seams, &mut draw) {
-                    self.fates.note(fault, place, incarnation);
+                let overwrite_percent = self.options.overwrite_percent();
+                if node
+                    .disk
+                    .borrow_mut()
+                    .corrupt(fault, overwrite_percent, &mut draw)
+                {
+                    self.faults.record_and_count(fault, place, incarnation);
                     node.impaired = true;
                 }
             }
@@ -335,38 +338,37 @@ impl World {
     }
 
     /// Ends the process after a failed write or fsync (D11), as production does.
-    pub(super) fn gives_up(&mut self, node_index: usize) {
-        let downtime = self.downtime(node_index, 1 << 39);
-        self.marking.failed(node_index);
-        self.end_process(node_index, false, Some(downtime));
+    pub(super) fn exit_on_sync_error(&mut self, node_index: usize) {
+        let downtime = self.downtime(node_index, streams::SYNC_ERROR_DOWNTIME);
+        self.coverage.on_sync_error(node_index);
+        self.end_process(node_index, Termination::ProcessExit, Some(downtime));
     }
 
     /// Ends a start that found the disk full (D12), and retries later.
-    fn has_no_space(&mut self, node_index: usize) {
-        let disk = &self.nodes[node_index].disk;
-        let job = disk.borrow_mut().take_job();
-        disk.borrow_mut().complete(job);
-        let downtime = self.downtime(node_index, 1 << 40);
-        self.end_process(node_index, false, Some(downtime));
+    fn retry_start_on_full_disk(&mut self, node_index: usize) {
+        self.nodes[node_index].disk.borrow_mut().complete_now();
+        let downtime = self.downtime(node_index, streams::FULL_DISK_DOWNTIME);
+        self.end_process(node_index, Termination::ProcessExit, Some(downtime));
     }
 
-    pub(super) fn crash_for_a_while(&mut self, node_index: usize) {
-        let downtime = self.downtime(node_index, 1 << 32);
+    /// Cuts a node's power, and restarts it after a random downtime.
+    pub(super) fn crash_and_restart(&mut self, node_index: usize) {
+        let downtime = self.downtime(node_index, streams::CRASH_DOWNTIME);
         self.crash(node_index, Some(downtime));
     }
 
     /// Kills the process without a power loss.
     pub(super) fn kill(&mut self, node_index: usize) {
-        let downtime = self.downtime(node_index, 1 << 43);
-        self.end_process(node_index, false, Some(downtime));
+        let downtime = self.downtime(node_index, streams::KILL_DOWNTIME);
+        self.end_process(node_index, Termination::ProcessExit, Some(downtime));
     }
 
-    /// The downtime of the process that ends now. `why` selects the random stream.
-    fn downtime(&self, node_index: usize, why: u64) -> Duration {
+    /// The downtime of the process that ends now. `stream` selects the random stream.
+    fn downtime(&self, node_index: usize, stream: u64) -> Duration {
         let incarnation = self.nodes[node_index].incarnation;
         let mut draw = self
             .seed
-            .draw(Purpose::Fault, why | node_index as u64, incarnation);
-        process::downtime(self.options.unit(), &mut draw)
+            .draw(Purpose::Fault, stream | node_index as u64, incarnation);
+        process::downtime(self.options.election_timeout_max(), &mut draw)
     }
 }

@@ -1,18 +1,19 @@
 //! The event loop: virtual time, the event queue, and the cluster and clients it drives.
 //!
-//! A run has a fault phase ("chaos") followed by a [`heal`] phase. Nodes are identified by their
-//! index in the node list. The submodules hold the event handlers.
+//! A run has a fault phase followed by a [`heal`] phase. Nodes are identified by their index in the
+//! node list. `dispatch` routes each event to its handler in another submodule.
 
 mod agenda;
 pub mod bootstrap;
 mod churn;
+mod compat;
 mod connections;
 mod coverage;
 mod deferred;
 mod disk_jobs;
+mod dispatch;
 mod drills;
 mod driver;
-pub mod event;
 pub mod heal;
 mod host;
 mod inject;
@@ -28,6 +29,7 @@ mod roster;
 mod session;
 mod snapshots;
 mod space;
+mod streams;
 mod timeline;
 mod transfers;
 mod unknown_peers;
@@ -36,6 +38,10 @@ mod v3;
 mod watchdog;
 mod watches;
 
+pub use self::compat::World;
+#[doc(hidden)]
+pub use crate::trace::event;
+
 #[doc(hidden)]
 pub use FaultSource as Course;
 
@@ -43,16 +49,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_core::replica::Input;
 use quorate_core::store::{ClientRequest, Command, Operation, Path, SliceId};
 use quorate_core::wal::WalLimits;
 use quorate_core::{BootstrapRecord, LogId, NodeId};
 
-use crate::check::blackbox::{Clocks, History, Tally, judge};
+use crate::check::blackbox::{self, Clocks, History, PartitionCounts};
 use crate::check::hashes::HashChecks;
 use crate::check::linearizability::Invocation;
 use crate::check::{Checks, Verdict, Violation};
-use crate::env::clock::{BEGINNING, Clock, Time, grain};
+use crate::env::clock::{CLOCK_CREATION, Clock, Time, coarsest_resolution};
 use crate::env::disk::LatencyModel;
 use crate::env::network::Network;
 use crate::env::snapshot::SnapshotData;
@@ -64,15 +69,15 @@ use crate::options::{Options, Profile};
 use crate::plan::{End, Plan, PlannedFault, PlannedOperation, Script, occasions};
 use crate::rng::{Purpose, Seed};
 use crate::trace::coverage::Mark;
+use crate::trace::event::Event;
 use crate::trace::log::Log;
 use crate::trace::timeline::Timeline;
 use crate::trace::{self, Trace};
 use crate::workload::client::Client;
 use crate::world::bootstrap::BootstrapStats;
-use crate::world::event::Event;
 use crate::world::heal::{DiskCopy, Heal};
 use crate::world::node::{Node, bootstrap_record, node_ids};
-use agenda::{Agenda, Due};
+use agenda::{EventQueue, Scheduled};
 use coverage::CoverageTracker;
 use host::Host;
 use operator::Operator;
@@ -95,21 +100,36 @@ pub enum FaultSource<'a> {
     Planned(&'a Plan),
 }
 
-/// A cluster, its clients, and everything between them.
+impl<'a> FaultSource<'a> {
+    /// The plan to follow, if any.
+    pub(crate) const fn plan(self) -> Option<&'a Plan> {
+        match self {
+            Self::Planned(plan) => Some(plan),
+            Self::Chance | Self::Noted => None,
+        }
+    }
+
+    /// Whether the faults and operations that occur are recorded as a plan.
+    const fn is_recorded(self) -> bool {
+        !matches!(self, Self::Chance)
+    }
+}
+
+/// The state of one run: a cluster, its clients, the network between them, and the checkers.
 #[derive(Debug)]
-pub struct World {
+pub(crate) struct Simulation {
     pub(crate) seed: Seed,
     /// The run's parameters.
-    pub options: Options,
+    pub(crate) options: Options,
     /// The fault schedule.
-    pub fates: FaultSchedule,
+    pub(crate) faults: FaultSchedule,
     pub(crate) bootstrap: BootstrapRecord,
     pub(crate) limits: WalLimits,
     /// True time.
-    pub now: Time,
-    pub(crate) queue: Agenda,
+    pub(crate) now: Time,
+    pub(crate) queue: EventQueue,
     /// The trace hash.
-    pub trace: Trace,
+    pub(crate) trace: Trace,
     pub(crate) network: Network,
     pub(crate) nodes: Vec<Node>,
     /// By node index, once it has started.
@@ -129,51 +149,56 @@ pub struct World {
     disk_copies: BTreeMap<usize, DiskCopy>,
     /// P6: the last initial member is slow.
     is_last_slow: bool,
-    /// Each node's counted work at the end of its last turn.
+    /// Each node's counted work at the end of its last poll.
     work_done: BTreeMap<usize, u64>,
     /// The clients; the last one only configures and probes.
     pub(crate) clients: Vec<Client>,
     paths: Vec<Path>,
     /// The checkers.
-    pub checks: Checks,
+    pub(crate) checks: Checks,
     /// The clients' requests and responses, for the black-box checker.
     pub(crate) history: History,
     /// The black-box checker's partition counts.
-    pub tally: Tally,
-    /// Operations begun.
-    pub issued: u64,
+    pub(crate) tally: PartitionCounts,
+    /// The number of client operations begun.
+    pub(crate) operations_started: u64,
+    /// The number of watches opened.
     watches: u64,
     /// The number of snapshots sent or replayed.
     snapshots: u64,
     /// The number of snapshots installed.
-    pub installed: u64,
+    pub(crate) snapshots_installed: u64,
     transfers: BTreeMap<u64, Transfer>,
     /// Snapshots kept for replay.
-    parcels: Vec<Rc<SnapshotData>>,
+    replayable_snapshots: Vec<Rc<SnapshotData>>,
     watchdog: Watchdog,
     /// Coverage marks.
-    pub(crate) marking: CoverageTracker,
+    pub(crate) coverage: CoverageTracker,
     pub(crate) heal: Option<Heal>,
     pub(crate) finished: bool,
-    /// A mark that fails the run when it is reached.
-    pub(crate) unwanted: Option<Mark>,
-    fails_at: Option<CoverageMark>,
+    /// Coverage marks that fail the run when they are reached.
+    pub(crate) failing_mark: Option<Mark>,
+    failing_added_mark: Option<CoverageMark>,
     /// The plan being followed, if any.
     script: Option<Script>,
     /// The operations begun, if a plan is being recorded.
-    begun: Option<Vec<PlannedOperation>>,
-    /// When chaos ended.
-    pub(crate) chaos_ended: Option<Time>,
+    recorded_operations: Option<Vec<PlannedOperation>>,
+    /// When the fault phase ended.
+    pub(crate) fault_phase_ended: Option<Time>,
     /// The event log.
-    pub log: Log,
+    pub(crate) log: Log,
     /// The timeline for the diagram.
-    pub scene: Timeline,
+    pub(crate) timeline: Timeline,
 }
 
-impl World {
-    /// The world of a run, about to begin.
-    #[must_use]
-    pub fn new(options: Options, course: FaultSource<'_>, checks: bool, log: Log) -> Self {
+impl Simulation {
+    /// Prepares a run.
+    pub(crate) fn new(
+        options: Options,
+        source: FaultSource<'_>,
+        checks_enabled: bool,
+        log: Log,
+    ) -> Self {
         let seed = Seed::new(options.run.number());
         let members = options.members;
         let bootstrap = bootstrap_record(members);
@@ -182,55 +207,64 @@ impl World {
             ready_segments: 1,
             spare_segments: 1,
         };
-        let intensities = options.dials.clone();
-        let mut fates = match course {
-            FaultSource::Chance | FaultSource::Noted => FaultSchedule::of_chance(intensities),
-            FaultSource::Planned(plan) => FaultSchedule::planned(intensities, occasions(plan)),
+        let intensities = options.intensities().clone();
+        let plan = source.plan();
+        let mut faults = match plan {
+            None => FaultSchedule::random(intensities),
+            Some(plan) => {
+                let mut faults = FaultSchedule::planned(intensities, occasions(plan));
+                faults.extend_plan(plan.added_faults());
+                faults
+            }
         };
-        let mut fails_at = None;
-        if let FaultSource::Planned(plan) = course {
-            fates.plan_more(plan.added_faults.iter().map(|it| it.1));
-            fails_at = plan.fails_at;
+        if source.is_recorded() {
+            faults.start_recording();
         }
-        let begun = (!matches!(course, FaultSource::Chance)).then(Vec::new);
-        if begun.is_some() {
-            fates.remember();
-        }
-        let slow = seed.draw(Purpose::DiskLatency, u64::MAX, 0).place(members);
+        let slow_disk = seed.draw(Purpose::DiskLatency, u64::MAX, 0).index(members);
         let ids = node_ids(&options);
         let node_count = ids.len();
         let nodes = ids.iter().enumerate().map(|(node_index, &id)| {
             let mut draw = seed.draw(Purpose::Clock, node_index as u64, 0);
             let clock = Clock::new(
                 Time(0),
-                fates.at(Place::Node(node_index), BEGINNING),
+                faults.site(Place::Node(node_index), CLOCK_CREATION),
                 &mut draw,
             );
-            let slow = options.dials.on(Fault::D15) && node_index == slow;
-            let slow = fates.strikes(Fault::D15, Place::Node(node_index), 0, slow);
-            let times = match slow {
-                // Up to 40 times as long as others.
-                true => 2 + options.dials.of(Fault::D15) * 38 / 100,
-                false => 1,
-            };
-            let times = u32::try_from(times).expect("a small factor");
+            let is_slow = options.enables(Fault::SLOW_DISK) && node_index == slow_disk;
+            let slowdown =
+                if faults.try_inject(Fault::SLOW_DISK, Place::Node(node_index), 0, is_slow) {
+                    // Up to 40 times as slow as the others.
+                    2 + options.intensities().of(Fault::SLOW_DISK) * 38 / 100
+                } else {
+                    1
+                };
+            let slowdown = u32::try_from(slowdown).expect("the factor fits u32");
             let mut draw = seed.draw(Purpose::DiskLatency, node_index as u64, 0);
             Node {
                 dead: node_index >= members,
-                ..Node::formatted(id, clock, LatencyModel::new(times, &mut draw), limits)
+                ..Node::formatted(id, clock, LatencyModel::new(slowdown, &mut draw), limits)
             }
         });
         let nodes: Vec<Node> = nodes.collect();
-        // With a slow CPU (P6), one node handles many inputs per turn.
-        let is_last_slow = Place::Node(members - 1);
-        let is_last_slow = fates.strikes(Fault::P6, is_last_slow, 0, options.dials.on(Fault::P6));
-        let mut world = Self {
+        // With a slow CPU (P6), one node handles many inputs per poll.
+        let is_last_slow = faults.try_inject(
+            Fault::SLOW_CPU,
+            Place::Node(members - 1),
+            0,
+            options.enables(Fault::SLOW_CPU),
+        );
+        let mut simulation = Self {
             seed,
             limits,
             now: Time(0),
-            queue: Agenda::default(),
+            queue: EventQueue::default(),
             trace: Trace::new(),
-            network: Network::new(seed, node_count, &mut fates, options.unit()),
+            network: Network::new(
+                seed,
+                node_count,
+                &mut faults,
+                options.election_timeout_max(),
+            ),
             nodes,
             hosts: (0..node_count).map(|_| None).collect(),
             evicted: vec![BTreeSet::new(); node_count],
@@ -251,92 +285,93 @@ impl World {
                 .collect(),
             paths: options.mix.paths(seed),
             checks: Checks::with_nodes(
-                checks,
+                checks_enabled,
                 bootstrap.configuration(),
                 ids,
-                grain(&options.dials),
+                coarsest_resolution(options.intensities()),
                 options.config.clone(),
             ),
-            fates,
+            faults,
             // The black-box checker knows only v2.
-            history: History::new(checks && !options.run.has_v3(), &options.settings),
-            tally: Tally::default(),
-            issued: 0,
+            history: History::new(checks_enabled && !options.run.has_v3(), &options.settings),
+            tally: PartitionCounts::default(),
+            operations_started: 0,
             watches: 0,
             snapshots: 0,
-            installed: 0,
+            snapshots_installed: 0,
             transfers: BTreeMap::new(),
-            parcels: Vec::new(),
+            replayable_snapshots: Vec::new(),
             watchdog: Watchdog::new(node_count),
-            marking: CoverageTracker::new(node_count),
+            coverage: CoverageTracker::new(node_count),
             heal: None,
             finished: false,
-            unwanted: None,
-            fails_at,
-            script: match course {
-                FaultSource::Planned(plan) => Some(Script::new(plan)),
-                FaultSource::Chance | FaultSource::Noted => None,
-            },
-            begun,
-            chaos_ended: None,
+            failing_mark: None,
+            failing_added_mark: plan.and_then(|plan| plan.fails_at),
+            script: plan.map(Script::new),
+            recorded_operations: source.is_recorded().then(Vec::new),
+            fault_phase_ended: None,
             log,
-            scene: Timeline::Off,
+            timeline: Timeline::Off,
             bootstrap,
             options,
         };
-        if world.options.dials.on(Fault::C4) {
-            world.checks.distrust_clocks();
+        if simulation.options.enables(Fault::EXCESSIVE_DRIFT) {
+            simulation.checks.allow_clock_drift();
         }
-        if world.options.fork_every == 0 {
-            world.checks.look_closely();
+        if simulation.options.power_cut_interval().is_none() {
+            simulation.checks.audit_every_step();
         }
-        world.begin();
-        world
+        simulation.schedule_first_events();
+        simulation
     }
 
-    /// Runs to the end, or for `until` steps.
-    ///
-    /// # Errors
-    /// Fails with the first violation found.
-    pub fn run(&mut self, until: Option<u64>) -> Verdict {
+    /// Runs to the end, or for `until` steps. Fails with the first violation found.
+    pub(crate) fn run(&mut self, until: Option<u64>) -> Verdict {
         if self.trace.steps() == 0 {
-            let bootstraps = self.options.births;
-            let (bootstrapped, verdict) = match bootstraps {
-                true => {
-                    let intensities = &self.options.dials;
-                    bootstrap::found(self.seed, intensities, &mut self.marking.marks)
-                }
-                false => (BootstrapStats::default(), Ok(())),
-            };
-            let events = bootstrapped.events;
-            (0..bootstrapped.returned).for_each(|_| self.fates.count(Fault::P8));
-            self.trace.event(self.now, trace::FOUNDED, 0, events);
-            if self.checks.are_on() {
-                verdict?;
-                drills::run(self.seed)?;
-            }
+            self.run_preludes()?;
         }
-        let goes_on = |world: &Self| {
-            !world.finished
-                && world.scene.goes_on(world.now)
-                && until.is_none_or(|until| world.trace.steps() < until)
+        let continues = |simulation: &Self| {
+            !simulation.finished
+                && simulation.timeline.continues_at(simulation.now)
+                && until.is_none_or(|until| simulation.trace.steps() < until)
         };
-        while goes_on(self) {
+        while continues(self) {
             self.step()?;
-            self.look_for_unwanted()?;
+            self.check_failing_marks()?;
         }
-        self.judge()
+        self.check_history()
     }
 
-    fn look_for_unwanted(&self) -> Verdict {
+    /// Runs the small simulations that precede the main one: bootstrap and the drills.
+    fn run_preludes(&mut self) -> Verdict {
+        let (stats, verdict) = if self.options.simulates_bootstrap() {
+            bootstrap::simulate(
+                self.seed,
+                self.options.intensities(),
+                &mut self.coverage.marks,
+            )
+        } else {
+            (BootstrapStats::default(), Ok(()))
+        };
+        (0..stats.returned).for_each(|_| self.faults.count(Fault::DISK_ROLLBACK));
+        self.trace
+            .event(self.now, trace::BOOTSTRAP, 0, stats.events);
+        if self.checks.is_enabled() {
+            verdict?;
+            drills::run(self.seed)?;
+        }
+        Ok(())
+    }
+
+    fn check_failing_marks(&self) -> Verdict {
         if let Some(mark) = self
-            .fails_at
+            .failing_added_mark
             .filter(|&it| self.checks.model.marks.contains(it))
         {
             return Err(Violation::new("mark", &[], format!("{mark:?} is reached")));
         }
-        match self.unwanted {
-            Some(mark) if self.marking.marks.contains(mark) => {
+        match self.failing_mark {
+            Some(mark) if self.coverage.marks.contains(mark) => {
                 Err(Violation::new("mark", &[], format!("{mark:?} is reached")))
             }
             _ => Ok(()),
@@ -344,15 +379,24 @@ impl World {
     }
 
     /// Runs the black-box checker on the clients' history.
-    fn judge(&mut self) -> Verdict {
-        if self.options.dials.on(Fault::C4) {
+    fn check_history(&mut self) -> Verdict {
+        if self.options.enables(Fault::EXCESSIVE_DRIFT) {
             // Expiry times are unbounded under this drift.
             return Ok(());
         }
-        let clocks = Clocks::new(grain(&self.options.dials), &self.checks.ledger);
-        let whole = self.options.run.profile == Profile::Whole;
+        let clocks = Clocks::new(
+            coarsest_resolution(self.options.intensities()),
+            &self.checks.ledger,
+        );
+        let is_one_partition = self.options.run.profile == Profile::Whole;
         let changes = self.checks.model.changes();
-        judge(&self.history, &clocks, changes, whole, &mut self.tally)
+        blackbox::check(
+            &self.history,
+            &clocks,
+            changes,
+            is_one_partition,
+            &mut self.tally,
+        )
     }
 
     /// Handles the next event.
@@ -369,53 +413,55 @@ impl World {
             return Err(Violation::new("V1", &[], description));
         }
         assert!(time >= self.now, "time must not decrease");
-        if self.heal.is_some() && matches!(&due, Due::Event(event) if event.is_of_chaos()) {
+        if self.heal.is_some()
+            && matches!(&due, Scheduled::Event(event) if event.is_fault_phase_only())
+        {
             return Ok(());
         }
         self.now = time;
-        self.fates.now = time;
+        self.faults.now = time;
         let event = match due {
-            Due::Event(event) => event,
-            Due::Inject {
+            Scheduled::Event(event) => event,
+            Scheduled::Inject {
                 fault,
                 count,
                 node_index,
             } => return self.inject_added(fault, count, node_index),
-            Due::Evaluate(deferred) => return self.evaluate(*deferred),
-            Due::Session(event) => return self.on_session_event(event),
-            Due::Restore(backup) => return self.restore(*backup),
+            Scheduled::Evaluate(deferred) => return self.evaluate(*deferred),
+            Scheduled::Session(event) => return self.on_session_event(event),
+            Scheduled::Restore(backup) => return self.restore(*backup),
         };
-        if let Some(node_index) = event.seat()
+        if let Some(node_index) = event.node_index()
             && self.nodes[node_index].paused_until > time
         {
-            self.hold_back(node_index, event);
+            self.defer_until_resumed(node_index, event);
             return Ok(());
         }
         // A plan omits injections that had no effect, so only their effects are hashed.
-        if !event.is_strike() {
-            let (kind, place) = event.place();
-            self.trace.event(time, kind, place, event.payload());
+        if !event.is_injection() {
+            let (kind, subject) = event.kind_and_subject();
+            self.trace.event(time, kind, subject, event.payload());
         }
-        self.scene.begins(time, self.trace.steps(), &event);
-        let node_index = event.seat();
+        self.timeline.begin_event(time, self.trace.steps(), &event);
+        let node_index = event.node_index();
         let verdict = self.handle(event);
-        self.mark_standing(node_index);
+        self.update_coverage(node_index);
         if let Some(node_index) = node_index {
-            self.leads_again(node_index);
+            self.write_after_reelection(node_index);
         }
-        self.see();
+        self.record_states();
         verdict
     }
 
-    fn begin(&mut self) {
+    fn schedule_first_events(&mut self) {
         for node_index in 0..self.nodes.len() {
-            self.queue.push(Time(0), Event::Start { seat: node_index });
+            self.queue.push(Time(0), Event::start(node_index));
         }
         match self.script.take() {
-            None => self.begin_by_chance(),
-            Some(script) => self.begin_by_plan(script),
+            None => self.schedule_random_run(),
+            Some(script) => self.schedule_planned_run(script),
         }
-        self.schedule_fork(0);
+        self.schedule_power_cut_check(0);
         self.begin_sessions();
         self.queue.push(Time(0), Event::Watchdog);
         // The request ID makes the client retry until it succeeds.
@@ -427,12 +473,12 @@ impl World {
         self.send_probe(Invocation::Write(configure.into()), 0);
     }
 
-    fn begin_by_chance(&mut self) {
+    fn schedule_random_run(&mut self) {
         for client in 0..self.options.clients {
-            self.queue.push(Time(0), Event::Begin { client });
+            self.queue.push(Time(0), Event::next_operation(client));
         }
         for kind in kinds() {
-            if kind.gap > 0 && self.fates.dials.on(kind.fault) {
+            if kind.gap > 0 && self.faults.is_enabled(kind.fault) {
                 self.schedule_injection(kind.fault, 0);
             }
         }
@@ -443,19 +489,19 @@ impl World {
             self.options.run.profile,
             Profile::LeaderKiller | Profile::Rot
         ) {
-            let at = Time(0) + self.options.unit() * 2;
+            let at = Time(0) + self.options.election_timeout_max() * 2;
             self.queue.push(at, Event::KillLeader { count: 0 });
         }
     }
 
-    fn begin_by_plan(&mut self, script: Script) {
+    fn schedule_planned_run(&mut self, script: Script) {
         for (&client, operations) in &script.operations {
             if let Some(first) = operations.front() {
-                self.queue.push(first.at, Event::Begin { client });
+                self.queue.push(first.at, Event::next_operation(client));
             }
         }
-        for &(at, fault, count) in &script.strikes {
-            self.queue.push(at, Event::Strike { fault, count });
+        for &(at, fault, count) in script.injections() {
+            self.queue.push(at, Event::inject(fault, count));
         }
         for &(at, occasion) in &script.added {
             let node_index = if let Place::Node(node_index) = occasion.place {
@@ -466,7 +512,7 @@ impl World {
             let (fault, count, node_index) = (occasion.fault, occasion.count, Some(node_index));
             self.queue.push(
                 at,
-                Due::Inject {
+                Scheduled::Inject {
                     fault,
                     count,
                     node_index,
@@ -484,189 +530,43 @@ impl World {
         self.script = Some(script);
     }
 
-    /// A plan of what happened so far.
-    #[must_use]
-    pub fn plan(&self) -> Plan {
+    /// A plan of what has happened so far.
+    pub(crate) fn plan(&self) -> Plan {
+        self.plan_with(&self.options, &self.faults, self.now)
+    }
+
+    fn plan_with(&self, options: &Options, faults: &FaultSchedule, now: Time) -> Plan {
         // End after the current step, in which any violation occurred.
-        let now = self.now + Duration::from_nanos(1);
-        let end = self.chaos_ended.map_or(End::Cut(now), End::Heal);
-        let faults = self.fates.happened().iter();
-        let faults = faults.map(|&(at, fault)| PlannedFault { at, fault });
-        let operations = self.begun.clone().unwrap_or_default();
-        let mut plan = Plan::new(&self.options, end, faults.collect(), operations);
-        plan.added_faults.clone_from(&self.fates.happened_added);
-        plan.fails_at = self.fails_at;
+        let after_step = now + Duration::from_nanos(1);
+        let end = self
+            .fault_phase_ended
+            .map_or(End::Cut(after_step), End::Heal);
+        let recorded = faults
+            .recorded()
+            .iter()
+            .map(|&(at, fault)| PlannedFault { at, fault });
+        let operations = self.recorded_operations.clone().unwrap_or_default();
+        let mut plan = Plan::new(options, end, recorded.collect(), operations);
+        plan.added_faults.clone_from(&faults.recorded_added);
+        plan.fails_at = self.failing_added_mark;
         plan
     }
 
-    fn handle(&mut self, event: Event) -> Verdict {
-        match event {
-            Event::Deliver {
-                to,
-                from,
-                kind,
-                packet,
-                sent,
-            } => self.deliver(to, from, kind, &packet, sent),
-            Event::Alarm {
-                seat: node_index,
-                number,
-            } => self.alarm(node_index, number),
-            Event::Turn {
-                seat: node_index,
-                incarnation,
-            } => self.turn_of(node_index, incarnation),
-            Event::LogDone {
-                seat: node_index,
-                incarnation,
-                job,
-            } => self.log_done(node_index, incarnation, job),
-            Event::LogRetry {
-                seat: node_index,
-                incarnation,
-            } => self.check_disk_space(node_index, incarnation),
-            Event::CheckpointDone {
-                seat: node_index,
-                incarnation,
-            } => self.checkpoint_done(node_index, incarnation),
-            Event::SliceRead {
-                seat: node_index,
-                incarnation,
-                slice,
-            } => {
-                if !self.is(node_index, incarnation) {
-                    return Ok(());
-                }
-                self.slice_read(node_index, slice)
-            }
-            Event::Piece { transfer } => self.piece(transfer),
-            Event::SnapshotStored {
-                seat: node_index,
-                incarnation,
-                number,
-            } => self.snapshot_stored(node_index, incarnation, number),
-            Event::SnapshotTold {
-                seat: node_index,
-                incarnation,
-                peer,
-                last,
-                delivered,
-            } => self.snapshot_reported(node_index, incarnation, peer, last, delivered),
-            Event::SnapshotAgain {
-                seat: node_index,
-                parcel,
-            } => self.snapshot_again(node_index, parcel),
-            Event::Switched {
-                seat: node_index,
-                incarnation,
-            } => self.switched(node_index, incarnation),
-            Event::Resume { seat: node_index } => {
-                self.resume(node_index);
-                Ok(())
-            }
-            Event::Watchdog => {
-                if self.options.has_churn() && self.heal.is_none() {
-                    self.operate()?;
-                }
-                self.request_purge_format()?;
-                for node_index in 0..self.nodes.len() {
-                    self.expire_snapshot(node_index)?;
-                }
-                self.watch_over()
-            }
-            Event::Cancel {
-                seat: node_index,
-                incarnation,
-                request,
-            } => self.cancel(node_index, incarnation, request),
-            Event::Start { seat: node_index } => self.start(node_index),
-            Event::Started {
-                seat: node_index,
-                incarnation,
-            } => self.started(node_index, incarnation),
-            Event::FailStart {
-                seat: node_index,
-                incarnation,
-            } => {
-                self.fail_start(node_index, incarnation);
-                Ok(())
-            }
-            Event::Burn {
-                seat: node_index,
-                incarnation,
-            } => {
-                if self.is(node_index, incarnation) && self.heal.is_none() {
-                    self.fates.count(Fault::P2);
-                    self.crash_for_a_while(node_index);
-                }
-                Ok(())
-            }
-            Event::Stopped {
-                seat: node_index,
-                incarnation,
-            } => {
-                if self.is(node_index, incarnation) && self.heal.is_none() {
-                    self.crash_for_a_while(node_index);
-                }
-                Ok(())
-            }
-            Event::GaveUp {
-                seat: node_index,
-                peer,
-            } => {
-                let peer = self.nodes[peer].id;
-                self.input(node_index, Input::Unreachable { peer })
-            }
-            Event::Strike { fault, count } => self.inject(fault, count),
-            Event::KillLeader { count } => self.kill_leader(count),
-            Event::Unfull { seat: node_index } => {
-                if self.heal.is_none() {
-                    self.nodes[node_index].disk.borrow_mut().set_full(false);
-                }
-                Ok(())
-            }
-            Event::Begin { client } => self.client_begins(client),
-            Event::Arrive { letter } => self.arrive(&letter),
-            Event::Answer { letter, result } => self.answer(&letter, &result),
-            Event::Lose {
-                client,
-                operation,
-                attempt,
-            } => self.lose(client, operation, attempt, false),
-            Event::Timeout {
-                client,
-                operation,
-                attempt,
-            } => self.lose(client, operation, attempt, true),
-            Event::Open { client, stream } => self.open_stream(client, stream, None),
-            Event::Credit {
-                client,
-                stream,
-                watch,
-            } => self.grant(client, stream, watch),
-            Event::Mark {
-                client,
-                stream,
-                watch,
-            } => self.request_progress_mark(client, stream, watch),
-            Event::Fork { count } => self.fork(count),
-            Event::Heal => {
-                self.chaos_ended = Some(self.now);
-                self.begin_heal();
-                self.end_sessions()?;
-                self.restore_policies()
-            }
-            Event::Cut => {
-                self.finished = true;
-                Ok(())
-            }
-            Event::Tick => self.heal_tick(),
-        }
-    }
-
-    pub(crate) fn is(&self, node_index: usize, incarnation: u64) -> bool {
+    /// Whether the process `incarnation` of a node is still running. Events of earlier processes
+    /// are ignored.
+    pub(crate) fn is_current_process(&self, node_index: usize, incarnation: u64) -> bool {
         self.nodes[node_index].incarnation == incarnation
             && self.nodes[node_index].process().is_some()
+    }
+
+    /// Whether random faults are still being injected.
+    pub(crate) const fn is_fault_phase(&self) -> bool {
+        self.fault_phase_ended.is_none()
+    }
+
+    /// The number of the extra client that configures and probes the cluster.
+    pub(crate) const fn probe_client(&self) -> usize {
+        self.options.clients
     }
 
     pub(crate) fn node_index_of(&self, id: NodeId) -> Option<usize> {

@@ -1,6 +1,9 @@
 //! A node's persistent state and its running process.
 //!
 //! The process runs the production `Replica` and WAL, and stands in for the runtime's threads.
+//!
+//! The public fields keep their released names. Other modules use the methods instead of the less
+//! obvious ones, such as `life` (the process state) and `fuse` (an armed crash).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,22 +28,22 @@ use crate::env::tables::Tables;
 use crate::faults::schedule::FaultSite;
 use crate::options::Options;
 use crate::rng::Draw;
+use crate::trace::event::Event;
 use crate::workload::client::Attempt;
-use crate::world::event::Event;
 use crate::world::purge::LogPurging;
 
 /// A member of the cluster.
 #[derive(Debug)]
 pub struct Node {
-    /// Its id.
+    /// Its member ID.
     pub id: NodeId,
-    /// Its disk, which outlives it.
+    /// Its disk, which survives crashes.
     pub disk: Rc<RefCell<Disk>>,
-    /// Its tables, which outlive it.
+    /// Its checkpoint tables, which survive crashes.
     pub tables: Tables,
     /// Its clocks.
     pub clock: Clock,
-    /// How fast its disk is.
+    /// The latency of its disk.
     pub pace: LatencyModel,
     /// The number of its current process. Events for earlier processes are ignored.
     pub incarnation: u64,
@@ -54,7 +57,7 @@ pub struct Node {
     pub impaired: bool,
     /// Whether it is kept from starting.
     pub dead: bool,
-    /// Its process.
+    /// The state of its process.
     pub life: ProcessState,
 }
 
@@ -65,9 +68,9 @@ pub enum ProcessState {
     Down,
     /// Recovery has read the disk, and its repairs are being written.
     Starting {
-        /// What it writes.
+        /// The disk operations of the repairs.
         job: Job,
-        /// What it found.
+        /// The recovered state.
         opening: Box<RecoveredState>,
         /// The log.
         wal: Box<Wal<SimFiles>>,
@@ -85,35 +88,35 @@ pub struct Process {
     pub wal: Wal<SimFiles>,
     /// The tasks queued for that thread.
     pub backlog: VecDeque<LogTask>,
-    /// What that thread is doing.
-    pub writing: Option<Writing>,
+    /// The WAL job in progress.
+    pub writing: Option<WalJob>,
     /// Whether the replica was told that the disk is full.
     pub disk_full: bool,
     /// When the WAL thread retries on a full disk.
     pub retry: Retry,
-    /// What the checkpoint thread is doing.
+    /// The checkpoint in progress.
     pub checkpoint: Option<Checkpointing>,
-    /// Slices of checkpoints that failed: there until the next one succeeds.
+    /// The slices of failed checkpoints, which stay on disk until a checkpoint succeeds.
     pub abandoned: BTreeSet<SliceId>,
     /// Slices of history that are being read back.
     pub reading: BTreeSet<SliceId>,
     /// The snapshot being received, or whose transfer was interrupted.
     pub incoming: Option<Incoming>,
     /// Received snapshots being written to disk.
-    pub storing: Vec<Storing>,
-    /// Snapshots in tables of their own, beside the current ones.
+    pub storing: Vec<SnapshotWrite>,
+    /// Verified snapshots that the replica may install.
     pub received: Vec<Rc<SnapshotData>>,
     /// A snapshot that is replacing the tables, and the WAL write that follows.
     pub switching: Option<(Rc<SnapshotData>, Write)>,
     /// The next timer, and a number that invalidates earlier ones.
     pub alarm: (Option<Time>, u64),
-    /// It will poll soon (see `Options::turn`).
+    /// Whether a poll is scheduled.
     pub turn_pending: bool,
     /// The number of effects after which it crashes (P2).
     pub fuse: Option<u64>,
-    /// P2: it crashes in the midst of its next write to the log.
+    /// Whether it crashes during its next WAL write (P2).
     pub log_fuse: bool,
-    /// P10: it was asked to stop.
+    /// Whether a graceful shutdown (P10) has begun.
     pub stopping: bool,
     /// The number of requests received by this process.
     pub taken: u64,
@@ -126,25 +129,47 @@ pub struct Process {
     /// The number of injected messages (P7) that it is still expected to report.
     pub strangers: u32,
     /// The pending requests.
-    pub requests: BTreeMap<RequestId, Caller>,
+    pub requests: BTreeMap<RequestId, PendingRequest>,
     /// The client and stream of each watch.
     pub watches: BTreeMap<WatchId, (usize, u64)>,
 }
 
 /// A pending request.
 #[derive(Clone, Debug)]
-pub struct Caller {
+pub struct PendingRequest {
     /// The client's attempt.
     pub letter: Rc<Attempt>,
     /// For a write, its submission number.
     pub handed: Option<u64>,
 }
 
+impl PendingRequest {
+    pub(super) const fn new(attempt: Rc<Attempt>, submission: Option<u64>) -> Self {
+        Self {
+            letter: attempt,
+            handed: submission,
+        }
+    }
+
+    pub(super) const fn attempt(&self) -> &Rc<Attempt> {
+        &self.letter
+    }
+
+    /// For a write, the number under which the checkers know it.
+    pub(super) const fn submission(&self) -> Option<u64> {
+        self.handed
+    }
+
+    pub(super) const fn is_write(&self) -> bool {
+        self.handed.is_some()
+    }
+}
+
 /// The requests and watches of a process that has ended.
 #[derive(Clone, Debug, Default)]
 pub struct Waiting {
     /// The pending requests.
-    pub callers: Vec<Caller>,
+    pub callers: Vec<PendingRequest>,
     /// The open watches, with client and stream.
     pub watchers: Vec<(WatchId, (usize, u64))>,
 }
@@ -160,25 +185,25 @@ pub enum Retry {
     Now,
 }
 
-/// Something for the log's thread to do.
+/// A task for the WAL thread.
 #[derive(Debug)]
 pub enum LogTask {
     /// Append and sync this write.
     Append(Write),
     /// Trim the log below this index.
     Trim(Index),
-    /// A checkpoint met a full disk.
+    /// A checkpoint found the disk full.
     NoRoom,
 }
 
-/// The job of the log's thread.
+/// A job of the WAL thread.
 #[derive(Debug)]
-pub struct Writing {
+pub struct WalJob {
     /// Its number.
     pub number: u64,
-    /// What it does to the disk.
+    /// Its disk operations.
     pub job: Job,
-    /// What is durable afterwards.
+    /// The writes that it makes durable.
     pub writes: Vec<Write>,
     /// The number of trim requests, and whether there was space to trim.
     pub trims: (usize, bool),
@@ -190,16 +215,16 @@ pub struct Writing {
     pub fails: bool,
 }
 
-/// A snapshot that arrived, on its way to the disk.
+/// A received snapshot that is being written to disk.
 #[derive(Debug)]
-pub struct Storing {
-    /// Which transfer it came by.
+pub struct SnapshotWrite {
+    /// The number of its transfer.
     pub number: u64,
-    /// What it does to the disk: slices of history.
+    /// The disk operations that write its history slices.
     pub job: Job,
     /// The data received.
     pub parcel: Rc<SnapshotData>,
-    /// What was sent.
+    /// The data sent.
     pub sent: Rc<SnapshotData>,
     /// Whether it was corrupted in transit (D14).
     pub is_damaged: bool,
@@ -207,14 +232,21 @@ pub struct Storing {
     pub full: bool,
 }
 
+impl SnapshotWrite {
+    /// The data received.
+    pub(super) const fn received(&self) -> &Rc<SnapshotData> {
+        &self.parcel
+    }
+}
+
 /// The job of the checkpoint thread.
 #[derive(Debug)]
 pub struct Checkpointing {
-    /// What it does to the disk: slices of history.
+    /// The disk operations that write its history slices.
     pub job: Job,
-    /// What it puts into the tables.
+    /// The changes to the tables.
     pub changes: Changes,
-    /// It will fail.
+    /// Whether it fails for lack of space.
     pub fails: bool,
 }
 
@@ -225,8 +257,7 @@ impl Node {
         let disk = Rc::new(RefCell::new(Disk::default()));
         let created = Wal::create(SimFiles::new(disk.clone()), limits, 0);
         created.expect("an empty disk takes a new log");
-        let job = disk.borrow_mut().take_job();
-        disk.borrow_mut().complete(job);
+        disk.borrow_mut().complete_now();
         Self {
             id,
             disk,
@@ -243,10 +274,78 @@ impl Node {
         }
     }
 
+    pub(super) const fn state(&self) -> &ProcessState {
+        &self.life
+    }
+
+    pub(super) const fn is_down(&self) -> bool {
+        matches!(self.state(), ProcessState::Down)
+    }
+
+    pub(super) const fn is_starting(&self) -> bool {
+        matches!(self.state(), ProcessState::Starting { .. })
+    }
+
+    /// Notes that recovery has read the disk, and is now writing its repairs with `job`.
+    pub(super) fn begin_recovery(
+        &mut self,
+        job: Job,
+        recovered: RecoveredState,
+        wal: Wal<SimFiles>,
+    ) {
+        self.life = ProcessState::Starting {
+            job,
+            opening: Box::new(recovered),
+            wal: Box::new(wal),
+        };
+    }
+
+    /// Completes the recovery in progress, if any, and returns its result.
+    pub(super) fn finish_recovery(&mut self) -> Option<(RecoveredState, Wal<SimFiles>)> {
+        match std::mem::replace(&mut self.life, ProcessState::Down) {
+            ProcessState::Starting {
+                job,
+                opening: recovered,
+                wal,
+            } => {
+                self.disk.borrow_mut().complete(job);
+                Some((*recovered, *wal))
+            }
+            other @ (ProcessState::Down | ProcessState::Up(_)) => {
+                self.life = other;
+                None
+            }
+        }
+    }
+
+    pub(super) fn start(&mut self, process: Process) {
+        self.life = ProcessState::Up(Box::new(process));
+    }
+
+    pub(super) const fn latency_model(&self) -> &LatencyModel {
+        &self.pace
+    }
+
+    /// Ends the slow-disk fault (D15).
+    pub(super) const fn restore_disk_speed(&mut self) {
+        self.pace.heal();
+    }
+
+    /// The process of a node that is known to run.
+    #[track_caller]
+    pub(super) fn running(&self) -> &Process {
+        self.process().expect("the node is running")
+    }
+
+    #[track_caller]
+    pub(super) fn running_mut(&mut self) -> &mut Process {
+        self.process_mut().expect("the node is running")
+    }
+
     /// The process, if it runs.
     #[must_use]
     pub fn process(&self) -> Option<&Process> {
-        match &self.life {
+        match self.state() {
             ProcessState::Up(process) => Some(process),
             ProcessState::Down | ProcessState::Starting { .. } => None,
         }
@@ -259,7 +358,7 @@ impl Node {
         process.is_some_and(|process| process.replica.raft().repairing().is_none())
     }
 
-    /// The process, if it runs, to change it.
+    /// The process, if it runs.
     pub fn process_mut(&mut self) -> Option<&mut Process> {
         match &mut self.life {
             ProcessState::Up(process) => Some(process),
@@ -270,12 +369,12 @@ impl Node {
     /// Whether its log still needs repair, so that it neither votes nor counts towards a quorum.
     #[must_use]
     pub fn is_impaired(&self) -> bool {
-        let whole = |process: &Process| process.replica.raft().repairing().is_none();
-        self.impaired && !self.process().is_some_and(whole)
+        let is_intact = |process: &Process| process.replica.raft().repairing().is_none();
+        self.impaired && !self.process().is_some_and(is_intact)
     }
 
     /// Crashes the process, which may lose unsynced data. Returns its open requests and watches.
-    pub fn crash(&mut self, power: bool, here: FaultSite<'_>, draw: &mut Draw) -> Waiting {
+    pub fn crash(&mut self, loses_power: bool, site: FaultSite<'_>, draw: &mut Draw) -> Waiting {
         self.impaired = self.is_impaired();
         let mut jobs = Vec::new();
         let mut waiting = Waiting::default();
@@ -295,10 +394,10 @@ impl Node {
                     }
                 }
                 jobs.extend(process.storing.into_iter().map(|storing| storing.job));
-                if let Some((parcel, _)) = process.switching
+                if let Some((snapshot, _)) = process.switching
                     && draw.percent(50)
                 {
-                    self.tables = parcel.tables.clone();
+                    self.tables = snapshot.tables.clone();
                 }
                 waiting.callers.extend(process.requests.into_values());
                 waiting.watchers.extend(process.watches);
@@ -307,43 +406,46 @@ impl Node {
         self.incarnation += 1;
         // Assume that the operator frees space before the restart.
         self.disk.borrow_mut().set_full(false);
-        self.disk.borrow_mut().crash(jobs, power, here, draw);
+        self.disk.borrow_mut().crash(jobs, loses_power, site, draw);
         waiting
     }
 
-    /// What a power cut at this moment would leave: a disk of its own, and tables.
+    /// Copies of the disk and the tables as a power cut now would leave them.
     #[must_use]
-    pub fn fork(&self, here: FaultSite<'_>, draw: &mut Draw) -> (Rc<RefCell<Disk>>, Tables) {
+    pub fn after_power_cut(
+        &self,
+        site: FaultSite<'_>,
+        draw: &mut Draw,
+    ) -> (Rc<RefCell<Disk>>, Tables) {
         let mut jobs = Vec::new();
         let mut tables = self.tables.clone();
-        match &self.life {
+        match self.state() {
             ProcessState::Down => {}
             ProcessState::Starting { job, .. } => jobs.push(job.clone()),
             ProcessState::Up(process) => {
                 jobs.extend(process.writing.as_ref().map(|writing| writing.job.clone()));
                 jobs.extend(process.checkpoint.as_ref().map(|c| c.job.clone()));
                 jobs.extend(process.storing.iter().map(|storing| storing.job.clone()));
-                if let Some((parcel, _)) = &process.switching
+                if let Some((snapshot, _)) = &process.switching
                     && draw.percent(50)
                 {
-                    tables = parcel.tables.clone();
+                    tables = snapshot.tables.clone();
                 }
             }
         }
-        let disk = self.disk.borrow().after_power_cut(jobs, here, draw);
+        let disk = self.disk.borrow().after_power_cut(jobs, site, draw);
         (Rc::new(RefCell::new(disk)), tables)
     }
 
-    /// The slices of history that must stay on disk: those of the tables as they are, and as they
-    /// may be soon.
+    /// The history slices that must stay on disk: those that the tables list now, or may list soon.
     #[must_use]
     pub fn kept_slices(&self) -> BTreeSet<SliceId> {
         let mut kept = self.tables.slices.clone();
         if let Some(process) = self.process() {
-            let storing = process.storing.iter().map(|storing| &storing.parcel);
-            let switching = process.switching.iter().map(|(parcel, _)| parcel);
-            for parcel in storing.chain(&process.received).chain(switching) {
-                kept.extend(&parcel.tables.slices);
+            let storing = process.storing.iter().map(|storing| storing.received());
+            let switching = process.switching.iter().map(|(snapshot, _)| snapshot);
+            for snapshot in storing.chain(&process.received).chain(switching) {
+                kept.extend(&snapshot.tables.slices);
             }
             kept.extend(process.incoming.iter().flat_map(Incoming::slices));
             kept.extend(&process.abandoned);
@@ -356,7 +458,7 @@ impl Node {
 }
 
 impl Process {
-    /// A member that was just opened.
+    /// A process that has just finished recovery.
     #[must_use]
     pub fn new(replica: Replica, wal: Wal<SimFiles>) -> Self {
         Self {
@@ -388,34 +490,118 @@ impl Process {
         }
     }
 
+    /// Allocates the ID of a new request.
+    pub(super) const fn next_request_id(&mut self) -> RequestId {
+        self.taken += 1;
+        self.last_request_id()
+    }
+
+    pub(super) const fn last_request_id(&self) -> RequestId {
+        RequestId(self.taken)
+    }
+
+    /// Notes that a snapshot may hide the outcomes of all requests so far.
+    pub(super) const fn hide_outcomes(&mut self) {
+        self.hidden = self.taken;
+    }
+
+    pub(super) const fn may_hide_outcome(&self, request: RequestId) -> bool {
+        request.0 <= self.hidden
+    }
+
+    /// Notes that a poll is scheduled. Returns false if one already was.
+    pub(super) const fn schedule_poll(&mut self) -> bool {
+        !std::mem::replace(&mut self.turn_pending, true)
+    }
+
+    pub(super) const fn clear_scheduled_poll(&mut self) {
+        self.turn_pending = false;
+    }
+
+    /// Sets the timer to `at` and returns its new number, unless it is about to fire earlier.
+    pub(super) fn set_timer(&mut self, now: Time, at: Time) -> Option<u64> {
+        let (due, number) = &mut self.alarm;
+        due.is_none_or(|due| due <= now || at < due).then(|| {
+            *due = Some(at);
+            *number += 1;
+            *number
+        })
+    }
+
+    pub(super) const fn timer_number(&self) -> u64 {
+        self.alarm.1
+    }
+
+    pub(super) const fn clear_timer(&mut self) {
+        self.alarm.0 = None;
+    }
+
+    /// Arms a crash (P2) after this many more effects.
+    pub(super) const fn arm_crash_after(&mut self, effects: u64) {
+        self.fuse = Some(effects);
+    }
+
+    /// Counts an effect, and returns whether the armed crash precedes it.
+    pub(super) fn crashes_before_effect(&mut self) -> bool {
+        let crashes = self.fuse == Some(0);
+        self.fuse = self.fuse.map(|effects| effects.saturating_sub(1));
+        crashes
+    }
+
+    /// Arms a crash (P2) during the next WAL write.
+    pub(super) const fn arm_wal_write_crash(&mut self) {
+        self.log_fuse = true;
+    }
+
+    pub(super) fn take_wal_write_crash(&mut self) -> bool {
+        std::mem::take(&mut self.log_fuse)
+    }
+
+    pub(super) const fn disarm_crashes(&mut self) {
+        (self.fuse, self.log_fuse) = (None, false);
+    }
+
+    /// Notes an injected message from an unknown peer (P7), which the replica may report.
+    pub(super) const fn expect_unknown_peer(&mut self) {
+        self.strangers += 1;
+    }
+
+    /// Returns whether such a report is expected, and counts it if so.
+    pub(super) const fn take_expected_unknown_peer(&mut self) -> bool {
+        let is_expected = self.strangers > 0;
+        self.strangers = self.strangers.saturating_sub(1);
+        is_expected
+    }
+
     /// The number of unanswered reads of either API.
     pub(super) fn pending_reads(&self) -> usize {
         self.requests
             .values()
-            .filter(|it| it.handed.is_none() && Access::of(&it.letter.asked).is_read())
+            .filter(|it| !it.is_write() && Access::of(it.attempt().request()).is_read())
             .count()
     }
 
-    /// The same, with the transactions whose leases may still be being checked.
+    /// The number of unanswered reads, including transactions whose leases may still be being
+    /// checked.
     pub(super) fn queued_reads(&self) -> usize {
         let requests = self.requests.values();
         self.pending_reads()
             + requests
-                .filter_map(|it| lease_checked(&it.letter.asked))
+                .filter_map(|it| lease_checked(it.attempt().request()))
                 .count()
     }
 
-    /// Whether it is reading history, or may start to in its next turn.
+    /// Whether it is reading history, or may start to in its next poll.
     #[must_use]
     pub fn reads_history(&self) -> bool {
         self.turn_pending || !self.reading.is_empty()
     }
 
-    /// The log's thread takes all that waits for it, as that of the runtime does; what it has to do
-    /// on the disk is left there as a job. `None` if there was nothing.
+    /// Runs all queued WAL tasks as one job, as the runtime's WAL thread does. Returns the facts
+    /// that the checkers need, or `None` if there was no task.
     pub(crate) fn begin_log_job(
         &mut self,
-        state: &mut FullDisk,
+        full_disk: &mut FullDisk,
         purge: &mut LogPurging,
         disk: &RefCell<Disk>,
         number: u64,
@@ -431,7 +617,7 @@ impl Process {
             ..LogJob::default()
         };
         let mut on_no_space = || {
-            let releases = state.on_no_space();
+            let releases = full_disk.on_no_space();
             if releases {
                 disk.borrow_mut().release_reserve();
             }
@@ -439,17 +625,17 @@ impl Process {
             facts.releases += u32::from(releases);
             releases
         };
-        let (mut writes, mut below) = (Vec::new(), Vec::new());
+        let (mut writes, mut trims) = (Vec::new(), Vec::new());
         for task in std::mem::take(&mut self.backlog) {
             match task {
                 LogTask::Append(write) => writes.push(write),
-                LogTask::Trim(index) => below.push(index),
+                LogTask::Trim(index) => trims.push(index),
                 LogTask::NoRoom => _ = on_no_space(),
             }
         }
         // Trim first, since that may free the space that the writes need.
         let mut has_space = true;
-        if let Some(&below) = below.iter().max() {
+        if let Some(&below) = trims.iter().max() {
             // On a full disk the segments stay until the next checkpoint trims again.
             has_space = or_full(self.wal.trim(below))?;
         }
@@ -460,28 +646,29 @@ impl Process {
         if let Some((index, below)) = purge.request.take() {
             purge.result = Some((index, self.wal.purge(index, below)?));
         }
-        let done = self.wal.persisted();
-        let left = writes.split_off(writes.partition_point(|write| write.seq <= done));
-        let lacks_segment = left.is_empty() && !or_full(self.wal.prepare())?;
+        let persisted = self.wal.persisted();
+        let unwritten = writes.split_off(writes.partition_point(|write| write.seq <= persisted));
+        let lacks_segment = unwritten.is_empty() && !or_full(self.wal.prepare())?;
         if lacks_segment {
             on_no_space();
         }
-        facts.is_waiting = !left.is_empty();
+        facts.is_waiting = !unwritten.is_empty();
         facts.has_space = !lacks_segment && disk.borrow().can_hold_reserve();
         // A job has one result, so the replica hears of a full disk before the disk may recover.
-        if self.disk_full || !state.is_full() {
+        if self.disk_full || !full_disk.is_full() {
             let allocate = || Ok::<_, WalError>(!lacks_segment && disk.borrow_mut().hold_reserve());
-            facts.recovered = state.try_recover(facts.is_waiting, allocate)?;
+            facts.recovered = full_disk.try_recover(facts.is_waiting, allocate)?;
         }
-        let full = state.is_full();
+        let full = full_disk.is_full();
         facts.is_full = full;
-        self.backlog.extend(left.into_iter().map(LogTask::Append));
+        self.backlog
+            .extend(unwritten.into_iter().map(LogTask::Append));
         let job = disk.borrow_mut().take_job();
-        self.writing = Some(Writing {
+        self.writing = Some(WalJob {
             number,
             job,
             writes,
-            trims: (below.len(), has_space),
+            trims: (trims.len(), has_space),
             full,
             replaces,
             fails: false,
@@ -489,11 +676,14 @@ impl Process {
         Ok(Some(facts))
     }
 
-    /// Whether some of `writes` write over entries of the log on disk.
+    /// Whether any of `writes` overwrites entries that are on disk.
     fn replaces(&self, writes: &[Write]) -> bool {
         let last = self.wal.last().index;
-        let first = writes.iter().filter_map(|write| write.entries.first());
-        first.map(|entry| entry.id.index).any(|index| index <= last)
+        writes
+            .iter()
+            .filter_map(|write| write.entries.first())
+            .map(|entry| entry.id.index)
+            .any(|index| index <= last)
     }
 
     /// Whether a graceful shutdown (P10) has finished all its work.
@@ -555,3 +745,7 @@ pub use bootstrap_record as birth;
 pub fn bootstrap_record(members: usize) -> BootstrapRecord {
     BootstrapRecord::new("sim".to_owned(), (0..members).map(identity).collect())
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::{PendingRequest as Caller, SnapshotWrite as Storing, WalJob as Writing};

@@ -7,13 +7,13 @@ use quorate_core::replica::Input;
 use quorate_core::store::Response;
 use quorate_core::{DiskId, MemberIdentity, NodeId, RequestError, RequestId};
 
-use super::World;
-use super::event::Event;
+use super::Simulation;
 use super::node::{disk_id, identity};
 use crate::check::{Verdict, Violation, admission, ensure, membership};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
 use crate::rng::{Draw, Purpose};
+use crate::trace::event::Event;
 
 /// Separates the operator's random stream from those of the faults.
 const STREAM: u64 = 1 << 44;
@@ -29,7 +29,8 @@ pub(super) struct Operator {
     urls_issued: u64,
 }
 
-impl World {
+impl Simulation {
+    /// A random stream for the operator that depends on the current time and on `topic`.
     pub(super) fn operator_draw(&self, topic: u64) -> Draw {
         self.seed.draw(Purpose::Fault, STREAM | topic, self.now.0)
     }
@@ -54,6 +55,7 @@ impl World {
         }
     }
 
+    /// The request with which the machine at `node_index` claims its member ID for `disk`.
     pub(super) fn claim(&self, node_index: usize, disk: DiskId) -> MembershipChange {
         MembershipChange::Claim {
             id: self.nodes[node_index].id,
@@ -74,23 +76,22 @@ impl World {
         if !self.accepts_changes(node_index) {
             return Ok(());
         }
-        let process = self.nodes[node_index].process_mut().expect("checked above");
-        process.taken += 1;
-        let request = RequestId(process.taken);
+        let process = self.nodes[node_index].running_mut();
+        let request = process.next_request_id();
         self.checks
             .before_change(self.now, node_index, request, &change, &process.replica);
-        self.absorb(
+        self.feed_input(
             node_index,
             Input::ChangeMembership {
                 request,
                 change: change.clone(),
             },
         );
-        let deadline = self.now + self.options.unit() * 2;
+        let deadline = self.now + self.options.election_timeout_max() * 2;
         self.operator
             .pending
             .insert((node_index, request), (change, deadline));
-        self.take_turn(node_index)
+        self.request_poll(node_index)
     }
 
     /// Asks the member at `node_index` to transfer its leadership.
@@ -101,17 +102,17 @@ impl World {
         let Some(process) = self.nodes[node_index].process_mut() else {
             return Ok(());
         };
-        process.taken += 1;
-        let request = RequestId(process.taken);
+        let request = process.next_request_id();
         self.checks
             .before_transfer(node_index, request, to, &process.replica);
         self.operator
             .transfers
             .insert((node_index, incarnation, request));
-        self.input(node_index, Input::TransferLeadership { request, to })
+        self.step_replica(node_index, Input::TransferLeadership { request, to })
     }
 
-    /// Whether `request` was a leadership transfer, whose reply only the checkers need.
+    /// Forgets `request` if it was a leadership transfer, and returns whether it was. Only the
+    /// checkers need its reply.
     pub(super) fn transfer_completed(
         &mut self,
         node_index: usize,
@@ -136,18 +137,18 @@ impl World {
             .is_some_and(|it| it.replica.peer_directory().removed.contains(&id))
             && self.accepts_changes(from)
             && !self.ignores_removal(from)
-            && self.network.cut(self.now, to, from, 0).is_none()
+            && self.network.blocking_fault(self.now, to, from, 0).is_none()
             && self.operator_draw(4).percent(50);
         if is_refused {
             self.checks.model.marks.add(CoverageMark::RemovalReported);
-            self.input(from, Input::Removed)?;
+            self.step_replica(from, Input::Removed)?;
         }
         Ok(is_refused)
     }
 
     fn accepts_changes(&self, node_index: usize) -> bool {
         self.nodes[node_index].process().is_some()
-            && self.is_awake(node_index)
+            && self.is_unpaused(node_index)
             && !self.versions[node_index].is_old()
     }
 
@@ -159,21 +160,18 @@ impl World {
         result: &Result<Response, RequestError>,
     ) -> Verdict {
         match result {
-            Ok(_) => membership::acknowledged(node_index, change, &self.roster.committed)?,
+            Ok(_) => membership::check_acknowledged(node_index, change, &self.roster.committed)?,
             Err(RequestError::Dropped) => {}
-            Err(_) => self.checks.change_refused(node_index, change)?,
+            Err(_) => self.checks.on_change_refused(node_index, change)?,
         }
-        let replica = &self.nodes[node_index]
-            .process()
-            .expect("it responded")
-            .replica;
-        // Claims are rarely refused, so every change's result is also judged as that of a claim.
-        let mut id = self.nodes[node_index].id;
-        if let MembershipChange::Claim { id: it, .. } | MembershipChange::Remove { id: it } =
-            *change
-        {
-            id = it;
-        }
+        let replica = &self.nodes[node_index].running().replica;
+        // Claims are rarely refused, so every change's result is also checked as a claim's.
+        let id =
+            if let MembershipChange::Claim { id, .. } | MembershipChange::Remove { id } = *change {
+                id
+            } else {
+                self.nodes[node_index].id
+            };
         if let Some(ticket) =
             admission::claim_result(node_index, replica, id, result.as_ref().err())?
             && matches!(change, MembershipChange::Claim { .. })
@@ -182,18 +180,18 @@ impl World {
         {
             self.roster.machines[joiner].ticket = Some(ticket);
             self.nodes[joiner].dead = false;
-            self.queue.push(self.now, Event::Start { seat: joiner });
+            self.queue.push(self.now, Event::start(joiner));
         }
         Ok(())
     }
 
     /// Periodic work: cancels overdue requests, lets added machines join and removes lost ones.
-    pub(super) fn operate(&mut self) -> Verdict {
-        let is_healing = self.chaos_ended.is_some();
+    pub(super) fn run_operator(&mut self) -> Verdict {
+        let is_healing = !self.is_fault_phase();
         for (&(node_index, request), &(_, deadline)) in &self.operator.pending.clone() {
             let is_pending = self.operator.pending.contains_key(&(node_index, request));
-            if !is_healing && deadline < self.now && is_pending && self.is_awake(node_index) {
-                self.input(node_index, Input::Cancel { request })?;
+            if !is_healing && deadline < self.now && is_pending && self.is_unpaused(node_index) {
+                self.step_replica(node_index, Input::Cancel { request })?;
             }
         }
         let mut draw = self.operator_draw(0);
@@ -201,13 +199,13 @@ impl World {
             self.nodes_where(|node_index| self.nodes[node_index].dead && self.is_member(node_index))
         {
             let id = self.nodes[node_index].id;
-            let bound = self
+            let claimed_by = self
                 .roster
                 .committed
                 .members()
                 .get(&id)
                 .and_then(|it| it.identity.clone());
-            let is_taken = bound.is_some_and(|identity| {
+            let is_taken = claimed_by.is_some_and(|identity| {
                 MembershipChange::Claim { id, identity }
                     != self.claim(node_index, disk_id(node_index))
             });
@@ -217,7 +215,7 @@ impl World {
                 self.join(node_index, &mut draw)?;
             }
         }
-        self.join_wrongly(&mut draw)
+        self.check_misconfigured_join(&mut draw)
     }
 
     /// The machine at `node_index`, with the peer URLs under which it is a member, if it is one.
@@ -245,23 +243,23 @@ impl World {
             return Ok(None);
         }
         let node_index = *draw.pick(&node_indexes);
-        let replica = &self.nodes[node_index]
-            .process()
-            .expect("the process runs")
-            .replica;
+        let replica = &self.nodes[node_index].running().replica;
         Ok(admission::claim(node_index, replica, joiner)?.map(|change| (node_index, change)))
     }
 
     fn join(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
         match self.request_claim(&self.joiner(node_index), draw)? {
-            Some((via, change)) if !self.is_pending(&change) => self.submit_to(via, change),
+            Some((receiver, change)) if !self.is_pending(&change) => {
+                self.submit_to(receiver, change)
+            }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// I2: any machine asks to join, often with another disk, key, name or list of URLs.
-    fn join_wrongly(&self, draw: &mut Draw) -> Verdict {
-        let mut joiner = self.joiner(draw.place(self.nodes.len()));
+    /// Checks the response to a random machine that asks to join, often with a wrong disk, key,
+    /// name or list of URLs (I2).
+    fn check_misconfigured_join(&self, draw: &mut Draw) -> Verdict {
+        let mut joiner = self.joiner(draw.index(self.nodes.len()));
         match draw.below(5) {
             0 => joiner.disk.0 ^= 1 << 64,
             1 => joiner.key[0] ^= 1,
@@ -276,15 +274,16 @@ impl World {
         self.operator.pending.values().any(|(it, _)| it == change)
     }
 
+    /// Whether the node must not learn of its removal yet (M7).
     pub(super) fn ignores_removal(&self, node_index: usize) -> bool {
-        self.roster.machines[node_index].ignores_removal && self.chaos_ended.is_none()
+        self.roster.machines[node_index].ignores_removal && self.is_fault_phase()
     }
 
     /// Shuts a member down for good once it knows of its removal, as the runtime does.
     pub(super) fn exit_if_removed(&mut self, node_index: usize) -> Verdict {
         let node = &self.nodes[node_index];
-        let knows = node.process().is_some_and(|it| it.replica.is_removed());
-        if !knows || node.dead || self.ignores_removal(node_index) {
+        let knows_removal = node.process().is_some_and(|it| it.replica.is_removed());
+        if !knows_removal || node.dead || self.ignores_removal(node_index) {
             return Ok(());
         }
         ensure(self.is_removed(node_index), "R13", &[node_index], || {

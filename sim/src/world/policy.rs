@@ -10,7 +10,7 @@ use quorate_core::replica::Input;
 use quorate_core::store::Event;
 use quorate_core::{AutoCompaction, Config, Policy, Thresholds, WatchId};
 
-use super::World;
+use super::Simulation;
 use crate::check::Verdict;
 use crate::faults::id::FaultId;
 use crate::rng::{Draw, Purpose};
@@ -19,7 +19,7 @@ use crate::workload::client::Attempt;
 /// Separates these draws from those of the other options.
 const STREAM: u64 = 1 << 32;
 
-/// Replaces `value` in `percent` of the cases by one of the `choices`, if that is lower.
+/// With a probability of `percent`, replaces `value` with one of the `choices` if that is lower.
 fn lower<T: Copy + Ord>(draw: &mut Draw, percent: u64, value: &mut T, choices: &[T]) {
     let choice = *draw.pick(choices);
     if draw.percent(percent) {
@@ -28,39 +28,69 @@ fn lower<T: Copy + Ord>(draw: &mut Draw, percent: u64, value: &mut T, choices: &
 }
 
 /// Lowers the thresholds that only select a code path.
-fn lower_sizes(it: &mut Thresholds, draw: &mut Draw, percent: u64) {
+fn lower_sizes(thresholds: &mut Thresholds, draw: &mut Draw, percent: u64) {
     let millis = Duration::from_millis;
-    lower(draw, percent, &mut it.inline_read_keys, &[0, 1, 4]);
-    lower(draw, percent, &mut it.cheap_read_keys, &[0, 2, 8]);
-    lower(draw, percent / 2, &mut it.views_max, &[1, 2, 4]);
-    lower(draw, percent / 2, &mut it.view_bytes_max, &[500, 20_000]);
+    lower(draw, percent, &mut thresholds.inline_read_keys, &[0, 1, 4]);
+    lower(draw, percent, &mut thresholds.cheap_read_keys, &[0, 2, 8]);
+    lower(draw, percent / 2, &mut thresholds.views_max, &[1, 2, 4]);
     lower(
         draw,
         percent / 2,
-        &mut it.view_idle_max,
+        &mut thresholds.view_bytes_max,
+        &[500, 20_000],
+    );
+    lower(
+        draw,
+        percent / 2,
+        &mut thresholds.view_idle_max,
         &[millis(100), millis(2_000)],
     );
-    lower(draw, percent, &mut it.comparisons_per_unit, &[1, 2]);
-    lower(draw, percent, &mut it.inline_history_units, &[1, 2, 4]);
-    lower(draw, percent, &mut it.orphans_per_step, &[1, 2]);
-    lower(draw, percent, &mut it.step_work_max, &[1, 12, 100]);
-    lower(draw, percent, &mut it.offer_backlog_max, &[0, 1, 4]);
-    lower(draw, percent, &mut it.scans_per_index, &[0, 1]);
-    lower(draw, percent, &mut it.matched_rows_max, &[0, 1, 3]);
-    lower(draw, percent, &mut it.backup_batch, &[1, 2, 7]);
-    lower(draw, percent, &mut it.keepalive_batch_max, &[1, 2]);
-    lower(draw, percent / 2, &mut it.keepalive_interval, &[millis(1)]);
+    lower(draw, percent, &mut thresholds.comparisons_per_unit, &[1, 2]);
     lower(
         draw,
         percent,
-        &mut it.compaction_interval_max,
+        &mut thresholds.inline_history_units,
+        &[1, 2, 4],
+    );
+    lower(draw, percent, &mut thresholds.orphans_per_step, &[1, 2]);
+    lower(draw, percent, &mut thresholds.step_work_max, &[1, 12, 100]);
+    lower(draw, percent, &mut thresholds.offer_backlog_max, &[0, 1, 4]);
+    lower(draw, percent, &mut thresholds.scans_per_index, &[0, 1]);
+    lower(draw, percent, &mut thresholds.matched_rows_max, &[0, 1, 3]);
+    lower(draw, percent, &mut thresholds.backup_batch, &[1, 2, 7]);
+    lower(draw, percent, &mut thresholds.keepalive_batch_max, &[1, 2]);
+    lower(
+        draw,
+        percent / 2,
+        &mut thresholds.keepalive_interval,
+        &[millis(1)],
+    );
+    lower(
+        draw,
+        percent,
+        &mut thresholds.compaction_interval_max,
         &[millis(500), millis(3_000)],
     );
-    lower(draw, percent, &mut it.trim_step, &[1, 8]);
-    lower(draw, percent, &mut it.repair_padding, &[2, 8]);
-    lower(draw, percent, &mut it.pipeline_gap_min, &[Duration::ZERO]);
-    lower(draw, percent / 2, &mut it.pipeline_depth_max, &[2, 3, 8]);
-    lower(draw, percent / 2, &mut it.pipeline_bytes_max, &[200, 2_000]);
+    lower(draw, percent, &mut thresholds.trim_step, &[1, 8]);
+    lower(draw, percent, &mut thresholds.repair_padding, &[2, 8]);
+    lower(
+        draw,
+        percent,
+        &mut thresholds.pipeline_gap_min,
+        &[Duration::ZERO],
+    );
+    lower(
+        draw,
+        percent / 2,
+        &mut thresholds.pipeline_depth_max,
+        &[2, 3, 8],
+    );
+    lower(
+        draw,
+        percent / 2,
+        &mut thresholds.pipeline_bytes_max,
+        &[200, 2_000],
+    );
 }
 
 /// Lowers the limits that delay or refuse requests. The bounds of the heal phase assume
@@ -69,27 +99,47 @@ fn lower_limits(policy: &mut Policy, config: &Config, draw: &mut Draw, percent: 
     let bytes = config.checkpoint_bytes;
     let backlogs = [0, bytes / 4, bytes, 4 * bytes].map(Some);
     lower(draw, percent, &mut policy.checkpoint_backlog_max, &backlogs);
-    let it = &mut policy.thresholds;
-    lower(draw, percent / 2, &mut it.expiry_holds_max, &[0, 1, 3]);
+    let thresholds = &mut policy.thresholds;
     lower(
         draw,
         percent / 2,
-        &mut it.forward_bytes_per_timeout,
+        &mut thresholds.expiry_holds_max,
+        &[0, 1, 3],
+    );
+    lower(
+        draw,
+        percent / 2,
+        &mut thresholds.forward_bytes_per_timeout,
         &[2_000],
     );
-    lower(draw, percent / 2, &mut it.leftover_bytes_max, &[200, 2_000]);
-    lower(draw, percent / 2, &mut it.drain_bytes_max, &[200, 2_000]);
-    lower(draw, percent / 2, &mut it.member_requests_max, &[1, 2]);
-    lower(draw, percent / 2, &mut it.member_queue_max, &[1, 2]);
+    lower(
+        draw,
+        percent / 2,
+        &mut thresholds.leftover_bytes_max,
+        &[200, 2_000],
+    );
+    lower(
+        draw,
+        percent / 2,
+        &mut thresholds.drain_bytes_max,
+        &[200, 2_000],
+    );
+    lower(
+        draw,
+        percent / 2,
+        &mut thresholds.member_requests_max,
+        &[1, 2],
+    );
+    lower(draw, percent / 2, &mut thresholds.member_queue_max, &[1, 2]);
 }
 
-impl World {
+impl Simulation {
     /// Random numbers that are the same throughout a run; `None` if `node_index` has no policy.
-    fn policy_draw(&self, node_index: usize, concern: u64) -> Option<Draw> {
+    fn policy_draw(&self, node_index: usize, topic: u64) -> Option<Draw> {
         let is_enabled = self.seed.draw(Purpose::Options, STREAM, 0).percent(90);
         let draw = || {
             self.seed
-                .draw(Purpose::Options, STREAM | concern, node_index as u64)
+                .draw(Purpose::Options, STREAM | topic, node_index as u64)
         };
         (is_enabled && !self.versions[node_index].is_old()).then(draw)
     }
@@ -114,19 +164,19 @@ impl World {
             &[8, 100].map(NonZeroUsize::new),
         );
         let modes = [
-            AutoCompaction::Periodic(self.options.unit() * 5),
+            AutoCompaction::Periodic(self.options.election_timeout_max() * 5),
             AutoCompaction::Revisions(20),
         ];
         let mode = *draw.pick(&modes);
         if self.options.run.has_v3() && draw.one_in(3) {
             policy.auto_compaction = Some(mode);
         }
-        let intensity = self.options.dials.level(FaultId::P12);
+        let intensity = self.options.intensities().level(FaultId::LOW_THRESHOLDS);
         if intensity > 0 {
-            self.fates.counters.record(FaultId::P12);
+            self.faults.counters.record(FaultId::LOW_THRESHOLDS);
             let percent = 50 + intensity / 3;
             lower_sizes(&mut policy.thresholds, &mut draw, percent);
-            if self.chaos_ended.is_none() {
+            if self.is_fault_phase() {
                 lower_limits(&mut policy, &self.options.config, &mut draw, percent);
             }
         }
@@ -146,7 +196,7 @@ impl World {
         for node_index in self.nodes_where(|node_index| self.nodes[node_index].process().is_some())
         {
             let policy = self.policy(node_index);
-            self.input(node_index, Input::SetPolicy(policy))?;
+            self.step_replica(node_index, Input::SetPolicy(policy))?;
         }
         Ok(())
     }
@@ -154,19 +204,21 @@ impl World {
     /// Sets the quota for a write that is about to arrive. Retries and probes are exempt, because
     /// clients repeat a refused write until it succeeds.
     pub(super) fn set_quota(&mut self, write: &Attempt) {
-        let Some(mut draw) = self.policy_draw(write.seat, 2) else {
+        let node_index = write.node_index();
+        let Some(mut draw) = self.policy_draw(node_index, 2) else {
             return;
         };
         let applies =
-            write.attempt == 1 && write.client < self.options.clients && self.chaos_ended.is_none();
-        if let Some(process) = self.nodes[write.seat].process_mut() {
+            write.id().number == 1 && write.client < self.options.clients && self.is_fault_phase();
+        if let Some(process) = self.nodes[node_index].process_mut() {
             let mut policy = process.replica.policy().clone();
             policy.quota_bytes = applies.then(|| *draw.pick(&[1_000, 3_000, 10_000, 8 << 30]));
-            self.absorb(write.seat, Input::SetPolicy(policy));
+            self.feed_input(node_index, Input::SetPolicy(policy));
         }
     }
 
-    /// Returns what a large event cost beyond the one credit that clients account for.
+    /// Grants back the credit that a large event cost beyond the single unit that clients account
+    /// for.
     pub(super) fn refund_credit(&mut self, node_index: usize, watch: WatchId, event: &Event) {
         let local = self.nodes[node_index].clock.read(self.now);
         if let Some(process) = self.nodes[node_index].process_mut() {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::World;
-use crate::check::durability::{Image, misses_its_end};
+use super::Simulation;
+use crate::check::durability::{Image, check_unreadable_tail};
 use crate::check::{Verdict, Violation};
 use crate::env::clock::nanos;
 use crate::env::disk::Sector;
@@ -11,44 +11,45 @@ use crate::env::recovery::{Refusal, recover, recover_log};
 use crate::faults::kind::{Fault, Intensities};
 use crate::faults::schedule::{FaultSchedule, Place};
 use crate::rng::Purpose;
-use crate::world::event::Event;
+use crate::trace::event::Event;
 
 /// The tables are loaded in one of this many checks.
 const TABLES_EVERY: u64 = 8;
-/// One look in this many also tries a forced recovery.
+/// One check in this many also tries a forced recovery.
 const RECOVERY_EVERY: u64 = 4;
 
-impl World {
-    pub(super) fn schedule_fork(&mut self, count: u64) {
-        let mut draw = self.seed.draw(Purpose::Fork, count, 0);
-        let unit = nanos(self.options.unit());
-        let after = match self.options.fork_every {
-            0 => unit / 8,
-            every => draw.skewed(unit * every),
+impl Simulation {
+    pub(super) fn schedule_power_cut_check(&mut self, count: u64) {
+        let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, count, 0);
+        let timeout_max = nanos(self.options.election_timeout_max());
+        let after = match self.options.power_cut_interval() {
+            None => timeout_max / 8,
+            Some(interval) => draw.skewed(timeout_max * interval),
         };
         self.queue.push(
             self.now + Duration::from_nanos(after),
-            Event::Fork { count },
+            Event::power_cut_check(count),
         );
     }
 
     /// Runs a power-cut check and schedules the next.
-    pub(super) fn fork(&mut self, count: u64) -> Verdict {
-        self.schedule_fork(count + 1);
-        self.look_at_forks(count)?;
-        self.force_new_cluster(count)
+    pub(super) fn on_power_cut_check(&mut self, count: u64) -> Verdict {
+        self.schedule_power_cut_check(count + 1);
+        self.check_power_cut(count)?;
+        self.check_forced_recovery(count)
     }
 
-    /// O3: what would `--force-new-cluster` make of one member's disk after a power cut now?
-    fn force_new_cluster(&mut self, count: u64) -> Verdict {
-        if !self.checks.are_on() || count % RECOVERY_EVERY != 1 {
+    /// Checks the result of `--force-new-cluster` on one member's disk after a power cut now (O3).
+    fn check_forced_recovery(&mut self, count: u64) -> Verdict {
+        if !self.checks.is_enabled() || count % RECOVERY_EVERY != 1 {
             return Ok(());
         }
-        let mut draw = self.seed.draw(Purpose::Fork, count, u64::MAX);
-        let node_index = draw.place(self.options.members);
+        let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, count, u64::MAX);
+        let node_index = draw.index(self.options.members);
         let node = &self.nodes[node_index];
-        let mut fates = FaultSchedule::of_chance(Intensities::off());
-        let (disk, tables) = node.fork(fates.at(Place::Node(node_index), 0), &mut draw);
+        let mut faults = FaultSchedule::random(Intensities::off());
+        let (disk, tables) =
+            node.after_power_cut(faults.site(Place::Node(node_index), 0), &mut draw);
         match recover(
             &self.bootstrap,
             node.id,
@@ -58,18 +59,19 @@ impl World {
             node.impaired,
             0,
         ) {
-            Ok((found, _)) => self
-                .checks
-                .check_recovery(node_index, found.store, &found.entries),
+            Ok((recovered, _)) => {
+                self.checks
+                    .check_recovery(node_index, recovered.store, &recovered.entries)
+            }
             // R11 decides whether that is allowed.
             Err(_) => Ok(()),
         }
     }
 
     /// Runs the `count`-th check that a power cut now would lose no acknowledged write (R11).
-    pub(super) fn look_at_forks(&self, count: u64) -> Verdict {
+    pub(super) fn check_power_cut(&self, count: u64) -> Verdict {
         // Beyond the fault model, an acknowledged write may have no intact copy.
-        if !self.checks.are_on() || self.options.goes_beyond() {
+        if !self.checks.is_enabled() || self.options.exceeds_fault_model() {
             return Ok(());
         }
         let mut images = Vec::new();
@@ -83,62 +85,73 @@ impl World {
                 }
             }
         }
-        self.checks.forked(&images)?;
-        let node_index = count % self.nodes.len() as u64;
-        let node_index = usize::try_from(node_index).expect("the node index fits usize");
-        self.without_the_end(node_index, count, &images[node_index])
+        self.checks.check_power_loss(&images)?;
+        let node_index =
+            usize::try_from(count % self.nodes.len() as u64).expect("the node index fits usize");
+        self.check_unreadable_tail(node_index, count, &images[node_index])
     }
 
     /// Repeats the recovery of `node_index` with an unreadable WAL tail (D10). Without that fault
     /// it recovers `intact`.
-    fn without_the_end(&self, node_index: usize, count: u64, intact: &Image) -> Verdict {
+    fn check_unreadable_tail(&self, node_index: usize, count: u64, intact: &Image) -> Verdict {
         let node = &self.nodes[node_index];
-        let mut draw = self.seed.draw(Purpose::Fork, count, 0);
-        let Some(bad) = node.disk.borrow().end_of_log(&mut draw) else {
+        let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, count, 0);
+        let Some(unreadable) = node.disk.borrow().end_of_log(&mut draw) else {
             return Ok(());
         };
-        match self.after_power_cut(node_index, count, Some(bad)) {
-            Ok(found) if !node.impaired => misses_its_end(node_index, &found, intact),
+        match self.after_power_cut(node_index, count, Some(unreadable)) {
+            Ok(recovered) if !node.impaired => {
+                check_unreadable_tail(node_index, &recovered, intact)
+            }
             // A member that detects the loss refuses to start, and is replaced.
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    /// The state that `node_index` would recover after a power cut now, with sector `bad`
-    /// unreadable.
+    /// The state that `node_index` would recover after a power cut now, optionally with one
+    /// unreadable sector.
     fn after_power_cut(
         &self,
         node_index: usize,
         count: u64,
-        bad: Option<Sector>,
+        unreadable: Option<Sector>,
     ) -> Result<Image, Refusal> {
         if !self.has_joined(node_index) {
             return Ok(Image::default());
         }
         let node = &self.nodes[node_index];
-        let mut draw = self.seed.draw(Purpose::Fork, count, node_index as u64 + 1);
+        let mut draw = self
+            .seed
+            .draw(Purpose::POWER_CUT_CHECK, count, node_index as u64 + 1);
         // Enable every kind of loss, regardless of this run's faults.
-        let losses = [Fault::D3, Fault::D4, Fault::D5, Fault::D13].map(|fault| (fault, 100));
-        let mut fates = FaultSchedule::of_chance(Intensities::off().with(&losses));
-        let here = fates.at(Place::Node(node_index), 0);
-        let (disk, tables) = node.fork(here, &mut draw);
-        if let Some(bad) = bad {
-            disk.borrow_mut().lose(bad);
+        let losses = [
+            Fault::UNSYNCED_LOSS,
+            Fault::TORN_WRITE,
+            Fault::REORDERED_WRITES,
+            Fault::LOST_RENAME,
+        ]
+        .map(|fault| (fault, 100));
+        let mut faults = FaultSchedule::random(Intensities::off().with(&losses));
+        let site = faults.site(Place::Node(node_index), 0);
+        let (disk, tables) = node.after_power_cut(site, &mut draw);
+        if let Some(unreadable) = unreadable {
+            disk.borrow_mut().make_unreadable(unreadable);
         }
         let (bootstrap, limits, impaired) = (&self.bootstrap, self.limits, node.impaired);
         // A power cut does not affect the tables, so loading them occasionally is enough.
         if count.is_multiple_of(TABLES_EVERY)
-            || self.options.fork_every == 0
+            || self.options.power_cut_interval().is_none()
             || self.options.has_churn()
         {
-            let (found, _) = recover(bootstrap, node.id, &disk, &tables, limits, impaired, 0)?;
-            let (term, applied) = (found.hard_state, found.store.applied());
-            let image = Image::recovered(term, applied, found.log_start, &found.entries);
-            return Ok(image.owing(found.held));
+            let (recovered, _) = recover(bootstrap, node.id, &disk, &tables, limits, impaired, 0)?;
+            let (hard_state, applied) = (recovered.hard_state, recovered.store.applied());
+            let image =
+                Image::recovered(hard_state, applied, recovered.log_start, &recovered.entries);
+            return Ok(image.needing_repair(recovered.held));
         }
         let log = recover_log(bootstrap, &disk, &tables, limits, impaired)?;
         let tail = log.tail;
         let image = Image::recovered(log.hard_state, tables.applied, tail.start, &tail.entries);
-        Ok(image.owing(tail.held))
+        Ok(image.needing_repair(tail.held))
     }
 }

@@ -7,15 +7,15 @@ use quorate_core::replica::{Input, PurgeStage};
 use quorate_core::wal::{Files, LogPurge};
 use quorate_core::{Index, Instant, Replica};
 
-use super::World;
+use super::Simulation;
 use crate::check::Verdict;
 use crate::env::disk::{SimFiles, is_segment};
 use crate::marks::CoverageMark;
 
-/// The topic of the operator's draws.
+/// Separates these draws from the operator's others.
 const TOPIC: u64 = 0x70;
 
-/// The WAL thread's part in a purge.
+/// The state of a purge in the WAL thread.
 #[derive(Debug, Default)]
 pub(crate) struct LogPurging {
     /// The arguments for its next job.
@@ -24,10 +24,11 @@ pub(crate) struct LogPurging {
     pub(super) result: Option<(Index, LogPurge)>,
 }
 
-impl World {
+impl Simulation {
+    /// In runs that purge, requests format 4 once format 3 is active.
     pub(super) fn request_purge_format(&mut self) -> Verdict {
         let is_next = self.roster.committed.format() == ClusterFormat::V3;
-        if !(is_next && self.chaos_ended.is_none() && self.options.purges()) {
+        if !(is_next && self.is_fault_phase() && self.options.purges()) {
             return Ok(());
         }
         let format = ClusterFormat::V4;
@@ -37,13 +38,14 @@ impl World {
 
     pub(super) fn purge_log(&mut self, node_index: usize, index: Index, below: Index) -> Verdict {
         self.host_mut(node_index).log_purge.request = Some((index, below));
-        self.kick_log(node_index)
+        self.start_wal_job(node_index)
     }
 
+    /// Checks that the purged data is gone, and reports the purge as finished.
     pub(super) fn purge_tables(&mut self, node_index: usize, index: Index) -> Verdict {
         let node = &self.nodes[node_index];
-        let process = node.process().expect("the node just emitted an output");
-        if self.checks.are_on() {
+        let process = node.running();
+        if self.checks.is_enabled() {
             // Reading a copy has no effect on the run.
             let disk = std::cell::RefCell::new(node.disk.borrow().clone());
             let segments = read_segments(&SimFiles::new(disk.into()));
@@ -56,7 +58,7 @@ impl World {
             )?;
         }
         self.purged[node_index] = Some(index);
-        self.absorb(node_index, Input::Purged { index });
+        self.feed_input(node_index, Input::Purged { index });
         Ok(())
     }
 

@@ -4,12 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use crate::env::clock::Time;
+use crate::trace::event::Event;
 
 /// Pending events, totally ordered by time, kind, node and insertion number, so that simultaneous
 /// events replay in the same order.
 #[derive(Debug)]
 pub struct Queue<E> {
-    heap: BinaryHeap<Reverse<Due>>,
+    heap: BinaryHeap<Reverse<HeapEntry>>,
     /// Events are large, so the heap holds only their slot numbers.
     slots: Vec<Option<E>>,
     /// The slots that are empty.
@@ -23,11 +24,19 @@ pub trait Ranked {
     fn rank(&self) -> (u8, u8);
 }
 
+impl Ranked for Event {
+    fn rank(&self) -> (u8, u8) {
+        let (kind, subject) = self.kind_and_subject();
+        // Remaining ties are broken by insertion order.
+        (kind, u8::try_from(subject).unwrap_or(u8::MAX))
+    }
+}
+
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Due {
+struct HeapEntry {
     time: Time,
     /// Kind, node and insertion number, from the highest bits down.
-    tie: u64,
+    tie_breaker: u64,
     slot: usize,
 }
 
@@ -56,21 +65,27 @@ impl<E: Ranked> Queue<E> {
     fn push_ranked(&mut self, time: Time, (kind, node): (u8, u8), event: E) {
         self.inserted += 1;
         assert!(self.inserted < 1 << 48, "event counter overflow");
-        let tie = u64::from(kind) << 56 | u64::from(node) << 48 | self.inserted;
+        let tie_breaker = u64::from(kind) << 56 | u64::from(node) << 48 | self.inserted;
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             self.slots.len() - 1
         });
         self.slots[slot] = Some(event);
-        self.heap.push(Reverse(Due { time, tie, slot }));
+        self.heap.push(Reverse(HeapEntry {
+            time,
+            tie_breaker,
+            slot,
+        }));
     }
 
     /// Removes and returns the earliest event.
     pub fn pop(&mut self) -> Option<(Time, E)> {
-        let Reverse(due) = self.heap.pop()?;
-        self.free.push(due.slot);
-        let event = self.slots[due.slot].take().expect("what is due has a slot");
-        Some((due.time, event))
+        let Reverse(entry) = self.heap.pop()?;
+        self.free.push(entry.slot);
+        let event = self.slots[entry.slot]
+            .take()
+            .expect("a heap entry has a slot");
+        Some((entry.time, event))
     }
 }
 

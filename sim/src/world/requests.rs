@@ -8,143 +8,147 @@ use quorate_core::replica::{Input, Reply, ReplyBody};
 use quorate_core::store::{Body, Refusal, Response, v3};
 use quorate_core::{NodeId, RequestError, RequestId};
 
-use super::World;
 use super::deferred::is_deferred;
 use super::session::{may_share_id, task_of};
+use super::{Simulation, streams};
 use crate::check::linearizability::{Invocation, is_refusal};
-use crate::check::session::Answer;
+use crate::check::session::Submission;
 use crate::check::v3::request::Access;
 use crate::check::{Checks, Verdict, Violation, quota};
-use crate::env::clock::{Time, nanos};
+use crate::env::clock::nanos;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::plan::PlannedOperation;
 use crate::rng::Purpose;
 use crate::trace;
-use crate::workload::client::{Attempt, Begun, Pending, Step, Wanted, digest};
-use crate::world::event::Event;
-use crate::world::node::Caller;
+use crate::trace::event::Event;
+use crate::workload::client::{
+    Attempt, AttemptId, GeneratedOperation, Pending, Started, Step, digest,
+};
+use crate::world::node::PendingRequest;
 
-impl World {
-    pub(super) fn client_begins(&mut self, client: usize) -> Verdict {
-        let Some(wanted) = self.wanted(client) else {
+/// Why an attempt ends without a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    Timeout,
+    ConnectionLost,
+}
+
+impl Simulation {
+    /// Starts a client's next operation.
+    pub(super) fn start_operation(&mut self, client: usize) -> Verdict {
+        let Some(generated) = self.next_operation(client) else {
             return Ok(());
         };
-        self.issued += 1;
-        if wanted.is_slow() {
-            self.fates.count(Fault::K5);
+        self.operations_started += 1;
+        if generated.is_slow() {
+            self.faults.count(Fault::SLOW_WATCHER);
         }
-        if wanted.wish.is_large() {
-            self.fates.count(Fault::K8);
+        if generated.request().is_large() {
+            self.faults.count(Fault::LARGE_REQUEST);
         }
-        if let Some(begun) = &mut self.begun {
-            begun.push(PlannedOperation {
-                at: self.now,
-                client,
-                wanted: wanted.clone(),
-            });
+        if let Some(recorded) = &mut self.recorded_operations {
+            recorded.push(PlannedOperation::new(self.now, client, generated.clone()));
         }
-        match self.clients[client].begin(wanted) {
-            Begun::Operation { seat: node_index } => {
-                if self.fates.dials.on(Fault::K9) && self.leader() != Some(node_index) {
-                    self.fates.count(Fault::K9);
+        match self.clients[client].begin(generated) {
+            Started::Operation { seat: node_index } => {
+                if self.faults.is_enabled(Fault::ANY_NODE) && self.leader() != Some(node_index) {
+                    self.faults.count(Fault::ANY_NODE);
                 }
                 let pending = self.clients[client].pending.clone().expect("just begun");
-                self.checks.witness.asks(pending.operation, pending.asked);
-                self.ask(client, Duration::ZERO);
+                self.checks
+                    .witness
+                    .on_invoke(pending.operation, pending.request().clone());
+                self.send_attempt(client, Duration::ZERO);
             }
-            Begun::Stream { opened, closed } => {
+            Started::Stream { opened, closed } => {
                 if let Some((stream, state)) = closed {
-                    self.checks.streams.forgets(stream);
+                    self.checks.streams.remove_stream(stream);
                     if let Some((watch, node_index)) = state.open
                         && let Some(process) = self.nodes[node_index].process_mut()
                         && process.watches.remove(&watch).is_some()
                     {
-                        self.input(node_index, Input::Unwatch { watch })?;
+                        self.step_replica(node_index, Input::Unwatch { watch })?;
                     }
                 }
-                self.queue.push(
-                    self.now,
-                    Event::Open {
-                        client,
-                        stream: opened,
-                    },
-                );
-                self.schedule_begin(client);
+                self.queue.push(self.now, Event::open_watch(client, opened));
+                self.schedule_next_operation(client);
             }
         }
         Ok(())
     }
 
     /// The client's next operation, from the plan or the generator.
-    fn wanted(&mut self, client: usize) -> Option<Wanted> {
+    fn next_operation(&mut self, client: usize) -> Option<GeneratedOperation> {
         if let Some(script) = &mut self.script {
             let next = script.operations.get_mut(&client)?.pop_front()?;
-            return Some(next.wanted);
+            return Some(next.details().clone());
         }
-        if self.issued >= self.options.operations {
+        if self.operations_started >= self.options.operations {
             return None;
         }
-        if self.issued + 1 == self.options.operations {
+        if self.operations_started + 1 == self.options.operations {
             self.queue.push(self.now, Event::Heal);
         }
-        let favourite = &self.nodes[self.clients[client].favourite];
-        if let Some(process) = favourite.process() {
+        let preferred = &self.nodes[self.clients[client].favourite];
+        if let Some(process) = preferred.process() {
             let authorized = process.replica.store().auth().changed();
             self.clients[client].memory.authorized = authorized;
         }
-        let (options, intensities) = (&self.options, &self.fates.dials);
-        Some(self.clients[client].wants(self.seed, options, intensities, &self.paths))
+        let (options, intensities) = (&self.options, self.faults.intensities());
+        Some(self.clients[client].generate(self.seed, options, intensities, &self.paths))
     }
 
     /// Sends a request from the probe client.
-    pub(crate) fn send_probe(&mut self, asked: Invocation, node_index: usize) {
-        self.ask_as(self.options.clients, asked, node_index);
+    pub(crate) fn send_probe(&mut self, invocation: Invocation, node_index: usize) {
+        self.send_request(self.probe_client(), invocation, node_index);
     }
 
     /// Sends a request from an idle client.
-    pub(crate) fn ask_as(&mut self, client: usize, asked: Invocation, node_index: usize) {
+    pub(crate) fn send_request(
+        &mut self,
+        client: usize,
+        invocation: Invocation,
+        node_index: usize,
+    ) {
         self.clients[client].begun += 1;
         let number = ((client as u64) << 32) | self.clients[client].begun;
-        self.checks.witness.asks(number, asked.clone());
-        self.clients[client].pending = Some(Pending {
-            operation: number,
-            asked,
-            attempt: 1,
-            seat: node_index,
-        });
-        self.ask(client, Duration::ZERO);
+        self.checks.witness.on_invoke(number, invocation.clone());
+        self.clients[client].pending = Some(Pending::new(number, invocation, node_index));
+        self.send_attempt(client, Duration::ZERO);
     }
 
     /// Sends a duplicate of the client's pending request to the same member, and abandons it at
     /// once.
     pub(crate) fn send_duplicate(&mut self, client: usize) {
         if let Some(pending) = &self.clients[client].pending {
-            let letter = Rc::new(pending.letter(client, true));
-            let later = Duration::from_millis(1);
-            self.queue.push(self.now + later, Event::Arrive { letter });
+            let duplicate = Event::request(Rc::new(pending.current_attempt(client, true)));
+            self.queue
+                .push(self.now + Duration::from_millis(1), duplicate);
         }
     }
 
-    /// Clients only know the initial members. As a proxy would, this spreads their requests over
-    /// the machines that are in service now.
+    /// Moves a request to a machine that is in service, as a proxy would. Clients know only the
+    /// initial members.
     fn reroute(&mut self, client: usize) {
         let node_indexes = self.in_service();
         if let Some(pending) = &mut self.clients[client].pending {
             let mut draw = self.seed.draw(
                 Purpose::Request,
                 pending.operation,
-                (1 << 33) | pending.attempt,
+                streams::REROUTE | pending.attempt,
             );
-            if !node_indexes.contains(&pending.seat)
-                || self.chaos_ended.is_none() && draw.percent(30)
+            if !node_indexes.contains(&pending.node_index())
+                || self.fault_phase_ended.is_none() && draw.percent(30)
             {
-                pending.seat = *draw.pick(&node_indexes);
+                pending.redirect(*draw.pick(&node_indexes));
             }
         }
     }
 
-    fn ask(&mut self, client: usize, after: Duration) {
+    /// Sends the current attempt of a client's pending operation `after` a delay, and sets its
+    /// timeout.
+    fn send_attempt(&mut self, client: usize, after: Duration) {
         if self.options.has_churn() {
             self.reroute(client);
         }
@@ -153,84 +157,87 @@ impl World {
             return;
         };
         let (operation, attempt) = (pending.operation, pending.attempt);
-        self.history.asks(self.now, operation, &pending.asked);
-        let letter = Rc::new(pending.letter(client, false));
+        self.history
+            .on_invoke(self.now, operation, pending.request());
         let mut draw = self.seed.draw(Purpose::ClientLink, operation, 2 * attempt);
-        let way = Duration::from_micros(draw.between(50, 1_000));
-        let at = self.now + after + way;
-        let arrive = Event::Arrive { letter };
+        let latency = Duration::from_micros(draw.between(50, 1_000));
+        let at = self.now + after + latency;
+        let arrive = Event::request(Rc::new(pending.current_attempt(client, false)));
         // Some keepalives come in bursts, which the member batches.
-        let is_burst = Access::of(&pending.asked) == Access::KeepAlive && draw.one_in(4);
+        let is_burst = Access::of(pending.request()) == Access::KeepAlive && draw.one_in(4);
         for _ in 0..if is_burst { 3 } else { 1 } {
             self.queue.push(at, arrive.clone());
         }
         let mut draw = self.seed.draw(Purpose::Request, operation, attempt);
-        let comes_twice = draw.percent(self.fates.dials.scale(Fault::K3, 40));
+        let is_duplicated = draw.percent(self.faults.scale(Fault::DUPLICATE_REQUEST, 40));
         let place = Place::Request(operation);
-        if self.fates.strikes(Fault::K3, place, attempt, comes_twice) {
-            let after = Duration::from_nanos(draw.skewed(nanos(self.options.unit()) / 8));
+        if self
+            .faults
+            .try_inject(Fault::DUPLICATE_REQUEST, place, attempt, is_duplicated)
+        {
+            let after = draw.duration_around(self.options.election_timeout_max() / 8);
             self.queue.push(at + after, arrive);
         }
         // The probe client waits until the heal phase's deadline.
-        let probes = client == self.options.clients;
-        let waits = match self.chaos_ended {
-            _ if probes => 100,
-            Some(_) => 1,
-            None => self.options.waits,
+        let is_probe = client == self.probe_client();
+        let factor = if is_probe {
+            100
+        } else if self.is_fault_phase() {
+            self.options.timeout_factor()
+        } else {
+            1
         };
-        let mut timeout = self.options.patience * waits;
-        let mut draw = self
-            .seed
-            .draw(Purpose::Request, operation, (1 << 32) | attempt);
-        let gives_up = !probes && draw.percent(self.fates.dials.scale(Fault::K1, 30));
-        if self.fates.strikes(Fault::K1, place, attempt, gives_up) {
-            timeout = Duration::from_nanos(draw.below(nanos(self.options.unit()) / 8));
-        }
-        self.time_out(at + timeout, client, operation, attempt);
-    }
-
-    fn time_out(&mut self, at: Time, client: usize, operation: u64, attempt: u64) {
-        let timeout = Event::Timeout {
-            client,
+        let mut timeout = self.options.client_timeout() * factor;
+        let mut draw = self.seed.draw(
+            Purpose::Request,
             operation,
-            attempt,
-        };
-        self.queue.push(at, timeout);
+            streams::EARLY_TIMEOUT | attempt,
+        );
+        let gives_up = !is_probe && draw.percent(self.faults.scale(Fault::EARLY_TIMEOUT, 30));
+        if self
+            .faults
+            .try_inject(Fault::EARLY_TIMEOUT, place, attempt, gives_up)
+        {
+            timeout = draw.duration_below(self.options.election_timeout_max() / 8);
+        }
+        self.queue.push(
+            at + timeout,
+            Event::request_timeout(client, operation, attempt),
+        );
     }
 
     /// Restores the normal timeout for pending requests at the end of the fault phase.
     pub(crate) fn restore_timeouts(&mut self) {
-        if self.options.waits == 1 {
+        if self.options.timeout_factor() == 1 {
             return;
         }
-        let at = self.now + self.options.patience;
+        let at = self.now + self.options.client_timeout();
         for client in 0..self.options.clients {
             if let Some(Pending {
                 operation, attempt, ..
             }) = self.clients[client].pending
             {
-                self.time_out(at, client, operation, attempt);
+                self.queue
+                    .push(at, Event::request_timeout(client, operation, attempt));
             }
         }
     }
 
-    pub(super) fn arrive(&mut self, letter: &Rc<Attempt>) -> Verdict {
-        let Attempt {
+    /// Submits a request that has reached its node.
+    pub(super) fn on_request(&mut self, attempt: &Rc<Attempt>) -> Verdict {
+        let AttemptId {
             client,
             operation,
-            attempt,
-            seat: node_index,
-            ref asked,
-            is_needless,
-        } = **letter;
-        if !self.is_awake(node_index) {
-            let letter = letter.clone();
-            self.hold_back(node_index, Event::Arrive { letter });
+            number,
+        } = attempt.id();
+        let (node_index, invocation) = (attempt.node_index(), attempt.request());
+        if !self.is_unpaused(node_index) {
+            self.defer_until_resumed(node_index, Event::request(attempt.clone()));
             return Ok(());
         }
-        self.see_arrived(node_index, operation, attempt);
-        let is_awaited = self.awaits(letter);
-        if !is_awaited && !is_needless && self.chaos_ended.is_some() {
+        self.record_arrival(node_index, attempt.id());
+        let is_awaited = self.is_awaited(attempt);
+        if !is_awaited && !attempt.is_duplicate() && !self.is_fault_phase() {
             // Drop requests that timed out in the fault phase.
             return Ok(());
         }
@@ -241,69 +248,61 @@ impl World {
             }
             let mut draw = self
                 .seed
-                .draw(Purpose::ClientLink, operation, 2 * attempt + 1);
-            let step = self.clients[client].refused(&self.options, &mut draw);
-            return self.follow(client, operation, step);
+                .draw(Purpose::ClientLink, operation, 2 * number + 1);
+            let step = self.clients[client].on_connection_refused(&self.options, &mut draw);
+            return self.apply_client_step(client, operation, step);
         };
-        self.history.hands_in(operation);
-        process.taken += 1;
-        let request = RequestId(process.taken);
-        let handed = match asked {
-            Invocation::Write(command) if Access::of(asked) == Access::Write => {
-                Some(self.checks.witness.hands_in(command))
+        self.history.on_submit(operation);
+        let request = process.next_request_id();
+        let submission = match invocation {
+            Invocation::Write(command) if Access::of(invocation) == Access::Write => {
+                Some(self.checks.witness.on_submit(command))
             }
             Invocation::Write(_) | Invocation::Read(_) => None,
         };
-        let caller = Caller {
-            letter: letter.clone(),
-            handed,
-        };
-        process.requests.insert(request, caller);
+        process
+            .requests
+            .insert(request, PendingRequest::new(attempt.clone(), submission));
         self.checks
-            .before_request(self.now, node_index, request, asked, &process.replica);
-        if is_needless || !is_awaited && attempt.is_multiple_of(2) {
+            .before_request(self.now, node_index, request, invocation, &process.replica);
+        if attempt.is_duplicate() || !is_awaited && number.is_multiple_of(2) {
             // Its connection is already closed, which some nodes notice soon.
-            let cancel = Event::Cancel {
-                seat: node_index,
-                incarnation,
-                request,
-            };
+            let cancel = Event::cancel(node_index, incarnation, request);
             self.queue.push(self.now, cancel);
         }
         if client < self.options.clients {
             self.cancel_soon(node_index, request);
         }
-        match asked {
+        match invocation {
             Invocation::Write(command) => {
                 let command = (**command).clone();
-                self.set_quota(letter);
-                match asked.v3() {
+                self.set_quota(attempt);
+                match invocation.v3() {
                     // Only a proposal can carry a request ID.
                     Some(call) if command.client.is_none() => {
                         self.submit_v3(node_index, request, &command, call)?
                     }
                     Some(_) | None => {
-                        self.input(node_index, Input::Propose { request, command })?
+                        self.step_replica(node_index, Input::Propose { request, command })?
                     }
                 }
-                self.got_to_do(node_index)
+                self.maybe_stop_on_request(node_index)
             }
             Invocation::Read(query) => {
                 let query = query.clone();
-                self.input(node_index, Input::Read { request, query })
+                self.step_replica(node_index, Input::Read { request, query })
             }
         }
     }
 
-    pub(super) fn reply(
+    /// Handles a replica's reply to a client request.
+    pub(super) fn on_reply(
         &mut self,
         node_index: usize,
         request: RequestId,
         result: Result<Reply, RequestError>,
     ) -> Verdict {
-        let process = self.nodes[node_index]
-            .process_mut()
-            .expect("it just replied");
+        let process = self.nodes[node_index].running_mut();
         let Some(caller) = process.requests.remove(&request) else {
             let description =
                 format!("n{node_index} responds to {request}, which is not pending: {result:?}");
@@ -312,11 +311,11 @@ impl World {
         match result {
             Ok(reply) if is_deferred(&reply) => {
                 // The checkers of a member's own state need its replies in their order.
-                let asked = &caller.letter.asked;
-                if asked.v3().is_none() || !Access::of(asked).is_read() {
+                let invocation = caller.attempt().request();
+                if invocation.v3().is_none() || !Access::of(invocation).is_read() {
                     let result = Ok(reply.clone().into_response());
                     self.checks
-                        .replies(self.now, node_index, request, &result, None)?;
+                        .on_response(self.now, node_index, request, &result, None)?;
                 }
                 self.defer_reply(node_index, request, caller, reply);
                 Ok(())
@@ -330,10 +329,11 @@ impl World {
         &mut self,
         node_index: usize,
         request: RequestId,
-        Caller { letter, handed }: Caller,
+        caller: PendingRequest,
         result: Result<Reply, RequestError>,
     ) -> Verdict {
-        if let Some(verdict) = self.refused_before_proposal(request, &letter, &result) {
+        let (attempt, submission) = (caller.attempt().clone(), caller.submission());
+        if let Some(verdict) = self.refused_before_proposal(request, &attempt, &result) {
             return verdict;
         }
         let was_deferred = result.as_ref().is_ok_and(is_deferred);
@@ -345,186 +345,203 @@ impl World {
             Ok(_) | Err(_) => None,
         };
         let mut result = result.map(Reply::into_response);
-        let process = self.nodes[node_index].process().expect("it just replied");
-        let (operation, attempt) = (letter.operation, letter.attempt);
-        let is_read = Access::of(&letter.asked).is_read();
+        let process = self.nodes[node_index].running();
+        let AttemptId {
+            operation, number, ..
+        } = attempt.id();
+        let is_read = Access::of(attempt.request()).is_read();
         let open = (is_read && result == Err(RequestError::Busy)).then(|| process.queued_reads());
         let (mut is_capable, mut is_v3_read, mut v3) = (true, false, None);
-        if let (Some(call), Ok(response)) = (letter.asked.v3(), &result) {
+        if let (Some(call), Ok(response)) = (attempt.request().v3(), &result) {
             let response = self.complete_v3(
                 node_index,
-                letter.client,
+                attempt.client,
                 request,
                 call,
                 response.header,
                 outcome,
             )?;
-            is_capable = v3.insert(response).1 != Err(v3::Error::NotCapable);
+            let (_, reply) = v3.insert(response);
+            is_capable = *reply != Err(v3::Error::NotCapable);
             is_v3_read = is_read;
         }
-        // Those two replies look like the acknowledgement of a write, but are none.
+        // A "not capable" error and a v3 read look like the acknowledgement of a write, but are
+        // not.
         if is_capable && !is_v3_read && !was_deferred {
             self.checks
-                .replies(self.now, node_index, request, &result, open)?;
+                .on_response(self.now, node_index, request, &result, open)?;
         }
         if !is_capable || quota::is_exceeded(&result) {
             // From here on it counts like any write that was refused before reaching the log.
             result = Err(RequestError::Busy);
         }
-        self.trace
-            .event(self.now, trace::ANSWERS, node_index as u64, digest(&result));
-        self.see_reply(operation, attempt);
-        let not_done = is_refusal(&result);
-        if not_done {
-            self.history.refuses(operation);
+        self.trace.event(
+            self.now,
+            trace::RESPONSE,
+            node_index as u64,
+            digest(&result),
+        );
+        self.record_reply(attempt.id());
+        let is_refused = is_refusal(&result);
+        if is_refused {
+            self.history.on_refusal(operation);
         }
-        if let Some(handed) = handed.filter(|_| not_done && self.checks.are_on()) {
-            self.checks.witness.refuses(handed)?;
+        if let Some(submission) = submission.filter(|_| is_refused && self.checks.is_enabled()) {
+            self.checks.witness.on_refusal(submission)?;
         }
-        if let Some(handed) = handed.filter(|_| result == Err(RequestError::Dropped))
-            && !may_share_id(&letter)
+        if let Some(submission) = submission.filter(|_| result == Err(RequestError::Dropped))
+            && !may_share_id(&attempt)
         {
-            self.dropped(node_index, request, handed)?;
+            self.check_unknown_outcome(node_index, request, submission)?;
         }
         if task_of(operation).is_some() {
-            return self.answer_task(&letter, Answer { result, v3 });
+            return self.answer_task(&attempt, Submission { result, v3 });
         }
         let mut draw = self
             .seed
-            .draw(Purpose::ClientLink, operation, 2 * attempt + 1);
+            .draw(Purpose::ClientLink, operation, 2 * number + 1);
         let at = self.now + Duration::from_micros(draw.between(50, 1_000));
-        let result = Box::new(result);
-        self.queue.push(at, Event::Answer { letter, result });
+        self.queue
+            .push(at, Event::response(attempt, Box::new(result)));
         Ok(())
     }
 
     /// Checks a report of an unknown outcome. It is justified if the request was cancelled, the
     /// member is shutting down, or a snapshot may hide a write without a request ID.
-    fn dropped(&self, node_index: usize, request: RequestId, handed: u64) -> Verdict {
-        let process = self.nodes[node_index].process().expect("it just replied");
+    fn check_unknown_outcome(
+        &self,
+        node_index: usize,
+        request: RequestId,
+        submission: u64,
+    ) -> Verdict {
+        let process = self.nodes[node_index].running();
         let witness = &self.checks.witness;
-        let gives_up = process.stopping && self.checks.has_waited(node_index, self.now);
+        let gives_up = process.stopping && self.checks.is_shutdown_overdue(node_index, self.now);
         let is_over = gives_up || process.cancelled.contains(&request);
-        let installs = process.replica.raft().is_installing();
-        let may_hide = installs || request <= RequestId(process.hidden);
-        let is_hidden = may_hide && !witness.is_named(handed);
-        if is_over || is_hidden || !self.checks.are_on() {
+        let is_installing = process.replica.raft().is_installing();
+        let may_hide = is_installing || process.may_hide_outcome(request);
+        let is_hidden = may_hide && !witness.has_request_id(submission);
+        if is_over || is_hidden || !self.checks.is_enabled() {
             return Ok(());
         }
-        witness.drops(node_index, handed)
+        witness.check_unknown_outcome(node_index, submission)
     }
 
-    pub(super) fn answer(
+    /// Checks a response that has reached its client, and lets the client continue.
+    pub(super) fn on_response(
         &mut self,
-        letter: &Attempt,
+        attempt: &Attempt,
         result: &Result<Response, RequestError>,
     ) -> Verdict {
-        let Attempt {
+        let AttemptId {
             client,
             operation,
-            attempt,
-            seat: node_index,
-            ref asked,
-            ..
-        } = *letter;
-        if !self.awaits(letter) {
+            number,
+        } = attempt.id();
+        let (node_index, invocation) = (attempt.node_index(), attempt.request());
+        if !self.is_awaited(attempt) {
             // The client has given up, but the response must still be correct.
-            return self.checks.overheard(operation, node_index, asked, result);
+            return self
+                .checks
+                .on_abandoned_response(operation, node_index, invocation, result);
         }
-        self.see_answer(operation, attempt, result);
-        self.history.returns(self.now, operation, result);
-        if self.checks.are_on() {
+        self.record_response(attempt.id(), result);
+        self.history.on_response(self.now, operation, result);
+        if self.checks.is_enabled() {
             let Checks {
                 witness,
                 ledger,
                 model,
                 ..
             } = &mut self.checks;
-            witness.answers(operation, node_index, result, ledger, model)?;
+            witness.on_response(operation, node_index, result, ledger, model)?;
         }
-        let mut draw = self
-            .seed
-            .draw(Purpose::ClientLink, operation, (1 << 32) | attempt);
+        let mut draw = self.seed.draw(
+            Purpose::ClientLink,
+            operation,
+            streams::AFTER_RESPONSE | number,
+        );
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         let node_index_of = |id| ids.iter().position(|&node| node == id);
-        let here = self.fates.at(Place::Request(operation), attempt);
+        let site = self.faults.site(Place::Request(operation), number);
         let step =
-            self.clients[client].answered(result, node_index_of, &self.options, here, &mut draw);
+            self.clients[client].on_response(result, node_index_of, &self.options, site, &mut draw);
         if result.is_ok() {
-            self.scenario_answered(client);
+            self.on_scenario_response(client);
         }
-        if client == self.options.clients {
+        if client == self.probe_client() {
             match result {
-                Ok(Response { body, .. }) => self.probe_answered(matches!(body, Body::Found(_))),
+                Ok(Response { body, .. }) => self.on_probe_response(matches!(body, Body::Found(_))),
                 // A client's v3 delete of a wide range can take the probe's key with it.
                 Err(RequestError::Store { error, .. })
                     if matches!(error.reason, Refusal::NotFound(_)) =>
                 {
-                    self.probe_answered(true);
+                    self.on_probe_response(true);
                 }
                 Err(_) => {}
             }
         }
-        self.follow(client, operation, step)
+        self.apply_client_step(client, operation, step)
     }
 
-    pub(super) fn lose(
-        &mut self,
-        client: usize,
-        operation: u64,
-        attempt: u64,
-        timeout: bool,
-    ) -> Verdict {
-        let Some(pending) = self.current(client, operation, attempt) else {
+    /// Handles an attempt that ends without a response.
+    pub(super) fn on_attempt_failed(&mut self, id: AttemptId, failure: Failure) -> Verdict {
+        let Some(pending) = self.pending_attempt(id) else {
             return Ok(());
         };
-        let node_index = pending.seat;
-        let open = self.open_requests(node_index, client, operation, attempt);
+        let AttemptId {
+            client,
+            operation,
+            number,
+        } = id;
+        let node_index = pending.node_index();
+        let open = self.open_requests(node_index, id);
         // After the faults end, clients keep waiting: every accepted request must finish (V5).
-        if timeout && self.chaos_ended.is_some() && !open.is_empty() {
-            let at = self.now + self.options.patience;
-            self.time_out(at, client, operation, attempt);
+        if failure == Failure::Timeout && !self.is_fault_phase() && !open.is_empty() {
+            let at = self.now + self.options.client_timeout();
+            self.queue
+                .push(at, Event::request_timeout(client, operation, number));
             return Ok(());
         }
-        let mut draw = self
-            .seed
-            .draw(Purpose::ClientLink, operation, (1 << 33) | attempt);
-        self.see_loss(operation, attempt, timeout);
-        let here = self.fates.at(Place::Request(operation), attempt);
-        let step = self.clients[client].lost(&self.options, here, &mut draw);
-        self.follow(client, operation, step)?;
-        let incarnation = self.nodes[node_index].incarnation;
-        for request in open.into_iter().filter(|_| timeout) {
-            self.queue.push(
-                self.now,
-                Event::Cancel {
-                    seat: node_index,
-                    incarnation,
-                    request,
-                },
-            );
+        let mut draw = self.seed.draw(
+            Purpose::ClientLink,
+            operation,
+            streams::AFTER_FAILURE | number,
+        );
+        self.record_failure(id, failure);
+        let site = self.faults.site(Place::Request(operation), number);
+        let step = self.clients[client].on_unknown_outcome(&self.options, site, &mut draw);
+        self.apply_client_step(client, operation, step)?;
+        if failure == Failure::Timeout {
+            self.schedule_cancellations(node_index, open);
         }
         Ok(())
     }
 
+    fn schedule_cancellations(&mut self, node_index: usize, requests: Vec<RequestId>) {
+        let incarnation = self.nodes[node_index].incarnation;
+        for request in requests {
+            self.queue
+                .push(self.now, Event::cancel(node_index, incarnation, request));
+        }
+    }
+
     /// Tells a member that a client has cancelled its request.
-    pub(super) fn cancel(
+    pub(super) fn on_cancel(
         &mut self,
         node_index: usize,
         incarnation: u64,
         request: RequestId,
     ) -> Verdict {
-        if !self.is(node_index, incarnation) {
+        if !self.is_current_process(node_index, incarnation) {
             return Ok(());
         }
-        let process = self.nodes[node_index]
-            .process_mut()
-            .expect("this incarnation");
+        let process = self.nodes[node_index].running_mut();
         if !process.requests.contains_key(&request) {
             return Ok(());
         }
         process.cancelled.insert(request);
-        self.input(node_index, Input::Cancel { request })
+        self.step_replica(node_index, Input::Cancel { request })
     }
 
     /// A client gives up on its pending operation, if any, and closes the connection.
@@ -532,66 +549,56 @@ impl World {
         let Some(pending) = self.clients[client].pending.clone() else {
             return Ok(());
         };
-        let (node_index, operation) = (pending.seat, pending.operation);
-        let incarnation = self.nodes[node_index].incarnation;
-        for request in self.open_requests(node_index, client, operation, pending.attempt) {
-            let cancel = Event::Cancel {
-                seat: node_index,
-                incarnation,
-                request,
-            };
-            self.queue.push(self.now, cancel);
-        }
-        self.follow(client, operation, Step::Over)
+        let open = self.open_requests(pending.node_index(), pending.attempt_id(client));
+        self.schedule_cancellations(pending.node_index(), open);
+        self.apply_client_step(client, pending.operation, Step::Over)
     }
 
     /// The member's pending requests for this attempt.
-    fn open_requests(
-        &self,
-        node_index: usize,
-        client: usize,
-        operation: u64,
-        attempt: u64,
-    ) -> Vec<RequestId> {
+    fn open_requests(&self, node_index: usize, id: AttemptId) -> Vec<RequestId> {
         let Some(process) = self.nodes[node_index].process() else {
             return Vec::new();
         };
-        let asked = (client, operation, attempt);
-        let open = process.requests.iter();
-        let is_of = |letter: &Attempt| (letter.client, letter.operation, letter.attempt) == asked;
-        open.filter(|(_, caller)| is_of(&caller.letter))
+        process
+            .requests
+            .iter()
+            .filter(|(_, caller)| caller.attempt().id() == id)
             .map(|(&request, _)| request)
             .collect()
     }
 
-    fn follow(&mut self, client: usize, operation: u64, step: Step) -> Verdict {
+    /// Carries out what a client has decided: a retry, or the end of its operation.
+    fn apply_client_step(&mut self, client: usize, operation: u64, step: Step) -> Verdict {
         match step {
-            Step::Ask { after } => self.ask(client, after),
+            Step::Ask { after } => self.send_attempt(client, after),
             Step::Over => {
-                self.checks.witness.closes(operation);
-                self.see_over(operation);
+                self.checks.witness.on_finish(operation);
+                self.record_operation_end(operation);
                 self.clients[client].pending = None;
                 if client < self.options.clients {
-                    self.schedule_begin(client);
+                    self.schedule_next_operation(client);
                 }
             }
         }
         Ok(())
     }
 
-    pub(super) fn schedule_begin(&mut self, client: usize) {
+    /// Schedules a client's next operation.
+    pub(super) fn schedule_next_operation(&mut self, client: usize) {
         if let Some(script) = &self.script {
-            let left = script.operations.get(&client);
-            if let Some(next) = left.and_then(VecDeque::front) {
+            let remaining = script.operations.get(&client);
+            if let Some(next) = remaining.and_then(VecDeque::front) {
                 self.queue
-                    .push(next.at.max(self.now), Event::Begin { client });
+                    .push(next.at.max(self.now), Event::next_operation(client));
             }
             return;
         }
         let begun = self.clients[client].begun;
-        let mut draw = self
-            .seed
-            .draw(Purpose::ClientLink, client as u64, (1 << 40) | begun);
+        let mut draw = self.seed.draw(
+            Purpose::ClientLink,
+            client as u64,
+            streams::THINK_TIME | begun,
+        );
         let mean = nanos(self.options.think);
         let think = if draw.percent(self.options.mix.bursts) {
             draw.below(2_000_000)
@@ -600,18 +607,18 @@ impl World {
         };
         self.queue.push(
             self.now + Duration::from_nanos(think),
-            Event::Begin { client },
+            Event::next_operation(client),
         );
     }
 
-    /// Whether its client still waits for the answer.
-    pub(super) fn awaits(&self, letter: &Attempt) -> bool {
-        let current = self.current(letter.client, letter.operation, letter.attempt);
-        current.is_some() && !letter.is_needless
+    /// Whether the client still waits for the response to `attempt`.
+    pub(super) fn is_awaited(&self, attempt: &Attempt) -> bool {
+        self.pending_attempt(attempt.id()).is_some() && !attempt.is_duplicate()
     }
 
-    pub(super) fn current(&self, client: usize, operation: u64, attempt: u64) -> Option<&Pending> {
-        let pending = self.clients[client].pending.as_ref()?;
-        (pending.operation == operation && pending.attempt == attempt).then_some(pending)
+    /// The client's pending operation, if `id` is its current attempt.
+    fn pending_attempt(&self, id: AttemptId) -> Option<&Pending> {
+        let pending = self.clients[id.client].pending.as_ref()?;
+        (pending.attempt_id(id.client) == id).then_some(pending)
     }
 }

@@ -8,11 +8,12 @@ use quorate_core::membership::{JoinTicket, Membership};
 use quorate_core::raft::Configuration;
 use quorate_core::{BootstrapRecord, Index, LogId};
 
-use super::World;
+use super::Simulation;
 use crate::check::membership::is_quorum;
 use crate::env::clock::Time;
 use crate::trace::coverage::Mark;
 
+/// The simulator's view of the membership.
 #[derive(Debug)]
 pub(super) struct Roster {
     /// The latest entry that any node has applied.
@@ -57,7 +58,7 @@ impl Roster {
     }
 }
 
-impl World {
+impl Simulation {
     /// Updates the roster after the replica at `node_index` was polled.
     pub(super) fn track_membership(&mut self, node_index: usize) {
         let Some(process) = self.nodes[node_index].process() else {
@@ -77,7 +78,7 @@ impl World {
                         machine.sole_voter_until = applied.index;
                     }
                 }
-                let marks = &mut self.marking.marks;
+                let marks = &mut self.coverage.marks;
                 marks.add_if(new.is_removed(raft.id()), Mark::LeaderRemovedItself);
                 let promotes = new
                     .configuration()
@@ -104,9 +105,10 @@ impl World {
         }
     }
 
-    pub(super) fn nodes_where(&self, wanted: impl Fn(usize) -> bool) -> Vec<usize> {
+    /// The indexes of the nodes that satisfy `is_wanted`.
+    pub(super) fn nodes_where(&self, is_wanted: impl Fn(usize) -> bool) -> Vec<usize> {
         (0..self.nodes.len())
-            .filter(|&node_index| wanted(node_index))
+            .filter(|&node_index| is_wanted(node_index))
             .collect()
     }
 

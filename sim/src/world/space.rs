@@ -10,9 +10,11 @@ use quorate_core::replica::Input;
 use quorate_core::space::{Eviction, FullDisk, SpaceLimits, Usage};
 use quorate_core::store::{Changes, SliceId, SliceInfo, Store};
 
-use super::World;
+use super::Simulation;
 use crate::check::Verdict;
-use crate::check::reclaim::{AlarmEvent, CheckedAlarm, CheckedReclaimer, evicts, payload_bytes};
+use crate::check::reclaim::{
+    AlarmEvent, CheckedAlarm, CheckedReclaimer, check_eviction, payload_bytes,
+};
 use crate::rng::{Draw, Purpose};
 
 /// Separates these draws from those of the options.
@@ -41,7 +43,7 @@ impl Space {
     }
 }
 
-impl World {
+impl Simulation {
     pub(super) fn new_space(&self, node_index: usize) -> Space {
         let mut draw = self.seed.draw(Purpose::Options, STREAM, node_index as u64);
         let reserve_bytes = *draw.pick(&[0, 1_000, 20_000]);
@@ -65,11 +67,13 @@ impl World {
 
     /// Whether `node_index` runs with production's resource policy, which includes eviction.
     fn reclaims(&self, node_index: usize) -> bool {
-        let process = self.nodes[node_index].process();
-        process.is_some_and(|it| it.replica.policy().removal_step.is_some())
+        self.nodes[node_index]
+            .process()
+            .is_some_and(|it| it.replica.policy().removal_step.is_some())
     }
 
-    /// The tables are new: after a start, or an installed snapshot. Adopts the marked evictions.
+    /// Resets the space policy for new tables, after a start or an installed snapshot, and repeats
+    /// the evictions that are marked on disk.
     pub(super) fn adopt_tables(
         &mut self,
         node_index: usize,
@@ -89,12 +93,12 @@ impl World {
         let eviction = Eviction::marked(stored, |id| marked.contains(&id));
         let kept = stored.iter().position(|slice| !marked.contains(&slice.id));
         let expected = &stored[..kept.unwrap_or(stored.len())];
-        evicts(node_index, eviction.as_ref(), expected)?;
+        check_eviction(node_index, eviction.as_ref(), expected)?;
         self.evict(node_index, eviction);
         Ok(())
     }
 
-    /// A checkpoint is durable.
+    /// Updates the space policy after a checkpoint has become durable.
     pub(super) fn on_checkpoint_written(
         &mut self,
         node_index: usize,
@@ -128,23 +132,23 @@ impl World {
         if !self.reclaims(node_index) {
             return Ok(());
         }
-        let process = self.nodes[node_index].process().expect("it has a policy");
+        let process = self.nodes[node_index].running();
         let live_bytes = process.replica.store().row_bytes();
         let (mut usage, mut draw) = self.measure(node_index, live_bytes, checkpoint);
         let space = &mut self.host_mut(node_index).space;
-        let was_short = space.reclaimer.is_under_pressure();
+        let was_under_pressure = space.reclaimer.is_under_pressure();
         let eviction = space
             .reclaimer
             .make_room(usage, &space.stored, checkpoint)?;
-        let is_short = space.reclaimer.is_under_pressure();
+        let is_under_pressure = space.reclaimer.is_under_pressure();
         if checkpoint.is_none() {
             let slices = eviction.iter().flat_map(|it| &it.slices);
             usage.available_bytes += slices.map(|slice| slice.bytes).sum::<u64>();
             compact(space, live_bytes, usage, &mut draw)?;
         }
         self.evict(node_index, eviction);
-        if is_short != was_short {
-            self.absorb(node_index, Input::DiskPressure(is_short));
+        if is_under_pressure != was_under_pressure {
+            self.feed_input(node_index, Input::DiskPressure(is_under_pressure));
         }
         Ok(())
     }
@@ -165,16 +169,16 @@ impl World {
         usage.total_bytes = space.total_bytes;
         usage.table_bytes = live + space.dead_bytes;
         usage.is_full = space.full_disk.is_full();
-        let (least, ample) = space.reclaimer.bounds(usage, checkpoint);
+        let (needed, ample) = space.reclaimer.bounds(usage, checkpoint);
         let history = kept_bytes(&space.stored, &self.evicted[node_index]);
-        let is_crowded = space.total_bytes < 1 << 30 && self.chaos_ended.is_none();
+        let is_shared = space.total_bytes < 1 << 30 && self.is_fault_phase();
         usage.available_bytes = if node.disk.borrow().is_full() {
             0
-        } else if is_crowded && draw.percent(25) {
-            let threshold = draw.between(least, ample);
-            let threshold = *draw.pick(&[least, threshold, threshold]);
-            let short = [0, 1, history, history + 1, draw.below(history + 1)];
-            threshold.saturating_sub(*draw.pick(&short))
+        } else if is_shared && draw.percent(25) {
+            let threshold = draw.between(needed, ample);
+            let threshold = *draw.pick(&[needed, threshold, threshold]);
+            let shortfall = [0, 1, history, history + 1, draw.below(history + 1)];
+            threshold.saturating_sub(*draw.pick(&shortfall))
         } else {
             ample + draw.below(space.total_bytes)
         };
@@ -186,14 +190,14 @@ impl World {
             return;
         };
         let through = eviction.through;
-        self.absorb(node_index, Input::HistoryEvicted { through });
+        self.feed_input(node_index, Input::HistoryEvicted { through });
         for slice in &eviction.slices {
             self.evicted[node_index].insert(slice.id);
             self.host_mut(node_index).space.reclaimer.on_evicted(slice);
         }
     }
 
-    /// Updates the quota alarm after a turn, or after the quota has refused a write.
+    /// Updates the quota alarm after a poll, or after the quota has refused a write.
     pub(super) fn update_alarm(&mut self, node_index: usize, event: Option<AlarmEvent>) -> Verdict {
         let Some(process) = self.nodes[node_index].process() else {
             return Ok(());
@@ -217,7 +221,7 @@ fn compact(space: &mut Space, live_bytes: u64, mut usage: Usage, draw: &mut Draw
     if draw.percent(20) {
         usage.available_bytes = draw.below(4 * live_bytes + 1);
     }
-    // The thread looks again soon, whether or not anything has changed.
+    // The thread checks again soon, whether or not anything has changed.
     for _ in 0..2 {
         let compacts = !space.is_compaction_paused && draw.percent(10);
         if reclaimer.should_rewrite(live_bytes, usage)? || compacts {
@@ -229,8 +233,11 @@ fn compact(space: &mut Space, live_bytes: u64, mut usage: Usage, draw: &mut Draw
 }
 
 fn kept_bytes(slices: &[Arc<SliceInfo>], evicted: &BTreeSet<SliceId>) -> u64 {
-    let kept = slices.iter().filter(|slice| !evicted.contains(&slice.id));
-    kept.map(|slice| slice.bytes).sum()
+    slices
+        .iter()
+        .filter(|slice| !evicted.contains(&slice.id))
+        .map(|slice| slice.bytes)
+        .sum()
 }
 
 pub(super) fn slices_of(store: &Store) -> Vec<Arc<SliceInfo>> {

@@ -7,23 +7,25 @@ use quorate_core::raft::{AppendOutcome, MessageBody, Role};
 use quorate_core::store::{Event as StoreEvent, Response};
 use quorate_core::{LogId, NodeId, RequestError, WatchId, Write};
 
-use super::World;
-use super::agenda::Due;
+use super::Simulation;
+use super::agenda::Scheduled;
+use super::requests::Failure;
 use crate::env::clock::Time;
 use crate::env::network::{Cut, Packet, kind_of};
 use crate::faults::kind::{Counters, Fault, Shown, kinds};
+use crate::trace::event::Event;
 use crate::trace::labels;
 use crate::trace::timeline::{
-    BandName, HEARTBEAT, Job, MESSAGE_KINDS, Message, Outcome, Part, Progress, Recording, Sign,
-    Span, Standing, Timeline, Try,
+    ActiveFault, ActiveTransfer, HEARTBEAT, Job, MESSAGE_KINDS, Message, Outcome, Part, Progress,
+    Recording, Sign, Span, Standing, Timeline, Try,
 };
-use crate::world::event::Event;
+use crate::workload::client::AttemptId;
 use crate::world::node::{Node, ProcessState};
 
-impl World {
+impl Simulation {
     /// Starts recording the timeline.
-    pub(crate) fn show(&mut self, span: Span) {
-        self.scene = Timeline::of(span);
+    pub(crate) fn record_timeline(&mut self, span: Span) {
+        self.timeline = Timeline::of(span);
         // Record the requests issued when the world was created.
         for client in 0..self.clients.len() {
             self.record_request(client, Duration::ZERO);
@@ -31,41 +33,41 @@ impl World {
     }
 
     /// Records the nodes' states after an event.
-    pub(crate) fn see(&mut self) {
-        if !self.scene.is_on() {
+    pub(crate) fn record_states(&mut self) {
+        if !self.timeline.is_on() {
             return;
         }
-        let (lying, carried) = (self.lying(), self.carried());
+        let (active_faults, transfers) = (self.active_faults(), self.active_transfers());
         let ids: Vec<_> = self.nodes.iter().map(|node| node.id).collect();
         let node_index_of = |id| ids.iter().position(|&node| node == id);
-        let Timeline::On(recording) = &mut self.scene else {
+        let Timeline::On(recording) = &mut self.timeline else {
             return;
         };
-        let before = std::mem::replace(&mut recording.counters, self.fates.counters.clone());
+        let before = std::mem::replace(&mut recording.counters, self.faults.counters.clone());
         for (node_index, node) in self.nodes.iter().enumerate() {
-            let why = || reason(&before, &self.fates.counters);
-            recording.record_standing(node_index, standing(node, node_index_of), why);
-            see_log(recording, node_index, node);
-            see_disk(recording, node_index, node);
+            let cause = || crash_causes(&before, &self.faults.counters);
+            recording.record_role(node_index, role_of(node, node_index_of), cause);
+            record_log_indexes(recording, node_index, node);
+            record_disk_jobs(recording, node_index, node);
         }
         if self.heal.is_some() && !recording.is_healing {
             recording.is_healing = true;
-            recording.mark(Sign::Heal, None, "heal phase begins".to_owned());
+            recording.record_mark(Sign::Heal, None, "heal phase begins".to_owned());
         }
-        recording.covers(lying);
-        recording.set_transfers(carried);
+        recording.set_active_faults(active_faults);
+        recording.set_transfers(transfers);
     }
 
     /// Records the final states and the messages still in flight.
-    pub(crate) fn see_end(&mut self) {
-        self.see();
-        self.see_withheld();
-        while let Some(recording) = self.scene.film() {
+    pub(crate) fn finish_timeline(&mut self) {
+        self.record_states();
+        self.record_unsent_message();
+        while let Some(recording) = self.timeline.recording() {
             let Some((at, event)) = self.queue.pop() else {
-                recording.closes();
+                recording.finish();
                 return;
             };
-            if let Due::Event(Event::Deliver {
+            if let Scheduled::Event(Event::Deliver {
                 to,
                 from,
                 kind,
@@ -74,7 +76,7 @@ impl World {
             }) = event
                 && let Some(message) = message(from, to, kind, &packet, sent)
             {
-                recording.message(Message {
+                recording.record_message(Message {
                     arrived: Some(at),
                     fate: "in flight".to_owned(),
                     ..message
@@ -84,77 +86,78 @@ impl World {
     }
 
     /// Records the message whose sending was a violation, if any.
-    fn see_withheld(&mut self) {
-        let leaving = self
-            .scene
-            .film()
-            .and_then(|recording| recording.leaving.take());
-        let Some((from, to, withheld)) = leaving else {
+    fn record_unsent_message(&mut self) {
+        let outgoing_message = self
+            .timeline
+            .recording()
+            .and_then(|recording| recording.outgoing.take());
+        let Some((from, to, unsent)) = outgoing_message else {
             return;
         };
-        let (kind, packet) = (kind_of(&withheld.body), encode_message(&withheld).into());
-        if let (Some(to), Some(recording)) = (self.node_index_of(to), self.scene.film())
+        let (kind, packet) = (kind_of(&unsent.body), encode_message(&unsent).into());
+        if let (Some(to), Some(recording)) = (self.node_index_of(to), self.timeline.recording())
             && let Some(message) = message(from, to, kind, &packet, recording.now)
         {
-            let (step, fate) = (recording.step, "about to be sent".to_owned());
-            recording.message(Message {
+            let (step, loss_reason) = (recording.step, "about to be sent".to_owned());
+            recording.record_message(Message {
                 step,
-                fate,
+                fate: loss_reason,
                 ..message
             });
         }
     }
 
     /// The lasting faults that affect each node now.
-    fn lying(&self) -> Vec<(BandName, Time, String)> {
-        let mut lying = Vec::new();
+    fn active_faults(&self) -> Vec<ActiveFault> {
+        const UNKNOWN_END: Time = Time(u64::MAX);
+        let mut active = Vec::new();
         for (node_index, node) in self.nodes.iter().enumerate() {
-            let until = node.paused_until;
-            if until > self.now {
+            let mut add = |fault, since, until, text: &str| {
+                active.push(ActiveFault {
+                    fault,
+                    node_index,
+                    since,
+                    until,
+                    text: text.to_owned(),
+                })
+            };
+            if node.paused_until > self.now {
                 let (fault, text) = if node.clock.is_suspended(self.now) {
-                    (Fault::C5, "the machine is suspended, with its clock")
+                    (Fault::SUSPEND, "the machine is suspended, with its clock")
                 } else {
-                    (Fault::P5, "the process is paused")
+                    (Fault::PAUSE, "the process is paused")
                 };
-                lying.push(((fault, node_index, Time(0)), until, text.to_owned()));
+                add(fault, Time(0), node.paused_until, text);
             }
             if node.disk.borrow().is_full() {
-                let text = "the disk is full".to_owned();
-                lying.push(((Fault::D12, node_index, Time(0)), Time(u64::MAX), text));
+                add(Fault::FULL_DISK, Time(0), UNKNOWN_END, "the disk is full");
             }
             if node.is_impaired() {
                 // The fault may also be D7 or D8. The preceding crash shows which.
                 let text = "corrupt log: cannot vote until repaired";
-                lying.push((
-                    (Fault::D6, node_index, Time(0)),
-                    Time(u64::MAX),
-                    text.to_owned(),
-                ));
+                add(Fault::BIT_ROT, Time(0), UNKNOWN_END, text);
             }
-            if let Some(until) = self.network.clogged(node_index, self.now) {
-                let text = "its links are stalled".to_owned();
-                lying.push(((Fault::N9, node_index, Time(0)), until, text));
+            if let Some(until) = self.network.stalled_until(node_index, self.now) {
+                add(Fault::LINK_STALL, Time(0), until, "its links are stalled");
             }
             for cut in self.network.cuts(self.now) {
-                if let Some(text) = seen_from(cut, node_index, self.nodes.len()) {
-                    lying.push(((cut.fault, node_index, cut.since), cut.until, text));
+                if let Some(text) = describe_cut(cut, node_index, self.nodes.len()) {
+                    add(cut.fault, cut.since, cut.until, &text);
                 }
             }
         }
-        lying
+        active
     }
 
-    fn carried(&self) -> Vec<(u64, usize, usize, bool, String)> {
-        let carried = self.transfers.iter().map(|(&number, transfer)| {
-            let (from, to, arrived, last) = transfer.seen();
-            let text = last.map_or_else(|| "snapshot".to_owned(), |l| format!("snapshot of {l}"));
-            (number, from, to, arrived, text)
-        });
-        carried.collect()
+    fn active_transfers(&self) -> Vec<ActiveTransfer> {
+        self.transfers
+            .iter()
+            .map(|(&number, transfer)| transfer.describe(number))
+            .collect()
     }
 
     /// Records a packet that is lost when sent.
-    pub(super) fn see_sent(
+    pub(super) fn record_send(
         &mut self,
         from: usize,
         to: usize,
@@ -162,37 +165,37 @@ impl World {
         packet: &Packet,
         is_lost: bool,
     ) {
-        if !self.scene.is_on() {
+        if !self.timeline.is_on() {
             return;
         }
-        let cut = self.network.cut(self.now, from, to, kind);
-        let (sent, overflows) = (self.now, self.fates.counters.of(Fault::N10));
-        let Some(recording) = self.scene.film() else {
+        let cut = self.network.blocking_fault(self.now, from, to, kind);
+        let (sent, overflows) = (self.now, self.faults.counters.of(Fault::QUEUE_OVERFLOW));
+        let Some(recording) = self.timeline.recording() else {
             return;
         };
-        recording.leaving = None;
+        recording.outgoing = None;
         if !is_lost {
             return;
         }
         // If a queue overflow dropped it, that counter has just risen.
         let overflows = std::mem::replace(&mut recording.overflows, overflows);
         let lost = if overflows < recording.overflows {
-            Fault::N10
+            Fault::QUEUE_OVERFLOW
         } else {
-            Fault::N2
+            Fault::MESSAGE_LOSS
         };
         if let Some(message) = message(from, to, kind, packet, sent) {
-            let (step, fate) = (recording.step, cut.unwrap_or(lost).to_string());
-            recording.message(Message {
+            let (step, loss_reason) = (recording.step, cut.unwrap_or(lost).to_string());
+            recording.record_message(Message {
                 step,
-                fate,
+                fate: loss_reason,
                 ..message
             });
         }
     }
 
     /// Records the delivery of a packet, or its loss on arrival.
-    pub(super) fn see_delivery(
+    pub(super) fn record_delivery(
         &mut self,
         from: usize,
         to: usize,
@@ -200,38 +203,42 @@ impl World {
         packet: &Packet,
         sent: Time,
     ) {
-        if !self.scene.is_on() {
+        if !self.timeline.is_on() {
             return;
         }
-        let cut = self.network.cut(self.now, from, to, kind);
-        let fate = if self.network.was_reset(from, to, sent) {
-            Fault::N11.to_string()
+        let cut = self.network.blocking_fault(self.now, from, to, kind);
+        let loss_reason = if self.network.was_reset(from, to, sent) {
+            Fault::CONNECTION_RESET.to_string()
         } else if let Some(fault) = cut {
             fault.to_string()
-        } else if self.heal.as_ref().is_some_and(|heal| heal.loses(sent)) {
+        } else if self
+            .heal
+            .as_ref()
+            .is_some_and(|heal| heal.drops_old_message(sent))
+        {
             "sent before the heal phase".to_owned()
         } else if self.nodes[to].process().is_none() {
             "the node is down".to_owned()
         } else {
             String::new()
         };
-        if let Some(recording) = self.scene.film()
+        if let Some(recording) = self.timeline.recording()
             && let Some(message) = message(from, to, kind, packet, sent)
         {
             let (arrived, step) = (Some(recording.now), recording.step);
-            recording.message(Message {
+            recording.record_message(Message {
                 arrived,
                 step,
-                fate,
+                fate: loss_reason,
                 ..message
             });
         }
     }
 
     /// Records a submitted WAL write.
-    pub(super) fn see_write(&mut self, node_index: usize, write: &Write) {
+    pub(super) fn record_write(&mut self, node_index: usize, write: &Write) {
         let vote = write.hard_state.vote.and_then(|id| self.node_index_of(id));
-        let Some(recording) = self.scene.film() else {
+        let Some(recording) = self.timeline.recording() else {
             return;
         };
         let mut text = format!("{} term {}", write.seq, write.hard_state.term);
@@ -247,25 +254,25 @@ impl World {
             indexes = (first.id.index.0 - 1, last.id.index.0);
         }
         for entry in &*write.entries {
-            let says = || labels::entry(entry);
-            recording.entries.entry(entry.id).or_insert_with(says);
+            let label = || labels::entry(entry);
+            recording.entries.entry(entry.id).or_insert_with(label);
         }
-        recording.writes(node_index, Job::Log, write.seq.0, text, indexes);
+        recording.start_job(node_index, Job::Log, write.seq.0, text, indexes);
     }
 
     /// Records that `writes` became durable.
-    pub(super) fn see_durable(&mut self, node_index: usize, writes: &[Write]) {
-        if let (Some(recording), Some(last)) = (self.scene.film(), writes.last()) {
-            recording.written(node_index, Job::Log, last.seq.0, true);
+    pub(super) fn record_durable(&mut self, node_index: usize, writes: &[Write]) {
+        if let (Some(recording), Some(last)) = (self.timeline.recording(), writes.last()) {
+            recording.finish_jobs(node_index, Job::Log, last.seq.0, true);
         }
     }
 
     /// Records a fault that has no duration.
     pub(super) fn record_injection(&mut self, fault: Fault, node_index: usize) {
-        let is_moment = fault.kind().shown == Shown::AtOnce;
-        if let Some(recording) = self.scene.film().filter(|_| is_moment) {
+        let is_instant = fault.kind().shown == Shown::AtOnce;
+        if let Some(recording) = self.timeline.recording().filter(|_| is_instant) {
             let description = fault.kind().what;
-            recording.mark(
+            recording.record_mark(
                 Sign::Strike,
                 Some(node_index),
                 format!("{fault} {description}"),
@@ -274,9 +281,9 @@ impl World {
     }
 
     /// Records an installed snapshot.
-    pub(super) fn see_installed(&mut self, node_index: usize, last: LogId) {
-        if let Some(recording) = self.scene.film() {
-            recording.mark(
+    pub(super) fn record_install(&mut self, node_index: usize, last: LogId) {
+        if let Some(recording) = self.timeline.recording() {
+            recording.record_mark(
                 Sign::Installed,
                 Some(node_index),
                 format!("snapshot of {last} installed"),
@@ -287,15 +294,18 @@ impl World {
     /// Records an attempt that `client` sends after the delay `after`.
     pub(super) fn record_request(&mut self, client: usize, after: Duration) {
         let at = self.now + after;
-        let (Some(recording), Some(pending)) = (self.scene.film(), &self.clients[client].pending)
+        let (Some(recording), Some(pending)) =
+            (self.timeline.recording(), &self.clients[client].pending)
         else {
             return;
         };
-        recording.wants(client, pending.operation, || labels::asked(&pending.asked));
+        recording.record_operation(client, pending.operation, || {
+            labels::request(pending.request())
+        });
         if let Some(operation) = recording.operation(pending.operation) {
             operation.outcome = Outcome::Open;
             operation.tries.push(Try {
-                seat: pending.seat,
+                seat: pending.node_index(),
                 asked: at,
                 arrived: None,
                 answered: None,
@@ -306,45 +316,44 @@ impl World {
     }
 
     /// Records a request's arrival at its node, which may be down.
-    pub(super) fn see_arrived(&mut self, node_index: usize, operation: u64, attempt: u64) {
+    pub(super) fn record_arrival(&mut self, node_index: usize, id: AttemptId) {
         let (now, is_up) = (self.now, self.nodes[node_index].process().is_some());
-        if let Some(recording) = self.scene.film()
-            && let Some(tried) = recording.attempt(operation, attempt)
+        if let Some(recording) = self.timeline.recording()
+            && let Some(attempt) = recording.attempt(id.operation, id.number)
         {
-            tried.arrived.get_or_insert(now);
+            attempt.arrived.get_or_insert(now);
             if !is_up {
-                tried.ended = Some(now);
-                "the node is down".clone_into(&mut tried.text);
+                attempt.ended = Some(now);
+                "the node is down".clone_into(&mut attempt.text);
             }
         }
     }
 
     /// Records that a node sent a response.
-    pub(super) fn see_reply(&mut self, operation: u64, attempt: u64) {
+    pub(super) fn record_reply(&mut self, id: AttemptId) {
         let now = self.now;
-        if let Some(recording) = self.scene.film()
-            && let Some(tried) = recording.attempt(operation, attempt)
+        if let Some(recording) = self.timeline.recording()
+            && let Some(attempt) = recording.attempt(id.operation, id.number)
         {
-            tried.answered.get_or_insert(now);
+            attempt.answered.get_or_insert(now);
         }
     }
 
     /// Records a response's arrival at its client.
-    pub(super) fn see_answer(
+    pub(super) fn record_response(
         &mut self,
-        operation: u64,
-        attempt: u64,
+        id: AttemptId,
         result: &Result<Response, RequestError>,
     ) {
         let now = self.now;
-        let Some(recording) = self.scene.film() else {
+        let Some(recording) = self.timeline.recording() else {
             return;
         };
-        let (text, at) = labels::answer(result);
-        if let Some(tried) = recording.attempt(operation, attempt) {
-            (tried.ended, tried.text) = (Some(now), text.clone());
+        let (text, at) = labels::response(result);
+        if let Some(attempt) = recording.attempt(id.operation, id.number) {
+            (attempt.ended, attempt.text) = (Some(now), text.clone());
         }
-        if let Some(operation) = recording.operation(operation) {
+        if let Some(operation) = recording.operation(id.operation) {
             operation.unsure |= matches!(result, Err(RequestError::Dropped));
             operation.outcome = match result {
                 Ok(_) => Outcome::Done,
@@ -357,52 +366,51 @@ impl World {
     }
 
     /// Records an attempt that timed out or lost its connection.
-    pub(super) fn see_loss(&mut self, operation: u64, attempt: u64, timeout: bool) {
+    pub(super) fn record_failure(&mut self, id: AttemptId, failure: Failure) {
         let now = self.now;
-        let Some(recording) = self.scene.film() else {
+        let Some(recording) = self.timeline.recording() else {
             return;
         };
-        let text = if timeout {
-            "timed out"
-        } else {
-            "the connection broke"
+        let text = match failure {
+            Failure::Timeout => "timed out",
+            Failure::ConnectionLost => "the connection broke",
         };
-        if let Some(tried) = recording.attempt(operation, attempt) {
-            (tried.ended, tried.text) = (Some(now), text.to_owned());
+        if let Some(attempt) = recording.attempt(id.operation, id.number) {
+            (attempt.ended, attempt.text) = (Some(now), text.to_owned());
         }
-        if let Some(operation) = recording.operation(operation) {
+        if let Some(operation) = recording.operation(id.operation) {
             operation.unsure = true;
             operation.outcome = Outcome::Unknown;
             text.clone_into(&mut operation.answer);
         }
     }
 
-    /// An operation is over for its client.
-    pub(super) fn see_over(&mut self, operation: u64) {
+    /// Records the end of an operation at its client.
+    pub(super) fn record_operation_end(&mut self, operation: u64) {
         let now = self.now;
-        let recording = self.scene.film();
+        let recording = self.timeline.recording();
         if let Some(operation) = recording.and_then(|recording| recording.operation(operation)) {
             operation.over = Some(now);
         }
     }
 
-    /// A watcher is told of an event.
-    pub(super) fn see_event(&mut self, node_index: usize, watch: WatchId, event: &StoreEvent) {
+    /// Records an event that is sent to a watcher.
+    pub(super) fn record_event(&mut self, node_index: usize, watch: WatchId, event: &StoreEvent) {
         let index = event.id.index().0;
-        self.see_notice(node_index, watch, index, || labels::event(event));
+        self.record_notice(node_index, watch, index, || labels::event(event));
     }
 
-    /// A watch begins or ends.
-    pub(super) fn see_watch(
+    /// Records the start or end of a watch.
+    pub(super) fn record_watch(
         &mut self,
         node_index: usize,
         watch: WatchId,
         text: impl FnOnce() -> String,
     ) {
-        self.see_notice(node_index, watch, 0, text);
+        self.record_notice(node_index, watch, 0, text);
     }
 
-    fn see_notice(
+    fn record_notice(
         &mut self,
         node_index: usize,
         watch: WatchId,
@@ -410,14 +418,14 @@ impl World {
         text: impl FnOnce() -> String,
     ) {
         let watcher = self.watcher(node_index, watch);
-        if let (Some(recording), Some((client, _))) = (self.scene.film(), watcher) {
-            recording.notice(client, node_index, text(), index);
+        if let (Some(recording), Some((client, _))) = (self.timeline.recording(), watcher) {
+            recording.record_notice(client, node_index, text(), index);
         }
     }
 }
 
-fn standing(node: &Node, node_index_of: impl Fn(NodeId) -> Option<usize>) -> Standing {
-    match &node.life {
+fn role_of(node: &Node, node_index_of: impl Fn(NodeId) -> Option<usize>) -> Standing {
+    match node.state() {
         ProcessState::Down => Standing::without(Part::Down),
         ProcessState::Starting { .. } => Standing::without(Part::Starting),
         ProcessState::Up(process) => {
@@ -439,20 +447,20 @@ fn standing(node: &Node, node_index_of: impl Fn(NodeId) -> Option<usize>) -> Sta
 }
 
 /// The process and disk faults counted between `before` and `after`, which explain a crash.
-fn reason(before: &Counters, after: &Counters) -> String {
+fn crash_causes(before: &Counters, after: &Counters) -> String {
     let faults = kinds().filter(|kind| kind.shown == Shown::WithCrashes);
     let happened = faults
         .map(|kind| kind.fault)
         .filter(|&fault| after.of(fault) > before.of(fault));
-    let words: Vec<_> = happened.map(|fault| fault.to_string()).collect();
-    words.join(" ")
+    let ids: Vec<_> = happened.map(|fault| fault.to_string()).collect();
+    ids.join(" ")
 }
 
-fn see_log(recording: &mut Recording, node_index: usize, node: &Node) {
+fn record_log_indexes(recording: &mut Recording, node_index: usize, node: &Node) {
     let Some(process) = node.process() else {
         return;
     };
-    let (raft, before) = (process.replica.raft(), recording.came(node_index));
+    let (raft, before) = (process.replica.raft(), recording.last_progress(node_index));
     let now = Progress {
         last: raft.last(),
         persisted: raft.persisted_index().0,
@@ -463,67 +471,82 @@ fn see_log(recording: &mut Recording, node_index: usize, node: &Node) {
         return;
     }
     // Its last entry is gone, and not because a snapshot holds it.
-    let was = before.last;
-    let is_kept = was.index <= raft.log_start().index
-        || raft.entry(was.index).is_some_and(|entry| entry.id == was);
+    let previous_last = before.last;
+    let is_kept = previous_last.index <= raft.log_start().index
+        || raft
+            .entry(previous_last.index)
+            .is_some_and(|entry| entry.id == previous_last);
     let cut = if is_kept {
         String::new()
     } else {
-        format!("{was} was truncated; the log ends at {}", now.last)
+        format!(
+            "{previous_last} was truncated; the log ends at {}",
+            now.last
+        )
     };
-    recording.comes(node_index, now, cut);
+    recording.record_progress(node_index, now, cut);
 }
 
-fn see_disk(recording: &mut Recording, node_index: usize, node: &Node) {
+fn record_disk_jobs(recording: &mut Recording, node_index: usize, node: &Node) {
     let Some(process) = node.process() else {
         return;
     };
     let in_tables = |index| node.tables.applied.index.0 == index;
     let checkpoint = process.checkpoint.as_ref().map(|c| c.changes.applied);
     recording.track_job(node_index, Job::Checkpoint, checkpoint, in_tables);
-    let storing = process.storing.first().map(|s| s.parcel.tables.applied);
+    let storing = process
+        .storing
+        .first()
+        .map(|write| write.received().tables.applied);
     recording.track_job(node_index, Job::Store, storing, |_| true);
-    let install = process.switching.as_ref().map(|s| s.0.tables.applied);
+    let install = process
+        .switching
+        .as_ref()
+        .map(|(snapshot, _)| snapshot.tables.applied);
     recording.track_job(node_index, Job::Install, install, in_tables);
 }
 
 /// Describes which peers `cut` keeps `node_index` from sending to or receiving from.
-fn seen_from(cut: &Cut, node_index: usize, node_count: usize) -> Option<String> {
+fn describe_cut(cut: &Cut, node_index: usize, node_count: usize) -> Option<String> {
     let others = || (0..node_count).filter(|&other| other != node_index);
-    let out = |other: &usize| cut.links[node_index * node_count + other];
-    let into = |other: &usize| cut.links[other * node_count + node_index];
-    let names = |of: &dyn Fn(&usize) -> bool| {
+    let blocks_to = |other: &usize| cut.links[node_index * node_count + other];
+    let blocks_from = |other: &usize| cut.links[other * node_count + node_index];
+    let names = |is_blocked: &dyn Fn(&usize) -> bool| {
         let names: Vec<_> = others()
-            .filter(of)
+            .filter(is_blocked)
             .map(|node_index| format!("n{node_index}"))
             .collect();
         names.join(" ")
     };
-    let both = names(&|other| out(other) && into(other));
-    let deaf = names(&|other| into(other) && !out(other));
-    let mute = names(&|other| out(other) && !into(other));
+    let both = names(&|other| blocks_to(other) && blocks_from(other));
+    let incoming = names(&|other| blocks_from(other) && !blocks_to(other));
+    let outgoing = names(&|other| blocks_to(other) && !blocks_from(other));
     if let Some(kind) = cut.kind {
         let kind = MESSAGE_KINDS[usize::from(kind)];
-        return (!mute.is_empty()).then(|| format!("its '{kind}' messages are dropped"));
+        return (!outgoing.is_empty()).then(|| format!("its '{kind}' messages are dropped"));
     }
     let mut parts = Vec::new();
     if !both.is_empty() {
         parts.push(format!("partitioned from {both}"));
     }
-    if !deaf.is_empty() {
-        parts.push(format!("cannot receive from {deaf}"));
+    if !incoming.is_empty() {
+        parts.push(format!("cannot receive from {incoming}"));
     }
-    if !mute.is_empty() {
-        parts.push(format!("cannot send to {mute}"));
+    if !outgoing.is_empty() {
+        parts.push(format!("cannot send to {outgoing}"));
     }
     if let Some(period) = cut.period {
         parts.push(format!("flapping every {period:?}"));
     }
-    let is_any = !(both.is_empty() && deaf.is_empty() && mute.is_empty());
+    let is_any = !(both.is_empty() && incoming.is_empty() && outgoing.is_empty());
     is_any.then(|| parts.join(", "))
 }
 
-/// A message as it leaves.
+/// The timeline item for a packet that has not arrived yet.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the others concern no entries"
+)]
 fn message(from: usize, to: usize, kind: u8, packet: &Packet, sent: Time) -> Option<Message> {
     let message = decode_message(packet).ok()?;
     let mut kind = kind;
@@ -547,19 +570,14 @@ fn message(from: usize, to: usize, kind: u8, packet: &Packet, sent: Time) -> Opt
             (last.index.0.saturating_sub(1), last.index.0)
         }
         MessageBody::Propose { requests } => {
-            let commands = requests.iter().map(|r| labels::command(&r.command).0);
-            let commands: Vec<_> = commands.collect();
-            text = labels::cut(format!("propose {}", commands.join(", ")));
+            let commands: Vec<_> = requests
+                .iter()
+                .map(|request| labels::command(&request.command).0)
+                .collect();
+            text = labels::truncate(format!("propose {}", commands.join(", ")));
             (0, 0)
         }
-        MessageBody::PreVoteReply { .. }
-        | MessageBody::VoteReply { .. }
-        | MessageBody::TimeoutNow
-        | MessageBody::Heartbeat { .. }
-        | MessageBody::HeartbeatReply { .. }
-        | MessageBody::Membership(_)
-        | MessageBody::ProposeRefused { .. }
-        | MessageBody::ReadIndex { .. } => (0, 0),
+        _ => (0, 0),
     };
     Some(Message {
         from,

@@ -15,23 +15,24 @@ use quorate_core::store::Store;
 use quorate_core::wal::{Files, slice};
 use quorate_core::{LogId, NodeId};
 
-use super::World;
+use super::Simulation;
 use crate::check::transfer::CheckedSender;
 use crate::check::{Verdict, Violation};
 use crate::env::bandwidth::Lane;
-use crate::env::clock::{Time, nanos};
+use crate::env::clock::Time;
 use crate::env::disk::{LatencyModel, SimFiles};
 use crate::env::network::SNAPSHOT;
 use crate::env::snapshot::{Incoming, Outgoing, SnapshotData};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::rng::Purpose;
-use crate::world::event::Event;
+use crate::trace::event::Event;
+use crate::trace::timeline::ActiveTransfer;
 
 /// About how many frames a large snapshot has.
 const FRAMES: usize = 30;
 
-/// A snapshot on its way.
+/// A snapshot transfer in progress.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     from: usize,
@@ -39,11 +40,11 @@ pub(crate) struct Transfer {
     incarnation: u64,
     to: usize,
     /// Set once the sender has opened its checkpoint.
-    sending: Option<(Rc<Outgoing>, CheckedSender)>,
+    sending: Option<Sending>,
     stream: Stream,
     /// The receiving process of the current stream.
     receiver: u64,
-    /// When the next step is due. An earlier [`Event::Piece`] belongs to a previous stream.
+    /// When the next step is due. An earlier event belongs to a previous stream.
     due: Time,
     /// Since when the network has delivered nothing.
     stalled_since: Option<Time>,
@@ -51,9 +52,16 @@ pub(crate) struct Transfer {
 }
 
 #[derive(Debug)]
+struct Sending {
+    snapshot: Rc<Outgoing>,
+    sender: CheckedSender,
+}
+
+/// The state of a transfer's current stream.
+#[derive(Debug)]
 enum Stream {
     /// The header is on its way.
-    RecoveredState,
+    Header,
     /// This frame is on its way.
     Sending(Framer, SnapshotFrame),
     /// The receiver has all frames, and is storing and verifying them.
@@ -61,10 +69,24 @@ enum Stream {
 }
 
 impl Transfer {
-    /// The sender, the receiver, whether all frames have arrived, and the snapshot's last entry.
-    pub(super) fn seen(&self) -> (usize, usize, bool, Option<LogId>) {
-        let last = self.sending.as_ref().map(|(it, _)| it.header.last);
-        (self.from, self.to, self.is_complete(), last)
+    /// Describes the transfer for the timeline.
+    pub(super) fn describe(&self, number: u64) -> ActiveTransfer {
+        let text = self.last().map_or_else(
+            || "snapshot".to_owned(),
+            |last| format!("snapshot of {last}"),
+        );
+        ActiveTransfer {
+            number,
+            from: self.from,
+            to: self.to,
+            arrived: self.is_complete(),
+            text,
+        }
+    }
+
+    /// The snapshot's last entry, once the sender has opened its checkpoint.
+    fn last(&self) -> Option<LogId> {
+        Some(self.sending.as_ref()?.snapshot.header.last)
     }
 
     const fn is_complete(&self) -> bool {
@@ -72,29 +94,36 @@ impl Transfer {
     }
 
     fn sender(&mut self) -> &mut CheckedSender {
-        &mut self.sending.as_mut().expect("the transfer has begun").1
+        &mut self
+            .sending
+            .as_mut()
+            .expect("the transfer has begun")
+            .sender
     }
 
     fn snapshot(&self) -> Rc<Outgoing> {
         self.sending
             .as_ref()
             .expect("the transfer has begun")
-            .0
+            .snapshot
             .clone()
     }
 }
 
-impl World {
+impl Simulation {
     /// The timeouts of this run, in proportion to its election timeout.
     pub(super) fn transfer_limits(&self) -> TransferLimits {
-        let (mut draw, unit) = (self.seed.draw(Purpose::Snapshot, 0, 0), self.options.unit());
+        let (mut draw, timeout_max) = (
+            self.seed.draw(Purpose::Snapshot, 0, 0),
+            self.options.election_timeout_max(),
+        );
         let mut limits = TransferLimits::default();
         limits.frame_bytes = *draw.pick(&[500, 2_048, 2_048]);
-        limits.reply_timeout = unit * 4;
-        limits.write_timeout = unit * 3 / 4;
-        limits.resume_timeout = unit * *draw.pick(&[1, 4, 100]) / 2;
-        limits.retry_pause = unit / *draw.pick(&[8, 20]);
-        limits.full_disk_pause = unit / 2;
+        limits.reply_timeout = timeout_max * 4;
+        limits.write_timeout = timeout_max * 3 / 4;
+        limits.resume_timeout = timeout_max * *draw.pick(&[1, 4, 100]) / 2;
+        limits.retry_pause = timeout_max / *draw.pick(&[8, 20]);
+        limits.full_disk_pause = timeout_max / 2;
         limits.stalled_streams_max = *draw.pick(&[1, 2, 3]);
         limits
     }
@@ -107,10 +136,10 @@ impl World {
 
     fn schedule_transfer(&mut self, number: u64, at: Time) {
         self.transfer_mut(number).due = at;
-        self.queue.push(at, Event::Piece { transfer: number });
+        self.queue.push(at, Event::snapshot_frame(number));
     }
 
-    /// A leader wants a member to have a snapshot.
+    /// Starts a snapshot transfer that a leader has requested.
     pub(super) fn send_snapshot(&mut self, from: usize, to: NodeId) -> Verdict {
         let to = self.node_index_of(to).expect("members send to members");
         self.snapshots += 1;
@@ -119,7 +148,7 @@ impl World {
             incarnation: self.nodes[from].incarnation,
             to,
             sending: None,
-            stream: Stream::RecoveredState,
+            stream: Stream::Header,
             receiver: 0,
             due: self.now,
             stalled_since: None,
@@ -131,37 +160,41 @@ impl World {
         Ok(())
     }
 
-    /// The next frame has reached its receiver, or should have.
-    pub(super) fn piece(&mut self, number: u64) -> Verdict {
+    /// Advances a transfer whose header or next frame is due at the receiver.
+    pub(super) fn on_snapshot_frame(&mut self, number: u64) -> Verdict {
         let Some(transfer) = self.transfers.get(&number).filter(|it| it.due <= self.now) else {
             return Ok(());
         };
         let (from, to) = (transfer.from, transfer.to);
-        if !self.is(from, transfer.incarnation) {
+        if !self.is_current_process(from, transfer.incarnation) {
             self.close_stream(number);
             self.transfers.remove(&number);
             return Ok(());
         }
         if let Some(node_index) = [from, to]
             .into_iter()
-            .find(|&node_index| !self.is_awake(node_index))
+            .find(|&node_index| !self.is_unpaused(node_index))
         {
-            self.hold_back(node_index, Event::Piece { transfer: number });
+            self.defer_until_resumed(node_index, Event::snapshot_frame(number));
             return Ok(());
         }
         if transfer.sending.is_none() {
             return self.begin_transfer(number);
         }
         let is_connected = match transfer.stream {
-            Stream::RecoveredState => self.nodes[to].process().is_some(),
-            Stream::Sending(..) => self.is(to, transfer.receiver),
+            Stream::Header => self.nodes[to].process().is_some(),
+            Stream::Sending(..) => self.is_current_process(to, transfer.receiver),
             // The reply has timed out.
             Stream::Complete => false,
         };
         if !is_connected {
             return self.interrupt_transfer(number);
         }
-        let is_cut = |from, to| self.network.cut(self.now, from, to, SNAPSHOT).is_some();
+        let is_cut = |from, to| {
+            self.network
+                .blocking_fault(self.now, from, to, SNAPSHOT)
+                .is_some()
+        };
         let (now, is_cut) = (self.now, is_cut(from, to) || is_cut(to, from));
         let transfer = self.transfer_mut(number);
         if is_cut {
@@ -169,13 +202,13 @@ impl World {
             if now.since(since) >= transfer.sender().limits().write_timeout {
                 return self.interrupt_transfer(number);
             }
-            self.schedule_transfer(number, now + self.options.unit() / 4);
+            self.schedule_transfer(number, now + self.options.election_timeout_max() / 4);
             return Ok(());
         }
         transfer.stalled_since = None;
-        match std::mem::replace(&mut transfer.stream, Stream::RecoveredState) {
+        match std::mem::replace(&mut transfer.stream, Stream::Header) {
             Stream::Sending(framer, frame) => self.deliver_frame(number, framer, frame),
-            Stream::RecoveredState | Stream::Complete => self.deliver_header(number),
+            Stream::Header | Stream::Complete => self.deliver_header(number),
         }
     }
 
@@ -190,11 +223,11 @@ impl World {
             Violation::new("R15", &[from], description)
         })?;
         // D10: the sender cannot read its own tables.
-        let fails = draw.percent(self.fates.dials.scale(Fault::D10, 25));
+        let fails = draw.percent(self.faults.scale(Fault::READ_ERROR, 25));
         let place = Place::Snapshot(number);
-        let fails = self.fates.strikes(Fault::D10, place, 1, fails);
+        let fails = self.faults.try_inject(Fault::READ_ERROR, place, 1, fails);
         if data.tables.rows.is_empty() || fails || self.nodes[to].process().is_none() {
-            let pause = Duration::from_nanos(draw.below(nanos(self.options.unit()) / 2));
+            let pause = draw.duration_below(self.options.election_timeout_max() / 2);
             self.finish_transfer(number, false, pause);
             return Ok(());
         }
@@ -204,9 +237,12 @@ impl World {
         let snapshot = self.outgoing(from, Rc::new(data))?;
         let (to, last) = (self.nodes[to].id, snapshot.header.last);
         let sender = CheckedSender::new(from, limits);
-        self.transfer_mut(number).sending = Some((Rc::new(snapshot), sender));
+        self.transfer_mut(number).sending = Some(Sending {
+            snapshot: Rc::new(snapshot),
+            sender,
+        });
         self.transmit_frame(number, Duration::ZERO);
-        self.input(from, Input::SnapshotStarted { to, last })
+        self.step_replica(from, Input::SnapshotStarted { to, last })
     }
 
     /// `data` with its header, which omits the slices that `node_index` has evicted.
@@ -235,8 +271,8 @@ impl World {
         let queued = self
             .network
             .transmit(self.now, (from, to), Lane::Snapshot, 2_048);
-        let sent = self.now + delay.max(queued.unwrap_or(self.options.unit()));
-        let at = self.network.stream(sent, from, to, &mut draw);
+        let sent = self.now + delay.max(queued.unwrap_or(self.options.election_timeout_max()));
+        let at = self.network.stream_arrival(sent, from, to, &mut draw);
         self.schedule_transfer(number, at);
     }
 
@@ -262,25 +298,27 @@ impl World {
             SimFiles::new(self.nodes[node_index].disk.clone()),
             &self.evicted[node_index],
         );
-        let local = header.slices.iter().map(|file| {
-            let length = files.len(&slice::file_name(file.id)).ok();
-            length.filter(|_| !evicted.contains(&file.id))
-        });
-        let local: Vec<_> = local.collect();
+        let local: Vec<_> = header
+            .slices
+            .iter()
+            .map(|file| {
+                let length = files.len(&slice::file_name(file.id)).ok();
+                length.filter(|_| !evicted.contains(&file.id))
+            })
+            .collect();
         let bytes = header.slices.iter().filter_map(|file| file.bytes).sum();
         let available = self.space_for_snapshot(node_index, bytes, number);
         let receiver = &mut self.host_mut(node_index).receiver;
         let offer = receiver.on_header(header, &local, available)?;
         if matches!(offer.reply, SnapshotReply::From { .. }) {
-            let process = self.nodes[node_index]
-                .process_mut()
-                .expect("the process runs");
-            let incoming = offer.build.map(Incoming::building);
-            let mut incoming = incoming
+            let process = self.nodes[node_index].running_mut();
+            let mut incoming = offer
+                .build
+                .map(Incoming::for_header)
                 .or(process.incoming.take())
                 .expect("the transfer resumes");
             incoming.transfer = Some(number);
-            self.marking.resumed(incoming.has_begun());
+            self.coverage.on_transfer_start(incoming.has_begun());
             process.incoming = Some(incoming);
         }
         Ok(offer.reply)
@@ -292,11 +330,8 @@ impl World {
         if self.nodes[node_index].process().is_some()
             && self.host_mut(node_index).receiver.on_time(now)?
         {
-            self.nodes[node_index]
-                .process_mut()
-                .expect("the process runs")
-                .incoming = None;
-            self.sweep_slices(node_index);
+            self.nodes[node_index].running_mut().incoming = None;
+            self.remove_unused_slices(node_index);
         }
         Ok(())
     }
@@ -308,6 +343,7 @@ impl World {
         self.follow_sender(number, step, latency)
     }
 
+    /// Carries out the next step that core's sender has decided.
     fn follow_sender(&mut self, number: u64, step: SendStep, latency: Duration) -> Verdict {
         if let SendStep::Stream(framer) = step {
             return self.send_frame(number, framer);
@@ -324,7 +360,7 @@ impl World {
         let now = self.nodes[from].clock.read(self.now);
         let transfer = self.transfer_mut(number);
         let snapshot = transfer.snapshot();
-        let bytes = encode_snapshot(&snapshot.next_frame(from, &mut framer)?);
+        let bytes = encode_snapshot(&next_frame(from, &snapshot, &mut framer)?);
         let frame = decode_snapshot(&bytes).expect("just encoded");
         transfer.sender().check_size(&snapshot.header, &frame)?;
         let delay = transfer.sender().delay(now, bytes.len())?;
@@ -348,14 +384,16 @@ impl World {
         self.store_snapshot(to, number, &sent, true)
     }
 
-    /// Returns whether the frame was the last one.
+    /// Passes a frame to the receiver, and returns whether it was the last one.
     fn store_frame(&mut self, node_index: usize, frame: SnapshotFrame) -> Result<bool, Violation> {
         let part = self.host_mut(node_index).receiver.on_frame(frame)?;
         let is_end = part == Part::End;
-        let process = self.nodes[node_index]
-            .process_mut()
-            .expect("the process runs");
-        process.incoming.as_mut().expect("it is built").store(part);
+        let process = self.nodes[node_index].running_mut();
+        process
+            .incoming
+            .as_mut()
+            .expect("a snapshot is being received")
+            .store(part);
         Ok(is_end)
     }
 
@@ -373,23 +411,25 @@ impl World {
         let from = transfer.from;
         if self
             .network
-            .cut(self.now, node_index, from, SNAPSHOT)
+            .blocking_fault(self.now, node_index, from, SNAPSHOT)
             .is_some()
         {
             return Ok(());
         }
         let mut draw = self.seed.draw(Purpose::Snapshot, number, 3);
-        let at = self.network.stream(self.now, node_index, from, &mut draw);
+        let at = self
+            .network
+            .stream_arrival(self.now, node_index, from, &mut draw);
         self.deliver_reply(number, &reply, at.since(self.now))
     }
 
-    /// The receiver notices that the stream has broken.
+    /// Breaks a transfer's current stream, and notifies the receiver.
     fn close_stream(&mut self, number: u64) {
         let transfer = self.transfer_mut(number);
         let (to, receiver) = (transfer.to, transfer.receiver);
         transfer.stalled_since = None;
-        let stream = std::mem::replace(&mut transfer.stream, Stream::RecoveredState);
-        if matches!(stream, Stream::Sending(..)) && self.is(to, receiver) {
+        let stream = std::mem::replace(&mut transfer.stream, Stream::Header);
+        if matches!(stream, Stream::Sending(..)) && self.is_current_process(to, receiver) {
             let now = self.nodes[to].clock.read(self.now);
             self.host_mut(to).receiver.on_interrupted(now);
         }
@@ -406,18 +446,19 @@ impl World {
             .transfers
             .remove(&number)
             .expect("the transfer is in progress");
-        let (node_index, peer, _, last) = transfer.seen();
-        let event = Event::SnapshotTold {
-            seat: node_index,
-            incarnation: transfer.incarnation,
-            peer,
-            last: last.unwrap_or(LogId::ZERO),
+        let last = transfer.last().unwrap_or(LogId::ZERO);
+        let event = Event::snapshot_result(
+            transfer.from,
+            transfer.incarnation,
+            transfer.to,
+            last,
             delivered,
-        };
+        );
         self.queue.push(self.now + after, event);
     }
 
-    pub(super) fn snapshot_reported(
+    /// Tells the sending replica whether its snapshot was delivered.
+    pub(super) fn on_snapshot_result(
         &mut self,
         node_index: usize,
         incarnation: u64,
@@ -425,7 +466,7 @@ impl World {
         last: LogId,
         delivered: bool,
     ) -> Verdict {
-        if !self.is(node_index, incarnation) {
+        if !self.is_current_process(node_index, incarnation) {
             return Ok(());
         }
         let input = Input::SnapshotSent {
@@ -433,7 +474,7 @@ impl World {
             last,
             delivered,
         };
-        self.input(node_index, input)
+        self.step_replica(node_index, input)
     }
 
     /// N11: breaks the streams between two nodes.
@@ -451,25 +492,38 @@ impl World {
 
     /// Whether a member is in the middle of sending a snapshot.
     pub(super) fn is_sending(&self, node_index: usize) -> bool {
-        let mut transfers = self.transfers.values();
-        transfers.any(|it| it.from == node_index && it.sending.is_some() && !it.is_complete())
+        self.transfers
+            .values()
+            .any(|it| it.from == node_index && it.sending.is_some() && !it.is_complete())
     }
 
-    /// N4: an old snapshot arrives once more, all at once.
-    pub(super) fn snapshot_again(&mut self, node_index: usize, parcel: usize) -> Verdict {
+    /// Replays an old snapshot (N4), with all its frames in one step.
+    pub(super) fn replay_snapshot(&mut self, node_index: usize, stored_index: usize) -> Verdict {
         if self.nodes[node_index].process().is_none() {
             return Ok(());
         }
-        self.fates.count(Fault::N4);
+        self.faults.count(Fault::MESSAGE_REPLAY);
         self.snapshots += 1;
         let number = self.snapshots;
-        let snapshot = self.outgoing(node_index, self.parcels[parcel].clone())?;
+        let snapshot =
+            self.outgoing(node_index, self.replayable_snapshots[stored_index].clone())?;
         let reply = self.offer_snapshot(node_index, number, &snapshot.header)?;
         let SnapshotReply::From { cursor, have } = reply else {
             return Ok(());
         };
         let mut framer = Framer::new(cursor, have, SnapshotFrame::BYTES);
-        while !self.store_frame(node_index, snapshot.next_frame(node_index, &mut framer)?)? {}
+        while !self.store_frame(node_index, next_frame(node_index, &snapshot, &mut framer)?)? {}
         self.store_snapshot(node_index, number, &snapshot, false)
     }
+}
+
+/// The next frame that `sender` sends. Failing to produce one violates H1.
+pub(super) fn next_frame(
+    sender: usize,
+    snapshot: &Outgoing,
+    framer: &mut Framer,
+) -> Result<SnapshotFrame, Violation> {
+    snapshot
+        .next_frame(framer)
+        .map_err(|error| Violation::new("H1", &[sender], error))
 }

@@ -5,32 +5,34 @@ use quorate_core::replica::Input;
 use quorate_core::store::{ClientRequest, Command, Content, Operation, Path, Put, When};
 use quorate_core::{Index, LogId, Term};
 
-use super::World;
+use super::Simulation;
 use super::node::disk_id;
 use crate::check::Verdict;
 use crate::rng::Draw;
 
-impl World {
+impl Simulation {
+    /// Whether an injected message explains a report of an unknown peer.
     pub(super) fn expects_unknown_peers(&mut self, node_index: usize) -> bool {
-        let process = self.nodes[node_index]
-            .process_mut()
-            .expect("the node just emitted an output");
-        let expected = process.strangers > 0;
-        process.strangers = process.strangers.saturating_sub(1);
-        expected
+        self.nodes[node_index]
+            .running_mut()
+            .take_expected_unknown_peer()
     }
 
-    /// P7: a message of another cluster, or from or to a disk that was replaced. It must change
-    /// nothing.
-    pub(super) fn stranger(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
-        let from = draw.place(self.nodes.len());
+    /// Injects a message from another cluster, or from or to a replaced disk (P7). It must have no
+    /// effect.
+    pub(super) fn inject_unknown_peer_message(
+        &mut self,
+        node_index: usize,
+        draw: &mut Draw,
+    ) -> Verdict {
+        let from = draw.index(self.nodes.len());
         let from_id = self.nodes[from].id;
         self.allow_activation(node_index);
         let local = self.nodes[node_index].clock.read(self.now);
         let (mut from_disk, mut to_disk) = (disk_id(from), disk_id(node_index));
-        let mut bootstrap = self.bootstrap.hash();
+        let mut cluster_hash = self.bootstrap.hash();
         match draw.below(3) {
-            0 => bootstrap ^= 1,
+            0 => cluster_hash ^= 1,
             1 => from_disk.0 ^= 1 << 64,
             _ => to_disk.0 ^= 1 << 64,
         }
@@ -50,7 +52,7 @@ impl World {
             round: 0,
         };
         let vote = MessageBody::Vote { last, transfer };
-        let stolen = ClientRequest::Numbered {
+        let client_request_id = ClientRequest::Numbered {
             client: 1,
             sequence: 1 << 40,
             acked: 1 << 39,
@@ -62,7 +64,7 @@ impl World {
             ttl: None,
         };
         let command = Command {
-            client: Some(stolen),
+            client: Some(client_request_id),
             admitted: None,
             operation: Operation::Put(put),
         };
@@ -79,7 +81,7 @@ impl World {
             MessageBody::PreVote { last },
             MessageBody::Propose { requests },
             MessageBody::ProposeRefused {
-                tickets: (1..=process.taken).collect(),
+                tickets: (1..=process.last_request_id().0).collect(),
             },
             MessageBody::ReadIndex {
                 nonce,
@@ -88,21 +90,21 @@ impl World {
             MessageBody::ReadIndexReply { nonce, index },
         ];
         let message = Message {
-            birth: bootstrap,
+            birth: cluster_hash,
             from_disk,
             to_disk,
             term: Term(raft.hard_state().term.0 + draw.below(3)),
             body: draw.pick(&bodies).clone(),
         };
-        let before = self.checks.strange(local, &process.replica);
-        let from = from_id;
-        process.strangers += 1;
+        let before = self.checks.capture_state(local, &process.replica);
+        process.expect_unknown_peer();
         let input = Input::Receive {
-            from,
+            from: from_id,
             message: message.into(),
         };
         process.replica.handle_input(local, input);
-        self.checks.spoke(node_index, before, &process.replica)?;
-        self.take_turn(node_index)
+        self.checks
+            .check_unknown_peer_ignored(node_index, before, &process.replica)?;
+        self.request_poll(node_index)
     }
 }

@@ -11,7 +11,8 @@ use quorate_core::membership::{
 use quorate_core::raft::{MessageBody, Payload};
 use quorate_core::replica::Input;
 
-use super::World;
+use super::Simulation;
+use super::connections::Trigger;
 use crate::check::v3::request::call_in;
 use crate::check::{Verdict, Violation, ensure};
 use crate::faults::kind::Fault;
@@ -31,9 +32,10 @@ pub(super) struct Version {
 
 impl Version {
     pub(super) fn initial(options: &Options, node_index: usize) -> Self {
-        let format = match options.dials.on(Fault::P9) && node_index < options.members {
-            true => old_format(options),
-            false => ClusterFormat::LATEST,
+        let format = if options.enables(Fault::UPGRADE) && node_index < options.members {
+            old_format(options)
+        } else {
+            ClusterFormat::LATEST
         };
         Self {
             running: format,
@@ -56,7 +58,7 @@ impl Version {
     }
 }
 
-impl World {
+impl Simulation {
     /// P9: upgrades the next old node or, now and then, rolls `node_index` back.
     pub(super) fn change_version(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
         let old = self
@@ -104,15 +106,19 @@ impl World {
     }
 
     /// Selects the version and options of a starting process.
-    pub(super) fn launch(&mut self, node_index: usize, opening: &RecoveredState) -> ClusterOptions {
-        let stored = Membership::recovered(&opening.birth, &opening.store, &opening.entries);
+    pub(super) fn select_version(
+        &mut self,
+        node_index: usize,
+        recovered: &RecoveredState,
+    ) -> ClusterOptions {
+        let stored = Membership::recovered(&recovered.birth, &recovered.store, &recovered.entries);
         let version = &mut self.versions[node_index];
         // The old version cannot open a directory in the new format.
         version.running = version
             .installed
             .max(stored.format().min(ClusterFormat::LATEST));
         version.highest = version.highest.max(version.running);
-        let mut options = ClusterOptions::new(ClusterSecret([opening.seed.to_le_bytes()[0]; 32]));
+        let mut options = ClusterOptions::new(ClusterSecret([recovered.seed.to_le_bytes()[0]; 32]));
         options.format_max = version.offered();
         options.ticket = self.roster.machines[node_index].ticket.clone();
         options
@@ -125,7 +131,7 @@ impl World {
         to: usize,
         body: &MessageBody,
     ) -> Result<bool, Violation> {
-        if !self.handshake(from, to, false)? {
+        if !self.handshake(from, to, Trigger::Message)? {
             return Ok(false);
         }
         let needed = format_of(body).min(ClusterFormat::LATEST);

@@ -9,8 +9,7 @@ use quorate_core::store::{Command, Header};
 use quorate_core::{EndReason, RequestId, V2Index, WatchId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::World;
-use super::event::Event;
+use super::Simulation;
 use super::session::task_of;
 use crate::check::model::V3Response;
 use crate::check::v3::request::Access;
@@ -19,13 +18,14 @@ use crate::env::disk::SimFiles;
 use crate::env::tables::read_slice;
 use crate::marks::CoverageMark;
 use crate::rng::Purpose;
+use crate::trace::event::Event;
 use crate::trace::{self, labels};
 use crate::workload::v3;
 
-/// Converts a watcher's pace from events to bytes of credit.
+/// Converts a watcher's credit from events to bytes.
 const EVENT_BYTES: u32 = 250;
 
-impl World {
+impl Simulation {
     pub(super) fn submit_v3(
         &mut self,
         node_index: usize,
@@ -35,10 +35,7 @@ impl World {
     ) -> Verdict {
         self.allow_activation(node_index);
         let local = self.nodes[node_index].clock.read(self.now);
-        let replica = &mut self.nodes[node_index]
-            .process_mut()
-            .expect("the member accepted the request")
-            .replica;
+        let replica = &mut self.nodes[node_index].running_mut().replica;
         self.log
             .line(self.now, self.trace.steps(), &[node_index], || {
                 format!("n{node_index} < {request} {call:?}")
@@ -60,7 +57,7 @@ impl World {
                 admitted,
             },
         );
-        self.take_turn(node_index)
+        self.request_poll(node_index)
     }
 
     /// Evaluates and checks the outcome behind a successful reply.
@@ -75,7 +72,7 @@ impl World {
     ) -> Result<V3Response, Violation> {
         let node = &mut self.nodes[node_index];
         let (local, files) = (node.clock.read(self.now), SimFiles::new(node.disk.clone()));
-        let replica = &mut node.process_mut().expect("it just replied").replica;
+        let replica = &mut node.running_mut().replica;
         let Some(outcome) = outcome else {
             return Err(Violation::new(
                 "A1",
@@ -95,13 +92,13 @@ impl World {
         let encoded = postcard::to_allocvec(&response).expect("a response encodes");
         self.trace.event(
             self.now,
-            trace::ANSWERS,
+            trace::RESPONSE,
             node_index as u64,
             xxh3_64(&encoded),
         );
         self.log
             .line(self.now, self.trace.steps(), &[node_index], || {
-                labels::cut(format!("n{node_index} > {request} {response:?}"))
+                labels::truncate(format!("n{node_index} > {request} {response:?}"))
             });
         self.checks
             .check_v3_response(node_index, call, header, &response)?;
@@ -127,16 +124,15 @@ impl World {
             state.next,
             &mut self.seed.draw(Purpose::Watcher, stream, 0),
         );
-        let credit = state.pace.0.saturating_mul(EVENT_BYTES);
-        self.see_watch(node_index, watch, || labels::cut(format!("v3 {filter:?}")));
-        let replica = &mut self.nodes[node_index]
-            .process_mut()
-            .expect("the member accepted the watch")
-            .replica;
+        let credit = state.credit_per_grant().saturating_mul(EVENT_BYTES);
+        self.record_watch(node_index, watch, || {
+            labels::truncate(format!("v3 {filter:?}"))
+        });
+        let replica = &mut self.nodes[node_index].running_mut().replica;
         self.checks
-            .v3_watch_opens(node_index, client as u64, watch, &filter, credit, replica);
+            .on_v3_watch_open(node_index, client as u64, watch, &filter, credit, replica);
         let stream = client as u64;
-        self.absorb(
+        self.feed_input(
             node_index,
             Input::WatchV3 {
                 stream,
@@ -145,8 +141,8 @@ impl World {
                 credit,
             },
         );
-        self.plan_mark(node_index, watch);
-        self.take_turn(node_index)
+        self.schedule_progress_request(node_index, watch);
+        self.request_poll(node_index)
     }
 
     /// Requests progress for one watch or for its whole stream. Neither need be answered soon.
@@ -156,22 +152,22 @@ impl World {
         client: usize,
         watch: WatchId,
     ) -> Verdict {
-        self.plan_mark(node_index, watch);
+        self.schedule_progress_request(node_index, watch);
         if self
             .seed
             .draw(Purpose::Watcher, watch.0, self.now.0)
             .percent(50)
         {
-            return self.input(node_index, Input::Progress { watch });
+            return self.step_replica(node_index, Input::Progress { watch });
         }
-        let replica = &mut self.nodes[node_index]
-            .process_mut()
-            .expect("the watch is open")
-            .replica;
-        self.checks
-            .v3_progress_requested(node_index, client as u64, replica.store().v3_revision());
+        let replica = &mut self.nodes[node_index].running_mut().replica;
+        self.checks.on_v3_progress_request(
+            node_index,
+            client as u64,
+            replica.store().v3_revision(),
+        );
         let stream = client as u64;
-        self.input(node_index, Input::StreamProgress { stream })
+        self.step_replica(node_index, Input::StreamProgress { stream })
     }
 
     pub(super) fn on_v3_update(
@@ -188,16 +184,18 @@ impl World {
         if task_of(stream).is_some() {
             return self.notify_task(node_index, notification);
         }
-        let process = self.nodes[node_index]
-            .process()
-            .expect("it sent the update");
-        let watches = process.watches.iter().filter(|&(&id, &(client, _))| {
-            client as u64 == stream && watch.is_none_or(|watch| watch == id)
-        });
-        let watches: Vec<_> = watches.map(|(&id, _)| id).collect();
+        let process = self.nodes[node_index].running();
+        let watches: Vec<_> = process
+            .watches
+            .iter()
+            .filter(|&(&id, &(client, _))| {
+                client as u64 == stream && watch.is_none_or(|watch| watch == id)
+            })
+            .map(|(&id, _)| id)
+            .collect();
         self.checks.check_v3_update(node_index, notification)?;
         for watch in watches {
-            self.see_watch(node_index, watch, || labels::v3_update(update));
+            self.record_watch(node_index, watch, || labels::v3_update(update));
             self.receive_v3_update(node_index, watch, update);
         }
         Ok(())
@@ -206,6 +204,7 @@ impl World {
     /// Tracks where the client would resume, as clientv3 does.
     fn receive_v3_update(&mut self, node_index: usize, watch: WatchId, update: &WatchUpdate) {
         let (client, stream) = self.watcher(node_index, watch).expect("the watch is open");
+        let is_fault_phase = self.is_fault_phase();
         let streams = &mut self.clients[client].streams;
         let state = streams
             .get_mut(&stream)
@@ -221,15 +220,13 @@ impl World {
                     .add_if(state.opened > 1, CoverageMark::WatchResumed);
                 state.next = after(batch.revision());
                 if state.credit == 0 {
-                    let pause = self.chaos_ended.map_or(state.pace.1, |_| Duration::ZERO);
-                    self.queue.push(
-                        self.now + pause,
-                        Event::Credit {
-                            client,
-                            stream,
-                            watch,
-                        },
-                    );
+                    let pause = if is_fault_phase {
+                        state.read_time()
+                    } else {
+                        Duration::ZERO
+                    };
+                    self.queue
+                        .push(self.now + pause, Event::watch_credit(client, stream, watch));
                 }
                 state.credit += batch.credit();
             }
@@ -240,21 +237,19 @@ impl World {
         }
         self.trace.event(
             self.now,
-            trace::NOTIFIES,
+            trace::NOTIFY,
             node_index as u64,
             state.next.unwrap_or_default().0,
         );
         if state.open.is_none() {
-            let process = self.nodes[node_index]
-                .process_mut()
-                .expect("it sent the update");
+            let process = self.nodes[node_index].running_mut();
             process.watches.remove(&watch);
             if matches!(update, WatchUpdate::Ended(EndReason::Busy)) {
                 streams.remove(&stream);
             } else {
                 self.queue.push(
                     self.now + Duration::from_millis(20),
-                    Event::Open { client, stream },
+                    Event::open_watch(client, stream),
                 );
             }
         }

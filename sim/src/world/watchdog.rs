@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use quorate_core::{Instant, Term};
 
-use super::World;
+use super::Simulation;
 use crate::check::Verdict;
-use crate::check::leadership::{Lead, aged, deposed, remembers, stalled};
+use crate::check::leadership::{
+    LeaderTenure, check_contact_monotonic, check_quorum_contact, check_staleness,
+    check_stalled_leader,
+};
 use crate::check::membership::is_quorum;
 use crate::env::clock::{Time, nanos};
 use crate::faults::id::{ADDED, FaultId};
 use crate::faults::kind::{Counters, Fault, kinds};
-use crate::world::event::Event;
+use crate::trace::event::Event;
 
 /// The observed leaders and their contact with peers.
 #[derive(Clone, Debug)]
@@ -20,119 +23,127 @@ pub(crate) struct Watchdog {
     /// The number of faults that can delay an election, at the last check.
     disturbances: u64,
     /// The last check that found a fault other than a single bad disk.
-    disturbed: Time,
+    last_disturbed: Time,
 }
 
 #[derive(Clone, Debug)]
 struct NodeRecord {
-    /// In which term it leads, and since when it was seen to.
-    leads: Option<(Term, Time)>,
+    /// The term in which it leads, and when that was first observed.
+    leading: Option<(Term, Time)>,
     /// When it last heard from each of the others.
-    heard: Vec<Time>,
+    last_contact: Vec<Time>,
     /// Until when it was paused or its timer was late.
-    still: Time,
+    suspended_until: Time,
     /// The WAL write last seen in progress, and since when.
-    writing: Option<(u64, Time)>,
+    wal_job: Option<(u64, Time)>,
     /// Since when its disk was seen to be full.
-    full: Option<Time>,
+    full_since: Option<Time>,
     /// The last check at which no peer held its whole log, so that it had no transfer target.
-    ahead: Time,
+    last_without_successor: Time,
     /// Its reported last contact with a leader or quorum, by its own clock.
-    told: Option<Instant>,
+    reported_contact: Option<Instant>,
 }
 
 impl Watchdog {
     pub(super) fn new(node_count: usize) -> Self {
         let record = NodeRecord {
-            leads: None,
-            heard: vec![Time(0); node_count],
-            still: Time(0),
-            writing: None,
-            full: None,
-            ahead: Time(0),
-            told: None,
+            leading: None,
+            last_contact: vec![Time(0); node_count],
+            suspended_until: Time(0),
+            wal_job: None,
+            full_since: None,
+            last_without_successor: Time(0),
+            reported_contact: None,
         };
         Self {
             records: vec![record; node_count],
             disturbances: 0,
-            disturbed: Time(0),
+            last_disturbed: Time(0),
         }
     }
 
-    /// A message of `from` reaches `node_index`.
-    pub(super) fn hears(&mut self, now: Time, node_index: usize, from: usize) {
-        self.records[node_index].heard[from] = now;
+    /// Records that a message from `from` has reached `node_index`.
+    pub(super) fn on_message(&mut self, now: Time, node_index: usize, from: usize) {
+        self.records[node_index].last_contact[from] = now;
     }
 
-    /// C7: a timer of `node_index` fires late.
-    pub(super) fn oversleeps(&mut self, node_index: usize, until: Time) {
-        let still = &mut self.records[node_index].still;
-        *still = (*still).max(until);
+    /// Records that a timer of `node_index` fires late (C7).
+    pub(super) fn on_late_timer(&mut self, node_index: usize, until: Time) {
+        let suspended_until = &mut self.records[node_index].suspended_until;
+        *suspended_until = (*suspended_until).max(until);
     }
 
-    /// A process starts.
-    pub(super) fn starts(&mut self, node_index: usize) {
-        self.records[node_index].leads = None;
-        self.records[node_index].writing = None;
-        self.records[node_index].full = None;
-        self.records[node_index].told = None;
-        self.records[node_index].still = Time(0);
+    /// Forgets what was observed of a node's previous process.
+    pub(super) fn on_start(&mut self, node_index: usize) {
+        self.records[node_index].leading = None;
+        self.records[node_index].wal_job = None;
+        self.records[node_index].full_since = None;
+        self.records[node_index].reported_contact = None;
+        self.records[node_index].suspended_until = Time(0);
     }
 }
 
-impl World {
+impl Simulation {
     /// Runs the periodic checks on all nodes.
-    pub(super) fn watch_over(&mut self) -> Verdict {
-        let unit = self.options.unit();
-        if self.heal.is_some() || !self.checks.are_on() {
+    pub(super) fn run_watchdog(&mut self) -> Verdict {
+        let timeout_max = self.options.election_timeout_max();
+        if self.heal.is_some() || !self.checks.is_enabled() {
             // Schedule the event regardless, so that checking does not change the run.
-            self.queue.push(self.now + unit / 4, Event::Watchdog);
+            self.queue.push(self.now + timeout_max / 4, Event::Watchdog);
             return Ok(());
         }
-        self.look_at_disturbances();
+        self.update_disturbances();
         for node_index in 0..self.nodes.len() {
-            self.look_at(node_index);
+            self.update_watchdog(node_index);
             if let Some(process) = self.nodes[node_index].process() {
-                let reads = process.reads_history();
+                let reads_history = process.reads_history();
                 self.checks
-                    .watches_meet(node_index, &process.replica, reads)?;
+                    .check_idle_watches(node_index, &process.replica, reads_history)?;
             }
-            self.look_at_age(node_index)?;
+            self.check_staleness(node_index)?;
             let state = &self.watchdog.records[node_index];
-            let Some((term, since)) = state.leads else {
+            let Some((term, since)) = state.leading else {
                 continue;
             };
-            let lead = Lead {
+            let lead = LeaderTenure {
                 seat: node_index,
                 term,
-                since: since.max(state.still).max(self.roster.changed_at),
+                since: since.max(state.suspended_until).max(self.roster.changed_at),
             };
-            deposed(self.now, lead, &[self.quorum_contact(node_index)], unit)?;
-            let hangs = state.writing.map(|(_, since)| since);
-            let hangs = hangs.into_iter().chain(state.full).min();
-            let disturbed = self.watchdog.disturbed.max(state.ahead);
-            stalled(self.now, lead, hangs, disturbed, unit)?;
+            check_quorum_contact(
+                self.now,
+                lead,
+                &[self.quorum_contact(node_index)],
+                timeout_max,
+            )?;
+            let stalled_since = state
+                .wal_job
+                .map(|(_, since)| since)
+                .into_iter()
+                .chain(state.full_since)
+                .min();
+            let last_disturbed = self
+                .watchdog
+                .last_disturbed
+                .max(state.last_without_successor);
+            check_stalled_leader(self.now, lead, stalled_since, last_disturbed, timeout_max)?;
         }
-        self.queue.push(self.now + unit / 4, Event::Watchdog);
+        self.queue.push(self.now + timeout_max / 4, Event::Watchdog);
         Ok(())
     }
 
     /// The latest time since which a quorum of its configuration has contacted `leader`.
     fn quorum_contact(&self, leader: usize) -> Time {
-        let raft = self.nodes[leader]
-            .process()
-            .expect("a leader runs")
-            .replica
-            .raft();
-        let mut heard = self.watchdog.records[leader].heard.clone();
-        heard[leader] = self.now;
+        let raft = self.nodes[leader].running().replica.raft();
+        let mut last_contact = self.watchdog.records[leader].last_contact.clone();
+        last_contact[leader] = self.now;
         let has_contact_since = |id, since| {
             self.node_index_of(id)
-                .is_some_and(|node_index| heard[node_index] >= since)
+                .is_some_and(|node_index| last_contact[node_index] >= since)
         };
         let has_quorum =
             |&since: &Time| is_quorum(raft.configuration(), |id| has_contact_since(id, since));
-        heard
+        last_contact
             .iter()
             .copied()
             .filter(has_quorum)
@@ -140,109 +151,123 @@ impl World {
             .unwrap_or_default()
     }
 
-    fn look_at_age(&mut self, node_index: usize) -> Verdict {
+    /// Checks the staleness that a member reports (L6).
+    fn check_staleness(&mut self, node_index: usize) -> Verdict {
         // A leader's staleness depends on its quorum, so it may jump when the voters change.
         // `has_led` is set only at the next poll, which may come after this check.
         let process = self.nodes[node_index].process();
-        let leads = process.is_some_and(|process| process.replica.raft().is_leader());
-        if self.roster.machines[node_index].has_led || leads && self.options.has_churn() {
+        let is_leader = process.is_some_and(|process| process.replica.raft().is_leader());
+        if self.roster.machines[node_index].has_led || is_leader && self.options.has_churn() {
             return Ok(());
         }
         let local = self.nodes[node_index].clock.read(self.now);
         if self.nodes[node_index].process().is_some() {
-            let told = self
-                .age(node_index)
+            let reported_contact = self
+                .staleness(node_index)
                 .map(|age| Instant(local.0 - nanos(age)));
-            let before = std::mem::replace(&mut self.watchdog.records[node_index].told, told);
-            remembers(node_index, before, told)?;
+            let before = std::mem::replace(
+                &mut self.watchdog.records[node_index].reported_contact,
+                reported_contact,
+            );
+            check_contact_monotonic(node_index, before, reported_contact)?;
         }
-        let heard = self.watchdog.records[node_index].heard.iter().max();
-        let (Some(&heard), Some(age)) = (heard, self.age(node_index)) else {
+        let last_contact = self.watchdog.records[node_index].last_contact.iter().max();
+        let (Some(&last_contact), Some(age)) = (last_contact, self.staleness(node_index)) else {
             return Ok(());
         };
-        let intensities = &self.options.dials;
-        if self.nodes.len() == 1 || intensities.on(Fault::C4) || intensities.on(Fault::C5) {
+        let intensities = self.options.intensities();
+        if self.nodes.len() == 1
+            || intensities.is_enabled(Fault::EXCESSIVE_DRIFT)
+            || intensities.is_enabled(Fault::SUSPEND)
+        {
             return Ok(());
         }
-        aged(node_index, age, self.now.since(heard))
+        check_staleness(node_index, age, self.now.since(last_contact))
     }
 
     /// The staleness that a member reports.
-    pub(crate) fn age(&self, node_index: usize) -> Option<Duration> {
+    pub(crate) fn staleness(&self, node_index: usize) -> Option<Duration> {
         let node = &self.nodes[node_index];
         let raft = node.process()?.replica.raft();
         raft.age(node.clock.read(self.now))
     }
 
-    fn look_at(&mut self, node_index: usize) {
-        let lasts = self.nodes.iter().map(|node| {
+    /// Updates the record of one node.
+    fn update_watchdog(&mut self, node_index: usize) {
+        let last_indexes = self.nodes.iter().map(|node| {
             let raft = node.process()?.replica.raft();
             // A member that needs repair cannot take over.
             raft.repairing().is_none().then_some(raft.last().index)
         });
-        let lasts: Vec<_> = lasts.collect();
-        let mut others = lasts
+        let last_indexes: Vec<_> = last_indexes.collect();
+        let mut others = last_indexes
             .iter()
             .enumerate()
             .filter(|(other, _)| *other != node_index);
-        let is_ahead = others.all(|(_, last)| *last < lasts[node_index]);
+        let is_ahead = others.all(|(_, last)| *last < last_indexes[node_index]);
         let node = &self.nodes[node_index];
         let state = &mut self.watchdog.records[node_index];
-        state.still = state.still.max(node.paused_until);
+        state.suspended_until = state.suspended_until.max(node.paused_until);
         if is_ahead {
-            state.ahead = self.now;
+            state.last_without_successor = self.now;
         }
         let process = node.process();
-        let leads = process
+        let leading = process
             .map(|process| process.replica.raft())
             .filter(|raft| raft.is_leader())
             .map(|raft| raft.hard_state().term);
-        if leads != state.leads.map(|(term, _)| term) {
-            state.leads = leads.map(|term| (term, self.now));
+        if leading != state.leading.map(|(term, _)| term) {
+            state.leading = leading.map(|term| (term, self.now));
         }
-        let writing = process.and_then(|process| process.writing.as_ref());
-        let writing = writing.map(|writing| writing.number);
-        if writing != state.writing.map(|(number, _)| number) {
-            state.writing = writing.map(|number| (number, self.now));
+        let wal_job = process.and_then(|process| process.writing.as_ref());
+        let wal_job = wal_job.map(|wal_job| wal_job.number);
+        if wal_job != state.wal_job.map(|(number, _)| number) {
+            state.wal_job = wal_job.map(|number| (number, self.now));
         }
-        state.full = match process.is_some_and(|process| process.disk_full) {
-            true => state.full.or(Some(self.now)),
-            false => None,
+        state.full_since = if process.is_some_and(|process| process.disk_full) {
+            state.full_since.or(Some(self.now))
+        } else {
+            None
         };
     }
 
     /// Records whether there is any fault other than one stalled or full disk.
-    fn look_at_disturbances(&mut self) {
-        let disturbances = disturbances(&self.fates.counters);
-        let hangs = |node_index: &usize| {
-            let NodeRecord { writing, full, .. } = &self.watchdog.records[*node_index];
-            let is_slow = |since| self.now.since(since) > self.options.unit() / 4;
-            full.is_some() || writing.is_some_and(|(_, since)| is_slow(since))
+    fn update_disturbances(&mut self) {
+        let disturbances = disturbances(&self.faults.counters);
+        let is_stalled = |node_index: &usize| {
+            let NodeRecord {
+                wal_job,
+                full_since,
+                ..
+            } = &self.watchdog.records[*node_index];
+            let is_slow = |since| self.now.since(since) > self.options.election_timeout_max() / 4;
+            full_since.is_some() || wal_job.is_some_and(|(_, since)| is_slow(since))
         };
-        let well = |node_index: usize| {
+        let is_healthy = |node_index: usize| {
             let node = &self.nodes[node_index];
             node.paused_until <= self.now && node.process().is_some_and(|process| !process.stopping)
         };
         let node_indexes = 0..self.nodes.len();
-        let wrong = disturbances != self.watchdog.disturbances
+        let is_disturbed = disturbances != self.watchdog.disturbances
             || self.network.is_disturbed(self.now)
-            || node_indexes.clone().filter(hangs).count() > 1
-            || !node_indexes.clone().all(well)
+            || node_indexes.clone().filter(is_stalled).count() > 1
+            || !node_indexes.clone().all(is_healthy)
             // A single member cannot transfer leadership.
             || node_indexes.len() < 2;
         self.watchdog.disturbances = disturbances;
-        if wrong {
-            self.watchdog.disturbed = self.now;
+        if is_disturbed {
+            self.watchdog.last_disturbed = self.now;
         }
     }
 }
 
-/// How often those faults have happened that can keep others from leading.
+/// The number of faults so far that can keep other members from becoming leader.
 fn disturbances(counters: &Counters) -> u64 {
     let disturbing = kinds().filter(|kind| kind.disturbs);
     let added = ADDED.iter().filter(|kind| kind.disturbs);
-    let ids = disturbing
+    disturbing
         .map(|kind| kind.fault.into())
-        .chain(added.map(|kind| kind.id));
-    ids.map(|id: FaultId| counters.times(id)).sum()
+        .chain(added.map(|kind| kind.id))
+        .map(|id: FaultId| counters.times(id))
+        .sum()
 }

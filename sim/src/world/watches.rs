@@ -6,22 +6,22 @@ use std::time::Duration;
 use quorate_core::replica::Input;
 use quorate_core::{EndReason, V2Index, WatchId};
 
-use super::World;
+use super::Simulation;
 use crate::check::Verdict;
 use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose};
+use crate::trace::event::Event;
 use crate::trace::labels;
 use crate::workload::client::Read;
-use crate::world::event::Event;
 
 /// The interval between a watcher's progress requests.
-const MARK_INTERVAL: Duration = Duration::from_millis(700);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
 
 /// With a higher limit on concurrent slice reads, few runs have enough slices to exceed it.
 const CROWDED_SLICES_MAX: usize = 2;
 
-impl World {
-    /// Opens a watch, at `node_index` or anywhere.
+impl Simulation {
+    /// Opens a watch for `stream`, at `node_index` or at a random node.
     pub(super) fn open_stream(
         &mut self,
         client: usize,
@@ -38,33 +38,33 @@ impl World {
         self.watches += 1;
         let watch = WatchId(self.watches);
         let mut draw = self.seed.draw(Purpose::Watcher, stream, state.opened);
-        let node_index = node_index.unwrap_or_else(|| draw.place(self.nodes.len()));
-        let (filter, since, credit) = (state.filter.clone(), state.next, state.pace.0);
+        let node_index = node_index.unwrap_or_else(|| draw.index(self.nodes.len()));
+        let (filter, since, credit) = (state.filter.clone(), state.next, state.credit_per_grant());
         let once = state.once;
-        let is_v3 = self.options.speaks_v3(client);
-        self.mark_watch(node_index, since.filter(|_| !is_v3));
+        let is_v3 = self.options.uses_v3(client);
+        self.cover_watch(node_index, since.filter(|_| !is_v3));
         // The server opens no v3 watch before activation.
         let Some(process) = self.nodes[node_index]
             .process_mut()
             .filter(|it| !is_v3 || it.replica.store().v3_revision() > 0)
         else {
             let at = self.now + Duration::from_millis(draw.between(20, 500));
-            self.queue.push(at, Event::Open { client, stream });
+            self.queue.push(at, Event::open_watch(client, stream));
             return Ok(());
         };
         process.watches.insert(watch, (client, stream));
         if is_v3 {
             return self.open_v3_watch(node_index, client, stream, watch);
         }
-        self.see_watch(node_index, watch, || labels::watch(&filter, since));
+        self.record_watch(node_index, watch, || labels::watch(&filter, since));
         self.checks
             .streams
-            .opens(stream, watch, node_index, &filter, since, once);
+            .on_open(stream, watch, node_index, &filter, since, once);
         if let Some(state) = self.clients[client].streams.get_mut(&stream) {
             state.open = Some((watch, node_index));
             state.credit = credit;
         }
-        self.input(
+        self.step_replica(
             node_index,
             Input::Watch {
                 watch,
@@ -75,6 +75,7 @@ impl World {
         )
     }
 
+    /// The client and the stream that own `watch`.
     pub(super) fn watcher(&self, node_index: usize, watch: WatchId) -> Option<(usize, u64)> {
         self.nodes[node_index]
             .process()?
@@ -83,63 +84,56 @@ impl World {
             .copied()
     }
 
+    /// Checks an event and delivers it to its watcher.
     pub(super) fn notify(
         &mut self,
         node_index: usize,
         watch: WatchId,
         event: &Arc<quorate_core::store::Event>,
     ) -> Verdict {
-        self.see_event(node_index, watch, event);
-        self.checks.notified(watch, event)?;
+        self.record_event(node_index, watch, event);
+        self.checks.on_watch_event(watch, event)?;
         self.refund_credit(node_index, watch, event);
         self.notify_v2_task(watch, event)?;
         let Some((client, stream)) = self.watcher(node_index, watch) else {
             return Ok(());
         };
-        match self.clients[client].notified(stream, event) {
+        match self.clients[client].on_event(stream, event) {
             Read::On => {}
             Read::Enough => {
                 self.clients[client].streams.remove(&stream);
-                self.checks.streams.forgets(stream);
+                self.checks.streams.remove_stream(stream);
                 if let Some(process) = self.nodes[node_index].process_mut() {
                     process.watches.remove(&watch);
                 }
-                self.absorb(node_index, Input::Unwatch { watch });
+                self.feed_input(node_index, Input::Unwatch { watch });
             }
             Read::Pause(pause) => {
                 // No watcher is slow after the fault phase.
-                let pause = if self.chaos_ended.is_some() {
+                let pause = if !self.is_fault_phase() {
                     Duration::ZERO
                 } else {
                     pause
                 };
                 let at = self.now + pause;
-                self.queue.push(
-                    at,
-                    Event::Credit {
-                        client,
-                        stream,
-                        watch,
-                    },
-                );
+                self.queue
+                    .push(at, Event::watch_credit(client, stream, watch));
             }
         }
         Ok(())
     }
 
     /// Schedules the next progress request of `watch`.
-    pub(super) fn plan_mark(&mut self, node_index: usize, watch: WatchId) {
+    pub(super) fn schedule_progress_request(&mut self, node_index: usize, watch: WatchId) {
         if let Some((client, stream)) = self.watcher(node_index, watch) {
-            let mark = Event::Mark {
-                client,
-                stream,
-                watch,
-            };
-            self.queue.push(self.now + MARK_INTERVAL, mark);
+            self.queue.push(
+                self.now + PROGRESS_INTERVAL,
+                Event::progress_request(client, stream, watch),
+            );
         }
     }
 
-    pub(super) fn request_progress_mark(
+    pub(super) fn request_progress(
         &mut self,
         client: usize,
         stream: u64,
@@ -147,29 +141,35 @@ impl World {
     ) -> Verdict {
         let state = self.clients[client].streams.get(&stream);
         match state.and_then(|state| state.open) {
-            Some((open, node_index)) if open == watch && self.options.speaks_v3(client) => {
+            Some((open, node_index)) if open == watch && self.options.uses_v3(client) => {
                 self.request_v3_progress(node_index, client, watch)
             }
             Some((open, node_index)) if open == watch => {
-                self.input(node_index, Input::Progress { watch })
+                self.step_replica(node_index, Input::Progress { watch })
             }
             _ => Ok(()),
         }
     }
 
     /// Handles a progress notification, which advances the stream's resume index.
-    pub(super) fn mark(&mut self, node_index: usize, watch: WatchId, next: V2Index) -> Verdict {
-        self.checks.marked(watch, next)?;
+    pub(super) fn on_progress(
+        &mut self,
+        node_index: usize,
+        watch: WatchId,
+        next: V2Index,
+    ) -> Verdict {
+        self.checks.on_watch_progress(watch, next)?;
         if let Some((client, stream)) = self.watcher(node_index, watch)
             && let Some(state) = self.clients[client].streams.get_mut(&stream)
         {
             state.next = Some(next);
         }
-        self.plan_mark(node_index, watch);
+        self.schedule_progress_request(node_index, watch);
         Ok(())
     }
 
-    pub(super) fn grant(&mut self, client: usize, stream: u64, watch: WatchId) -> Verdict {
+    /// Grants a watch more credit, if it is still open.
+    pub(super) fn grant_credit(&mut self, client: usize, stream: u64, watch: WatchId) -> Verdict {
         let Some(state) = self.clients[client].streams.get_mut(&stream) else {
             return Ok(());
         };
@@ -179,75 +179,74 @@ impl World {
         if open != watch {
             return Ok(());
         }
-        let events = if self.options.speaks_v3(client) {
+        let events = if self.options.uses_v3(client) {
             std::mem::take(&mut state.credit)
         } else {
-            state.credit += state.pace.0;
-            state.pace.0
+            state.credit += state.credit_per_grant();
+            state.credit_per_grant()
         };
-        self.input(node_index, Input::Credit { watch, events })
+        self.step_replica(node_index, Input::Credit { watch, events })
     }
 
-    pub(super) fn watch_ends(
+    /// Handles a watch that its member has ended. The client may reopen it.
+    pub(super) fn on_watch_end(
         &mut self,
         node_index: usize,
         watch: WatchId,
         reason: EndReason,
         resume: V2Index,
     ) -> Verdict {
-        self.see_watch(node_index, watch, || format!("watch ends: {reason:?}"));
-        self.checks.watch_ends(watch, reason, resume)?;
+        self.record_watch(node_index, watch, || format!("watch ends: {reason:?}"));
+        self.checks.on_watch_end(watch, reason, resume)?;
         self.end_v2_task(watch);
-        let process = self.nodes[node_index]
-            .process_mut()
-            .expect("the node just emitted an output");
+        let process = self.nodes[node_index].running_mut();
         let Some((client, stream)) = process.watches.remove(&watch) else {
             return Ok(());
         };
-        if self.clients[client].ended(stream, reason, resume) {
+        if self.clients[client].on_watch_end(stream, reason, resume) {
             let at = self.now + Duration::from_millis(20);
-            self.queue.push(at, Event::Open { client, stream });
+            self.queue.push(at, Event::open_watch(client, stream));
         } else {
-            self.checks.streams.forgets(stream);
+            self.checks.streams.remove_stream(stream);
         }
         Ok(())
     }
 
     /// Injects a client death (K4), a watch resumed elsewhere (K6) or a mass reconnect (K7).
     pub(super) fn inject_client_fault(&mut self, fault: Fault, draw: &mut Draw) -> Verdict {
-        let client = draw.place(self.options.clients);
-        let (clients, slowest) = if fault == Fault::K7 {
+        let client = draw.index(self.options.clients);
+        let (clients, delay_max_millis) = if fault == Fault::MASS_RECONNECT {
             (0..self.options.clients, 20)
         } else {
             (client..client + 1, 500)
         };
         for client in clients {
             let streams: Vec<u64> = self.clients[client].streams.keys().copied().collect();
-            let one = draw.place(streams.len().max(1));
+            let chosen = draw.index(streams.len().max(1));
             for (position, &stream) in streams.iter().enumerate() {
-                if fault != Fault::K6 || position == one {
-                    self.cut_stream(client, stream)?;
-                    let at = self.now + Duration::from_millis(draw.between(1, slowest));
-                    self.queue.push(at, Event::Open { client, stream });
+                if fault != Fault::WATCH_RESUME || position == chosen {
+                    self.disconnect_stream(client, stream)?;
+                    let at = self.now + Duration::from_millis(draw.between(1, delay_max_millis));
+                    self.queue.push(at, Event::open_watch(client, stream));
                 }
             }
         }
-        if fault == Fault::K4 {
-            self.dies(client);
+        if fault == Fault::CLIENT_DEATH {
+            self.kill_client(client);
         }
         Ok(())
     }
 
-    /// A client's connection is gone, and the node that served its stream notices.
-    fn cut_stream(&mut self, client: usize, stream: u64) -> Verdict {
+    /// Disconnects a client's stream from the node that serves it.
+    fn disconnect_stream(&mut self, client: usize, stream: u64) -> Verdict {
         let state = self.clients[client].streams.get_mut(&stream);
         let Some((watch, node_index)) = state.and_then(|state| state.open.take()) else {
             return Ok(());
         };
-        self.checks.streams.drops(watch);
+        self.checks.streams.on_disconnect(watch);
         let process = self.nodes[node_index].process_mut();
         if process.is_some_and(|process| process.watches.remove(&watch).is_some()) {
-            return self.input(node_index, Input::Unwatch { watch });
+            return self.step_replica(node_index, Input::Unwatch { watch });
         }
         Ok(())
     }
@@ -255,45 +254,45 @@ impl World {
     /// Opens watches that need more history slices than `node_index` reads at once. One of two that
     /// wait for the last slice leaves, and the other must still get it.
     pub(crate) fn open_competing_watches(&mut self, node_index: usize) -> Verdict {
-        let at_a_time = self.options.config.cold_slices_max;
+        let slices_max = self.options.config.cold_slices_max;
         let Some(process) = self.nodes[node_index].process() else {
             return Ok(());
         };
         let oldest = process.replica.store().oldest();
         let slices = self.nodes[node_index].kept_slices().into_iter();
-        let mut wanted: Vec<_> = slices
+        let mut start_indexes: Vec<_> = slices
             .filter(|slice| slice.sub == 0 && slice.revision >= oldest)
             .map(|slice| slice.revision)
-            .take(at_a_time + 1)
+            .take(slices_max + 1)
             .collect();
-        if wanted.len() <= at_a_time || at_a_time > CROWDED_SLICES_MAX {
+        if start_indexes.len() <= slices_max || slices_max > CROWDED_SLICES_MAX {
             return Ok(());
         }
-        wanted.extend(wanted.last().copied());
-        let client = self.options.clients;
+        start_indexes.extend(start_indexes.last().copied());
+        let client = self.probe_client();
         let mut last = 0;
-        for since in wanted {
-            last = self.clients[client].looks_back(since);
+        for since in start_indexes {
+            last = self.clients[client].add_history_watch(since);
             self.open_stream(client, last, Some(node_index))?;
             self.scan_history(node_index)?;
         }
-        self.cut_stream(client, last)?;
+        self.disconnect_stream(client, last)?;
         self.clients[client].streams.remove(&last);
-        self.checks.streams.forgets(last);
+        self.checks.streams.remove_stream(last);
         Ok(())
     }
 
-    /// K4: a client dies, and another takes its place.
-    fn dies(&mut self, client: usize) {
+    /// Kills a client (K4), and starts another in its place.
+    fn kill_client(&mut self, client: usize) {
         let streams = std::mem::take(&mut self.clients[client].streams);
         for stream in streams.into_keys() {
-            self.checks.streams.forgets(stream);
+            self.checks.streams.remove_stream(stream);
         }
         let pending = self.clients[client].pending.take();
-        self.clients[client].dies();
+        self.clients[client].restart();
         if let Some(pending) = pending {
-            self.checks.witness.closes(pending.operation);
-            self.schedule_begin(client);
+            self.checks.witness.on_finish(pending.operation);
+            self.schedule_next_operation(client);
         }
     }
 }

@@ -2,112 +2,130 @@
 
 use std::fmt::Write;
 
-use quorate_core::store::{Body, Operation, Path, Scope, Tree};
+use quorate_core::store::{Body, Path, Tree};
 
-use super::super::linearizability::Invocation;
+use super::super::linearizability::{self, Invocation};
 use super::history::{History, Record};
 use super::intern::PathId;
-use super::prepare::{Clocks, Depth, Op, Prepared};
+use super::prepare::{Clocks, Inference, Op, Prepared};
 use super::search::{DeadEnd, Outcome, Search};
-use super::spec::{Answer, Shown};
+use super::spec::{NodeView, Observed};
 use crate::env::clock::Time;
 
-/// How many operations to show before the ones that cannot be linearized.
-const BEFORE_MAX: usize = 24;
+/// How many related operations a report shows after those that cannot be linearized.
+const CONTEXT_MAX: usize = 24;
 
 /// Returns the violated property, and a description of the shortest prefix of the history that is
 /// not linearizable in the partition of `top`.
-pub(super) fn told(
+pub(super) fn describe_violation(
     history: &History,
     clocks: &Clocks,
-    whole: bool,
+    single_partition: bool,
     top: &Path,
 ) -> (&'static str, String) {
-    let answers = history
+    let responses = history
         .records()
         .iter()
         .filter_map(|record| record.answer.as_ref());
-    let mut ends: Vec<Time> = answers.map(|(at, _)| *at).collect();
-    ends.sort_unstable();
+    let mut return_times: Vec<Time> = responses.map(|(at, _)| *at).collect();
+    return_times.sort_unstable();
     // Binary search works because extending a non-linearizable prefix cannot make it valid.
-    let legal =
-        ends.partition_point(|&end| stuck(&history.until(end), clocks, whole, top).is_none());
-    let cut = ends
-        .get(legal)
-        .map_or_else(|| history.clone(), |&end| history.until(end));
-    let (prepared, stuck) = stuck(&cut, clocks, whole, top).unwrap_or_else(|| {
-        let prepared = Prepared::new(history, clocks, whole, Depth::Sighted);
-        (prepared, DeadEnd::default())
+    let valid_prefixes = return_times.partition_point(|&end| {
+        find_dead_end(&history.until(end), clocks, single_partition, top).is_none()
     });
-    text(&cut, &prepared, top, &stuck)
+    let prefix = return_times
+        .get(valid_prefixes)
+        .map_or_else(|| history.clone(), |&end| history.until(end));
+    let (prepared, dead_end) = find_dead_end(&prefix, clocks, single_partition, top)
+        .unwrap_or_else(|| {
+            let prepared = Prepared::new(history, clocks, single_partition, Inference::Full);
+            (prepared, DeadEnd::default())
+        });
+    format_report(&prefix, &prepared, top, &dead_end)
 }
 
-/// Where the search in the partition of `top` gets stuck, if it does.
-fn stuck(
+/// The furthest point of the search in the partition of `top`, if that search fails.
+fn find_dead_end(
     history: &History,
     clocks: &Clocks,
-    whole: bool,
+    single_partition: bool,
     top: &Path,
 ) -> Option<(Prepared, DeadEnd)> {
-    let prepared = Prepared::new(history, clocks, whole, Depth::Sighted);
-    let found = prepared.partitions.iter();
-    let mut found = found.filter(|(partition, _)| prepared.names.place(**partition).path == *top);
-    let (_, ops) = found.next()?;
+    let prepared = Prepared::new(history, clocks, single_partition, Inference::Full);
+    let partitions = prepared.partitions.iter();
+    let mut partitions =
+        partitions.filter(|(partition, _)| prepared.interner.info(**partition).path == *top);
+    let (_, ops) = partitions.next()?;
     match Search::new(&prepared, ops).run(&[]) {
-        Outcome::Illegal(stuck) => {
+        Outcome::NotLinearizable(dead_end) => {
             // Convert indexes in the partition to indexes in the whole history.
-            let blocked = stuck.blocked.iter().map(|&op| ops[op]).collect();
-            let stuck = DeadEnd { blocked, ..stuck };
-            Some((prepared, stuck))
+            let blocked = dead_end.blocked.iter().map(|&op| ops[op]).collect();
+            let dead_end = DeadEnd {
+                blocked,
+                ..dead_end
+            };
+            Some((prepared, dead_end))
         }
-        Outcome::Legal | Outcome::Undecided => None,
+        Outcome::Linearizable | Outcome::Undecided => None,
     }
 }
 
-fn text(
+fn format_report(
     history: &History,
     prepared: &Prepared,
     top: &Path,
-    stuck: &DeadEnd,
+    dead_end: &DeadEnd,
 ) -> (&'static str, String) {
     let records = history.records();
-    let blocked: Vec<&Op> = stuck.blocked.iter().map(|&op| &prepared.ops[op]).collect();
-    let is_of_a_directory = blocked.iter().any(|op| is_wide(&records[op.record]));
-    let id = if is_of_a_directory { "L2" } else { "L1" };
+    let blocked: Vec<&Op> = dead_end
+        .blocked
+        .iter()
+        .map(|&op| &prepared.ops[op])
+        .collect();
+    let has_directory = blocked
+        .iter()
+        .any(|op| concerns_directory(&records[op.record]));
+    let id = if has_directory { "L2" } else { "L1" };
     let mut description = format!(
         "the history of {top} is not linearizable: after {} operations, none of these fits:",
-        stuck.placed
+        dead_end.placed
     );
     for op in &blocked {
-        match &op.answer {
-            Answer::Gap(index, paths) => gap(&mut description, prepared, *index, paths),
-            Answer::Found(_) | Answer::Changed(_) | Answer::Refused(_) | Answer::Unseen(_) => {
-                line(&mut description, &records[op.record]);
+        match &op.observed {
+            Observed::Gap(index, paths) => write_gap(&mut description, prepared, *index, paths),
+            Observed::Found(_)
+            | Observed::Changed(_)
+            | Observed::Refused(_)
+            | Observed::Unacknowledged(_) => {
+                write_record(&mut description, &records[op.record]);
             }
         }
     }
-    let concerned = blocked
-        .iter()
-        .fold(0, |all, op| all | prepared.names.place(op.ask.path()).own);
-    let is_before = |op: &&Op| {
-        let place = prepared.names.place(op.ask.path());
-        let is_near = concerned & (place.way | place.tree) != 0;
-        let is_gap = matches!(op.answer, Answer::Gap(..));
-        let is_here = top.is_root() || prepared.names.place(place.top).path == *top;
-        is_here && is_near && !is_gap && !blocked.iter().any(|other| other.record == op.record)
+    let blocked_paths = blocked.iter().fold(0, |all, op| {
+        all | prepared.interner.info(op.request.path()).bit
+    });
+    let is_related = |op: &&Op| {
+        let info = prepared.interner.info(op.request.path());
+        let shares_path = blocked_paths & (info.ancestry | info.subtree) != 0;
+        let is_gap = matches!(op.observed, Observed::Gap(..));
+        let is_in_partition = top.is_root() || prepared.interner.info(info.top).path == *top;
+        is_in_partition
+            && shares_path
+            && !is_gap
+            && !blocked.iter().any(|other| other.record == op.record)
     };
-    let mut before: Vec<&Op> = prepared.ops.iter().filter(is_before).collect();
-    before.sort_by_key(|op| (op.returned.min(u64::MAX - 1), op.record));
-    before.dedup_by_key(|op| op.record);
-    let from = before.len().saturating_sub(BEFORE_MAX);
+    let mut related: Vec<&Op> = prepared.ops.iter().filter(is_related).collect();
+    related.sort_by_key(|op| (op.returned.min(u64::MAX - 1), op.record));
+    related.dedup_by_key(|op| op.record);
+    let from = related.len().saturating_sub(CONTEXT_MAX);
     description.push_str("\n  last operations on this path, its ancestors and descendants:");
-    for op in &before[from..] {
-        line(&mut description, &records[op.record]);
+    for op in &related[from..] {
+        write_record(&mut description, &records[op.record]);
     }
     (id, description)
 }
 
-fn line(description: &mut String, record: &Record) {
+fn write_record(description: &mut String, record: &Record) {
     let end = record
         .answer
         .as_ref()
@@ -117,35 +135,35 @@ fn line(description: &mut String, record: &Record) {
         "\n    client {} from {} to {end}: {}\n      {}",
         record.client,
         record.invoked,
-        asked(record),
-        answer(record)
+        format_request(record),
+        format_response(record)
     );
 }
 
-fn gap(
+fn write_gap(
     description: &mut String,
     prepared: &Prepared,
     index: u64,
-    paths: &[(PathId, Option<Shown>)],
+    paths: &[(PathId, Option<NodeView>)],
 ) {
     let _ = write!(
         description,
         "\n    the unknown write at index {index}, observed as"
     );
     for &(path, _) in paths {
-        let _ = write!(description, " {}", prepared.names.place(path).path);
+        let _ = write!(description, " {}", prepared.interner.info(path).path);
     }
 }
 
-fn asked(record: &Record) -> String {
+fn format_request(record: &Record) -> String {
     match &record.asked {
         Invocation::Read(query) => {
-            let how = if query.recursive {
+            let kind = if query.recursive {
                 "recursive read of"
             } else {
                 "read"
             };
-            format!("{how} {}", query.path)
+            format!("{kind} {}", query.path)
         }
         Invocation::Write(command) => match &command.client {
             Some(id) => format!("{:?}, as {id:?}", command.operation),
@@ -154,7 +172,7 @@ fn asked(record: &Record) -> String {
     }
 }
 
-fn answer(record: &Record) -> String {
+fn format_response(record: &Record) -> String {
     match &record.answer {
         None => format!(
             "no response; delivered {} times, rejected {} times",
@@ -164,38 +182,27 @@ fn answer(record: &Record) -> String {
         Some((_, Ok(Body::Done))) => "done".to_owned(),
         Some((_, Ok(Body::Found(tree)))) => {
             let mut text = String::from("found");
-            listing(&mut text, tree);
+            write_listing(&mut text, tree);
             text
         }
         Some((_, Err(error))) => format!("{error}, at {}", error.revision),
     }
 }
 
-fn listing(text: &mut String, tree: &Tree) {
+fn write_listing(text: &mut String, tree: &Tree) {
     let _ = write!(text, " {} {};", tree.path, tree.node);
     for child in &tree.children {
-        listing(text, child);
+        write_listing(text, child);
     }
 }
 
 /// Whether the operation concerns a directory.
-fn is_wide(record: &Record) -> bool {
+fn concerns_directory(record: &Record) -> bool {
     match &record.asked {
         Invocation::Read(_) => matches!(
             &record.answer,
             Some((_, Ok(Body::Found(tree)))) if tree.node.is_directory()
         ),
-        Invocation::Write(command) => match &command.operation {
-            Operation::Put(put) => put.content == quorate_core::store::Content::Directory,
-            Operation::Append(_) => true,
-            Operation::Delete(delete) => {
-                matches!(delete.scope, Scope::Tree | Scope::EmptyDirectory)
-            }
-            Operation::Configure(_)
-            | Operation::Publish(_)
-            | Operation::Authorize(_)
-            | Operation::V3(_)
-            | Operation::Guarded { .. } => false,
-        },
+        Invocation::Write(command) => linearizability::concerns_directory(&command.operation),
     }
 }

@@ -12,7 +12,7 @@ use super::super::linearizability::Invocation;
 use crate::env::clock::Time;
 
 /// The maximum size of a cached response, excluding its command's data and the previous value.
-const ANSWER_BYTES_MAX: usize = 256;
+const RESPONSE_BYTES_MAX: usize = 256;
 
 /// A response without internal details such as the term and applied index.
 pub type ClientResponse = Result<Body, StoreError>;
@@ -37,62 +37,74 @@ pub struct Record {
 /// All operations of a run, in the order in which they began.
 #[derive(Clone, Debug)]
 pub struct History {
-    on: bool,
+    enabled: bool,
     records: Vec<Record>,
     /// The index in `records` of each operation.
-    places: BTreeMap<u64, usize>,
+    positions: BTreeMap<u64, usize>,
     /// Whether the store may have evicted a cached response, if already computed.
-    forgets: Option<bool>,
-    /// The lowest limits of the response cache: count, age and bytes.
-    kept: (u64, Duration, u64),
+    known_may_evict: Option<bool>,
+    /// The lowest limits that the response cache has had.
+    cache_limits: CacheLimits,
     /// The size of the largest command.
-    longest: usize,
+    largest_command: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct CacheLimits {
+    count: u64,
+    age: Duration,
+    bytes: u64,
 }
 
 impl History {
-    /// Creates an empty history for a run with `settings`. It records nothing unless `on`.
+    /// Creates an empty history for a run with `settings`. It records nothing unless `enabled`.
     #[must_use]
-    pub fn new(on: bool, settings: &Settings) -> Self {
+    pub fn new(enabled: bool, settings: &Settings) -> Self {
         let mut history = Self {
-            on,
+            enabled,
             records: Vec::new(),
-            places: BTreeMap::new(),
-            forgets: None,
-            kept: (u64::MAX, Duration::MAX, u64::MAX),
-            longest: 0,
+            positions: BTreeMap::new(),
+            known_may_evict: None,
+            cache_limits: CacheLimits {
+                count: u64::MAX,
+                age: Duration::MAX,
+                bytes: u64::MAX,
+            },
+            largest_command: 0,
         };
         // The defaults apply until the first operation has configured the store.
-        history.limit(&Settings::default());
-        history.limit(settings);
+        history.lower_cache_limits(&Settings::default());
+        history.lower_cache_limits(settings);
         history
     }
 
     /// Lowers the known cache limits to those of `settings`, which may apply at some time.
-    fn limit(&mut self, settings: &Settings) {
-        let (count, age, bytes) = self.kept;
-        self.kept = (
-            count.min(settings.requests_max),
-            age.min(settings.request_age),
-            bytes.min(settings.request_bytes_max),
-        );
+    fn lower_cache_limits(&mut self, settings: &Settings) {
+        let limits = &mut self.cache_limits;
+        limits.count = limits.count.min(settings.requests_max);
+        limits.age = limits.age.min(settings.request_age);
+        limits.bytes = limits.bytes.min(settings.request_bytes_max);
     }
 
     /// Records an invocation or a retry. A retried read counts as a new read.
-    pub fn asks(&mut self, now: Time, operation: u64, invocation: &Invocation) {
-        if !self.on {
+    pub fn on_invoke(&mut self, now: Time, operation: u64, invocation: &Invocation) {
+        if !self.enabled {
             return;
         }
-        let place = *self.places.entry(operation).or_insert(self.records.len());
-        if let Some(record) = self.records.get_mut(place) {
+        let position = *self
+            .positions
+            .entry(operation)
+            .or_insert(self.records.len());
+        if let Some(record) = self.records.get_mut(position) {
             if let Invocation::Read(_) = invocation {
                 record.invoked = now;
             }
             return;
         }
         if let Invocation::Write(command) = invocation {
-            self.longest = self.longest.max(command.weight());
+            self.largest_command = self.largest_command.max(command.weight());
             if let Operation::Configure(settings) = &command.operation {
-                self.limit(settings);
+                self.lower_cache_limits(settings);
             }
         }
         self.records.push(Record {
@@ -106,25 +118,30 @@ impl History {
     }
 
     /// Records that a member received `operation`.
-    pub fn hands_in(&mut self, operation: u64) {
-        if let Some(record) = self.record(operation) {
+    pub fn on_submit(&mut self, operation: u64) {
+        if let Some(record) = self.record_mut(operation) {
             record.handed_in += 1;
         }
     }
 
     /// Records that a member definitively refused `operation`.
-    pub fn refuses(&mut self, operation: u64) {
-        if let Some(record) = self.record(operation) {
+    pub fn on_refusal(&mut self, operation: u64) {
+        if let Some(record) = self.record_mut(operation) {
             record.refused += 1;
         }
     }
 
     /// Records the client's response, unless it leaves the outcome unknown.
-    pub fn returns(&mut self, now: Time, operation: u64, result: &Result<Response, RequestError>) {
-        let Some(record) = self.record(operation) else {
+    pub fn on_response(
+        &mut self,
+        now: Time,
+        operation: u64,
+        result: &Result<Response, RequestError>,
+    ) {
+        let Some(record) = self.record_mut(operation) else {
             return;
         };
-        let said = match result {
+        let outcome = match result {
             Ok(response) => Ok(response.body.clone()),
             Err(RequestError::Store { error, .. })
                 if !matches!(error.reason, Refusal::Expired | Refusal::AuthChanged) =>
@@ -142,7 +159,7 @@ impl History {
                 | RequestError::Stopping,
             ) => return,
         };
-        record.answer = Some((now, said));
+        record.answer = Some((now, outcome));
     }
 
     /// All operations.
@@ -154,50 +171,50 @@ impl History {
     /// The history as of `end`. Operations that returned later have unknown outcomes.
     #[must_use]
     pub fn until(&self, end: Time) -> Self {
-        let mut cut = self.clone();
+        let mut prefix = self.clone();
         // A prefix must not assume more than the whole history does.
-        cut.forgets = Some(self.forgets());
-        cut.records.retain(|record| record.invoked <= end);
-        for record in &mut cut.records {
+        prefix.known_may_evict = Some(self.may_evict());
+        prefix.records.retain(|record| record.invoked <= end);
+        for record in &mut prefix.records {
             record.answer.take_if(|(at, _)| *at > end);
         }
-        cut
+        prefix
     }
 
     /// How often the record's command may have taken effect without a response that shows it.
     #[must_use]
-    pub fn unseen(&self, record: &Record, command: &Command) -> usize {
-        let open = record.handed_in - record.refused;
+    pub fn unacknowledged_effects(&self, record: &Record, command: &Command) -> usize {
+        let accepted = record.handed_in - record.refused;
         let answered = usize::from(record.answer.is_some());
-        let times = match command.client {
-            None => open,
+        let effects = match command.client {
+            None => accepted,
             // Each submission may come after the previous response was evicted.
-            Some(ClientRequest::Opaque(_)) if self.forgets() => open,
+            Some(ClientRequest::Opaque(_)) if self.may_evict() => accepted,
             // The ID allows one effect. A numbered request is refused after its eviction.
             Some(
                 ClientRequest::Opaque(_)
                 | ClientRequest::Numbered { .. }
                 | ClientRequest::Passed { .. },
-            ) => open.min(1),
+            ) => accepted.min(1),
         };
-        times.saturating_sub(answered)
+        effects.saturating_sub(answered)
     }
 
     /// Whether the store may have evicted a cached response during the run.
-    fn forgets(&self) -> bool {
-        if let Some(forgets) = self.forgets {
-            return forgets;
+    fn may_evict(&self) -> bool {
+        if let Some(may_evict) = self.known_may_evict {
+            return may_evict;
         }
-        let handed_in: usize = self.records.iter().map(|record| record.handed_in).sum();
-        let times = |record: &Record| record.answer.as_ref().map_or(record.invoked, |(at, _)| *at);
-        let last = self.records.iter().map(times).max().unwrap_or_default();
-        let (count, age, bytes) = self.kept;
-        let most = handed_in * (ANSWER_BYTES_MAX + 2 * self.longest);
-        handed_in as u64 >= count || last >= Time(0) + age || most as u64 >= bytes
+        let submissions: usize = self.records.iter().map(|record| record.handed_in).sum();
+        let end_of = |record: &Record| record.answer.as_ref().map_or(record.invoked, |(at, _)| *at);
+        let last = self.records.iter().map(end_of).max().unwrap_or_default();
+        let CacheLimits { count, age, bytes } = self.cache_limits;
+        let cached_bytes_max = submissions * (RESPONSE_BYTES_MAX + 2 * self.largest_command);
+        submissions as u64 >= count || last >= Time(0) + age || cached_bytes_max as u64 >= bytes
     }
 
-    fn record(&mut self, operation: u64) -> Option<&mut Record> {
-        let place = *self.places.get(&operation)?;
-        self.records.get_mut(place)
+    fn record_mut(&mut self, operation: u64) -> Option<&mut Record> {
+        let position = *self.positions.get(&operation)?;
+        self.records.get_mut(position)
     }
 }

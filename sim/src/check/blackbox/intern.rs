@@ -12,10 +12,10 @@ pub(super) type ValueId = usize;
 
 /// A bit set of paths in one partition. It may overapproximate, because the last bit stands for all
 /// paths without a bit of their own.
-pub(super) type Paths = u128;
+pub(super) type PathSet = u128;
 
-/// The bit that many paths share.
-pub(super) const REST: Paths = 1 << 127;
+/// The bit that stands for all paths without a bit of their own.
+pub(super) const SHARED_BIT: PathSet = 1 << 127;
 
 /// The root.
 pub(super) const ROOT: PathId = 0;
@@ -24,62 +24,62 @@ pub(super) const ROOT: PathId = 0;
 pub(super) const EMPTY: ValueId = 0;
 
 /// The length of an in-order key's name. There are too many such keys to give each a bit.
-pub(super) const NUMBERED: usize = 20;
+pub(super) const IN_ORDER_NAME_LEN: usize = 20;
 
-/// A path and its relatives.
+/// An interned path, with its ancestors and descendants.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct PathInfo {
     pub(super) path: Path,
-    /// Not shown in listings of its directory.
-    pub(super) hidden: bool,
+    /// Whether listings of its directory omit it.
+    pub(super) is_hidden: bool,
     /// Its ancestors from the top down, without the root.
-    pub(super) above: Vec<PathId>,
-    /// In order of names, once [`Interner::sort`] was called.
+    pub(super) ancestors: Vec<PathId>,
+    /// Sorted by name, once [`Interner::finish`] was called.
     pub(super) children: Vec<PathId>,
     /// Its top-level ancestor, or itself for the root and top-level paths.
     pub(super) top: PathId,
     /// The set of only this path.
-    pub(super) own: Paths,
+    pub(super) bit: PathSet,
     /// The set of this path and its ancestors.
-    pub(super) way: Paths,
-    /// The set of this path and its descendants, once [`Interner::sort`] was called.
-    pub(super) tree: Paths,
+    pub(super) ancestry: PathSet,
+    /// The set of this path and its descendants, once [`Interner::finish`] was called.
+    pub(super) subtree: PathSet,
 }
 
-/// All paths and values.
+/// All paths and values of a history. A path's ID is its position in `infos`.
 #[derive(Clone, Debug)]
 pub(super) struct Interner {
-    places: Vec<Place>,
+    infos: Vec<PathInfo>,
     paths: BTreeMap<Path, PathId>,
     /// How many bits are in use, by partition.
-    bits: BTreeMap<PathId, u32>,
-    whole: bool,
+    bits_used: BTreeMap<PathId, u32>,
+    single_partition: bool,
     values: BTreeMap<Value, ValueId>,
 }
 
 impl Interner {
-    /// Creates an interner for one partition if `whole`, or else for one per top-level name.
-    pub(super) fn new(whole: bool) -> Self {
-        let root = Place {
+    /// Creates an interner with a single partition, or else with one per top-level name.
+    pub(super) fn new(single_partition: bool) -> Self {
+        let root = PathInfo {
             path: Path::root(),
-            hidden: false,
-            above: Vec::new(),
+            is_hidden: false,
+            ancestors: Vec::new(),
             children: Vec::new(),
             top: ROOT,
-            own: 1,
-            way: 1,
-            tree: 1,
+            bit: 1,
+            ancestry: 1,
+            subtree: 1,
         };
         Self {
-            places: vec![root],
+            infos: vec![root],
             paths: BTreeMap::from([(Path::root(), ROOT)]),
-            bits: BTreeMap::new(),
-            whole,
+            bits_used: BTreeMap::new(),
+            single_partition,
             values: BTreeMap::from([(Value::default(), EMPTY)]),
         }
     }
 
-    pub(super) fn value(&mut self, value: &Value) -> ValueId {
+    pub(super) fn intern_value(&mut self, value: &Value) -> ValueId {
         if let Some(&id) = self.values.get(value) {
             return id;
         }
@@ -88,54 +88,55 @@ impl Interner {
         id
     }
 
-    pub(super) fn path(&mut self, path: &Path) -> PathId {
+    pub(super) fn intern_path(&mut self, path: &Path) -> PathId {
         if let Some(&id) = self.paths.get(path) {
             return id;
         }
-        let parent = path.parent().expect("the root is there from the beginning");
-        let parent = self.path(&parent);
-        let id = self.places.len();
-        let mut above = self.places[parent].above.clone();
+        let parent = path.parent().expect("the root is always interned");
+        let parent = self.intern_path(&parent);
+        let id = self.infos.len();
+        let mut ancestors = self.infos[parent].ancestors.clone();
         if parent != ROOT {
-            above.push(parent);
+            ancestors.push(parent);
         }
-        let top = above.first().copied().unwrap_or(id);
+        let top = ancestors.first().copied().unwrap_or(id);
         // Bit 0 is the root's.
-        let bits = self
-            .bits
-            .entry(if self.whole { ROOT } else { top })
+        let bits_used = self
+            .bits_used
+            .entry(if self.single_partition { ROOT } else { top })
             .or_insert(1);
-        let is_numbered = path.name().len() == NUMBERED || path.name().starts_with(b"?");
-        let own = if is_numbered || *bits == REST.trailing_zeros() {
-            REST
+        let is_in_order_key =
+            path.name().len() == IN_ORDER_NAME_LEN || path.name().starts_with(b"?");
+        let bit = if is_in_order_key || *bits_used == SHARED_BIT.trailing_zeros() {
+            SHARED_BIT
         } else {
-            *bits += 1;
-            1 << (*bits - 1)
+            *bits_used += 1;
+            1 << (*bits_used - 1)
         };
-        self.places[parent].children.push(id);
-        self.places.push(Place {
+        self.infos[parent].children.push(id);
+        self.infos.push(PathInfo {
             path: path.clone(),
-            hidden: path.name().starts_with(b"_"),
+            is_hidden: path.name().starts_with(b"_"),
             top,
-            above,
+            ancestors,
             children: Vec::new(),
-            own,
-            way: own | self.places[parent].way,
-            tree: own,
+            bit,
+            ancestry: bit | self.infos[parent].ancestry,
+            subtree: bit,
         });
         self.paths.insert(path.clone(), id);
         id
     }
 
     /// Sorts the children and computes the subtree sets. Call once all paths are interned.
-    pub(super) fn sort(&mut self) {
-        for id in (0..self.places.len()).rev() {
+    pub(super) fn finish(&mut self) {
+        for id in (0..self.infos.len()).rev() {
             // Descendants have higher IDs, so their sets are complete.
-            let mut children = std::mem::take(&mut self.places[id].children);
-            children.sort_by(|&a, &b| self.places[a].path.cmp(&self.places[b].path));
-            let below = children.iter().map(|&child| self.places[child].tree);
-            self.places[id].tree |= below.fold(0, |all, tree| all | tree);
-            self.places[id].children = children;
+            let mut children = std::mem::take(&mut self.infos[id].children);
+            children.sort_by(|&a, &b| self.infos[a].path.cmp(&self.infos[b].path));
+            let subtrees = children.iter().map(|&child| self.infos[child].subtree);
+            self.infos[id].subtree |= subtrees.fold(0, |all, subtree| all | subtree);
+            self.infos[id].children = children;
         }
     }
 
@@ -150,19 +151,19 @@ impl Interner {
     }
 
     /// The ID of the top-level ancestor of `path`, if it is interned.
-    pub(super) fn top(&self, path: &Path) -> Option<PathId> {
+    pub(super) fn find_top(&self, path: &Path) -> Option<PathId> {
         let mut top = path.clone();
-        while let Some(above) = top.parent().filter(|above| !above.is_root()) {
-            top = above;
+        while let Some(parent) = top.parent().filter(|parent| !parent.is_root()) {
+            top = parent;
         }
         self.find(&top)
     }
 
-    pub(super) fn place(&self, id: PathId) -> &Place {
-        &self.places[id]
+    pub(super) fn info(&self, id: PathId) -> &PathInfo {
+        &self.infos[id]
     }
 
     pub(super) fn len(&self) -> usize {
-        self.places.len()
+        self.infos.len()
     }
 }

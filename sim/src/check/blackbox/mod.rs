@@ -7,7 +7,7 @@
 //!
 //! **Partitions.** Each top-level name is checked separately, since no write spans two. A recursive
 //!   listing of the root is checked per partition, which is weaker than checking it atomically. The
-//!   `whole` profile uses a single partition.
+//!   `whole` profile has a single partition.
 //!
 //! **Unknown outcomes.** A write without a response may take effect any time after its invocation,
 //!   or never. Without a request ID it may take effect once per accepted delivery (K3); with an ID,
@@ -36,10 +36,7 @@ pub mod v3;
 pub use history::{ClientResponse, History, Record};
 pub use prepare::Clocks;
 
-#[doc(hidden)]
-pub use ClientResponse as Said;
-
-use self::prepare::{Depth, Prepared};
+use self::prepare::{Inference, Prepared};
 use self::search::{Guide, Outcome, Search};
 use super::{Verdict, Violation};
 use crate::check::model::Change;
@@ -52,15 +49,15 @@ const PARTITIONS_MIN: u64 = 1_000;
 
 /// Counts of the partitions checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct PartitionCounts {
     /// All partitions.
     pub partitions: u64,
     /// The partitions whose search reached its step limit.
     pub undecided: u64,
 }
 
-impl Tally {
-    /// Adds those of another run.
+impl PartitionCounts {
+    /// Adds the counts of another run.
     pub const fn add(&mut self, other: Self) {
         self.partitions += other.partitions;
         self.undecided += other.undecided;
@@ -74,45 +71,50 @@ impl Tally {
     }
 }
 
-impl std::fmt::Display for Tally {
+impl std::fmt::Display for PartitionCounts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let share = self.undecided * 100_000 / self.partitions.max(1);
+        let milli_percent = self.undecided * 100_000 / self.partitions.max(1);
         write!(
             f,
             "black box: {} partitions, {} undecided ({}.{:03} %)",
             self.partitions,
             self.undecided,
-            share / 1_000,
-            share % 1_000
+            milli_percent / 1_000,
+            milli_percent % 1_000
         )
     }
 }
 
-/// Searches for a linearization of the `whole` history or of each partition, trying the order of
-/// `changes` first. Counts the partitions in `tally`.
+/// Searches for a linearization of each partition, trying the order of `changes` first. With
+/// `single_partition`, the whole history is one partition. Adds the partitions to `counts`.
 ///
 /// # Errors
 /// Fails with L1 or L2 if a partition is not linearizable.
-pub fn judge(
+pub fn check(
     history: &History,
     clocks: &Clocks,
     changes: &[Change],
-    whole: bool,
-    tally: &mut Tally,
+    single_partition: bool,
+    counts: &mut PartitionCounts,
 ) -> Verdict {
-    let prepared = Prepared::new(history, clocks, whole, Depth::Sighted);
-    let guide = Guide::new(&prepared, changes, whole);
+    let prepared = Prepared::new(history, clocks, single_partition, Inference::Full);
+    let guide = Guide::new(&prepared, changes, single_partition);
     for (&top, ops) in &prepared.partitions {
-        tally.partitions += 1;
-        match Search::new(&prepared, ops).run(guide.of(top)) {
-            Outcome::Legal => {}
-            Outcome::Undecided => tally.undecided += 1,
-            Outcome::Illegal(_) => {
-                let path = prepared.names.place(top).path.clone();
-                let (id, description) = explain::told(history, clocks, whole, &path);
+        counts.partitions += 1;
+        match Search::new(&prepared, ops).run(guide.changes_in(top)) {
+            Outcome::Linearizable => {}
+            Outcome::Undecided => counts.undecided += 1,
+            Outcome::NotLinearizable(_) => {
+                let path = prepared.interner.info(top).path.clone();
+                let (id, description) =
+                    explain::describe_violation(history, clocks, single_partition, &path);
                 return Err(Violation::new(id, &[], description));
             }
         }
     }
     Ok(())
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{ClientResponse as Said, PartitionCounts as Tally, check as judge};

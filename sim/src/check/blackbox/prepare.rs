@@ -10,9 +10,9 @@ use quorate_core::store::{
 
 use super::super::linearizability::Invocation;
 use super::history::{ClientResponse, History, Record};
-use super::intern::{Interner, NUMBERED, PathId, Paths, ROOT, ValueId};
+use super::intern::{IN_ORDER_NAME_LEN, Interner, PathId, PathSet, ROOT, ValueId};
 use super::spec::{
-    Answer, Ask, Changed, Compare, Content, Index, Lease, Reason, Scope, Shown, When,
+    Changed, Compare, Content, Index, Lease, NodeView, Observed, Reason, Request, Scope, When,
 };
 use crate::check::ledger::Ledger;
 use crate::env::clock::{Time, nanos};
@@ -42,7 +42,7 @@ impl Clocks {
     }
 
     /// The earliest time at which a `ttl` granted at `from` may expire.
-    fn earliest(&self, from: Time, ttl: Duration) -> u64 {
+    fn earliest_expiry(&self, from: Time, ttl: Duration) -> u64 {
         let end = from + ttl;
         let before = |time| self.leaders.partition_point(|&leader| leader <= time);
         let leaders = 1 + before(end) - before(from);
@@ -56,33 +56,33 @@ impl Clocks {
 pub(super) struct Op {
     /// Its index in the history.
     pub(super) record: usize,
-    pub(super) ask: Ask,
-    pub(super) answer: Answer,
+    pub(super) request: Request,
+    pub(super) observed: Observed,
     /// Invocation and return in true time. `u64::MAX` means never.
     pub(super) invoked: u64,
     pub(super) returned: u64,
-    /// Its position among the writes, if its own or another response shows that.
-    pub(super) pin: Option<u64>,
+    /// Its [`order_key`], if its own or another response shows its index.
+    pub(super) order_key: Option<u64>,
     /// The paths on which its response depends.
-    pub(super) reads: Paths,
+    pub(super) reads: PathSet,
     /// Whether it must be linearized, because it got a response or its effect was observed.
-    pub(super) must: bool,
+    pub(super) is_required: bool,
     /// An identical copy of the same write, which must be placed first.
-    pub(super) twin: Option<usize>,
+    pub(super) previous_copy: Option<usize>,
     /// The paths that responses show as created or changed by it, including new parent directories.
-    pub(super) made: Vec<PathId>,
+    pub(super) written_paths: Vec<PathId>,
 }
 
 /// The sort key of a write whose response shows `index`. An error shows the index of the last
 /// change before it, and so sorts after that change.
-pub(super) const fn pin(index: u64, is_error: bool) -> u64 {
+pub(super) const fn order_key(index: u64, is_error: bool) -> u64 {
     2 * index + is_error as u64
 }
 
 /// A history prepared for the search.
 #[derive(Debug)]
 pub(super) struct Prepared {
-    pub(super) names: Interner,
+    pub(super) interner: Interner,
     pub(super) ops: Vec<Op>,
     /// The operations of each partition, in the order in which they began.
     pub(super) partitions: BTreeMap<PathId, Vec<usize>>,
@@ -90,12 +90,12 @@ pub(super) struct Prepared {
 
 /// How much is inferred about writes without a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Depth {
+pub(super) enum Inference {
     /// Use every observation of their effects.
-    Sighted,
+    Full,
     /// Use observations only to name the in-order keys that they created.
     #[cfg(test)]
-    Plain,
+    Minimal,
 }
 
 /// An observed value or key name that no acknowledged write explains.
@@ -107,18 +107,17 @@ struct UnattributedValue {
     at: u64,
 }
 
-struct Binder<'a> {
+/// Builds a [`Prepared`] history.
+struct Builder<'a> {
     history: &'a History,
     clocks: &'a Clocks,
-    whole: bool,
-    depth: Depth,
-    names: Interner,
-    /// The record, request and response of each answered operation.
-    known: Vec<(usize, Ask, Answer)>,
+    single_partition: bool,
+    inference: Inference,
+    interner: Interner,
+    answered: Vec<Answered>,
     /// The indexes of all answered changes.
-    indexes: BTreeSet<u64>,
-    /// The records of writes that may have taken effect without a response, and how often.
-    unanswered: Vec<(usize, usize)>,
+    acknowledged_indexes: BTreeSet<u64>,
+    unanswered: Vec<Unanswered>,
     /// By value: the record in `unanswered` that wrote it.
     writers: BTreeMap<ValueId, usize>,
     /// The observations of each record's effects.
@@ -128,14 +127,35 @@ struct Binder<'a> {
     in_order_groups: BTreeMap<(PathId, Option<u64>), InOrderKeys>,
     /// Keys whose last change may be an unacknowledged refresh.
     refreshed: BTreeSet<PathId>,
-    /// By partition and observed index: the paths shown with it, and when the first such response
-    /// returned.
-    shown: BTreeMap<(PathId, u64), (BTreeSet<PathId>, u64)>,
+    /// By partition and observed index.
+    sightings: BTreeMap<(PathId, u64), IndexSighting>,
     /// The node that a change left at its path, if a response shows it.
-    looks: BTreeMap<(PathId, u64), Shown>,
+    nodes_by_index: BTreeMap<(PathId, u64), NodeView>,
     /// All top-level names that are not hidden.
-    tops: Vec<PathId>,
+    top_level: Vec<PathId>,
     ops: Vec<Op>,
+}
+
+/// An operation that has a response.
+struct Answered {
+    record: usize,
+    request: Request,
+    observed: Observed,
+}
+
+/// A write that may have taken effect without a response.
+#[derive(Clone, Copy)]
+struct Unanswered {
+    record: usize,
+    /// How often it may have taken effect.
+    copies: usize,
+}
+
+/// Where responses show one v2 index.
+struct IndexSighting {
+    paths: BTreeSet<PathId>,
+    /// When the first of these responses returned.
+    first_at: u64,
 }
 
 /// Indistinguishable in-order keys of one directory.
@@ -145,92 +165,108 @@ struct InOrderKeys {
     since: Time,
     seen: Vec<UnattributedValue>,
     /// How many of them have been accounted for.
-    taken: usize,
+    attributed: usize,
 }
 
 impl Prepared {
-    pub(super) fn new(history: &History, clocks: &Clocks, whole: bool, depth: Depth) -> Self {
-        let mut binder = Binder {
+    pub(super) fn new(
+        history: &History,
+        clocks: &Clocks,
+        single_partition: bool,
+        inference: Inference,
+    ) -> Self {
+        let mut builder = Builder {
             history,
             clocks,
-            whole,
-            depth,
-            names: Interner::new(whole),
-            known: Vec::new(),
-            indexes: BTreeSet::new(),
+            single_partition,
+            inference,
+            interner: Interner::new(single_partition),
+            answered: Vec::new(),
+            acknowledged_indexes: BTreeSet::new(),
             unanswered: Vec::new(),
             writers: BTreeMap::new(),
             unattributed_values: BTreeMap::new(),
             in_order_groups: BTreeMap::new(),
             refreshed: BTreeSet::new(),
-            shown: BTreeMap::new(),
-            looks: BTreeMap::new(),
-            tops: Vec::new(),
+            sightings: BTreeMap::new(),
+            nodes_by_index: BTreeMap::new(),
+            top_level: Vec::new(),
             ops: Vec::new(),
         };
-        for place in 0..history.records().len() {
-            binder.read(place);
+        for position in 0..history.records().len() {
+            builder.add_record(position);
         }
-        binder.look();
-        for place in 0..binder.unanswered.len() {
-            binder.unseen(place);
+        builder.collect_observations();
+        for position in 0..builder.unanswered.len() {
+            builder.add_unacknowledged_ops(position);
         }
-        if depth == Depth::Sighted {
-            binder.fill_gaps();
+        if inference == Inference::Full {
+            builder.fill_gaps();
         }
-        binder.tops = binder.first_names();
-        for (record, ask, answer) in std::mem::take(&mut binder.known) {
-            binder.answered(record, ask, answer);
+        builder.top_level = builder.visible_top_level();
+        for answered in std::mem::take(&mut builder.answered) {
+            builder.add_answered_op(answered);
         }
-        binder.finish()
+        builder.finish()
     }
 }
 
-impl Binder<'_> {
+impl Builder<'_> {
     /// Interns one record, and notes whether it has a response.
-    fn read(&mut self, place: usize) {
+    fn add_record(&mut self, position: usize) {
         let history = self.history;
-        let record = &history.records()[place];
+        let record = &history.records()[position];
         match &record.asked {
             Invocation::Read(query) => {
                 if let Some((_, response)) = &record.answer
                     && query.consistency == Consistency::Linearizable
                 {
-                    let path = self.names.path(&query.path);
+                    let path = self.interner.intern_path(&query.path);
                     let recursive = query.recursive;
-                    let answer = self.answer(None, response);
-                    self.known
-                        .push((place, Ask::Get { path, recursive }, answer));
+                    let observed = self.intern_response(None, response);
+                    let request = Request::Get { path, recursive };
+                    self.answered.push(Answered {
+                        record: position,
+                        request,
+                        observed,
+                    });
                 }
             }
-            Invocation::Write(command) => self.read_command(place, record, command),
+            Invocation::Write(command) => self.add_command(position, record, command),
         }
     }
 
-    fn read_command(&mut self, place: usize, record: &Record, command: &Command) {
-        let times = self.history.unseen(record, command);
-        let ask = record.answer.as_ref().and_then(|(_, response)| {
-            let child = child_of(&command.operation, response);
-            Some((self.ask(record, command, child.as_ref())?, response))
+    fn add_command(&mut self, position: usize, record: &Record, command: &Command) {
+        let copies = self.history.unacknowledged_effects(record, command);
+        let request = record.answer.as_ref().and_then(|(_, response)| {
+            let child = appended_key(&command.operation, response);
+            Some((
+                self.intern_request(record, command, child.as_ref())?,
+                response,
+            ))
         });
-        if let Some((ask, response)) = ask {
-            let answer = self.answer(Some(&ask), response);
-            if let Answer::Changed(changed) = &answer {
-                self.indexes.insert(changed.index);
+        if let Some((request, response)) = request {
+            let observed = self.intern_response(Some(&request), response);
+            if let Observed::Changed(changed) = &observed {
+                self.acknowledged_indexes.insert(changed.index);
             }
-            self.known.push((place, ask, answer));
+            self.answered.push(Answered {
+                record: position,
+                request,
+                observed,
+            });
         }
-        if times > 0 {
-            self.add_unanswered(place, command, times);
+        if copies > 0 {
+            self.add_unanswered(position, command, copies);
         }
     }
 
-    fn add_unanswered(&mut self, place: usize, command: &Command, times: usize) {
+    fn add_unanswered(&mut self, position: usize, command: &Command, copies: usize) {
         let value = match &command.operation {
             Operation::Put(put) => match &put.content {
                 store::Content::Value(value) => Some(value),
                 store::Content::Kept => {
-                    let path = self.names.path(&put.path);
+                    let path = self.interner.intern_path(&put.path);
                     self.refreshed.insert(path);
                     None
                 }
@@ -238,14 +274,14 @@ impl Binder<'_> {
             },
             Operation::Append(append) => {
                 if append.value.is_none() {
-                    let directory = self.names.path(&append.directory);
+                    let directory = self.interner.intern_path(&append.directory);
                     let granted = append.ttl.map(nanos);
-                    let since = self.history.records()[place].invoked;
+                    let since = self.history.records()[position].invoked;
                     let in_order_keys = self.in_order_groups.entry((directory, granted));
                     in_order_keys.or_insert(InOrderKeys {
                         since,
                         seen: Vec::new(),
-                        taken: 0,
+                        attributed: 0,
                     });
                 }
                 append.value.as_ref()
@@ -258,27 +294,37 @@ impl Binder<'_> {
             | Operation::Guarded { .. } => return,
         };
         if let Some(value) = value.filter(|value| !value.is_empty()) {
-            let value = self.names.value(value);
-            self.writers.insert(value, place);
+            let value = self.interner.intern_value(value);
+            self.writers.insert(value, position);
         }
-        self.unanswered.push((place, times));
+        self.unanswered.push(Unanswered {
+            record: position,
+            copies,
+        });
     }
 
     /// Converts a command to interned form, or returns `None` if it does not concern keys. `child`
     /// is the key that an append created, if known.
-    fn ask(&mut self, record: &Record, command: &Command, child: Option<&Path>) -> Option<Ask> {
+    fn intern_request(
+        &mut self,
+        record: &Record,
+        command: &Command,
+        child: Option<&Path>,
+    ) -> Option<Request> {
         let clocks = self.clocks;
         let lease = |ttl: Option<Duration>| {
             ttl.map(|ttl| Lease {
                 granted: nanos(ttl),
-                earliest: clocks.earliest(record.invoked, ttl),
+                earliest: clocks.earliest_expiry(record.invoked, ttl),
             })
         };
         Some(match &command.operation {
-            Operation::Put(put) => Ask::Put {
-                path: self.names.path(&put.path),
+            Operation::Put(put) => Request::Put {
+                path: self.interner.intern_path(&put.path),
                 content: match &put.content {
-                    store::Content::Value(value) => Content::Value(self.names.value(value)),
+                    store::Content::Value(value) => {
+                        Content::Value(self.interner.intern_value(value))
+                    }
                     store::Content::Directory => Content::Directory,
                     store::Content::Kept => Content::Kept,
                 },
@@ -286,28 +332,28 @@ impl Binder<'_> {
                     store::When::Always => When::Always,
                     store::When::Missing => When::Missing,
                     store::When::Exists => When::Exists,
-                    store::When::Matches(compare) => When::Matches(self.compare(compare)),
+                    store::When::Matches(compare) => When::Matches(self.intern_compare(compare)),
                 },
                 lease: lease(put.ttl),
             },
             Operation::Append(append) => {
-                // No name in use has a question mark.
-                let unnamed = format!("?{}", self.names.len());
-                let unnamed = || append.directory.child(unnamed.as_bytes());
-                let child = child.cloned().unwrap_or_else(unnamed);
-                Ask::Append {
-                    child: self.names.path(&child),
-                    value: append.value.as_ref().map(|value| self.names.value(value)),
+                // Real names never contain a question mark.
+                let placeholder = format!("?{}", self.interner.len());
+                let placeholder = || append.directory.child(placeholder.as_bytes());
+                let child = child.cloned().unwrap_or_else(placeholder);
+                Request::Append {
+                    child: self.interner.intern_path(&child),
+                    value: self.intern_optional(append.value.as_ref()),
                     lease: lease(append.ttl),
                 }
             }
-            Operation::Delete(delete) => Ask::Delete {
-                path: self.names.path(&delete.path),
+            Operation::Delete(delete) => Request::Delete {
+                path: self.interner.intern_path(&delete.path),
                 scope: match &delete.scope {
                     store::Scope::Key => Scope::Key,
                     store::Scope::EmptyDirectory => Scope::EmptyDirectory,
                     store::Scope::Tree => Scope::Tree,
-                    store::Scope::Matches(compare) => Scope::Matches(self.compare(compare)),
+                    store::Scope::Matches(compare) => Scope::Matches(self.intern_compare(compare)),
                 },
             },
             Operation::Configure(_)
@@ -320,218 +366,238 @@ impl Binder<'_> {
         })
     }
 
-    fn compare(&mut self, compare: &store::Compare) -> Compare {
+    fn intern_optional(&mut self, value: Option<&Value>) -> Option<ValueId> {
+        value.map(|value| self.interner.intern_value(value))
+    }
+
+    fn intern_compare(&mut self, compare: &store::Compare) -> Compare {
         Compare {
-            value: compare.value.as_ref().map(|value| self.names.value(value)),
+            value: self.intern_optional(compare.value.as_ref()),
             modified: compare.modified.map(|modified| modified.0),
         }
     }
 
-    fn answer(&mut self, ask: Option<&Ask>, response: &ClientResponse) -> Answer {
+    fn intern_response(
+        &mut self,
+        request: Option<&Request>,
+        response: &ClientResponse,
+    ) -> Observed {
         match response {
             Ok(Body::Found(tree)) => {
                 let mut found = Vec::new();
                 self.flatten(tree, &mut found);
-                Answer::Found(found)
+                Observed::Found(found)
             }
             Ok(Body::Changed(event)) => {
                 let previous = event.previous.as_ref();
-                Answer::Changed(Box::new(Changed {
+                Observed::Changed(Box::new(Changed {
                     index: event.id.index().0,
                     action: event.action,
-                    path: self.names.path(&event.path),
-                    node: self.shown(&event.node),
-                    previous: previous.map(|previous| self.shown(previous)),
+                    path: self.interner.intern_path(&event.path),
+                    node: self.intern_node(&event.node),
+                    previous: previous.map(|previous| self.intern_node(previous)),
                 }))
             }
-            Ok(Body::Done) => Answer::Refused(Reason::Strange),
-            Err(error) => Answer::Refused(self.reason(ask, &error.reason)),
+            Ok(Body::Done) => Observed::Refused(Reason::Invalid),
+            Err(error) => Observed::Refused(self.intern_refusal(request, &error.reason)),
         }
     }
 
-    fn flatten(&mut self, tree: &Tree, found: &mut Vec<(PathId, Shown)>) {
-        let path = self.names.path(&tree.path);
-        let node = self.shown(&tree.node);
+    fn flatten(&mut self, tree: &Tree, found: &mut Vec<(PathId, NodeView)>) {
+        let path = self.interner.intern_path(&tree.path);
+        let node = self.intern_node(&tree.node);
         found.push((path, node));
         for child in &tree.children {
             self.flatten(child, found);
         }
     }
 
-    fn shown(&mut self, node: &NodeState) -> Shown {
-        Shown {
-            value: node.value.as_ref().map(|value| self.names.value(value)),
+    fn intern_node(&mut self, node: &NodeState) -> NodeView {
+        NodeView {
+            value: self.intern_optional(node.value.as_ref()),
             created: node.created.index().0,
             modified: node.modified.index().0,
             granted: node.lease.map(|lease| nanos(lease.granted)),
         }
     }
 
-    fn reason(&mut self, ask: Option<&Ask>, refusal: &Refusal) -> Reason {
+    fn intern_refusal(&mut self, request: Option<&Request>, refusal: &Refusal) -> Reason {
         match refusal {
-            Refusal::NotFound(path) => Reason::NotFound(self.names.path(path)),
-            Refusal::CompareFailed { value, modified } => self.failed(ask, value, modified),
-            Refusal::NotAKey(path) => {
-                Reason::NotAKey(path.as_ref().map(|path| self.names.path(path)))
+            Refusal::NotFound(path) => Reason::NotFound(self.interner.intern_path(path)),
+            Refusal::CompareFailed { value, modified } => {
+                self.intern_compare_failure(request, value, modified)
             }
-            Refusal::NotADirectory(path) => Reason::NotADirectory(self.names.path(path)),
-            Refusal::Exists(path) => Reason::Exists(self.names.path(path)),
+            Refusal::NotAKey(path) => {
+                Reason::NotAKey(path.as_ref().map(|path| self.interner.intern_path(path)))
+            }
+            Refusal::NotADirectory(path) => Reason::NotADirectory(self.interner.intern_path(path)),
+            Refusal::Exists(path) => Reason::Exists(self.interner.intern_path(path)),
             Refusal::RootIsReadOnly => Reason::RootIsReadOnly,
-            Refusal::NotEmpty(path) => Reason::NotEmpty(self.names.path(path)),
+            Refusal::NotEmpty(path) => Reason::NotEmpty(self.interner.intern_path(path)),
             Refusal::Expired
             | Refusal::TooLong(_)
             | Refusal::AuthChanged
             | Refusal::QuotaExceeded { .. }
-            | Refusal::Membership(_) => Reason::Strange,
+            | Refusal::Membership(_) => Reason::Invalid,
         }
     }
 
     /// Converts a failed comparison, whose error must also repeat the requested conditions.
-    fn failed(
+    fn intern_compare_failure(
         &mut self,
-        ask: Option<&Ask>,
+        request: Option<&Request>,
         value: &Option<(Value, Value)>,
         modified: &Option<(V2Index, V2Index)>,
     ) -> Reason {
-        let Some(compare) = ask.and_then(Ask::compare) else {
-            return Reason::Strange;
+        let Some(compare) = request.and_then(Request::compare) else {
+            return Reason::Invalid;
         };
         let value = value.as_ref().map(|(expected, found)| {
-            let expected = self.names.value(expected);
-            (expected, self.names.value(found))
+            let expected = self.interner.intern_value(expected);
+            (expected, self.interner.intern_value(found))
         });
         let modified = modified.map(|(expected, found)| (expected.0, found.0));
-        let repeats = value.is_none_or(|(expected, _)| compare.value == Some(expected))
+        let repeats_conditions = value.is_none_or(|(expected, _)| compare.value == Some(expected))
             && modified.is_none_or(|(expected, _)| compare.modified == Some(expected));
-        if !repeats {
-            return Reason::Strange;
+        if !repeats_conditions {
+            return Reason::Invalid;
         }
         Reason::CompareFailed {
-            path: ask.map_or(ROOT, Ask::path),
+            path: request.map_or(ROOT, Request::path),
             value: value.map(|(_, found)| found),
             modified: modified.map(|(_, found)| found),
         }
     }
 
     /// Collects the effects of unacknowledged writes from all responses.
-    fn look(&mut self) {
-        for (record, ask, answer) in std::mem::take(&mut self.known) {
-            let at = self.returned(record);
-            match &answer {
-                Answer::Found(found) => {
+    fn collect_observations(&mut self) {
+        for answered in std::mem::take(&mut self.answered) {
+            let at = self.return_time(answered.record);
+            match &answered.observed {
+                Observed::Found(found) => {
                     for &(path, node) in found {
-                        self.sees_indexes(path, &node, at);
-                        self.sees(path, &node, at);
+                        self.observe_node_indexes(path, &node, at);
+                        self.observe_node(path, &node, at);
                     }
                 }
-                Answer::Changed(changed) => {
+                Observed::Changed(changed) => {
                     // The modification index is not reliable here: the node may be removed, or a
                     // directory, which keeps its index.
-                    self.sees_index(changed.path, Some(changed.node.created), at);
-                    self.sees(changed.path, &changed.node, at);
+                    self.observe_index(changed.path, Some(changed.node.created), at);
+                    self.observe_node(changed.path, &changed.node, at);
                     if let Some(previous) = &changed.previous {
-                        self.sees_indexes(changed.path, previous, at);
-                        self.sees(changed.path, previous, at);
+                        self.observe_node_indexes(changed.path, previous, at);
+                        self.observe_node(changed.path, previous, at);
                     }
                 }
-                Answer::Refused(Reason::CompareFailed {
+                Observed::Refused(Reason::CompareFailed {
                     path,
                     value,
                     modified,
                 }) => {
                     if let Some(value) = value {
-                        self.sees_value(*path, *value, None, at);
+                        self.observe_value(*path, *value, None, at);
                     }
                     // A condition that the error does not mention was met.
-                    let met = ask.compare().and_then(|compare| compare.modified);
-                    self.sees_index(*path, modified.or(met), at);
+                    let met = answered
+                        .request
+                        .compare()
+                        .and_then(|compare| compare.modified);
+                    self.observe_index(*path, modified.or(met), at);
                 }
-                Answer::Refused(_) | Answer::Unseen(_) | Answer::Gap(..) => {}
+                Observed::Refused(_) | Observed::Unacknowledged(_) | Observed::Gap(..) => {}
             }
-            self.known.push((record, ask, answer));
+            self.answered.push(answered);
         }
     }
 
-    fn sees_index(&mut self, path: PathId, index: Option<u64>, at: u64) {
+    fn observe_index(&mut self, path: PathId, index: Option<u64>, at: u64) {
         let Some(index) = index.filter(|index| *index > 0) else {
             return;
         };
-        let shown = self.shown.entry((self.partition(path), index));
-        let (paths, first) = shown.or_insert((BTreeSet::new(), at));
-        paths.insert(path);
-        *first = at.min(*first);
+        let sighting = self.sightings.entry((self.partition(path), index));
+        let sighting = sighting.or_insert(IndexSighting {
+            paths: BTreeSet::new(),
+            first_at: at,
+        });
+        sighting.paths.insert(path);
+        sighting.first_at = at.min(sighting.first_at);
     }
 
-    fn sees_indexes(&mut self, path: PathId, node: &Shown, at: u64) {
-        self.sees_index(path, Some(node.created), at);
-        self.sees_index(path, Some(node.modified), at);
-        self.looks.entry((path, node.modified)).or_insert(*node);
+    fn observe_node_indexes(&mut self, path: PathId, node: &NodeView, at: u64) {
+        self.observe_index(path, Some(node.created), at);
+        self.observe_index(path, Some(node.modified), at);
+        self.nodes_by_index
+            .entry((path, node.modified))
+            .or_insert(*node);
     }
 
     fn partition(&self, path: PathId) -> PathId {
-        if self.whole {
+        if self.single_partition {
             ROOT
         } else {
-            self.names.place(path).top
+            self.interner.info(path).top
         }
     }
 
     /// The paths that responses show with `index`, in the partition of `path`.
-    fn made(&self, path: PathId, index: u64) -> Vec<PathId> {
-        let shown = self.shown.get(&(self.partition(path), index));
-        shown.map_or_else(Vec::new, |(paths, _)| paths.iter().copied().collect())
+    fn paths_at_index(&self, path: PathId, index: u64) -> Vec<PathId> {
+        let sighting = self.sightings.get(&(self.partition(path), index));
+        sighting.map_or_else(Vec::new, |it| it.paths.iter().copied().collect())
     }
 
     /// Adds a gap for each observed index that no known write accounts for.
     fn fill_gaps(&mut self) {
         let mut filled = BTreeSet::new();
-        for place in 0..self.ops.len() {
-            if let Answer::Unseen(Index::Known(index)) = self.ops[place].answer {
-                self.ops[place].made = self.made(self.ops[place].ask.path(), index);
+        for position in 0..self.ops.len() {
+            if let Observed::Unacknowledged(Index::Known(index)) = self.ops[position].observed {
+                self.ops[position].written_paths =
+                    self.paths_at_index(self.ops[position].request.path(), index);
                 filled.insert(index);
             }
         }
-        for (&(_, index), (paths, at)) in &self.shown {
+        for (&(_, index), IndexSighting { paths, first_at }) in &self.sightings {
             let Some(&path) = paths.first() else {
                 continue;
             };
-            if self.indexes.contains(&index) || filled.contains(&index) {
+            if self.acknowledged_indexes.contains(&index) || filled.contains(&index) {
                 continue;
             }
             self.ops.push(Op {
-                record: self.unanswered.first().map_or(0, |&(record, _)| record),
-                ask: Ask::Get {
+                record: self.unanswered.first().map_or(0, |it| it.record),
+                request: Request::Get {
                     path,
                     recursive: false,
                 },
-                answer: Answer::Gap(
+                observed: Observed::Gap(
                     index,
                     paths
                         .iter()
-                        .map(|&path| (path, self.looks.get(&(path, index)).copied()))
+                        .map(|&path| (path, self.nodes_by_index.get(&(path, index)).copied()))
                         .collect(),
                 ),
                 invoked: 0,
-                returned: *at,
-                pin: Some(pin(index, false)),
+                returned: *first_at,
+                order_key: Some(order_key(index, false)),
                 reads: 0,
-                must: true,
-                twin: None,
-                made: Vec::new(),
+                is_required: true,
+                previous_copy: None,
+                written_paths: Vec::new(),
             });
         }
     }
 
-    fn sees(&mut self, path: PathId, node: &Shown, at: u64) {
+    /// Attributes an observed node to the unacknowledged write that may have produced it.
+    fn observe_node(&mut self, path: PathId, node: &NodeView, at: u64) {
         if let Some(value) = node.value {
-            self.sees_value(path, value, Some(node.modified), at);
+            self.observe_value(path, value, Some(node.modified), at);
             return;
         }
-        let above = self.names.place(path).above.last().copied();
-        let key = (above.unwrap_or(ROOT), node.granted);
+        let parent = self.interner.info(path).ancestors.last().copied();
+        let key = (parent.unwrap_or(ROOT), node.granted);
         if self.in_order_groups.contains_key(&key)
-            && let Some(index) = self.numbered(path)
-            && !self.indexes.contains(&index)
+            && let Some(index) = self.in_order_index(path)
+            && !self.acknowledged_indexes.contains(&index)
             && let Some(in_order_keys) = self.in_order_groups.get_mut(&key)
         {
             in_order_keys.seen.push(UnattributedValue {
@@ -542,7 +608,7 @@ impl Binder<'_> {
         }
     }
 
-    fn sees_value(&mut self, path: PathId, value: ValueId, modified: Option<u64>, at: u64) {
+    fn observe_value(&mut self, path: PathId, value: ValueId, modified: Option<u64>, at: u64) {
         if let Some(&writer) = self.writers.get(&value) {
             let unattributed = UnattributedValue { path, modified, at };
             self.unattributed_values
@@ -553,33 +619,37 @@ impl Binder<'_> {
     }
 
     /// The index in the name of an in-order key.
-    fn numbered(&self, path: PathId) -> Option<u64> {
-        let name = self.names.place(path).path.name();
+    fn in_order_index(&self, path: PathId) -> Option<u64> {
+        let name = self.interner.info(path).path.name();
         let text = std::str::from_utf8(name)
             .ok()
-            .filter(|text| text.len() == NUMBERED)?;
+            .filter(|text| text.len() == IN_ORDER_NAME_LEN)?;
         text.parse().ok()
     }
 
-    fn returned(&self, record: usize) -> u64 {
-        let answer = &self.history.records()[record].answer;
-        answer.as_ref().map_or(u64::MAX, |(at, _)| at.0)
+    fn return_time(&self, record: usize) -> u64 {
+        let response = &self.history.records()[record].answer;
+        response.as_ref().map_or(u64::MAX, |(at, _)| at.0)
     }
 
     /// Adds the operations that one record in `unanswered` may have performed without a response.
-    fn unseen(&mut self, place: usize) {
-        let (record, times) = self.unanswered[place];
+    fn add_unacknowledged_ops(&mut self, position: usize) {
+        let Unanswered { record, copies } = self.unanswered[position];
         let history = self.history;
-        let of = &history.records()[record];
-        let Invocation::Write(command) = &of.asked else {
+        let source = &history.records()[record];
+        let Invocation::Write(command) = &source.asked else {
             unreachable!("reads do not change state");
         };
         let seen = self.unattributed_values.remove(&record).unwrap_or_default();
-        let mut invoked = of.invoked;
-        let exact = match &command.operation {
-            Operation::Append(append) if append.value.is_some() => self.children(append, &seen),
-            Operation::Append(append) => self.adopt(append, times, &mut invoked),
-            Operation::Put(put) if self.depth == Depth::Sighted => self.indexes_of(put, &seen),
+        let mut invoked = source.invoked;
+        let effects = match &command.operation {
+            Operation::Append(append) if append.value.is_some() => {
+                self.effects_of_append(append, &seen)
+            }
+            Operation::Append(append) => self.attribute_in_order_keys(append, copies, &mut invoked),
+            Operation::Put(put) if self.inference == Inference::Full => {
+                self.effects_of_put(put, &seen)
+            }
             Operation::Put(_) => Vec::new(),
             Operation::Delete(_)
             | Operation::Configure(_)
@@ -588,39 +658,38 @@ impl Binder<'_> {
             | Operation::V3(_)
             | Operation::Guarded { .. } => Vec::new(),
         };
-        let seen_first = seen.iter().map(|unattributed| unattributed.at).min();
+        let first_seen_at = seen.iter().map(|it| it.at).min();
         // An observation cannot be attributed if several copies or an acknowledged one could
         // explain it.
-        let is_one = times == 1 || exact.is_empty();
-        let seen_first = seen_first.filter(|_| is_one);
-        let seen_first = seen_first.filter(|_| of.answer.is_none() && self.depth == Depth::Sighted);
-        let mut twin = None;
-        for copy in 0..times {
-            let unattributed = exact.get(copy);
-            let child =
-                unattributed.map(|unattributed| self.names.place(unattributed.path).path.clone());
-            let index = unattributed.and_then(|unattributed| unattributed.modified);
-            let seen_at = [unattributed.map(|unattributed| unattributed.at), seen_first];
-            let seen_at = seen_at[..2 - usize::from(copy > 0)].iter().flatten().min();
-            let of = Record {
+        let is_unambiguous = copies == 1 || effects.is_empty();
+        let may_infer = source.answer.is_none() && self.inference == Inference::Full;
+        let first_seen_at = first_seen_at.filter(|_| is_unambiguous && may_infer);
+        let mut previous_copy = None;
+        for copy in 0..copies {
+            let effect = effects.get(copy);
+            let child = effect.map(|it| self.interner.info(it.path).path.clone());
+            let index = effect.and_then(|it| it.modified);
+            let seen_at = effect.map(|it| it.at).into_iter();
+            let seen_at = seen_at.chain(first_seen_at.filter(|_| copy == 0)).min();
+            let source = Record {
                 invoked,
-                ..of.clone()
+                ..source.clone()
             };
-            let ask = self.ask(&of, command, child.as_ref());
+            let request = self.intern_request(&source, command, child.as_ref());
             let op = Op {
                 record,
-                ask: ask.expect("hazy records are about keys"),
-                answer: Answer::Unseen(index.map_or(Index::Hidden, Index::Known)),
+                request: request.expect("only writes to keys are unanswered"),
+                observed: Observed::Unacknowledged(index.map_or(Index::Hidden, Index::Known)),
                 invoked: invoked.0,
-                returned: seen_at.copied().unwrap_or(u64::MAX),
-                pin: index.map(|index| pin(index, false)),
+                returned: seen_at.unwrap_or(u64::MAX),
+                order_key: index.map(|index| order_key(index, false)),
                 reads: 0,
-                must: seen_at.is_some(),
-                twin,
-                made: Vec::new(),
+                is_required: seen_at.is_some(),
+                previous_copy,
+                written_paths: Vec::new(),
             };
-            if !op.must {
-                twin = Some(self.ops.len());
+            if !op.is_required {
+                previous_copy = Some(self.ops.len());
             }
             self.ops.push(op);
         }
@@ -628,163 +697,172 @@ impl Binder<'_> {
 
     /// Each index at which a put's unique value was observed is a separate effect of that put,
     /// unless the key may have been refreshed.
-    fn indexes_of(&self, put: &store::Put, seen: &[UnattributedValue]) -> Vec<UnattributedValue> {
-        let is_here = |unattributed: &&UnattributedValue| {
-            let place = self.names.place(unattributed.path);
-            place.path == put.path && !self.refreshed.contains(&unattributed.path)
+    fn effects_of_put(
+        &self,
+        put: &store::Put,
+        seen: &[UnattributedValue],
+    ) -> Vec<UnattributedValue> {
+        let is_at_path = |unattributed: &&UnattributedValue| {
+            let info = self.interner.info(unattributed.path);
+            info.path == put.path && !self.refreshed.contains(&unattributed.path)
         };
-        let strange = |unattributed: &&UnattributedValue| {
+        let is_unacknowledged = |unattributed: &&UnattributedValue| {
             unattributed
                 .modified
-                .is_some_and(|modified| !self.indexes.contains(&modified))
+                .is_some_and(|modified| !self.acknowledged_indexes.contains(&modified))
         };
-        first_of_each(seen.iter().filter(is_here).filter(strange))
+        earliest_per_index(seen.iter().filter(is_at_path).filter(is_unacknowledged))
     }
 
     /// The observed in-order keys of `append`. Their names give the indexes that created them.
-    fn children(
+    fn effects_of_append(
         &self,
         append: &store::Append,
         seen: &[UnattributedValue],
     ) -> Vec<UnattributedValue> {
         let is_child = |unattributed: &UnattributedValue| {
-            let place = self.names.place(unattributed.path);
-            if place.path.parent().as_ref() != Some(&append.directory) {
+            let info = self.interner.info(unattributed.path);
+            if info.path.parent().as_ref() != Some(&append.directory) {
                 return None;
             }
-            let index = self.numbered(unattributed.path)?;
-            let modified = Some(index).filter(|index| !self.indexes.contains(index))?;
+            let index = self.in_order_index(unattributed.path)?;
+            let modified =
+                Some(index).filter(|index| !self.acknowledged_indexes.contains(index))?;
             Some(UnattributedValue {
                 modified: Some(modified),
                 ..*unattributed
             })
         };
         let found: Vec<_> = seen.iter().filter_map(is_child).collect();
-        first_of_each(found.iter())
+        earliest_per_index(found.iter())
     }
 
-    /// Attributes the next `times` observed valueless keys of the directory to `append`. The
+    /// Attributes the next `copies` observed valueless keys of the directory to `append`. The
     /// attribution is arbitrary, so `invoked` moves back to the earliest candidate write: the one
     /// that really created a key may have been invoked long before.
-    fn adopt(
+    fn attribute_in_order_keys(
         &mut self,
         append: &store::Append,
-        times: usize,
+        copies: usize,
         invoked: &mut Time,
     ) -> Vec<UnattributedValue> {
-        let directory = self.names.path(&append.directory);
+        let directory = self.interner.intern_path(&append.directory);
         let Some(in_order_keys) = self
             .in_order_groups
             .get_mut(&(directory, append.ttl.map(nanos)))
         else {
             return Vec::new();
         };
-        let seen = first_of_each(in_order_keys.seen.iter());
-        let taken = in_order_keys.taken;
-        in_order_keys.taken += times;
+        let seen = earliest_per_index(in_order_keys.seen.iter());
+        let attributed = in_order_keys.attributed;
+        in_order_keys.attributed += copies;
         if !seen.is_empty() {
             *invoked = in_order_keys.since;
         }
-        seen.into_iter().skip(taken).take(times).collect()
+        seen.into_iter().skip(attributed).take(copies).collect()
     }
 
     /// The top-level names that a listing of the root shows.
-    fn first_names(&self) -> Vec<PathId> {
-        let all = (1..self.names.len()).map(|path| (path, self.names.place(path)));
-        let shown = all.filter(|(path, place)| place.top == *path && !place.hidden);
-        shown.map(|(path, _)| path).collect()
+    fn visible_top_level(&self) -> Vec<PathId> {
+        let all = (1..self.interner.len()).map(|path| (path, self.interner.info(path)));
+        let visible = all.filter(|(path, info)| info.top == *path && !info.is_hidden);
+        visible.map(|(path, _)| path).collect()
     }
 
-    fn answered(&mut self, record: usize, ask: Ask, answer: Answer) {
-        let of = &self.history.records()[record];
-        let Some((at, response)) = &of.answer else {
+    fn add_answered_op(&mut self, answered: Answered) {
+        let Answered {
+            record,
+            request,
+            observed,
+        } = answered;
+        let source = &self.history.records()[record];
+        let Some((at, response)) = &source.answer else {
             return;
         };
-        if let (
-            Ask::Get {
-                path: ROOT,
-                recursive: true,
-            },
-            Answer::Found(found),
-            false,
-        ) = (&ask, &answer, self.whole)
+        if let Request::Get {
+            path: ROOT,
+            recursive: true,
+        } = request
+            && let Observed::Found(found) = &observed
+            && !self.single_partition
         {
-            self.parts(record, found);
+            self.split_root_listing(record, found);
             return;
         }
-        let pin = match response {
-            Ok(Body::Changed(event)) => Some(pin(event.id.index().0, false)),
-            Err(error) => Some(pin(error.revision.0, true)),
+        let order_key = match response {
+            Ok(Body::Changed(event)) => Some(order_key(event.id.index().0, false)),
+            Err(error) => Some(order_key(error.revision.0, true)),
             Ok(Body::Done | Body::Found(_)) => None,
         };
-        let made = match &answer {
-            Answer::Changed(changed) => self.made(changed.path, changed.index),
-            Answer::Found(_) | Answer::Refused(_) | Answer::Unseen(_) | Answer::Gap(..) => {
-                Vec::new()
-            }
+        let written_paths = match &observed {
+            Observed::Changed(changed) => self.paths_at_index(changed.path, changed.index),
+            Observed::Found(_)
+            | Observed::Refused(_)
+            | Observed::Unacknowledged(_)
+            | Observed::Gap(..) => Vec::new(),
         };
         self.ops.push(Op {
             record,
-            ask,
-            answer,
-            invoked: of.invoked.0,
+            request,
+            observed,
+            invoked: source.invoked.0,
             returned: at.0,
-            pin,
+            order_key,
             reads: 0,
-            must: true,
-            twin: None,
-            made,
+            is_required: true,
+            previous_copy: None,
+            written_paths,
         });
     }
 
     /// Splits a recursive listing of the root into one listing per partition.
-    fn parts(&mut self, record: usize, found: &[(PathId, Shown)]) {
-        let of = &self.history.records()[record];
-        let mut parts: BTreeMap<PathId, Vec<(PathId, Shown)>> = BTreeMap::new();
-        for shown in found.iter().filter(|(path, _)| *path != ROOT) {
-            let top = self.names.place(shown.0).top;
-            parts.entry(top).or_default().push(*shown);
+    fn split_root_listing(&mut self, record: usize, found: &[(PathId, NodeView)]) {
+        let source = &self.history.records()[record];
+        let mut parts: BTreeMap<PathId, Vec<(PathId, NodeView)>> = BTreeMap::new();
+        for &(path, node) in found.iter().filter(|(path, _)| *path != ROOT) {
+            let top = self.interner.info(path).top;
+            parts.entry(top).or_default().push((path, node));
         }
-        for &top in &self.tops {
+        for &top in &self.top_level {
             let part = parts.remove(&top);
-            let answer = part.map_or(Answer::Refused(Reason::NotFound(top)), Answer::Found);
+            let observed = part.map_or(Observed::Refused(Reason::NotFound(top)), Observed::Found);
             self.ops.push(Op {
                 record,
-                ask: Ask::Get {
+                request: Request::Get {
                     path: top,
                     recursive: true,
                 },
-                answer,
-                invoked: of.invoked.0,
-                returned: self.returned(record),
-                pin: None,
+                observed,
+                invoked: source.invoked.0,
+                returned: self.return_time(record),
+                order_key: None,
                 reads: 0,
-                must: true,
-                twin: None,
-                made: Vec::new(),
+                is_required: true,
+                previous_copy: None,
+                written_paths: Vec::new(),
             });
         }
     }
 
     fn finish(mut self) -> Prepared {
-        self.names.sort();
+        self.interner.finish();
         let mut partitions: BTreeMap<PathId, Vec<usize>> = BTreeMap::new();
-        for (place, op) in self.ops.iter_mut().enumerate() {
-            op.reads = op.ask.reads(&self.names);
-            let top = self.names.place(op.ask.path()).top;
+        for (position, op) in self.ops.iter_mut().enumerate() {
+            op.reads = op.request.reads(&self.interner);
+            let top = self.interner.info(op.request.path()).top;
             // The root belongs to no partition and cannot change, so operations on it only matter
             // when the history is checked as a whole.
-            if self.whole {
-                partitions.entry(ROOT).or_default().push(place);
+            if self.single_partition {
+                partitions.entry(ROOT).or_default().push(position);
             } else if top != ROOT {
-                partitions.entry(top).or_default().push(place);
+                partitions.entry(top).or_default().push(position);
             }
         }
         for ops in partitions.values_mut() {
-            ops.sort_by_key(|&place| self.ops[place].invoked);
+            ops.sort_by_key(|&position| self.ops[position].invoked);
         }
         Prepared {
-            names: self.names,
+            interner: self.interner,
             ops: self.ops,
             partitions,
         }
@@ -792,7 +870,9 @@ impl Binder<'_> {
 }
 
 /// The earliest observation of each change.
-fn first_of_each<'a>(seen: impl Iterator<Item = &'a UnattributedValue>) -> Vec<UnattributedValue> {
+fn earliest_per_index<'a>(
+    seen: impl Iterator<Item = &'a UnattributedValue>,
+) -> Vec<UnattributedValue> {
     let mut firsts: BTreeMap<Option<u64>, UnattributedValue> = BTreeMap::new();
     for unattributed in seen {
         let first = firsts.entry(unattributed.modified).or_insert(*unattributed);
@@ -802,7 +882,7 @@ fn first_of_each<'a>(seen: impl Iterator<Item = &'a UnattributedValue>) -> Vec<U
 }
 
 /// The key that an acknowledged append created.
-fn child_of(operation: &Operation, response: &ClientResponse) -> Option<Path> {
+fn appended_key(operation: &Operation, response: &ClientResponse) -> Option<Path> {
     let (Operation::Append(append), Ok(Body::Changed(event))) = (operation, response) else {
         return None;
     };

@@ -1,5 +1,8 @@
 //! Searches for a linearization of one partition (Wing and Gong, with Lowe's memoization).
 //!
+//! The search builds an order by *placing* one operation after another. An operation *fits* if the
+//! state at that point would produce its response.
+//!
 //! Four rules prune the search without excluding a valid order:
 //!
 //! * Acknowledged writes carry indexes, which fix their relative order.
@@ -14,9 +17,9 @@ mod guide;
 
 use std::collections::BTreeMap;
 
-use super::intern::{PathId, Paths, REST};
-use super::prepare::{Op, Prepared, pin};
-use super::spec::{Answer, Ask, Index, Scope, Shown, State};
+use super::intern::{PathId, PathSet, SHARED_BIT};
+use super::prepare::{Op, Prepared, order_key};
+use super::spec::{Index, NodeView, Observed, Request, Scope, State};
 use crate::check::model::Change;
 
 pub(super) use self::guide::Guide;
@@ -25,11 +28,11 @@ pub(super) use self::guide::Guide;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// A linearization exists.
-    Legal,
+    Linearizable,
     /// The step limit was reached.
     Undecided,
     /// No linearization exists.
-    Illegal(DeadEnd),
+    NotLinearizable(DeadEnd),
 }
 
 /// The furthest point that a failed search reached.
@@ -47,8 +50,8 @@ const PASSES: [Pass; 4] = [
     Pass::quick(3, 400_000),
     Pass::quick(u32::MAX, 400_000),
     Pass {
-        run_max: u32::MAX,
-        is_strict: true,
+        unobserved_max: u32::MAX,
+        is_exhaustive: true,
         steps: 1_000_000,
     },
 ];
@@ -57,19 +60,19 @@ const PASSES: [Pass; 4] = [
 #[derive(Clone, Copy, Debug)]
 struct Pass {
     /// The maximum number of consecutive unobserved changes.
-    run_max: u32,
+    unobserved_max: u32,
     /// Whether memoized failures include the set of unobserved writes used. Without it the pass may
     /// miss a linearization, but any that it finds is valid.
-    is_strict: bool,
+    is_exhaustive: bool,
     /// The limit on attempts to place an operation.
     steps: u64,
 }
 
 impl Pass {
-    const fn quick(run_max: u32, steps: u64) -> Self {
+    const fn quick(unobserved_max: u32, steps: u64) -> Self {
         Self {
-            run_max,
-            is_strict: false,
+            unobserved_max,
+            is_exhaustive: false,
             steps,
         }
     }
@@ -83,52 +86,63 @@ enum Choice {
     Expiry(PathId),
 }
 
-/// An operation known to have happened, or a gap together with a write that may fill it.
-type OrderConstraint = (usize, Option<usize>);
+/// A required operation that may come next.
+#[derive(Clone, Copy, Debug)]
+struct Candidate {
+    op: usize,
+    /// If `op` is a gap: the unacknowledged write that may fill it.
+    filler: Option<usize>,
+}
 
 /// How much an unobserved change helps the operations that did not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Help {
+enum Benefit {
     /// It changes a relevant path.
-    Little,
+    Relevant,
     /// It removes one conflict, but another remains.
-    More,
+    Partial,
     /// It makes an operation fit.
-    AtOnce,
+    Complete,
 }
 
 /// A position to which the search can backtrack.
 #[derive(Clone, Copy, Debug)]
-struct Marks {
+struct Savepoint {
+    /// The length of [`Search::trail`].
     trail: usize,
-    log: usize,
-    chain: usize,
+    /// The position in the state's undo log.
+    undo_log: usize,
+    /// The value of [`Search::ordered_placed`].
+    ordered: usize,
 }
 
 /// A node of the search tree, with the choices tried from it and why they failed.
 #[derive(Debug)]
 struct SearchNode {
-    before: Marks,
-    here: Marks,
+    /// The position before the choice that led here, and after placing all reads that fit.
+    before: Savepoint,
+    settled: Savepoint,
+    /// The memoization key.
     key: u128,
     /// The required operations that may come next.
-    constraints: Vec<OrderConstraint>,
-    next: usize,
+    candidates: Vec<Candidate>,
+    next_candidate: usize,
     /// Those that do not fit here, each with the paths that conflict.
-    mismatches: Vec<(OrderConstraint, Paths)>,
+    mismatches: Vec<(Candidate, PathSet)>,
     /// The earliest return time of a required operation. The next one must be invoked by then.
-    end: u64,
+    deadline: u64,
     tried: Vec<Choice>,
-    conflict: Paths,
+    /// The paths on which the failures so far depend.
+    conflict: PathSet,
     /// The number of consecutive unobserved changes that led here.
-    run: u32,
+    unobserved_run: u32,
     /// The paths that the current choice overwrites regardless of their previous state.
-    determined: Paths,
+    determined: PathSet,
 }
 
 impl SearchNode {
     /// Records that the current choice failed because of the paths in `conflict`.
-    fn fails(&mut self, conflict: Paths) {
+    fn add_conflict(&mut self, conflict: PathSet) {
         self.conflict |= conflict & !self.determined;
     }
 }
@@ -136,96 +150,105 @@ impl SearchNode {
 /// The result of entering a search node.
 enum Entered {
     Done,
-    Failed(Paths),
+    Failed(PathSet),
     Open(SearchNode),
 }
 
+/// The search in one partition. Operations are identified by their position in `ops`.
 pub(super) struct Search<'a> {
     prepared: &'a Prepared,
     /// The operations of the partition, in order of invocation.
     ops: Vec<&'a Op>,
     /// The operations with a known position among the writes, in order, and how many are placed.
-    chain: Vec<usize>,
-    placed_chain: usize,
+    ordered: Vec<usize>,
+    ordered_placed: usize,
     /// The required operations not yet placed, as a circular linked list with a sentinel.
     next: Vec<usize>,
-    last: Vec<usize>,
+    previous: Vec<usize>,
+    /// The operations that need not have happened.
     optional: Vec<usize>,
     /// The unacknowledged writes whose index is unknown.
-    hidden: Vec<usize>,
-    /// Maps indexes in the whole history to indexes in the partition, for looking up twins.
-    twins: BTreeMap<usize, usize>,
+    unindexed: Vec<usize>,
+    /// Maps positions in the whole history to positions in the partition.
+    positions: BTreeMap<usize, usize>,
     placed: Vec<bool>,
+    /// The placed operations, in order.
     trail: Vec<usize>,
-    left: usize,
+    required_left: usize,
     state: State<'a>,
-    set: u128,
-    failed: BTreeMap<u128, Paths>,
+    /// The XOR hash of the set of placed operations.
+    placed_hash: u128,
+    /// The conflict of each search node that has failed, by its memoization key.
+    known_failures: BTreeMap<u128, PathSet>,
     steps: u64,
     pass: Pass,
-    /// Whether `run_max` pruned any choice.
-    is_cut: bool,
-    stuck: DeadEnd,
+    /// Whether `unobserved_max` pruned any choice.
+    was_pruned: bool,
+    dead_end: DeadEnd,
 }
 
 impl<'a> Search<'a> {
     /// Creates a search over `ops`, which are indexes into `prepared`.
     pub(super) fn new(prepared: &'a Prepared, ops: &[usize]) -> Self {
-        let twins = ops.iter().enumerate();
-        let twins = twins.map(|(place, &op)| (op, place)).collect();
+        let positions = ops.iter().enumerate();
+        let positions = positions.map(|(position, &op)| (op, position)).collect();
         let ops: Vec<&Op> = ops.iter().map(|&op| &prepared.ops[op]).collect();
-        let mut chain: Vec<usize> = (0..ops.len()).filter(|&op| ops[op].pin.is_some()).collect();
-        chain.sort_by_key(|&op| ops[op].pin);
+        let mut ordered: Vec<usize> = (0..ops.len())
+            .filter(|&op| ops[op].order_key.is_some())
+            .collect();
+        ordered.sort_by_key(|&op| ops[op].order_key);
         let count = ops.len();
         let mut search = Self {
             prepared,
-            chain,
-            placed_chain: 0,
+            ordered,
+            ordered_placed: 0,
             next: vec![count; count + 1],
-            last: vec![count; count + 1],
-            optional: (0..count).filter(|&op| !ops[op].must).collect(),
-            hidden: (0..count).filter(|&op| ops[op].is_hidden()).collect(),
-            twins,
+            previous: vec![count; count + 1],
+            optional: (0..count).filter(|&op| !ops[op].is_required).collect(),
+            unindexed: (0..count).filter(|&op| ops[op].is_unindexed()).collect(),
+            positions,
             placed: vec![false; count],
             trail: Vec::new(),
-            left: 0,
-            state: State::new(&prepared.names),
-            set: 0,
-            failed: BTreeMap::new(),
+            required_left: 0,
+            state: State::new(&prepared.interner),
+            placed_hash: 0,
+            known_failures: BTreeMap::new(),
             steps: 0,
             pass: PASSES[0],
-            is_cut: false,
-            stuck: DeadEnd::default(),
+            was_pruned: false,
+            dead_end: DeadEnd::default(),
             ops,
         };
-        for op in (0..count).filter(|&op| search.ops[op].must) {
-            let last = search.last[count];
-            search.next[last] = op;
-            search.last[op] = last;
-            search.last[count] = op;
-            search.left += 1;
+        for op in (0..count).filter(|&op| search.ops[op].is_required) {
+            let previous = search.previous[count];
+            search.next[previous] = op;
+            search.previous[op] = previous;
+            search.previous[count] = op;
+            search.required_left += 1;
         }
         search
     }
 
     /// Tries the order of `changes`, and if that fails, searches up to the step limit.
     pub(super) fn run(&mut self, changes: &[&Change]) -> Outcome {
-        let begin = self.marks();
+        let start = self.savepoint();
         if self.follow(changes) {
-            return Outcome::Legal;
+            return Outcome::Linearizable;
         }
-        self.rewind(begin);
+        self.rewind(start);
         for pass in PASSES {
             self.pass = pass;
-            self.is_cut = false;
-            self.failed.clear();
+            self.was_pruned = false;
+            self.known_failures.clear();
             self.steps = 0;
             match self.explore() {
-                Some(true) => return Outcome::Legal,
-                Some(false) if pass.is_strict || !self.is_cut && self.hidden.is_empty() => {
-                    return Outcome::Illegal(self.stuck.clone());
+                Some(true) => return Outcome::Linearizable,
+                Some(false)
+                    if pass.is_exhaustive || !self.was_pruned && self.unindexed.is_empty() =>
+                {
+                    return Outcome::NotLinearizable(self.dead_end.clone());
                 }
-                Some(false) | None => self.rewind(begin),
+                Some(false) | None => self.rewind(start),
             }
         }
         Outcome::Undecided
@@ -233,137 +256,139 @@ impl<'a> Search<'a> {
 
     /// Returns whether a linearization exists, or `None` if the step limit is reached.
     fn explore(&mut self) -> Option<bool> {
-        let mut moments: Vec<SearchNode> = Vec::new();
-        let mut entered = self.enter(self.marks(), 0);
+        let mut stack: Vec<SearchNode> = Vec::new();
+        let mut entered = self.enter(self.savepoint(), 0);
         loop {
             match entered {
                 Entered::Done => return Some(true),
-                Entered::Open(moment) => moments.push(moment),
-                Entered::Failed(conflict) => match moments.last_mut() {
-                    Some(moment) => moment.fails(conflict),
+                Entered::Open(node) => stack.push(node),
+                Entered::Failed(conflict) => match stack.last_mut() {
+                    Some(node) => node.add_conflict(conflict),
                     None => return Some(false),
                 },
             }
             if self.steps > self.pass.steps {
                 return None;
             }
-            let moment = moments.last_mut().expect("one was opened or has failed");
-            entered = match self.advance(moment) {
-                Some(run) => {
-                    let before = moment.here;
-                    self.enter(before, run)
+            let node = stack.last_mut().expect("the stack has an open node");
+            entered = match self.advance(node) {
+                Some(unobserved_run) => {
+                    let before = node.settled;
+                    self.enter(before, unobserved_run)
                 }
                 None => {
-                    let moment = moments.pop().expect("it was there a moment ago");
-                    self.rewind(moment.before);
-                    self.failed.insert(moment.key, moment.conflict);
-                    Entered::Failed(moment.conflict)
+                    let node = stack.pop().expect("the stack has an open node");
+                    self.rewind(node.before);
+                    self.known_failures.insert(node.key, node.conflict);
+                    Entered::Failed(node.conflict)
                 }
             };
         }
     }
 
-    /// Enters a search node that follows `run` consecutive unobserved changes.
-    fn enter(&mut self, before: Marks, run: u32) -> Entered {
-        let (window, end) = self.settle();
-        if self.left == 0 {
+    /// Enters a search node that follows `unobserved_run` consecutive unobserved changes.
+    fn enter(&mut self, before: Savepoint, unobserved_run: u32) -> Entered {
+        let (window, deadline) = self.place_reads();
+        if self.required_left == 0 {
             return Entered::Done;
         }
         // The remaining allowance of unobserved changes is part of the memoization key.
-        let run_left = match self.pass.run_max {
+        let allowance_key = match self.pass.unobserved_max {
             u32::MAX => 0,
-            _ => u128::from(run) << 64,
+            _ => u128::from(unobserved_run) << 64,
         };
-        let key = self.set ^ self.state.hash() ^ run_left;
-        if let Some(&conflict) = self.failed.get(&key) {
+        let key = self.placed_hash ^ self.state.hash() ^ allowance_key;
+        if let Some(&conflict) = self.known_failures.get(&key) {
             self.rewind(before);
             return Entered::Failed(conflict);
         }
-        let mut constraints: Vec<OrderConstraint> = Vec::new();
+        let mut candidates: Vec<Candidate> = Vec::new();
         for op in window.into_iter().filter(|&op| self.may_be_next(op)) {
-            match &self.ops[op].answer {
-                Answer::Gap(_, paths) => {
-                    let fillers = self.fillers(paths, end);
-                    constraints.extend(fillers.map(|filler| (op, Some(filler))));
-                }
-                Answer::Found(_) | Answer::Changed(_) | Answer::Refused(_) | Answer::Unseen(_) => {
-                    constraints.push((op, None))
-                }
+            if let Observed::Gap(_, paths) = &self.ops[op].observed {
+                let fillers = self.fillers(paths, deadline);
+                candidates.extend(fillers.map(|it| Candidate {
+                    op,
+                    filler: Some(it),
+                }));
+            } else {
+                candidates.push(Candidate { op, filler: None });
             }
         }
-        constraints.sort_by_key(|&(op, _)| self.ops[op].rank());
+        candidates.sort_by_key(|it| self.ops[it.op].rank());
         Entered::Open(SearchNode {
             before,
-            here: self.marks(),
+            settled: self.savepoint(),
             key,
-            constraints,
-            next: 0,
+            candidates,
+            next_candidate: 0,
             mismatches: Vec::new(),
-            end,
+            deadline,
             tried: Vec::new(),
             conflict: 0,
-            run,
+            unobserved_run,
             determined: 0,
         })
     }
 
     /// Takes the next untried choice, and returns the resulting number of consecutive unobserved
     /// changes.
-    fn advance(&mut self, moment: &mut SearchNode) -> Option<u32> {
-        while let Some(&must) = moment.constraints.get(moment.next) {
-            moment.next += 1;
-            if self.must_fits(must) {
-                moment.determined = self.determines(Choice::Op(must.1.unwrap_or(must.0)));
-                self.take(must.0);
-                if let Some(filler) = must.1 {
-                    self.take(filler);
+    fn advance(&mut self, node: &mut SearchNode) -> Option<u32> {
+        while let Some(&candidate) = node.candidates.get(node.next_candidate) {
+            node.next_candidate += 1;
+            if self.try_candidate(candidate) {
+                let Candidate { op, filler } = candidate;
+                node.determined = self.determines(Choice::Op(filler.unwrap_or(op)));
+                self.mark_placed(op);
+                if let Some(filler) = filler {
+                    self.mark_placed(filler);
                 }
                 return Some(0);
             }
-            moment.mismatches.push((must, self.state.blame()));
-            moment.conflict |= self.state.blame();
+            node.mismatches.push((candidate, self.state.conflict()));
+            node.conflict |= self.state.conflict();
         }
-        self.note(moment);
-        let choice = self.unseen(moment)?;
-        moment.tried.push(choice);
-        self.apply(choice);
-        moment.determined = self.determines(choice);
+        self.record_dead_end(node);
+        let choice = self.choose_unobserved(node)?;
+        node.tried.push(choice);
+        self.apply_choice(choice);
+        node.determined = self.determines(choice);
         if let Choice::Op(op) = choice {
-            self.take(op);
+            self.mark_placed(op);
         }
-        Some(moment.run.saturating_add(1))
+        Some(node.unobserved_run.saturating_add(1))
     }
 
     /// Selects the unobserved change to try next.
-    fn unseen(&mut self, moment: &mut SearchNode) -> Option<Choice> {
-        let choices = self.choices(moment);
-        if moment.run >= self.pass.run_max {
-            self.is_cut |= !choices.is_empty();
+    fn choose_unobserved(&mut self, node: &mut SearchNode) -> Option<Choice> {
+        let choices = self.choices(node);
+        if node.unobserved_run >= self.pass.unobserved_max {
+            self.was_pruned |= !choices.is_empty();
             return None;
         }
         loop {
             let mut best = None;
             let mut has_grown = false;
             for &choice in &choices {
-                let would = self.would_write(choice) | self.would_end(choice);
-                if would & moment.conflict == 0 || moment.tried.contains(&choice) {
+                let affected = self.writable_paths(choice) | self.expirable_paths(choice);
+                if affected & node.conflict == 0 || node.tried.contains(&choice) {
                     continue;
                 }
-                if self.apply(choice) {
-                    let wrote = self.state.changed(moment.here.log) | self.would_end(choice);
-                    let helps = wrote & moment.conflict != 0;
-                    let help = helps.then(|| self.help(&moment.mismatches));
-                    self.state.undo(moment.here.log);
-                    if help == Some(Help::AtOnce) {
+                if self.apply_choice(choice) {
+                    let changed = self.state.changed_since(node.settled.undo_log)
+                        | self.expirable_paths(choice);
+                    let is_relevant = changed & node.conflict != 0;
+                    let benefit = is_relevant.then(|| self.benefit(&node.mismatches));
+                    self.state.undo(node.settled.undo_log);
+                    if benefit == Some(Benefit::Complete) {
                         return Some(choice);
                     }
-                    best = best.max(help.map(|help| (help, choice)));
+                    best = best.max(benefit.map(|benefit| (benefit, choice)));
                     continue;
                 }
                 // It has no effect here, but a change that enables it may help.
-                let depends = self.depends(choice);
-                if depends & !moment.conflict != 0 {
-                    moment.conflict |= depends;
+                let dependencies = self.dependencies(choice);
+                if dependencies & !node.conflict != 0 {
+                    node.conflict |= dependencies;
                     has_grown = true;
                 }
             }
@@ -374,116 +399,126 @@ impl<'a> Search<'a> {
     }
 
     /// All unobserved changes that may come next.
-    fn choices(&self, moment: &SearchNode) -> Vec<Choice> {
+    fn choices(&self, node: &SearchNode) -> Vec<Choice> {
         // Latest first, since most writes take effect soon after their invocation or never.
-        let end = self
-            .optional
-            .partition_point(|&op| self.ops[op].invoked <= moment.end);
-        let begun = self.optional[..end].iter().copied();
-        let open = begun.filter(|&op| !self.placed[op] && self.is_first(op));
+        let open = self.placeable(&self.optional, node.deadline);
         let leased = self.state.leased();
-        let over = leased.filter(|&(_, earliest)| earliest <= moment.end);
-        over.map(|(path, _)| Choice::Expiry(path))
+        let expirable = leased.filter(|&(_, earliest)| earliest <= node.deadline);
+        expirable
+            .map(|(path, _)| Choice::Expiry(path))
             .chain(open.rev().map(Choice::Op))
             .collect()
     }
 
     /// Whether the earlier copies of the same write are placed.
-    fn is_first(&self, op: usize) -> bool {
-        let twin = self.ops[op].twin.and_then(|twin| self.twins.get(&twin));
-        twin.is_none_or(|&twin| self.placed[twin])
+    fn is_next_copy(&self, op: usize) -> bool {
+        let previous = self.ops[op].previous_copy;
+        let previous = previous.and_then(|it| self.positions.get(&it));
+        previous.is_none_or(|&it| self.placed[it])
     }
 
-    /// The writes invoked by `end` that may fill a gap observed in `paths`, latest first.
-    fn fillers(&self, paths: &[(PathId, Option<Shown>)], end: u64) -> impl Iterator<Item = usize> {
-        let open = self.open_hidden(end).rev();
-        open.filter(move |&op| State::leaves(&self.ops[op].ask, &self.prepared.names, paths))
+    /// The writes invoked by `deadline` that may fill a gap observed in `paths`, latest first.
+    fn fillers(
+        &self,
+        paths: &[(PathId, Option<NodeView>)],
+        deadline: u64,
+    ) -> impl Iterator<Item = usize> {
+        let open = self.placeable(&self.unindexed, deadline).rev();
+        open.filter(move |&op| {
+            State::could_fill_gap(&self.ops[op].request, &self.prepared.interner, paths)
+        })
     }
 
-    /// The unplaced writes with an unknown index that were invoked by `end`.
-    fn open_hidden(&self, end: u64) -> impl DoubleEndedIterator<Item = usize> {
-        let end = self
-            .hidden
-            .partition_point(|&op| self.ops[op].invoked <= end);
-        let begun = self.hidden[..end].iter().copied();
-        begun.filter(|&op| !self.placed[op] && self.is_first(op))
+    /// Those of `ops` that were invoked by `deadline`, and may be placed next.
+    fn placeable(&self, ops: &[usize], deadline: u64) -> impl DoubleEndedIterator<Item = usize> {
+        let count = ops.partition_point(|&op| self.ops[op].invoked <= deadline);
+        let invoked = ops[..count].iter().copied();
+        invoked.filter(|&op| !self.placed[op] && self.is_next_copy(op))
     }
 
-    /// The next operation of the chain, if its position is `pin`.
-    fn head(&self, pin: u64) -> Option<usize> {
-        let head = self.chain.get(self.placed_chain).copied();
-        head.filter(|&head| self.ops[head].pin == Some(pin))
+    /// The next operation in `ordered`, if it has this `order_key`.
+    fn next_ordered(&self, order_key: u64) -> Option<usize> {
+        let head = self.ordered.get(self.ordered_placed).copied();
+        head.filter(|&head| self.ops[head].order_key == Some(order_key))
     }
 
     /// Places every read and failed write that fits. Returns the operations that real-time order
     /// allows next, and their earliest return time.
-    fn settle(&mut self) -> (Vec<usize>, u64) {
+    fn place_reads(&mut self) -> (Vec<usize>, u64) {
         loop {
-            let (window, end) = self.window();
-            let mut is_still = true;
+            let (window, deadline) = self.window();
+            let mut is_stable = true;
             for &op in &window {
-                let is_still_then = self.ops[op].rank() == 0;
-                if !is_still_then || !self.may_be_next(op) {
+                let is_read_only = self.ops[op].rank() == 0;
+                if !is_read_only || !self.may_be_next(op) {
                     continue;
                 }
-                if self.fits(op) {
-                    self.take(op);
-                    is_still = false;
+                if self.try_apply(op) {
+                    self.mark_placed(op);
+                    is_stable = false;
                 }
             }
-            if is_still {
-                return (window, end);
+            if is_stable {
+                return (window, deadline);
             }
         }
     }
 
     /// The unplaced required operations that were invoked before any of them returned.
     fn window(&self) -> (Vec<usize>, u64) {
-        let (mut window, mut end) = (Vec::new(), u64::MAX);
+        let (mut window, mut deadline) = (Vec::new(), u64::MAX);
         let mut op = self.next[self.ops.len()];
-        while let Some(at) = self.ops.get(op).filter(|at| at.invoked <= end) {
-            end = end.min(at.returned);
+        while let Some(next_op) = self.ops.get(op)
+            && next_op.invoked <= deadline
+        {
+            deadline = deadline.min(next_op.returned);
             window.push(op);
             op = self.next[op];
         }
-        (window, end)
+        (window, deadline)
     }
 
     /// Whether all writes that precede `op` are placed.
     fn may_be_next(&self, op: usize) -> bool {
-        let Some(at) = self.ops[op].pin else {
+        let Some(key) = self.ops[op].order_key else {
             return true;
         };
         // Errors at the same index may come in any order.
-        let head = self.chain.get(self.placed_chain);
-        let is_level = |&head: &usize| self.ops[head].pin == Some(at) && at % 2 == 1;
-        head.is_some_and(|head| *head == op || is_level(head))
+        let head = self.ordered.get(self.ordered_placed);
+        let is_tied = |&head: &usize| self.ops[head].order_key == Some(key) && key % 2 == 1;
+        head.is_some_and(|head| *head == op || is_tied(head))
     }
 
     /// The highest index shown so far.
-    fn floor(&self) -> u64 {
-        let last = self.placed_chain.checked_sub(1).map(|at| self.chain[at]);
-        last.and_then(|op| self.ops[op].pin)
-            .map_or(0, |pin| pin / 2)
+    fn highest_index(&self) -> u64 {
+        let last = self
+            .ordered_placed
+            .checked_sub(1)
+            .map(|position| self.ordered[position]);
+        last.and_then(|op| self.ops[op].order_key)
+            .map_or(0, |order_key| order_key / 2)
     }
 
     /// Applies the operation if it fits, and returns whether it did.
-    fn fits(&mut self, op: usize) -> bool {
+    fn try_apply(&mut self, op: usize) -> bool {
         self.steps += 1;
         let Op {
-            ask,
-            answer,
-            made,
-            pin,
+            request,
+            observed,
+            written_paths,
+            order_key,
             ..
         } = self.ops[op];
         let mark = self.state.mark();
-        if !self.rises(answer) || !self.state.place(ask, answer) {
+        if !self.is_index_increasing(observed) || !self.state.try_apply(request, observed) {
             return false;
         }
         // Other responses show the parent directories that it created.
-        let index = pin.map_or(0, |pin| pin / 2);
-        let fits = made.is_empty() || self.state.wrote(index, made.iter().copied());
+        let index = order_key.map_or(0, |order_key| order_key / 2);
+        let fits = written_paths.is_empty()
+            || self
+                .state
+                .was_written_at(index, written_paths.iter().copied());
         if !fits {
             self.state.undo(mark);
         }
@@ -491,30 +526,30 @@ impl<'a> Search<'a> {
     }
 
     /// Whether the index of a change is higher than all before it.
-    fn rises(&self, answer: &Answer) -> bool {
-        match answer {
-            Answer::Changed(changed) => changed.index > self.floor(),
-            Answer::Unseen(Index::Known(index)) => *index > self.floor(),
-            Answer::Unseen(Index::Hidden)
-            | Answer::Found(_)
-            | Answer::Refused(_)
-            | Answer::Gap(..) => true,
+    fn is_index_increasing(&self, observed: &Observed) -> bool {
+        match observed {
+            Observed::Changed(changed) => changed.index > self.highest_index(),
+            Observed::Unacknowledged(Index::Known(index)) => *index > self.highest_index(),
+            Observed::Unacknowledged(Index::Hidden)
+            | Observed::Found(_)
+            | Observed::Refused(_)
+            | Observed::Gap(..) => true,
         }
     }
 
     /// Applies a required operation, or fills a gap, if it fits.
-    fn must_fits(&mut self, (op, filler): OrderConstraint) -> bool {
-        let (Some(filler), Answer::Gap(index, paths)) = (filler, &self.ops[op].answer) else {
-            return self.fits(op);
+    fn try_candidate(&mut self, Candidate { op, filler }: Candidate) -> bool {
+        let (Some(filler), Observed::Gap(index, paths)) = (filler, &self.ops[op].observed) else {
+            return self.try_apply(op);
         };
         self.steps += 1;
         let mark = self.state.mark();
-        let answer = Answer::Unseen(Index::Known(*index));
-        let fits = self.rises(&answer)
-            && self.state.place(&self.ops[filler].ask, &answer)
+        let observed = Observed::Unacknowledged(Index::Known(*index));
+        let fits = self.is_index_increasing(&observed)
+            && self.state.try_apply(&self.ops[filler].request, &observed)
             && self
                 .state
-                .wrote(*index, paths.iter().map(|(path, _)| *path));
+                .was_written_at(*index, paths.iter().map(|(path, _)| *path));
         if !fits {
             self.state.undo(mark);
         }
@@ -522,26 +557,26 @@ impl<'a> Search<'a> {
     }
 
     /// How much closer the `mismatches` are to fitting in the current state.
-    fn help(&mut self, mismatches: &[(OrderConstraint, Paths)]) -> Help {
-        let mut help = Help::Little;
-        for &(must, blame) in mismatches {
-            let is_used = must.1.is_some_and(|filler| self.placed[filler]);
+    fn benefit(&mut self, mismatches: &[(Candidate, PathSet)]) -> Benefit {
+        let mut benefit = Benefit::Relevant;
+        for &(candidate, conflict) in mismatches {
+            let is_used = candidate.filler.is_some_and(|filler| self.placed[filler]);
             let mark = self.state.mark();
-            if !is_used && self.must_fits(must) {
+            if !is_used && self.try_candidate(candidate) {
                 self.state.undo(mark);
-                return Help::AtOnce;
+                return Benefit::Complete;
             }
-            if self.state.blame() & blame == 0 {
-                help = Help::More;
+            if self.state.conflict() & conflict == 0 {
+                benefit = Benefit::Partial;
             }
         }
-        help
+        benefit
     }
 
     /// Applies an unobserved change, and returns whether it had an effect.
-    fn apply(&mut self, choice: Choice) -> bool {
+    fn apply_choice(&mut self, choice: Choice) -> bool {
         match choice {
-            Choice::Op(op) => self.fits(op),
+            Choice::Op(op) => self.try_apply(op),
             Choice::Expiry(path) => {
                 self.steps += 1;
                 self.state.expire(path);
@@ -550,128 +585,131 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn determines(&self, choice: Choice) -> Paths {
-        let names = &self.prepared.names;
+    fn determines(&self, choice: Choice) -> PathSet {
+        let interner = &self.prepared.interner;
         match choice {
-            Choice::Op(op) => self.ops[op].ask.determines(&self.ops[op].answer, names),
-            Choice::Expiry(path) => names.place(path).tree & !REST,
+            Choice::Op(op) => self.ops[op]
+                .request
+                .determines(&self.ops[op].observed, interner),
+            Choice::Expiry(path) => interner.info(path).subtree & !SHARED_BIT,
         }
     }
 
     /// The paths on which the effect of an unobserved change depends.
-    fn depends(&self, choice: Choice) -> Paths {
+    fn dependencies(&self, choice: Choice) -> PathSet {
         match choice {
             Choice::Op(op) => self.ops[op].reads,
             Choice::Expiry(path) => {
-                let place = self.prepared.names.place(path);
-                place.way | place.tree
+                let info = self.prepared.interner.info(path);
+                info.ancestry | info.subtree
             }
         }
     }
 
     /// The paths that a TTL granted by an unobserved change would remove on expiry.
-    fn would_end(&self, choice: Choice) -> Paths {
+    fn expirable_paths(&self, choice: Choice) -> PathSet {
         match choice {
-            Choice::Op(op) if self.ops[op].ask.grants() => {
-                self.prepared.names.place(self.ops[op].ask.path()).tree
+            Choice::Op(op) if self.ops[op].request.sets_ttl() => {
+                self.prepared
+                    .interner
+                    .info(self.ops[op].request.path())
+                    .subtree
             }
             Choice::Op(_) | Choice::Expiry(_) => 0,
         }
     }
 
     /// The paths that an unobserved change could write if it succeeded.
-    fn would_write(&self, choice: Choice) -> Paths {
+    fn writable_paths(&self, choice: Choice) -> PathSet {
         let op = match choice {
             Choice::Op(op) => op,
-            Choice::Expiry(path) => return self.prepared.names.place(path).tree,
+            Choice::Expiry(path) => return self.prepared.interner.info(path).subtree,
         };
-        let ask = &self.ops[op].ask;
-        let place = self.prepared.names.place(ask.path());
-        let missing = place
-            .above
+        let request = &self.ops[op].request;
+        let info = self.prepared.interner.info(request.path());
+        let missing = info
+            .ancestors
             .iter()
-            .filter(|&&above| self.state.node(above).is_none());
-        let missing = missing.fold(0, |all, &above| all | self.prepared.names.place(above).own);
-        match ask {
-            Ask::Delete {
+            .filter(|&&ancestor| self.state.node(ancestor).is_none());
+        let missing = missing.fold(0, |all, &ancestor| {
+            all | self.prepared.interner.info(ancestor).bit
+        });
+        match request {
+            Request::Delete {
                 scope: Scope::EmptyDirectory | Scope::Tree,
                 ..
-            } => place.tree,
-            Ask::Get { .. } | Ask::Put { .. } | Ask::Append { .. } | Ask::Delete { .. } => {
-                place.own | missing
-            }
+            } => info.subtree,
+            Request::Get { .. }
+            | Request::Put { .. }
+            | Request::Append { .. }
+            | Request::Delete { .. } => info.bit | missing,
         }
     }
 
     /// Marks an operation as placed.
-    fn take(&mut self, op: usize) {
+    fn mark_placed(&mut self, op: usize) {
         assert!(!self.placed[op], "placed twice");
         self.placed[op] = true;
         self.trail.push(op);
-        self.set ^= self.name(op);
-        if self.ops[op].must {
-            let (last, next) = (self.last[op], self.next[op]);
-            self.next[last] = next;
-            self.last[next] = last;
-            self.left -= 1;
+        self.placed_hash ^= self.op_hash(op);
+        if self.ops[op].is_required {
+            let (previous, next) = (self.previous[op], self.next[op]);
+            self.next[previous] = next;
+            self.previous[next] = previous;
+            self.required_left -= 1;
         }
         while self
-            .chain
-            .get(self.placed_chain)
+            .ordered
+            .get(self.ordered_placed)
             .is_some_and(|&op| self.placed[op])
         {
-            self.placed_chain += 1;
+            self.ordered_placed += 1;
         }
     }
 
     /// The operation's contribution to the XOR hash of the placed set.
-    fn name(&self, op: usize) -> u128 {
-        if self.pass.is_strict || self.ops[op].must {
+    fn op_hash(&self, op: usize) -> u128 {
+        if self.pass.is_exhaustive || self.ops[op].is_required {
             xxhash_rust::xxh3::xxh3_128(&(op as u64).to_le_bytes())
         } else {
             0
         }
     }
 
-    fn marks(&self) -> Marks {
-        Marks {
+    fn savepoint(&self) -> Savepoint {
+        Savepoint {
             trail: self.trail.len(),
-            log: self.state.mark(),
-            chain: self.placed_chain,
+            undo_log: self.state.mark(),
+            ordered: self.ordered_placed,
         }
     }
 
-    fn rewind(&mut self, marks: Marks) {
-        while self.trail.len() > marks.trail {
-            let op = self.trail.pop().expect("longer than the mark");
+    fn rewind(&mut self, savepoint: Savepoint) {
+        while self.trail.len() > savepoint.trail {
+            let op = self.trail.pop().expect("the trail is not empty");
             self.placed[op] = false;
-            self.set ^= self.name(op);
-            if self.ops[op].must {
-                let (last, next) = (self.last[op], self.next[op]);
-                self.next[last] = op;
-                self.last[next] = op;
-                self.left += 1;
+            self.placed_hash ^= self.op_hash(op);
+            if self.ops[op].is_required {
+                let (previous, next) = (self.previous[op], self.next[op]);
+                self.next[previous] = op;
+                self.previous[next] = op;
+                self.required_left += 1;
             }
         }
-        self.state.undo(marks.log);
-        self.placed_chain = marks.chain;
+        self.state.undo(savepoint.undo_log);
+        self.ordered_placed = savepoint.ordered;
     }
 
     /// Records the furthest point reached.
-    fn note(&mut self, moment: &SearchNode) {
+    fn record_dead_end(&mut self, node: &SearchNode) {
         let placed = self.trail.len();
-        if placed >= self.stuck.placed && moment.tried.is_empty() {
-            let is_mismatch = |op| {
-                moment
-                    .mismatches
-                    .iter()
-                    .any(|&((mismatch, _), _)| mismatch == op)
-            };
-            let is_next = |op| moment.constraints.iter().any(|&(next, _)| next == op);
+        if placed >= self.dead_end.placed && node.tried.is_empty() {
+            let is_mismatch = |op| node.mismatches.iter().any(|(it, _)| it.op == op);
+            let is_next = |op| node.candidates.iter().any(|it| it.op == op);
             let fits = |op: &usize| is_next(*op) && !is_mismatch(*op);
-            let mut blocked = self.window().0;
+            let (mut blocked, _) = self.window();
             blocked.retain(|op| !fits(op));
-            self.stuck = DeadEnd { placed, blocked };
+            self.dead_end = DeadEnd { placed, blocked };
         }
     }
 }
@@ -680,17 +718,17 @@ impl Op {
     /// The order in which to try operations: reads and errors, then writes with a known index, then
     /// writes that were only observed.
     const fn rank(&self) -> u8 {
-        match (&self.answer, self.pin) {
-            (Answer::Found(_) | Answer::Refused(_), _) => 0,
+        match (&self.observed, self.order_key) {
+            (Observed::Found(_) | Observed::Refused(_), _) => 0,
             (_, Some(_)) => 1,
             (_, None) => 2,
         }
     }
 
     /// Whether it is an unacknowledged write with an unknown index.
-    fn is_hidden(&self) -> bool {
-        matches!(self.answer, Answer::Unseen(Index::Hidden))
+    fn is_unindexed(&self) -> bool {
+        matches!(self.observed, Observed::Unacknowledged(Index::Hidden))
     }
 }
 
-const _: () = assert!(pin(1, false) / 2 == 1 && pin(1, true) / 2 == 1);
+const _: () = assert!(order_key(1, false) / 2 == 1 && order_key(1, true) / 2 == 1);

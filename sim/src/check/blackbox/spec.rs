@@ -4,13 +4,13 @@
 
 use quorate_core::store::Action;
 
-use super::intern::{EMPTY, Interner, PathId, Paths, REST, ROOT, ValueId};
+use super::intern::{EMPTY, Interner, PathId, PathSet, ROOT, SHARED_BIT, ValueId};
 
 /// The index of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stamp(u64);
+pub(super) struct ChangeIndex(u64);
 
-impl Stamp {
+impl ChangeIndex {
     pub(super) const HIDDEN: Self = Self(u64::MAX);
 
     pub(super) const fn known(index: u64) -> Self {
@@ -32,14 +32,14 @@ pub(super) struct Lease {
 pub(super) struct Node {
     /// The value, or `None` for a directory.
     pub(super) value: Option<ValueId>,
-    pub(super) created: Stamp,
-    pub(super) modified: Stamp,
+    pub(super) created: ChangeIndex,
+    pub(super) modified: ChangeIndex,
     pub(super) lease: Option<Lease>,
 }
 
 /// A node as a response shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Shown {
+pub(super) struct NodeView {
     pub(super) value: Option<ValueId>,
     pub(super) created: u64,
     pub(super) modified: u64,
@@ -62,7 +62,7 @@ pub(super) enum Reason {
     RootIsReadOnly,
     NotEmpty(PathId),
     /// An error that is never valid for this operation.
-    Strange,
+    Invalid,
 }
 
 impl Reason {
@@ -75,7 +75,7 @@ impl Reason {
             | Self::NotEmpty(path)
             | Self::NotAKey(Some(path)) => Some(path),
             Self::CompareFailed { path, .. } => Some(path),
-            Self::NotAKey(None) | Self::RootIsReadOnly | Self::Strange => None,
+            Self::NotAKey(None) | Self::RootIsReadOnly | Self::Invalid => None,
         }
     }
 }
@@ -115,7 +115,7 @@ pub(super) enum Scope {
 
 /// A request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum Request {
     Get {
         path: PathId,
         recursive: bool,
@@ -138,7 +138,7 @@ pub(super) enum Ask {
     },
 }
 
-impl Ask {
+impl Request {
     /// The path that the request concerns.
     pub(super) const fn path(&self) -> PathId {
         match *self {
@@ -163,7 +163,7 @@ impl Ask {
     }
 
     /// Whether the request sets a TTL.
-    pub(super) const fn grants(&self) -> bool {
+    pub(super) const fn sets_ttl(&self) -> bool {
         match self {
             Self::Get { .. } | Self::Delete { .. } => false,
             Self::Put { lease, .. } | Self::Append { lease, .. } => lease.is_some(),
@@ -188,49 +188,35 @@ impl Ask {
         })
     }
 
-    /// The modification index that the request compares with, if any.
-    fn compared(&self) -> Option<u64> {
-        match self {
-            Self::Put {
-                when: When::Matches(compare),
-                ..
-            }
-            | Self::Delete {
-                scope: Scope::Matches(compare),
-                ..
-            } => compare.modified,
-            Self::Get { .. } | Self::Put { .. } | Self::Append { .. } | Self::Delete { .. } => None,
-        }
-    }
-
     /// The paths whose resulting state does not depend on their previous state.
-    pub(super) fn determines(&self, answer: &Answer, names: &Interner) -> Paths {
-        let place = names.place(self.path());
-        let paths = match (self, answer) {
+    pub(super) fn determines(&self, observed: &Observed, interner: &Interner) -> PathSet {
+        let info = interner.info(self.path());
+        let paths = match (self, observed) {
             (Self::Get { .. }, _)
-            | (_, Answer::Refused(_) | Answer::Found(_) | Answer::Gap(..)) => 0,
-            (Self::Delete { .. }, _) => place.tree,
+            | (_, Observed::Refused(_) | Observed::Found(_) | Observed::Gap(..)) => 0,
+            (Self::Delete { .. }, _) => info.subtree,
             // The response shows the previous node, and so everything that is kept of it.
-            (Self::Put { .. } | Self::Append { .. }, Answer::Changed(_)) => place.own,
-            (Self::Append { .. }, Answer::Unseen(_)) => place.own,
-            (Self::Put { content, when, .. }, Answer::Unseen(_)) => match (content, when) {
+            (Self::Put { .. } | Self::Append { .. }, Observed::Changed(_)) => info.bit,
+            (Self::Append { .. }, Observed::Unacknowledged(_)) => info.bit,
+            (Self::Put { content, when, .. }, Observed::Unacknowledged(_)) => match (content, when)
+            {
                 (Content::Kept, _) | (_, When::Exists | When::Matches(_)) => 0,
-                (Content::Value(_) | Content::Directory, When::Always | When::Missing) => place.own,
+                (Content::Value(_) | Content::Directory, When::Always | When::Missing) => info.bit,
             },
         };
-        paths & !REST
+        paths & !SHARED_BIT
     }
 
     /// The paths on which the response may depend.
-    pub(super) fn reads(&self, names: &Interner) -> Paths {
-        let place = names.place(self.path());
+    pub(super) fn reads(&self, interner: &Interner) -> PathSet {
+        let info = interner.info(self.path());
         match self {
             Self::Get { .. }
             | Self::Delete {
                 scope: Scope::EmptyDirectory,
                 ..
-            } => place.way | place.tree,
-            Self::Put { .. } | Self::Append { .. } | Self::Delete { .. } => place.way,
+            } => info.ancestry | info.subtree,
+            Self::Put { .. } | Self::Append { .. } | Self::Delete { .. } => info.ancestry,
         }
     }
 }
@@ -241,22 +227,31 @@ pub(super) struct Changed {
     pub(super) index: u64,
     pub(super) action: Action,
     pub(super) path: PathId,
-    pub(super) node: Shown,
-    pub(super) previous: Option<Shown>,
+    pub(super) node: NodeView,
+    pub(super) previous: Option<NodeView>,
 }
 
 /// A response, or what is known in its absence.
 #[derive(Clone, Debug)]
-pub(super) enum Answer {
+pub(super) enum Observed {
     /// A listing in preorder.
-    Found(Vec<(PathId, Shown)>),
+    Found(Vec<(PathId, NodeView)>),
     Changed(Box<Changed>),
     Refused(Reason),
     /// The write took effect at this index without a response.
-    Unseen(Index),
+    Unacknowledged(Index),
     /// Not an operation: some unacknowledged write took this index and wrote these paths. The
     /// resulting nodes are included where they were observed.
-    Gap(u64, Vec<(PathId, Option<Shown>)>),
+    Gap(u64, Vec<(PathId, Option<NodeView>)>),
+}
+
+impl Observed {
+    const fn refusal(&self) -> Option<Reason> {
+        let Self::Refused(reason) = self else {
+            return None;
+        };
+        Some(*reason)
+    }
 }
 
 /// What is known about the index of an unacknowledged change.
@@ -270,13 +265,13 @@ pub(super) enum Index {
 
 /// What a command does.
 enum Effect {
-    /// A stamp of `None` stands for this command's own index.
+    /// An index of `None` stands for this command's own index.
     Write {
         action: Action,
         value: Option<ValueId>,
-        created: Option<Stamp>,
+        created: Option<ChangeIndex>,
         /// The modification index that a refreshed directory keeps but does not show.
-        kept: Option<Stamp>,
+        kept_modified: Option<ChangeIndex>,
         lease: Option<Lease>,
     },
     Remove {
@@ -288,31 +283,31 @@ enum Effect {
 /// The state of a partition, with an undo log.
 #[derive(Debug)]
 pub(super) struct State<'a> {
-    names: &'a Interner,
+    interner: &'a Interner,
     nodes: Vec<Option<Node>>,
-    log: Vec<(PathId, Option<Node>)>,
+    undo_log: Vec<(PathId, Option<Node>)>,
     hash: u128,
     /// The paths that kept the last operation from fitting. All must change, or any one if the set
     /// is a whole subtree.
-    blame: Paths,
+    conflict: PathSet,
 }
 
 impl<'a> State<'a> {
     /// Creates a state with only the root.
-    pub(super) fn new(names: &'a Interner) -> Self {
-        let mut nodes = vec![None; names.len()];
+    pub(super) fn new(interner: &'a Interner) -> Self {
+        let mut nodes = vec![None; interner.len()];
         nodes[ROOT] = Some(Node {
             value: None,
-            created: Stamp::known(0),
-            modified: Stamp::known(0),
+            created: ChangeIndex::known(0),
+            modified: ChangeIndex::known(0),
             lease: None,
         });
         Self {
-            names,
+            interner,
             nodes,
-            log: Vec::new(),
+            undo_log: Vec::new(),
             hash: 0,
-            blame: 0,
+            conflict: 0,
         }
     }
 
@@ -322,83 +317,92 @@ impl<'a> State<'a> {
     }
 
     /// The paths that kept the last operation from fitting.
-    pub(super) const fn blame(&self) -> Paths {
-        self.blame
+    pub(super) const fn conflict(&self) -> PathSet {
+        self.conflict
     }
 
     /// The current position in the undo log.
     pub(super) const fn mark(&self) -> usize {
-        self.log.len()
+        self.undo_log.len()
     }
 
-    /// Goes back to `mark`.
+    /// Reverts all changes since `mark`.
     pub(super) fn undo(&mut self, mark: usize) {
-        while self.log.len() > mark {
-            let (path, old) = self.log.pop().expect("longer than the mark");
-            self.weigh(path, old);
-            self.nodes[path] = old;
+        while self.undo_log.len() > mark {
+            let (path, old) = self.undo_log.pop().expect("the log is not empty");
+            self.replace(path, old);
         }
     }
 
-    /// What was changed since `mark`.
-    pub(super) fn changed(&self, mark: usize) -> Paths {
-        let changed = self.log[mark..].iter();
-        changed.fold(0, |all, &(path, _)| all | self.names.place(path).own)
+    /// The paths that have changed since `mark`.
+    pub(super) fn changed_since(&self, mark: usize) -> PathSet {
+        let changed = self.undo_log[mark..].iter();
+        changed.fold(0, |all, &(path, _)| all | self.interner.info(path).bit)
     }
 
     pub(super) fn node(&self, path: PathId) -> Option<&Node> {
         self.nodes[path].as_ref()
     }
 
-    /// Whether `ask` could leave what a gap shows.
-    pub(super) fn leaves(ask: &Ask, names: &Interner, seen: &[(PathId, Option<Shown>)]) -> bool {
-        let above = &names.place(ask.path()).above;
-        let (value, granted) = match *ask {
-            Ask::Get { .. } | Ask::Delete { .. } => return false,
+    /// Whether `request` could have written the nodes that were observed for a `gap`.
+    pub(super) fn could_fill_gap(
+        request: &Request,
+        interner: &Interner,
+        gap: &[(PathId, Option<NodeView>)],
+    ) -> bool {
+        let ancestors = &interner.info(request.path()).ancestors;
+        // `value` is `None` if unknown, and `Some(None)` for a directory.
+        let (value, granted) = match *request {
+            Request::Get { .. } | Request::Delete { .. } => return false,
             // The value that a refresh kept is unknown.
-            Ask::Put {
+            Request::Put {
                 content: Content::Kept,
                 lease,
                 ..
             } => (None, lease),
-            Ask::Put {
+            Request::Put {
                 content: Content::Directory | Content::Value(EMPTY),
                 lease,
                 when: When::Exists | When::Matches(_),
                 ..
             } => (None, lease),
-            Ask::Put {
+            Request::Put {
                 content: Content::Directory,
                 lease,
                 ..
             } => (Some(None), lease),
-            Ask::Put {
+            Request::Put {
                 content: Content::Value(value),
                 lease,
                 ..
             } => (Some(Some(value)), lease),
-            Ask::Append { value, lease, .. } => (Some(value), lease),
+            Request::Append { value, lease, .. } => (Some(value), lease),
         };
         let granted = granted.map(|lease| lease.granted);
-        seen.iter().all(|(path, node)| {
-            if above.contains(path) {
+        gap.iter().all(|(path, node)| {
+            if ancestors.contains(path) {
                 return node.is_none_or(|node| node.value.is_none());
             }
             // An unacknowledged refresh changes a directory's TTL but not its index.
-            let fits = |node: Shown| {
+            let fits = |node: NodeView| {
                 let is_granted = node.value.is_none() || node.granted == granted;
                 is_granted && value.is_none_or(|value| value == node.value)
             };
-            *path == ask.path() && node.is_none_or(fits)
+            *path == request.path() && node.is_none_or(fits)
         })
     }
 
-    /// Whether all of `paths` were written under `index`. Blames one that was not.
-    pub(super) fn wrote(&mut self, index: u64, mut paths: impl Iterator<Item = PathId>) -> bool {
-        let index = Stamp::known(index);
-        let is_of = |node: &Node| node.created == index || node.modified == index;
-        let other = paths.find(|&path| !self.nodes[path].as_ref().is_some_and(is_of));
-        other.is_none_or(|other| self.blames(Some(other)))
+    /// Whether all of `paths` were written at `index`. Otherwise records one that was not as the
+    /// conflict.
+    pub(super) fn was_written_at(
+        &mut self,
+        index: u64,
+        mut paths: impl Iterator<Item = PathId>,
+    ) -> bool {
+        let index = ChangeIndex::known(index);
+        let has_index = |node: &Node| node.created == index || node.modified == index;
+        let other = paths.find(|&path| !self.nodes[path].as_ref().is_some_and(has_index));
+        other.is_none_or(|other| self.fail_at(Some(other)))
     }
 
     /// The nodes with a TTL, and the earliest time at which each may expire.
@@ -407,13 +411,15 @@ impl<'a> State<'a> {
         nodes.filter_map(|(path, node)| Some((path, node.as_ref()?.lease?.earliest)))
     }
 
-    /// Applies `ask` if it would produce `answer`, and returns whether it did.
-    pub(super) fn place(&mut self, ask: &Ask, answer: &Answer) -> bool {
+    /// Applies `request` if it would produce `observed`, and returns whether it did.
+    pub(super) fn try_apply(&mut self, request: &Request, observed: &Observed) -> bool {
         let mark = self.mark();
-        self.blame = 0;
-        let fits = match ask {
-            Ask::Get { path, recursive } => self.read(*path, *recursive, answer),
-            Ask::Put { .. } | Ask::Append { .. } | Ask::Delete { .. } => self.write(ask, answer),
+        self.conflict = 0;
+        let fits = match request {
+            Request::Get { path, recursive } => self.matches_read(*path, *recursive, observed),
+            Request::Put { .. } | Request::Append { .. } | Request::Delete { .. } => {
+                self.try_write(request, observed)
+            }
         };
         if !fits {
             self.undo(mark);
@@ -426,149 +432,154 @@ impl<'a> State<'a> {
         self.remove(path);
     }
 
-    fn read(&mut self, path: PathId, recursive: bool, answer: &Answer) -> bool {
-        match (self.way(path), answer) {
-            (Ok(()), Answer::Found(found)) => {
+    fn matches_read(&mut self, path: PathId, recursive: bool, observed: &Observed) -> bool {
+        match (self.lookup(path), observed) {
+            (Ok(()), Observed::Found(found)) => {
                 let depth = if recursive { usize::MAX } else { 1 };
-                let mut rest = found.as_slice();
-                if !self.lists(path, depth, &mut rest) {
+                let mut remaining = found.as_slice();
+                if !self.consume_listing(path, depth, &mut remaining) {
                     return false;
                 }
                 // The response lists a node that does not exist.
-                rest.first()
-                    .is_none_or(|&(more, _)| self.blames(Some(more)))
+                remaining
+                    .first()
+                    .is_none_or(|&(extra, _)| self.fail_at(Some(extra)))
             }
-            (Err(reason), Answer::Refused(answer)) if reason == *answer => true,
-            (way, answer) => self.disagrees(way.err(), answer),
+            (Err(reason), Observed::Refused(observed)) if reason == *observed => true,
+            (lookup, observed) => self.fail_with_error_mismatch(lookup.err(), observed),
         }
     }
 
-    /// Whether `rest` begins with the listing of `path`, which is then consumed.
-    fn lists(&mut self, path: PathId, depth: usize, rest: &mut &[(PathId, Shown)]) -> bool {
-        let Some((&(shown, node), others)) = rest.split_first() else {
-            return self.blames(Some(path));
+    /// Whether `remaining` begins with the listing of `path`, which is then consumed.
+    fn consume_listing(
+        &mut self,
+        path: PathId,
+        depth: usize,
+        remaining: &mut &[(PathId, NodeView)],
+    ) -> bool {
+        let Some((&(listed, node), others)) = remaining.split_first() else {
+            return self.fail_at(Some(path));
         };
-        if shown != path {
-            // Either `path` is missing from the listing, or `shown` does not exist.
-            let is_there = self.nodes[shown].is_some();
-            return self.blames(Some(if is_there { path } else { shown }));
+        if listed != path {
+            // Either `path` is missing from the listing, or `listed` does not exist.
+            let exists = self.nodes[listed].is_some();
+            return self.fail_at(Some(if exists { path } else { listed }));
         }
-        if !self.shows(path, &node) {
+        if !self.matches_node(path, &node) {
             return false;
         }
-        *rest = others;
+        *remaining = others;
         if node.value.is_some() || depth == 0 {
             return true;
         }
-        let names = self.names;
-        let children = names.place(path).children.iter();
-        for &child in children.filter(|&&child| !names.place(child).hidden) {
-            if self.nodes[child].is_some() && !self.lists(child, depth - 1, rest) {
+        let interner = self.interner;
+        let children = interner.info(path).children.iter();
+        for &child in children.filter(|&&child| !interner.info(child).is_hidden) {
+            if self.nodes[child].is_some() && !self.consume_listing(child, depth - 1, remaining) {
                 return false;
             }
         }
         true
     }
 
-    fn write(&mut self, ask: &Ask, answer: &Answer) -> bool {
-        let path = ask.path();
-        if !self.explains(ask, path, answer) {
+    fn try_write(&mut self, request: &Request, observed: &Observed) -> bool {
+        let path = request.path();
+        if !self.matches_previous(request, path, observed) {
             return false;
         }
-        match (self.decide(ask), answer) {
-            (Ok(effect), Answer::Changed(changed)) => {
-                if !self.agrees(path, &effect, changed) {
-                    return self.blames(Some(path));
+        match (self.evaluate(request), observed) {
+            (Ok(effect), Observed::Changed(changed)) => {
+                if !self.matches_effect(path, &effect, changed) {
+                    return self.fail_at(Some(path));
                 }
-                self.perform(path, &effect, Stamp::known(changed.index));
+                self.perform(path, &effect, ChangeIndex::known(changed.index));
                 true
             }
-            (Ok(effect), Answer::Unseen(index)) => {
-                let stamp = match *index {
-                    Index::Known(index) => Stamp::known(index),
-                    Index::Hidden => Stamp::HIDDEN,
+            (Ok(effect), Observed::Unacknowledged(index)) => {
+                let change_index = match *index {
+                    Index::Known(index) => ChangeIndex::known(index),
+                    Index::Hidden => ChangeIndex::HIDDEN,
                 };
-                self.perform(path, &effect, stamp);
+                self.perform(path, &effect, change_index);
                 true
             }
-            (Err(reason), Answer::Refused(answer)) if reason == *answer => true,
-            (outcome, answer) => self.disagrees(outcome.err(), answer),
+            (Err(reason), Observed::Refused(observed)) if reason == *observed => true,
+            (outcome, observed) => self.fail_with_error_mismatch(outcome.err(), observed),
         }
     }
 
-    /// Blames the paths for a mismatch between the expected error, if any, and `answer`.
-    fn disagrees(&mut self, reason: Option<Reason>, answer: &Answer) -> bool {
-        let answered = match answer {
-            Answer::Refused(answered) => Some(*answered),
-            Answer::Found(_) | Answer::Changed(_) | Answer::Unseen(_) | Answer::Gap(..) => None,
-        };
-        if let (Some(Reason::NotEmpty(path)), None) = (reason, answered) {
-            let mut children = self.names.place(path).children.iter();
+    /// Records the conflict between the expected error, if any, and `observed`. Returns false.
+    fn fail_with_error_mismatch(&mut self, reason: Option<Reason>, observed: &Observed) -> bool {
+        let actual = observed.refusal();
+        if let (Some(Reason::NotEmpty(path)), None) = (reason, actual) {
+            let mut children = self.interner.info(path).children.iter();
             let child = children.find(|&&child| self.nodes[child].is_some());
-            return self.blames(child.copied());
+            return self.fail_at(child.copied());
         }
-        if let (None, Some(Reason::NotEmpty(path))) = (reason, answered) {
-            self.blame = self.names.place(path).tree;
+        if let (None, Some(Reason::NotEmpty(path))) = (reason, actual) {
+            self.conflict = self.interner.info(path).subtree;
             return false;
         }
-        // Blame the highest path, since nothing below it matters until it matches.
-        let paths = [reason, answered];
+        // Use the highest path, since nothing below it matters until it matches.
+        let paths = [reason, actual];
         let paths = paths.into_iter().flatten().filter_map(Reason::path);
-        let highest = paths.min_by_key(|&path| self.names.place(path).above.len());
-        self.blames(highest)
+        let highest = paths.min_by_key(|&path| self.interner.info(path).ancestors.len());
+        self.fail_at(highest)
     }
 
-    fn blames(&mut self, path: Option<PathId>) -> bool {
-        self.blame = path.map_or(0, |path| self.names.place(path).own);
+    /// Records `path` as the conflict, and returns false.
+    fn fail_at(&mut self, path: Option<PathId>) -> bool {
+        self.conflict = path.map_or(0, |path| self.interner.info(path).bit);
         false
     }
 
     /// Whether the response's previous node matches the state. If an unacknowledged write compared
     /// with a hidden index, that index becomes known.
-    fn explains(&mut self, ask: &Ask, path: PathId, answer: &Answer) -> bool {
-        match answer {
-            Answer::Changed(changed) => match &changed.previous {
-                Some(previous) => self.shows(path, previous),
-                None => self.nodes[path].is_none() || self.blames(Some(path)),
+    fn matches_previous(&mut self, request: &Request, path: PathId, observed: &Observed) -> bool {
+        match observed {
+            Observed::Changed(changed) => match &changed.previous {
+                Some(previous) => self.matches_node(path, previous),
+                None => self.nodes[path].is_none() || self.fail_at(Some(path)),
             },
-            Answer::Unseen(_) => {
-                if let (Some(asked), Some(mut node)) = (ask.compared(), self.nodes[path])
-                    && node.modified == Stamp::HIDDEN
+            Observed::Unacknowledged(_) => {
+                let compared = request.compare().and_then(|it| it.modified);
+                if let (Some(compared), Some(mut node)) = (compared, self.nodes[path])
+                    && node.modified == ChangeIndex::HIDDEN
                 {
-                    node.modified = Stamp::known(asked);
+                    node.modified = ChangeIndex::known(compared);
                     self.set(path, Some(node));
                 }
                 true
             }
-            Answer::Refused(_) | Answer::Found(_) | Answer::Gap(..) => true,
+            Observed::Refused(_) | Observed::Found(_) | Observed::Gap(..) => true,
         }
     }
 
-    fn decide(&self, ask: &Ask) -> Result<Effect, Reason> {
-        match *ask {
-            Ask::Get { .. } => unreachable!("reads do not change state"),
-            Ask::Put {
+    fn evaluate(&self, request: &Request) -> Result<Effect, Reason> {
+        match *request {
+            Request::Get { .. } => unreachable!("reads do not change state"),
+            Request::Put {
                 path,
                 content,
                 when,
                 lease,
             } => self.put(path, content, when, lease),
-            Ask::Append {
+            Request::Append {
                 child,
                 value,
                 lease,
-            } => match self.way(child) {
+            } => match self.lookup(child) {
                 Ok(()) => Err(Reason::Exists(child)),
                 Err(Reason::NotFound(_)) => Ok(Effect::Write {
                     action: Action::Create,
                     value,
                     created: None,
-                    kept: None,
+                    kept_modified: None,
                     lease,
                 }),
                 Err(reason) => Err(reason),
             },
-            Ask::Delete { path, scope } => self.delete(path, scope),
+            Request::Delete { path, scope } => self.delete(path, scope),
         }
     }
 
@@ -582,15 +593,15 @@ impl<'a> State<'a> {
         if path == ROOT {
             return Err(Reason::RootIsReadOnly);
         }
-        let old = match self.way(path) {
+        let old = match self.lookup(path) {
             Ok(()) => self.nodes[path],
             Err(Reason::NotFound(missing)) => {
-                let makes = match when {
+                let creates = match when {
                     When::Always => content != Content::Kept,
                     When::Missing => true,
                     When::Exists | When::Matches(_) => false,
                 };
-                if !makes {
+                if !creates {
                     return Err(Reason::NotFound(missing));
                 }
                 None
@@ -598,7 +609,7 @@ impl<'a> State<'a> {
             Err(reason) => return Err(reason),
         };
         let is_directory = old.is_some_and(|old| old.value.is_none());
-        let (action, keeps) = match when {
+        let (action, is_update) = match when {
             When::Always if is_directory => return Err(Reason::NotAKey(Some(path))),
             When::Always => (Action::Set, false),
             When::Missing if old.is_some() => return Err(Reason::Exists(path)),
@@ -606,33 +617,33 @@ impl<'a> State<'a> {
             When::Exists => (Action::Update, true),
             When::Matches(_) if is_directory => return Err(Reason::NotAKey(Some(path))),
             When::Matches(compare) => {
-                differs(path, compare, old.as_ref())?;
+                check_compare(path, compare, old.as_ref())?;
                 (Action::CompareAndSwap, true)
             }
         };
-        if keeps && is_directory {
+        if is_update && is_directory {
             return match content {
                 Content::Value(value) if value != EMPTY => Err(Reason::NotAKey(Some(path))),
                 Content::Value(_) | Content::Directory | Content::Kept => Ok(Effect::Write {
                     action,
                     value: None,
                     created: old.map(|old| old.created),
-                    kept: old.map(|old| old.modified),
+                    kept_modified: old.map(|old| old.modified),
                     lease,
                 }),
             };
         }
         let value = match content {
             Content::Value(value) => Some(value),
-            Content::Directory if keeps => Some(EMPTY),
+            Content::Directory if is_update => Some(EMPTY),
             Content::Directory => None,
             Content::Kept => Some(old.and_then(|old| old.value).unwrap_or(EMPTY)),
         };
         Ok(Effect::Write {
             action,
             value,
-            created: old.filter(|_| keeps).map(|old| old.created),
-            kept: None,
+            created: old.filter(|_| is_update).map(|old| old.created),
+            kept_modified: None,
             lease,
         })
     }
@@ -644,19 +655,19 @@ impl<'a> State<'a> {
                 Scope::Key | Scope::EmptyDirectory | Scope::Tree => Reason::RootIsReadOnly,
             });
         }
-        self.way(path)?;
-        let old = self.nodes[path].expect("the way leads to something");
+        self.lookup(path)?;
+        let old = self.nodes[path].expect("the lookup succeeded");
         let mut action = Action::Delete;
         match scope {
             Scope::Key | Scope::Matches(_) if old.value.is_none() => {
                 return Err(Reason::NotAKey(Some(path)));
             }
             Scope::Matches(compare) => {
-                differs(path, compare, Some(&old))?;
+                check_compare(path, compare, Some(&old))?;
                 action = Action::CompareAndDelete;
             }
             Scope::EmptyDirectory => {
-                let mut children = self.names.place(path).children.iter();
+                let mut children = self.interner.info(path).children.iter();
                 if children.any(|&child| self.nodes[child].is_some()) {
                     return Err(Reason::NotEmpty(path));
                 }
@@ -667,12 +678,12 @@ impl<'a> State<'a> {
     }
 
     /// Checks that `path` exists, or returns the error for looking it up.
-    fn way(&self, path: PathId) -> Result<(), Reason> {
-        for &above in &self.names.place(path).above {
-            match &self.nodes[above] {
-                Some(node) if node.value.is_some() => return Err(Reason::NotADirectory(above)),
+    fn lookup(&self, path: PathId) -> Result<(), Reason> {
+        for &ancestor in &self.interner.info(path).ancestors {
+            match &self.nodes[ancestor] {
+                Some(node) if node.value.is_some() => return Err(Reason::NotADirectory(ancestor)),
                 Some(_) => {}
-                None => return Err(Reason::NotFound(above)),
+                None => return Err(Reason::NotFound(ancestor)),
             }
         }
         match &self.nodes[path] {
@@ -682,17 +693,17 @@ impl<'a> State<'a> {
     }
 
     /// Whether the response matches `effect`. The previous node has already been compared.
-    fn agrees(&self, path: PathId, effect: &Effect, changed: &Changed) -> bool {
-        let shown = &changed.node;
-        let (right, value, created, granted) = match effect {
+    fn matches_effect(&self, path: PathId, effect: &Effect, changed: &Changed) -> bool {
+        let view = &changed.node;
+        let (expected_action, value, created, granted) = match effect {
             Effect::Write {
                 action,
                 value,
                 created,
-                kept: _,
+                kept_modified: _,
                 lease,
             } => {
-                let created = created.unwrap_or(Stamp::known(changed.index));
+                let created = created.unwrap_or(ChangeIndex::known(changed.index));
                 let granted = lease.map(|lease| lease.granted);
                 (*action, *value, created, granted)
             }
@@ -701,39 +712,39 @@ impl<'a> State<'a> {
             }
         };
         changed.path == path
-            && changed.action == right
-            && shown.value == value
-            && Stamp::known(shown.created) == created
-            && shown.modified == changed.index
-            && shown.granted == granted
+            && changed.action == expected_action
+            && view.value == value
+            && ChangeIndex::known(view.created) == created
+            && view.modified == changed.index
+            && view.granted == granted
     }
 
-    fn perform(&mut self, path: PathId, effect: &Effect, stamp: Stamp) {
+    fn perform(&mut self, path: PathId, effect: &Effect, change_index: ChangeIndex) {
         match *effect {
             Effect::Remove { .. } => self.remove(path),
             Effect::Write {
                 value,
                 created,
-                kept,
+                kept_modified,
                 lease,
                 action: _,
             } => {
-                let names = self.names;
-                for &above in &names.place(path).above {
-                    if self.nodes[above].is_none() {
-                        let made = Node {
+                let interner = self.interner;
+                for &ancestor in &interner.info(path).ancestors {
+                    if self.nodes[ancestor].is_none() {
+                        let parent = Node {
                             value: None,
-                            created: stamp,
-                            modified: stamp,
+                            created: change_index,
+                            modified: change_index,
                             lease: None,
                         };
-                        self.set(above, Some(made));
+                        self.set(ancestor, Some(parent));
                     }
                 }
                 let node = Node {
                     value,
-                    created: created.unwrap_or(stamp),
-                    modified: kept.unwrap_or(stamp),
+                    created: created.unwrap_or(change_index),
+                    modified: kept_modified.unwrap_or(change_index),
                     lease,
                 };
                 self.set(path, Some(node));
@@ -742,8 +753,8 @@ impl<'a> State<'a> {
     }
 
     fn remove(&mut self, path: PathId) {
-        let names = self.names;
-        for &child in &names.place(path).children {
+        let interner = self.interner;
+        for &child in &interner.info(path).children {
             if self.nodes[child].is_some() {
                 self.remove(child);
             }
@@ -751,37 +762,37 @@ impl<'a> State<'a> {
         self.set(path, None);
     }
 
-    /// Whether `shown` is what is at `path`.
-    fn shows(&mut self, path: PathId, shown: &Shown) -> bool {
+    /// Whether the node at `path` equals `view`.
+    fn matches_node(&mut self, path: PathId, view: &NodeView) -> bool {
         let Some(node) = self.nodes[path] else {
-            let stop = self.way(path).err().and_then(Reason::path);
-            return self.blames(stop);
+            let missing = self.lookup(path).err().and_then(Reason::path);
+            return self.fail_at(missing);
         };
-        let agrees = node.value == shown.value
-            && node.created == Stamp::known(shown.created)
-            && node.modified == Stamp::known(shown.modified)
-            && node.lease.map(|lease| lease.granted) == shown.granted;
-        agrees || self.blames(Some(path))
+        let is_equal = node.value == view.value
+            && node.created == ChangeIndex::known(view.created)
+            && node.modified == ChangeIndex::known(view.modified)
+            && node.lease.map(|lease| lease.granted) == view.granted;
+        is_equal || self.fail_at(Some(path))
     }
 
     fn set(&mut self, path: PathId, node: Option<Node>) {
         if self.nodes[path] == node {
             return;
         }
-        let old = std::mem::replace(&mut self.nodes[path], node);
-        self.log.push((path, old));
-        // Remove the old node from the hash and add the new one.
-        self.hash ^= weight(path, old) ^ weight(path, node);
+        let old = self.replace(path, node);
+        self.undo_log.push((path, old));
     }
 
-    /// Updates only the hash for replacing the node at `path` with `node`.
-    fn weigh(&mut self, path: PathId, node: Option<Node>) {
-        self.hash ^= weight(path, self.nodes[path]) ^ weight(path, node);
+    /// Replaces the node at `path` and updates the hash, without an entry in the undo log.
+    fn replace(&mut self, path: PathId, node: Option<Node>) -> Option<Node> {
+        let old = std::mem::replace(&mut self.nodes[path], node);
+        self.hash ^= node_hash(path, old) ^ node_hash(path, node);
+        old
     }
 }
 
-fn differs(path: PathId, compare: Compare, old: Option<&Node>) -> Result<(), Reason> {
-    let found = old.expect("only what is there is compared");
+fn check_compare(path: PathId, compare: Compare, old: Option<&Node>) -> Result<(), Reason> {
+    let found = old.expect("only existing keys are compared");
     let value = found.value.filter(|_| compare.value.is_some());
     let value = value.filter(|&value| compare.value != Some(value));
     let modified = Some(found.modified.0).filter(|_| compare.modified.is_some());
@@ -796,7 +807,7 @@ fn differs(path: PathId, compare: Compare, old: Option<&Node>) -> Result<(), Rea
     })
 }
 
-fn weight(path: PathId, node: Option<Node>) -> u128 {
+fn node_hash(path: PathId, node: Option<Node>) -> u128 {
     let Some(node) = node else {
         return 0;
     };
@@ -812,8 +823,8 @@ fn weight(path: PathId, node: Option<Node>) -> u128 {
         lease.1,
     ];
     let mut bytes = [0; 48];
-    for (place, word) in bytes.chunks_exact_mut(8).zip(words) {
-        place.copy_from_slice(&word.to_le_bytes());
+    for (chunk, word) in bytes.chunks_exact_mut(8).zip(words) {
+        chunk.copy_from_slice(&word.to_le_bytes());
     }
     xxhash_rust::xxh3::xxh3_128(&bytes)
 }

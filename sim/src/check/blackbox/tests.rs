@@ -5,17 +5,17 @@ use std::time::Duration;
 use quorate_core::raft::Payload;
 use quorate_core::store::{
     Append, Body, ClientRequest, Command, Compare, Consistency, Content, Delete, Header, Operation,
-    Path, Put, Query, Refusal, Response, Scope, Settings, Store, StoreError, Value, When,
+    Put, Query, Refusal, Response, Scope, Settings, Store, StoreError, Value, When,
 };
-use quorate_core::{ClusterTime, Index, LogId, NodeId, RequestError, Term, V2Index};
+use quorate_core::{ClusterTime, LogId, NodeId, RequestError, Term, V2Index};
 
-use super::super::id_of;
 use super::super::linearizability::Invocation;
 use super::intern::ROOT;
-use super::prepare::{Depth, Op, Prepared, pin};
-use super::spec::{Answer, Index as Stamped, Reason, Shown, State};
+use super::prepare::{Inference, Op, Prepared, order_key};
+use super::spec::{Index as EffectIndex, NodeView, Observed, Reason, State};
 use super::*;
 use crate::check::model::Model;
+use crate::check::testing::{command, id_of, log_id, path_of};
 use crate::env::clock::Time;
 use crate::rng::{Draw, Purpose, Seed};
 
@@ -27,7 +27,7 @@ struct TestHistory {
     applied: u64,
     clock: ClusterTime,
     history: History,
-    told: u64,
+    last_operation: u64,
     clocks: Clocks,
 }
 
@@ -39,27 +39,20 @@ impl TestHistory {
             applied: 0,
             clock: ClusterTime::ZERO,
             history: History::new(true, &Settings::default()),
-            told: 0,
+            last_operation: 0,
             clocks: Clocks::default(),
         }
     }
 
-    fn next(&mut self) -> LogId {
+    fn next_log_id(&mut self) -> LogId {
         self.applied += 1;
-        LogId {
-            term: Term(1),
-            index: Index(self.applied),
-        }
+        log_id(1, self.applied)
     }
 
     /// Applies `operation` to the store and returns its response.
-    fn done(&mut self, operation: &Operation) -> ClientResponse {
-        let id = self.next();
-        let command = Command {
-            client: None,
-            admitted: None,
-            operation: operation.clone(),
-        };
+    fn apply(&mut self, operation: &Operation) -> ClientResponse {
+        let id = self.next_log_id();
+        let command = command(operation.clone());
         let payload = Payload::Command(command.clone().into());
         self.model.apply(self.clock, &payload);
         let applied = self.store.apply(id, self.clock, &command)?;
@@ -68,105 +61,109 @@ impl TestHistory {
 
     /// Expires all TTLs.
     fn expire(&mut self) {
-        let id = self.next();
+        let id = self.next_log_id();
         self.clock = self.clock + Duration::from_secs(1);
         let (limit, until) = (100, self.clock);
         self.model.apply(until, &Payload::Expire { limit, until });
         self.store.expire(id, self.clock, limit, until);
     }
 
-    fn found(&self, path: &str, recursive: bool) -> ClientResponse {
-        self.store.get(&at(path), recursive).map(Body::Found)
+    fn get(&self, path: &str, recursive: bool) -> ClientResponse {
+        self.store.get(&path_of(path), recursive).map(Body::Found)
     }
 
     /// Records an operation and its response.
-    fn tells(&mut self, from: u64, to: u64, asked: Invocation, response: Option<ClientResponse>) {
-        self.told += 1;
-        let operation = self.told;
-        self.history.asks(Time(from), operation, &asked);
-        self.history.hands_in(operation);
+    fn record(
+        &mut self,
+        from: u64,
+        to: u64,
+        invocation: Invocation,
+        response: Option<ClientResponse>,
+    ) {
+        self.last_operation += 1;
+        let operation = self.last_operation;
+        self.history.on_invoke(Time(from), operation, &invocation);
+        self.history.on_submit(operation);
         let Some(response) = response else {
             return;
         };
         let header = Header {
             member: NodeId(1),
             term: Term(1),
-            applied: LogId {
-                term: Term(1),
-                index: Index(0),
-            },
+            applied: log_id(1, 0),
             revision: V2Index::ZERO,
             now: ClusterTime::ZERO,
         };
         let result = response
             .map(|body| Response { header, body })
             .map_err(|error| RequestError::Store { header, error });
-        self.history.returns(Time(to), operation, &result);
+        self.history.on_response(Time(to), operation, &result);
     }
 
     /// Applies and records an acknowledged write.
     fn write(&mut self, from: u64, to: u64, operation: Operation) {
-        let response = self.done(&operation);
-        self.tells(from, to, write(operation), Some(response));
+        let response = self.apply(&operation);
+        self.record(from, to, write(operation), Some(response));
     }
 
     /// Records a write without a response.
-    fn loses(&mut self, from: u64, operation: Operation) {
-        self.tells(from, 0, write(operation), None);
+    fn record_unanswered(&mut self, from: u64, operation: Operation) {
+        self.record(from, 0, write(operation), None);
     }
 
     /// Records a read of the current state.
     fn read(&mut self, from: u64, to: u64, path: &str) {
-        let response = self.found(path, true);
-        self.tells(from, to, read(path), Some(response));
+        let response = self.get(path, true);
+        self.record(from, to, read(path), Some(response));
     }
 
     fn verdict(&self) -> Verdict {
-        self.judged(false)
+        self.check_with(false)
     }
 
     /// The checker's verdict, which must be the same with and without a guide.
-    fn judged(&self, whole: bool) -> Verdict {
-        let judged = |changes| {
-            let tally = &mut Tally::default();
-            judge(&self.history, &self.clocks, changes, whole, tally)
+    fn check_with(&self, single_partition: bool) -> Verdict {
+        let check_with = |changes| {
+            let counts = &mut PartitionCounts::default();
+            check(
+                &self.history,
+                &self.clocks,
+                changes,
+                single_partition,
+                counts,
+            )
         };
-        let alone = judged(&[]);
-        assert_eq!(id_of(&judged(self.model.changes())), id_of(&alone));
-        alone
+        let unguided = check_with(&[]);
+        assert_eq!(id_of(&check_with(self.model.changes())), id_of(&unguided));
+        unguided
     }
 
     /// Whether the order of `changes` explains all responses without a search.
-    fn follows(&self, changes: &[Change]) -> bool {
-        let prepared = Prepared::new(&self.history, &self.clocks, true, Depth::Sighted);
+    fn is_explained_by(&self, changes: &[Change]) -> bool {
+        let prepared = Prepared::new(&self.history, &self.clocks, true, Inference::Full);
         let guide = Guide::new(&prepared, changes, true);
-        Search::new(&prepared, &prepared.partitions[&ROOT]).follow(guide.of(ROOT))
+        Search::new(&prepared, &prepared.partitions[&ROOT]).follow(guide.changes_in(ROOT))
     }
 
-    fn id(&self) -> &'static str {
-        let whole = self.judged(true);
-        let parts = self.verdict();
-        assert_eq!(id_of(&whole), id_of(&parts), "{whole:?} {parts:?}");
-        id_of(&parts)
+    fn violation_id(&self) -> &'static str {
+        let single_partition = self.check_with(true);
+        let partitioned = self.verdict();
+        assert_eq!(
+            id_of(&single_partition),
+            id_of(&partitioned),
+            "{single_partition:?} {partitioned:?}"
+        );
+        id_of(&partitioned)
     }
-}
-
-fn at(path: &str) -> Path {
-    Path::new(path.as_bytes()).expect("a clean path")
 }
 
 fn write(operation: Operation) -> Invocation {
-    let command = Command {
-        client: None,
-        admitted: None,
-        operation,
-    };
-    Invocation::Write(command.into())
+    Invocation::Write(command(operation).into())
 }
 
 fn read(path: &str) -> Invocation {
     Invocation::Read(Query {
-        path: at(path),
+        path: path_of(path),
         recursive: true,
         consistency: Consistency::Linearizable,
     })
@@ -174,7 +171,7 @@ fn read(path: &str) -> Invocation {
 
 fn put(path: &str, value: &str, when: When, ttl: Option<u64>) -> Operation {
     Operation::Put(Put {
-        path: at(path),
+        path: path_of(path),
         content: Content::Value(value.into()),
         when,
         ttl: ttl.map(Duration::from_nanos),
@@ -195,64 +192,61 @@ fn swap(path: &str, from: &str, to: &str) -> Operation {
 
 fn delete(path: &str, scope: Scope) -> Operation {
     Operation::Delete(Delete {
-        path: at(path),
+        path: path_of(path),
         scope,
     })
 }
 
 fn append(path: &str, value: &str) -> Operation {
     Operation::Append(Append {
-        directory: at(path),
+        directory: path_of(path),
         value: Some(value.into()),
         ttl: None,
     })
 }
 
 #[test]
-fn l1_stale_read_after_write() {
+fn l1_a_read_after_a_write_is_not_stale() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
-    let old = fixture.found("/a", true);
+    let old = fixture.get("/a", true);
     fixture.write(30, 40, set("/a", "2"));
     fixture.read(41, 50, "/a");
-    fixture.tells(40, 50, read("/a"), Some(old.clone()));
-    assert_eq!(
-        fixture.id(),
-        "holds",
-        "a closed interval may touch the write's"
-    );
-    fixture.tells(41, 50, read("/a"), Some(old));
-    assert_eq!(fixture.id(), "L1");
+    fixture.record(40, 50, read("/a"), Some(old.clone()));
+    let result = fixture.violation_id();
+    assert_eq!(result, "holds", "the read overlaps the write at time 40");
+    fixture.record(41, 50, read("/a"), Some(old));
+    assert_eq!(fixture.violation_id(), "L1");
 }
 
 #[test]
-fn l1_two_reads_against_each_other() {
+fn l1_a_later_read_does_not_return_an_older_value() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
-    let old = fixture.found("/a", true);
+    let old = fixture.get("/a", true);
     fixture.write(30, 90, set("/a", "2"));
-    fixture.tells(40, 50, read("/a"), Some(old.clone()));
+    fixture.record(40, 50, read("/a"), Some(old.clone()));
     fixture.read(60, 70, "/a");
-    assert_eq!(fixture.id(), "holds");
-    fixture.tells(71, 80, read("/a"), Some(old));
-    assert_eq!(fixture.id(), "L1");
+    assert_eq!(fixture.violation_id(), "holds");
+    fixture.record(71, 80, read("/a"), Some(old));
+    assert_eq!(fixture.violation_id(), "L1");
 }
 
 #[test]
-fn l1_swapped_twice() {
+fn l1_only_one_compare_and_swap_wins() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
     let mut fork = fixture.store.clone();
     fixture.write(30, 40, swap("/a", "1", "2"));
-    assert_eq!(fixture.id(), "holds");
+    assert_eq!(fixture.violation_id(), "holds");
     std::mem::swap(&mut fixture.store, &mut fork);
     fixture.applied = 1;
     fixture.write(30, 40, swap("/a", "1", "3"));
-    assert_eq!(fixture.id(), "L1");
+    assert_eq!(fixture.violation_id(), "L1");
 }
 
 #[test]
-fn l1_lost_update() {
+fn l1_an_update_is_not_lost() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
     let fork = fixture.store.clone();
@@ -260,74 +254,76 @@ fn l1_lost_update() {
     fixture.write(50, 60, put("/a", "2", When::Exists, None));
     fixture.store = fork;
     fixture.applied = 1;
-    fixture.loses(61, set("/c", "x"));
-    fixture.done(&set("/c", "x")).expect("done");
-    fixture.done(&set("/c", "y")).expect("done");
+    fixture.record_unanswered(61, set("/c", "x"));
+    fixture.apply(&set("/c", "x")).expect("the write succeeds");
+    fixture.apply(&set("/c", "y")).expect("the write succeeds");
     fixture.write(70, 80, set("/a", "3"));
     assert_eq!(
-        fixture.id(),
+        fixture.violation_id(),
         "L1",
-        "it shows as the node before what was there before the update"
+        "the last write returns a previous value from before the update"
     );
 }
 
 #[test]
-fn l2_children_out_of_order() {
+fn l2_in_order_keys_follow_real_time() {
     let mut fixture = TestHistory::new();
-    let first = fixture.done(&append("/d", "1"));
-    let second = fixture.done(&append("/d", "2"));
-    fixture.tells(10, 20, write(append("/d", "2")), Some(second));
+    let first = fixture.apply(&append("/d", "1"));
+    let second = fixture.apply(&append("/d", "2"));
+    fixture.record(10, 20, write(append("/d", "2")), Some(second));
     let mut late = TestHistory {
         history: fixture.history.clone(),
         ..TestHistory::new()
     };
-    late.told = 1;
-    fixture.tells(20, 30, write(append("/d", "1")), Some(first.clone()));
-    assert_eq!(fixture.id(), "holds");
-    late.tells(21, 30, write(append("/d", "1")), Some(first));
-    assert_eq!(late.id(), "L2");
+    late.last_operation = 1;
+    fixture.record(20, 30, write(append("/d", "1")), Some(first.clone()));
+    assert_eq!(fixture.violation_id(), "holds");
+    late.record(21, 30, write(append("/d", "1")), Some(first));
+    assert_eq!(late.violation_id(), "L2");
 }
 
 #[test]
-fn l1_deleted_and_there_again() {
+fn l1_a_deleted_key_does_not_reappear() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
-    let there = fixture.found("/a", true);
+    let existing = fixture.get("/a", true);
     fixture.write(30, 40, delete("/a", Scope::Key));
     fixture.read(41, 50, "/a");
-    assert_eq!(fixture.id(), "holds");
-    fixture.tells(51, 60, read("/a"), Some(there));
-    assert_eq!(fixture.id(), "L1");
+    assert_eq!(fixture.violation_id(), "holds");
+    fixture.record(51, 60, read("/a"), Some(existing));
+    assert_eq!(fixture.violation_id(), "L1");
 }
 
 #[test]
-fn l1_unknown_write_seen_late_and_again_after_it_was_undone() {
+fn l1_an_unanswered_write_may_apply_late_but_only_once() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
-    fixture.loses(11, set("/a", "lost"));
+    fixture.record_unanswered(11, set("/a", "lost"));
     fixture.read(30, 40, "/a");
-    fixture.done(&set("/a", "lost")).expect("done");
-    let lost = fixture.found("/a", true);
+    fixture
+        .apply(&set("/a", "lost"))
+        .expect("the write succeeds");
+    let lost = fixture.get("/a", true);
     fixture.read(50, 60, "/a");
-    assert_eq!(fixture.id(), "holds");
+    assert_eq!(fixture.violation_id(), "holds");
     fixture.write(70, 80, set("/a", "2"));
     fixture.read(81, 90, "/a");
-    assert_eq!(fixture.id(), "holds");
-    fixture.tells(91, 99, read("/a"), Some(lost));
-    assert_eq!(fixture.id(), "L1");
+    assert_eq!(fixture.violation_id(), "holds");
+    fixture.record(91, 99, read("/a"), Some(lost));
+    assert_eq!(fixture.violation_id(), "L1");
 }
 
 #[test]
-fn l1_an_unknown_write_is_seen_before_its_request() {
+fn l1_a_write_is_not_visible_before_its_invocation() {
     let mut fixture = TestHistory::new();
-    fixture.done(&set("/a", "1")).expect("done");
+    fixture.apply(&set("/a", "1")).expect("the write succeeds");
     fixture.read(10, 20, "/a");
-    fixture.loses(21, set("/a", "1"));
-    assert_eq!(fixture.id(), "L1");
-    fixture.loses(20, set("/a", "2"));
-    assert_eq!(fixture.id(), "L1");
-    fixture.loses(20, set("/a", "1"));
-    assert_eq!(fixture.id(), "holds");
+    fixture.record_unanswered(21, set("/a", "1"));
+    assert_eq!(fixture.violation_id(), "L1");
+    fixture.record_unanswered(20, set("/a", "2"));
+    assert_eq!(fixture.violation_id(), "L1");
+    fixture.record_unanswered(20, set("/a", "1"));
+    assert_eq!(fixture.violation_id(), "holds");
 }
 
 /// Hundreds of unacknowledged writes, many of which took effect: too many for an unguided search.
@@ -342,9 +338,9 @@ fn the_ledger_shows_which_unanswered_writes_committed() {
             _ => put("/a/c", &number.to_string(), When::Always, Some(5)),
         };
         let at = 10 * number;
-        fixture.loses(at, operation.clone());
+        fixture.record_unanswered(at, operation.clone());
         if number % 3 > 0 {
-            let _ = fixture.done(&operation);
+            let _ = fixture.apply(&operation);
         }
         if number % 7 == 0 {
             fixture.expire();
@@ -355,46 +351,46 @@ fn the_ledger_shows_which_unanswered_writes_committed() {
         }
     }
     let changes = fixture.model.changes();
-    assert!(fixture.follows(changes));
-    assert!(!fixture.follows(&changes[..changes.len() / 2]));
+    assert!(fixture.is_explained_by(changes));
+    assert!(!fixture.is_explained_by(&changes[..changes.len() / 2]));
     let mut others = changes.to_vec();
-    others.retain(|change| change.path != at("/a/c"));
+    others.retain(|change| change.path != path_of("/a/c"));
     assert!(
-        !fixture.follows(&others),
-        "what was seen did not take place"
+        !fixture.is_explained_by(&others),
+        "an observed write is missing from the order"
     );
 }
 
 #[test]
-fn l1_refused_and_seen() {
+fn l1_a_refused_write_is_not_visible() {
     let mut fixture = TestHistory::new();
-    fixture.loses(10, set("/a", "1"));
-    fixture.done(&set("/a", "1")).expect("done");
+    fixture.record_unanswered(10, set("/a", "1"));
+    fixture.apply(&set("/a", "1")).expect("the write succeeds");
     fixture.read(20, 30, "/a");
-    assert_eq!(fixture.id(), "holds");
-    fixture.history.refuses(1);
-    assert_eq!(fixture.id(), "L1");
+    assert_eq!(fixture.violation_id(), "holds");
+    fixture.history.on_refusal(1);
+    assert_eq!(fixture.violation_id(), "L1");
 }
 
 #[test]
-fn l1_gone_too_early() {
-    for (end, grain, expected) in [(59, 0, "L1"), (60, 0, "holds"), (58, 2, "holds")] {
+fn l1_a_key_does_not_expire_early() {
+    for (read_end, grain, expected) in [(59, 0, "L1"), (60, 0, "holds"), (58, 2, "holds")] {
         let mut fixture = TestHistory::new();
         fixture.clocks.grain = Duration::from_nanos(grain);
         fixture.write(10, 20, put("/a", "1", When::Always, Some(50)));
         fixture.read(25, 40, "/a");
         fixture.expire();
-        fixture.read(50, end, "/a");
-        assert_eq!(fixture.id(), expected);
+        fixture.read(50, read_end, "/a");
+        assert_eq!(fixture.violation_id(), expected);
     }
 }
 
 #[test]
-fn l1_gone_in_spite_of_a_refresh() {
+fn l1_a_refresh_postpones_expiry() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, put("/a", "1", When::Always, Some(50)));
     let refresh = Operation::Put(Put {
-        path: at("/a"),
+        path: path_of("/a"),
         content: Content::Kept,
         when: When::Exists,
         ttl: Some(Duration::from_nanos(50)),
@@ -402,18 +398,18 @@ fn l1_gone_in_spite_of_a_refresh() {
     fixture.write(40, 50, refresh);
     fixture.expire();
     fixture.read(60, 89, "/a");
-    assert_eq!(fixture.id(), "L1");
+    assert_eq!(fixture.violation_id(), "L1");
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, put("/a", "1", When::Always, Some(50)));
     fixture.expire();
     fixture.read(60, 89, "/a");
-    assert_eq!(fixture.id(), "holds");
+    assert_eq!(fixture.violation_id(), "holds");
 }
 
 #[test]
 fn l2_a_recreated_directory_is_empty() {
     let directory = Operation::Put(Put {
-        path: at("/d"),
+        path: path_of("/d"),
         content: Content::Directory,
         when: When::Missing,
         ttl: Some(Duration::from_nanos(50)),
@@ -421,99 +417,102 @@ fn l2_a_recreated_directory_is_empty() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, directory);
     fixture.write(21, 30, set("/d/a", "1"));
-    let before = fixture.found("/d", true);
+    let before = fixture.get("/d", true);
     fixture.expire();
     fixture.write(70, 80, set("/d/b", "2"));
     fixture.read(81, 90, "/d");
     assert_eq!(
-        fixture.id(),
+        fixture.violation_id(),
         "holds",
-        "it went, unseen, before the second write"
+        "it expired unobserved before the second write"
     );
-    fixture.tells(81, 90, read("/d"), Some(before));
-    assert_eq!(fixture.id(), "L2");
+    fixture.record(81, 90, read("/d"), Some(before));
+    assert_eq!(fixture.violation_id(), "L2");
 }
 
 #[test]
-fn l2_a_listing_that_never_was() {
+fn l2_a_listing_shows_a_state_that_existed() {
     let mut fixture = TestHistory::new();
     let mut only_b = TestHistory::new();
     fixture.write(10, 20, set("/d/a", "1"));
     fixture.write(30, 40, set("/d/b", "2"));
     fixture.read(10, 50, "/d");
-    assert_eq!(fixture.id(), "holds");
-    only_b.done(&set("/d/x", "0")).expect("done");
-    only_b.done(&set("/d/b", "2")).expect("done");
-    only_b.done(&delete("/d/x", Scope::Key)).expect("done");
-    fixture.tells(10, 50, read("/d"), Some(only_b.found("/d", true)));
-    assert_eq!(fixture.id(), "L2");
+    assert_eq!(fixture.violation_id(), "holds");
+    only_b.apply(&set("/d/x", "0")).expect("the write succeeds");
+    only_b.apply(&set("/d/b", "2")).expect("the write succeeds");
+    only_b
+        .apply(&delete("/d/x", Scope::Key))
+        .expect("the write succeeds");
+    fixture.record(10, 50, read("/d"), Some(only_b.get("/d", true)));
+    assert_eq!(fixture.violation_id(), "L2");
 }
 
 #[test]
-fn l2_a_listing_of_the_root() {
+fn l2_a_listing_of_the_root_is_checked_per_partition() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a/x", "1"));
-    let old = fixture.found("/", true);
+    let old = fixture.get("/", true);
     fixture.write(30, 40, set("/b", "2"));
     fixture.read(41, 50, "/");
-    assert_eq!(fixture.id(), "holds");
-    fixture.tells(41, 50, read("/"), Some(old));
+    assert_eq!(fixture.violation_id(), "holds");
+    fixture.record(41, 50, read("/"), Some(old));
     let verdict = fixture.verdict();
     assert!(verdict.is_err(), "/b is missing in its own partition");
 }
 
 #[test]
-fn l1_errors_are_reads() {
+fn l1_errors_are_linearized_like_reads() {
     let refused = |reason, revision| {
         let revision = V2Index(revision);
         Some(Err(StoreError { reason, revision }))
     };
     let create = || write(put("/a", "9", When::Missing, None));
     let mut fixture = TestHistory::new();
-    fixture.tells(10, 20, create(), refused(Refusal::Exists(at("/a")), 0));
-    assert_eq!(fixture.id(), "L1", "a phantom is in the way");
+    fixture.record(10, 20, create(), refused(Refusal::Exists(path_of("/a")), 0));
+    assert_eq!(fixture.violation_id(), "L1", "the key was never created");
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
-    fixture.tells(21, 30, create(), refused(Refusal::Exists(at("/a")), 1));
+    fixture.record(21, 30, create(), refused(Refusal::Exists(path_of("/a")), 1));
     fixture.write(40, 50, delete("/a", Scope::Key));
-    assert_eq!(fixture.id(), "holds");
-    fixture.tells(30, 60, create(), refused(Refusal::Exists(at("/a")), 2));
-    assert_eq!(
-        fixture.id(),
-        "L1",
-        "the index says that it was gone already"
-    );
+    assert_eq!(fixture.violation_id(), "holds");
+    fixture.record(30, 60, create(), refused(Refusal::Exists(path_of("/a")), 2));
+    let result = fixture.violation_id();
+    assert_eq!(result, "L1", "the key was deleted at index 2");
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
     let failed = Refusal::CompareFailed {
         value: Some(("x".into(), "2".into())),
         modified: None,
     };
-    fixture.tells(30, 40, write(swap("/a", "x", "y")), refused(failed, 1));
-    assert_eq!(fixture.id(), "L1", "that value was never there");
+    fixture.record(30, 40, write(swap("/a", "x", "y")), refused(failed, 1));
+    assert_eq!(fixture.violation_id(), "L1", "the key never had that value");
 }
 
 #[test]
-fn l1_an_unseen_write_is_needed() {
+fn l1_an_unanswered_write_can_explain_an_error() {
     let mut fixture = TestHistory::new();
-    fixture.loses(10, set("/d/a", "1"));
-    fixture.done(&set("/d/a", "1")).expect("done");
+    fixture.record_unanswered(10, set("/d/a", "1"));
+    fixture
+        .apply(&set("/d/a", "1"))
+        .expect("the write succeeds");
     fixture.write(20, 30, put("/d/a", "2", When::Missing, None));
     fixture.write(31, 40, delete("/d", Scope::EmptyDirectory));
     fixture.write(41, 50, delete("/d", Scope::Tree));
-    assert_eq!(fixture.id(), "holds");
-    fixture.history.refuses(1);
-    assert_eq!(fixture.id(), "L1");
+    assert_eq!(fixture.violation_id(), "holds");
+    fixture.history.on_refusal(1);
+    assert_eq!(fixture.violation_id(), "L1");
 }
 
 #[test]
 fn l1_a_write_with_an_id_applies_once() {
-    for (named, expected) in [(false, "holds"), (true, "L2")] {
+    for (has_id, expected) in [(false, "holds"), (true, "L2")] {
         let mut fixture = TestHistory::new();
-        let response = fixture.done(&append("/d", "1"));
-        fixture.done(&append("/d", "1")).expect("done");
+        let response = fixture.apply(&append("/d", "1"));
+        fixture
+            .apply(&append("/d", "1"))
+            .expect("the write succeeds");
         let command = Command {
-            client: named.then_some(ClientRequest::Numbered {
+            client: has_id.then_some(ClientRequest::Numbered {
                 client: 1,
                 sequence: 1,
                 acked: 0,
@@ -521,34 +520,36 @@ fn l1_a_write_with_an_id_applies_once() {
             admitted: None,
             operation: append("/d", "1"),
         };
-        fixture.tells(10, 20, Invocation::Write(command.into()), Some(response));
-        fixture.history.hands_in(1);
+        fixture.record(10, 20, Invocation::Write(command.into()), Some(response));
+        fixture.history.on_submit(1);
         fixture.read(30, 40, "/d");
-        assert_eq!(fixture.id(), expected);
+        assert_eq!(fixture.violation_id(), expected);
     }
 }
 
 #[test]
-fn l1_an_index_that_does_not_rise() {
+fn l1_indexes_increase_in_real_time_order() {
     let mut fixture = TestHistory::new();
     let second = {
-        fixture.done(&set("/a/x", "0")).expect("done");
-        fixture.done(&set("/a/1", "1"))
+        fixture
+            .apply(&set("/a/x", "0"))
+            .expect("the write succeeds");
+        fixture.apply(&set("/a/1", "1"))
     };
-    fixture.tells(10, 20, write(set("/a/1", "1")), Some(second));
+    fixture.record(10, 20, write(set("/a/1", "1")), Some(second));
     let mut other = TestHistory::new();
-    let first = other.done(&set("/a/2", "2"));
-    fixture.tells(21, 30, write(set("/a/2", "2")), Some(first));
-    assert_eq!(fixture.id(), "L1");
+    let first = other.apply(&set("/a/2", "2"));
+    fixture.record(21, 30, write(set("/a/2", "2")), Some(first));
+    assert_eq!(fixture.violation_id(), "L1");
 }
 
 #[test]
-fn a_failure_names_the_shortest_beginning() {
+fn a_report_covers_the_shortest_failing_prefix() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
-    let old = fixture.found("/a", true);
+    let old = fixture.get("/a", true);
     fixture.write(30, 40, set("/a", "2"));
-    fixture.tells(41, 50, read("/a"), Some(old));
+    fixture.record(41, 50, read("/a"), Some(old));
     fixture.write(51, 60, set("/a", "late"));
     fixture.write(51, 60, set("/b", "apart"));
     let description = fixture.verdict().expect_err("a stale read").what;
@@ -564,18 +565,18 @@ fn a_failure_names_the_shortest_beginning() {
 }
 
 #[test]
-fn undecided_is_counted_and_no_pass() {
-    let mut tally = Tally::default();
-    tally.add(Tally {
+fn too_many_undecided_partitions_fail_a_sweep() {
+    let mut counts = PartitionCounts::default();
+    counts.add(PartitionCounts {
         partitions: 2_000,
         undecided: 2_000 * UNDECIDED_PER_MILLE_MAX / 1_000 - 1,
     });
-    assert!(tally.is_decided());
-    tally.undecided += 1;
-    assert!(!tally.is_decided());
-    tally.undecided = 2;
+    assert!(counts.is_decided());
+    counts.undecided += 1;
+    assert!(!counts.is_decided());
+    counts.undecided = 2;
     assert_eq!(
-        tally.to_string(),
+        counts.to_string(),
         "black box: 2000 partitions, 2 undecided (0.100 %)"
     );
 }
@@ -590,54 +591,58 @@ struct BruteForce<'a> {
 }
 
 impl<'a> BruteForce<'a> {
-    fn new(prepared: &'a Prepared, places: &[usize]) -> Self {
-        let ops: Vec<&Op> = places.iter().map(|&op| &prepared.ops[op]).collect();
-        let pins: Vec<u64> = ops.iter().filter_map(|op| op.pin).collect();
-        let mut indexes: Vec<u64> = ops.iter().flat_map(|op| shown(&op.answer)).collect();
+    fn new(prepared: &'a Prepared, positions: &[usize]) -> Self {
+        let ops: Vec<&Op> = positions.iter().map(|&op| &prepared.ops[op]).collect();
+        let order_keys: Vec<u64> = ops.iter().filter_map(|op| op.order_key).collect();
+        let mut indexes: Vec<u64> = ops.iter().flat_map(|op| indexes_in(&op.observed)).collect();
         indexes.sort_unstable();
         indexes.dedup();
-        indexes.retain(|&index| index > 0 && !pins.contains(&pin(index, false)));
+        indexes.retain(|&index| index > 0 && !order_keys.contains(&order_key(index, false)));
         Self {
             indexes,
             placed: vec![false; ops.len()],
-            state: State::new(&prepared.names),
+            state: State::new(&prepared.interner),
             ops,
         }
     }
 
-    fn has_order(&mut self, floor: u64) -> bool {
+    fn has_order(&mut self, highest_index: u64) -> bool {
         let ops = 0..self.ops.len();
         let open: Vec<usize> = ops.filter(|&op| !self.placed[op]).collect();
-        if open.iter().all(|&op| !self.ops[op].must) {
+        if open.iter().all(|&op| !self.ops[op].is_required) {
             return true;
         }
-        let constraints = open.iter().filter(|&&op| self.ops[op].must);
-        let end = constraints
+        let required = open.iter().filter(|&&op| self.ops[op].is_required);
+        let deadline = required
             .map(|&op| self.ops[op].returned)
             .min()
-            .expect("one is left");
+            .expect("a required operation is unplaced");
         for op in open {
-            let at = self.ops[op];
-            if at.invoked > end {
+            let candidate = self.ops[op];
+            if candidate.invoked > deadline {
                 continue;
             }
-            let found = match &at.answer {
-                Answer::Unseen(Stamped::Hidden) => {
+            let found = match &candidate.observed {
+                Observed::Unacknowledged(EffectIndex::Hidden) => {
                     let indexes = self.indexes.clone();
-                    let known = indexes.into_iter().filter(|&index| index > floor);
-                    let mut ways: Vec<_> =
-                        known.map(|index| (Stamped::Known(index), index)).collect();
-                    ways.push((Stamped::Hidden, floor));
-                    ways.into_iter()
-                        .any(|(index, next)| self.goes(op, &Answer::Unseen(index), next))
+                    let known = indexes.into_iter().filter(|&index| index > highest_index);
+                    let mut options: Vec<_> = known
+                        .map(|index| (EffectIndex::Known(index), index))
+                        .collect();
+                    options.push((EffectIndex::Hidden, highest_index));
+                    options.into_iter().any(|(index, next)| {
+                        self.continues_with(op, &Observed::Unacknowledged(index), next)
+                    })
                 }
-                Answer::Changed(_) | Answer::Unseen(Stamped::Known(_)) => {
-                    let index = at.pin.expect("it was shown") / 2;
-                    index > floor && self.goes(op, &at.answer, index)
+                Observed::Changed(_) | Observed::Unacknowledged(EffectIndex::Known(_)) => {
+                    let index = candidate.order_key.expect("its index is known") / 2;
+                    index > highest_index && self.continues_with(op, &candidate.observed, index)
                 }
-                Answer::Found(_) | Answer::Refused(_) | Answer::Gap(..) => {
-                    let index = at.pin.map_or(floor, |pin| pin / 2);
-                    index >= floor && self.goes(op, &at.answer, index)
+                Observed::Found(_) | Observed::Refused(_) | Observed::Gap(..) => {
+                    let index = candidate
+                        .order_key
+                        .map_or(highest_index, |order_key| order_key / 2);
+                    index >= highest_index && self.continues_with(op, &candidate.observed, index)
                 }
             };
             if found {
@@ -645,10 +650,13 @@ impl<'a> BruteForce<'a> {
             }
         }
         let leased: Vec<_> = self.state.leased().collect();
-        for (path, _) in leased.into_iter().filter(|&(_, earliest)| earliest <= end) {
+        for (path, _) in leased
+            .into_iter()
+            .filter(|&(_, earliest)| earliest <= deadline)
+        {
             let mark = self.state.mark();
             self.state.expire(path);
-            let found = self.has_order(floor);
+            let found = self.has_order(highest_index);
             self.state.undo(mark);
             if found {
                 return true;
@@ -660,9 +668,9 @@ impl<'a> BruteForce<'a> {
 
 impl BruteForce<'_> {
     /// Whether a linearization continues with `op`.
-    fn goes(&mut self, op: usize, answer: &Answer, next: u64) -> bool {
+    fn continues_with(&mut self, op: usize, observed: &Observed, next: u64) -> bool {
         let mark = self.state.mark();
-        if !self.state.place(&self.ops[op].ask, answer) {
+        if !self.state.try_apply(&self.ops[op].request, observed) {
             return false;
         }
         self.placed[op] = true;
@@ -674,58 +682,61 @@ impl BruteForce<'_> {
 }
 
 /// All indexes in an answer.
-fn shown(answer: &Answer) -> Vec<u64> {
-    let of = |node: &Shown| [node.created, node.modified];
-    match answer {
-        Answer::Found(found) => found.iter().flat_map(|(_, node)| of(node)).collect(),
-        Answer::Changed(changed) => {
+fn indexes_in(observed: &Observed) -> Vec<u64> {
+    let indexes_of = |node: &NodeView| [node.created, node.modified];
+    match observed {
+        Observed::Found(found) => found
+            .iter()
+            .flat_map(|(_, node)| indexes_of(node))
+            .collect(),
+        Observed::Changed(changed) => {
             let nodes = [Some(changed.node), changed.previous];
-            nodes.iter().flatten().flat_map(of).collect()
+            nodes.iter().flatten().flat_map(indexes_of).collect()
         }
-        Answer::Refused(Reason::CompareFailed { modified, .. }) => {
+        Observed::Refused(Reason::CompareFailed { modified, .. }) => {
             modified.iter().copied().collect()
         }
-        Answer::Refused(_) | Answer::Unseen(_) | Answer::Gap(..) => Vec::new(),
+        Observed::Refused(_) | Observed::Unacknowledged(_) | Observed::Gap(..) => Vec::new(),
     }
 }
 
 /// A short history of a real store, with some responses lost, swapped or delayed.
-fn gossip(draw: &mut Draw) -> TestHistory {
+fn random_history(draw: &mut Draw) -> TestHistory {
     const PATHS: [&str; 6] = ["/d", "/d/a", "/d/b", "/d/a/x", "/d/_h", "/d/a/y"];
     let mut fixture = TestHistory::new();
     let mut time = 10;
-    let mut answers: Vec<ClientResponse> = Vec::new();
-    let lost = *draw.pick(&[10, 40, 70]);
+    let mut responses: Vec<ClientResponse> = Vec::new();
+    let loss_percent = *draw.pick(&[10, 40, 70]);
     for number in 0..draw.between(3, 7) {
-        let end = draw.place(PATHS.len());
-        let path = PATHS[draw.place(1 + end)];
+        let last_path = draw.place(PATHS.len());
+        let path = PATHS[draw.place(1 + last_path)];
         let is_read = draw.percent(30);
-        let operation = some_write(draw, &fixture, path, number);
-        let asked = if is_read {
+        let operation = random_write(draw, &fixture, path, number);
+        let invocation = if is_read {
             read(path)
         } else {
             write(operation.clone())
         };
-        let is_done = !draw.percent(10);
+        let is_applied = !draw.percent(10);
         let mut response = if is_read {
-            Some(fixture.found(path, true))
-        } else if is_done {
-            Some(fixture.done(&operation))
+            Some(fixture.get(path, true))
+        } else if is_applied {
+            Some(fixture.apply(&operation))
         } else {
             None
         };
-        if !is_read && is_done && draw.percent(8) {
-            fixture.done(&operation).ok();
+        if !is_read && is_applied && draw.percent(8) {
+            fixture.apply(&operation).ok();
         }
-        answers.extend(response.clone());
-        if draw.percent(20) && !answers.is_empty() {
-            response = Some(answers[draw.place(answers.len())].clone());
+        responses.extend(response.clone());
+        if draw.percent(20) && !responses.is_empty() {
+            response = Some(responses[draw.place(responses.len())].clone());
         }
-        response = response.filter(|_| !draw.percent(if is_read { 0 } else { lost }));
+        response = response.filter(|_| !draw.percent(if is_read { 0 } else { loss_percent }));
         let from = time - draw.below(9);
-        fixture.tells(from, time + draw.below(15), asked, response);
+        fixture.record(from, time + draw.below(15), invocation, response);
         if draw.percent(8) {
-            fixture.history.hands_in(fixture.told);
+            fixture.history.on_submit(fixture.last_operation);
         }
         time += draw.below(12);
         if draw.percent(15) {
@@ -735,20 +746,20 @@ fn gossip(draw: &mut Draw) -> TestHistory {
     fixture
 }
 
-fn some_write(draw: &mut Draw, fixture: &TestHistory, path: &str, number: u64) -> Operation {
+fn random_write(draw: &mut Draw, fixture: &TestHistory, path: &str, number: u64) -> Operation {
     let value = format!("v{number}");
     let ttl = draw.percent(30).then(|| draw.below(20));
-    let there = fixture.store.get(&at(path), false).ok();
-    let known = there.as_ref().and_then(|tree| tree.node.value.clone());
-    let modified = there.map_or(V2Index(1), |tree| tree.node.modified.index());
+    let existing = fixture.store.get(&path_of(path), false).ok();
+    let current = existing.as_ref().and_then(|tree| tree.node.value.clone());
+    let modified = existing.map_or(V2Index(1), |tree| tree.node.modified.index());
     let by_value = draw.percent(50);
     let compare = Compare {
-        value: by_value.then(|| known.unwrap_or_else(|| Value::from("none"))),
+        value: by_value.then(|| current.unwrap_or_else(|| Value::from("none"))),
         modified: (!by_value).then_some(modified),
     };
-    let of = |content, when| {
+    let put_of = |content, when| {
         Operation::Put(Put {
-            path: at(path),
+            path: path_of(path),
             content,
             when,
             ttl: ttl.map(Duration::from_nanos),
@@ -759,8 +770,8 @@ fn some_write(draw: &mut Draw, fixture: &TestHistory, path: &str, number: u64) -
         2 => put(path, &value, When::Missing, ttl),
         3 => put(path, &value, When::Exists, ttl),
         4 => put(path, &value, When::Matches(compare), ttl),
-        5 => of(Content::Directory, When::Missing),
-        6 => of(Content::Kept, When::Exists),
+        5 => put_of(Content::Directory, When::Missing),
+        6 => put_of(Content::Kept, When::Exists),
         7 => append("/d", &value),
         8 => delete(path, Scope::EmptyDirectory),
         9 => delete(path, Scope::Matches(compare)),
@@ -770,15 +781,15 @@ fn some_write(draw: &mut Draw, fixture: &TestHistory, path: &str, number: u64) -
 
 #[test]
 fn the_search_agrees_with_brute_force() {
-    let (mut legal, mut illegal) = (0, 0);
-    for seed in 0..GOSSIPS {
+    let (mut linearizable, mut not_linearizable) = (0, 0);
+    for seed in 0..HISTORIES {
         let mut draw = Seed::new(seed).draw(Purpose::Workload, 0, 0);
-        let fixture = gossip(&mut draw);
-        let plain = Prepared::new(&fixture.history, &fixture.clocks, false, Depth::Plain);
-        let has_order = plain
+        let fixture = random_history(&mut draw);
+        let minimal = Prepared::new(&fixture.history, &fixture.clocks, false, Inference::Minimal);
+        let has_order = minimal
             .partitions
             .values()
-            .all(|ops| BruteForce::new(&plain, ops).has_order(0));
+            .all(|ops| BruteForce::new(&minimal, ops).has_order(0));
         let verdict = fixture.verdict();
         assert_eq!(
             verdict.is_ok(),
@@ -786,19 +797,23 @@ fn the_search_agrees_with_brute_force() {
             "{seed}: {verdict:?} {:#?}",
             fixture.history
         );
-        *(if has_order { &mut legal } else { &mut illegal }) += 1;
+        *(if has_order {
+            &mut linearizable
+        } else {
+            &mut not_linearizable
+        }) += 1;
     }
     assert!(
-        legal.min(illegal) * 10 > GOSSIPS,
-        "{legal} legal, {illegal} not"
+        linearizable.min(not_linearizable) * 10 > HISTORIES,
+        "{linearizable} legal, {not_linearizable} not"
     );
 }
 
-const GOSSIPS: u64 = 20_000;
+const HISTORIES: u64 = 20_000;
 
 #[test]
 fn a_write_with_an_expired_id_may_apply_again() {
-    let unseen = |initial: Settings, asked: Settings| {
+    let effects = |initial: Settings, invocation: Settings| {
         let mut history = History::new(true, &initial);
         let command = |client, operation| {
             let command = Command {
@@ -808,38 +823,29 @@ fn a_write_with_an_expired_id_may_apply_again() {
             };
             Invocation::Write(command.into())
         };
-        history.asks(Time(0), 1, &command(None, Operation::Configure(asked)));
-        history.hands_in(1);
+        history.on_invoke(Time(0), 1, &command(None, Operation::Configure(invocation)));
+        history.on_submit(1);
         let name = Some(ClientRequest::Opaque("x".into()));
-        history.asks(Time(1), 2, &command(name, set("/a", "v")));
-        history.hands_in(2);
-        history.hands_in(2);
+        history.on_invoke(Time(1), 2, &command(name, set("/a", "v")));
+        history.on_submit(2);
+        history.on_submit(2);
         let record = &history.records()[1];
         let Invocation::Write(command) = &record.asked else {
             unreachable!("it is a write");
         };
-        history.unseen(record, command)
+        history.unacknowledged_effects(record, command)
     };
-    let shipped = Settings::default;
-    let few = |request_bytes_max| Settings {
+    let defaults = Settings::default;
+    let limited = |request_bytes_max| Settings {
         request_bytes_max,
-        ..shipped()
+        ..defaults()
     };
     let (once, twice) = (1, 2);
-    assert_eq!(unseen(shipped(), shipped()), once);
-    assert_eq!(
-        unseen(few(1_000), few(1_000)),
-        once,
-        "there is room for two"
-    );
-    assert_eq!(
-        unseen(few(100), shipped()),
-        twice,
-        "as often as it was asked"
-    );
-    assert_eq!(
-        unseen(shipped(), few(100)),
-        twice,
-        "less was asked for later"
-    );
+    assert_eq!(effects(defaults(), defaults()), once);
+    let result = effects(limited(1_000), limited(1_000));
+    assert_eq!(result, once, "both responses fit in the cache");
+    let result = effects(limited(100), defaults());
+    assert_eq!(result, twice, "once per submission");
+    let result = effects(defaults(), limited(100));
+    assert_eq!(result, twice, "the limit was lowered later");
 }

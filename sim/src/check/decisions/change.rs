@@ -20,7 +20,7 @@ struct Member {
     auto_promote: bool,
 }
 
-/// What an operator can see of a membership.
+/// The parts of a membership that an operator can see.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Members {
     pub format: ClusterFormat,
@@ -29,15 +29,15 @@ pub(super) struct Members {
     removed: BTreeSet<NodeId>,
 }
 
-/// Whether a request is outside the limits, whatever the membership is.
+/// Whether a request exceeds a limit that does not depend on the current membership.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no text")]
 pub(super) fn is_invalid(change: &MembershipChange) -> bool {
     let is_long = |text: &String| text.len() > TEXT_BYTES_MAX;
-    let are_bad =
+    let are_invalid =
         |urls: &[String]| urls.is_empty() || urls.len() > URLS_MAX || urls.iter().any(is_long);
     match change {
-        MembershipChange::Add { id, peer_urls, .. } => id.0 == 0 || are_bad(peer_urls),
-        MembershipChange::UpdateUrls { peer_urls, .. } => are_bad(peer_urls),
+        MembershipChange::Add { id, peer_urls, .. } => id.0 == 0 || are_invalid(peer_urls),
+        MembershipChange::UpdateUrls { peer_urls, .. } => are_invalid(peer_urls),
         MembershipChange::Claim { identity, .. } => is_long(&identity.name),
         _ => false,
     }
@@ -62,7 +62,7 @@ impl Members {
     }
 
     /// The learners that the leader promotes without a request.
-    pub(super) fn automatic(&self) -> impl Iterator<Item = MembershipChange> {
+    pub(super) fn automatic_promotions(&self) -> impl Iterator<Item = MembershipChange> {
         let learners = self.members.iter().filter(|(_, it)| it.auto_promote);
         learners.map(|(&id, _)| MembershipChange::Promote { id })
     }
@@ -72,7 +72,7 @@ impl Members {
         let mut next = self.clone();
         for id in std::mem::take(&mut next.configuration.outgoing) {
             if !next.configuration.voters.contains(&id) {
-                next.forget(id);
+                next.mark_removed(id);
             }
         }
         next
@@ -97,9 +97,10 @@ impl Members {
             | MembershipChange::UpdateUrls { id, .. }
                 if !self.members.contains_key(&id) =>
             {
-                errors.push(match self.removed.contains(&id) {
-                    true => MembershipError::Removed(id),
-                    false => MembershipError::NotFound(id),
+                errors.push(if self.removed.contains(&id) {
+                    MembershipError::Removed(id)
+                } else {
+                    MembershipError::NotFound(id)
                 });
             }
             MembershipChange::Claim { id, ref identity } => next.claim(id, identity, &mut errors),
@@ -132,8 +133,9 @@ impl Members {
         if self.members.contains_key(&id) || self.removed.contains(&id) {
             errors.push(MembershipError::IdExists(id));
         }
-        errors
-            .extend((self.members.len() >= MEMBERS_MAX).then_some(MembershipError::TooManyMembers));
+        if self.members.len() >= MEMBERS_MAX {
+            errors.push(MembershipError::TooManyMembers);
+        }
         for (&other, member) in &self.members {
             if auto_promote && member.auto_promote && member.identity.is_none() {
                 errors.push(MembershipError::UnstartedMember(other));
@@ -165,20 +167,20 @@ impl Members {
             .member(id)
             .identity
             .take()
-            .is_some_and(|bound| bound != *identity)
+            .is_some_and(|claimed| claimed != *identity)
         {
             errors.push(MembershipError::AlreadyClaimed(id));
         }
         for (&other, member) in &self.members {
-            let Some(bound) = &member.identity else {
+            let Some(claimed) = &member.identity else {
                 continue;
             };
-            errors
-                .extend((bound.disk == identity.disk).then_some(MembershipError::IdExists(other)));
-            errors.extend(
-                (bound.name == identity.name)
-                    .then(|| MembershipError::NameExists(bound.name.clone())),
-            );
+            if claimed.disk == identity.disk {
+                errors.push(MembershipError::IdExists(other));
+            }
+            if claimed.name == identity.name {
+                errors.push(MembershipError::NameExists(claimed.name.clone()));
+            }
         }
         self.member(id).identity = Some(identity.clone());
     }
@@ -196,19 +198,16 @@ impl Members {
 
     fn remove(&mut self, id: NodeId, errors: &mut Vec<MembershipError>) {
         if self.configuration.learners.remove(&id) {
-            return self.forget(id);
+            return self.mark_removed(id);
         }
         self.configuration.outgoing = self.configuration.voters.clone();
         self.configuration.voters.remove(&id);
-        errors.extend(
-            self.configuration
-                .voters
-                .is_empty()
-                .then_some(MembershipError::LastVoter),
-        );
+        if self.configuration.voters.is_empty() {
+            errors.push(MembershipError::LastVoter);
+        }
     }
 
-    fn forget(&mut self, id: NodeId) {
+    fn mark_removed(&mut self, id: NodeId) {
         self.members.remove(&id);
         self.removed.insert(id);
     }

@@ -19,22 +19,30 @@ use crate::marks::CoverageMark;
 /// A new cluster activates its format by this index, before its members have responded.
 const BOOTSTRAP_INDEX: Index = Index(3);
 
-/// What leaders have decided: when, on which change, and with which error if they refused it.
-pub(super) type Verdicts = Vec<(Time, MembershipChange, Option<MembershipError>)>;
+/// A leader's decision on a membership change.
+#[derive(Clone, Debug)]
+pub(super) struct Decision {
+    at: Time,
+    change: MembershipChange,
+    /// The error, if the leader refused the change.
+    error: Option<MembershipError>,
+}
 
+/// One process's membership requests, and the state that a decision on them depends on.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
     /// The requests that may await a decision here, with the time of their arrival.
     local: Vec<(MembershipChange, Time)>,
+    /// Likewise, the requests that peers have forwarded, by token.
     forwarded: BTreeMap<u64, (MembershipChange, Time)>,
-    /// A refusal is repeated for a retry, whatever has changed since.
-    refused: BTreeSet<u64>,
-    /// The state at the previous step.
+    /// A retry gets the same refusal even if the state has changed, so only the first is checked.
+    refused_tokens: BTreeSet<u64>,
+    /// The membership, each node's announced format, and the local clock at the previous step.
     latest: Option<Arc<Membership>>,
     formats: Vec<Option<ClusterFormat>>,
     clock: Instant,
-    /// While it leads: each last index of its log, and since when.
-    lengths: VecDeque<(Instant, Index)>,
+    /// While it leads: each last index that its log has had, and since when.
+    log_growth: VecDeque<(Instant, Index)>,
 }
 
 impl Changes {
@@ -54,16 +62,14 @@ impl Changes {
 impl Checks {
     pub(super) fn check_new_membership(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, replica, raft) = (step.node_index, step.replica, step.replica.raft());
-        let (new, changes) = (
-            raft.membership(),
-            &mut self.records[node_index].decisions.changes,
-        );
+        let new = raft.membership();
+        let changes = &mut self.records[node_index].decisions.changes;
         if changes
             .latest
             .as_ref()
             .is_none_or(|old| !Arc::ptr_eq(old, new))
             && let Some(old) = changes.latest.replace(new.clone())
-            && step.leads.is_some()
+            && step.leader_term.is_some()
             && old != *new
         {
             self.check_transition(step, &Members::of(&old), &Members::of(new))?;
@@ -77,16 +83,16 @@ impl Checks {
                 .formats
                 .extend(self.ids.iter().map(|&id| replica.peer_format(id)));
         }
-        if !step.still_leads() {
-            changes.lengths.clear();
+        if !step.is_still_leader() {
+            changes.log_growth.clear();
         }
-        if step.leads.is_some()
-            && changes
-                .lengths
-                .back()
-                .is_none_or(|it| it.1 != raft.last().index)
-        {
-            changes.lengths.push_back((now, raft.last().index));
+        let last = raft.last().index;
+        let has_grown = changes
+            .log_growth
+            .back()
+            .is_none_or(|&(_, index)| index != last);
+        if step.leader_term.is_some() && has_grown {
+            changes.log_growth.push_back((now, last));
         }
         Ok(())
     }
@@ -98,7 +104,7 @@ impl Checks {
             Violation::new(
                 "G1",
                 &[node_index],
-                format!("nothing allows n{node_index} to go from {old:?} to {new:?}"),
+                format!("n{node_index} changes {old:?} to {new:?} without a valid request"),
             )
         };
         if !old.configuration.outgoing.is_empty() {
@@ -121,29 +127,31 @@ impl Checks {
             .iter()
             .chain(changes.forwarded.values())
             .cloned();
-        let automatic = old.automatic().map(|change| (change, Time(0)));
+        let automatic = old.automatic_promotions().map(|change| (change, Time(0)));
         let causes = requested
             .chain(automatic)
             .filter(|(change, _)| old.after(change).as_ref() == Ok(new));
         let causes: Vec<_> = causes.collect();
         let (change, since) = causes
             .iter()
-            .min_by_key(|it| it.1)
+            .min_by_key(|(_, arrived)| *arrived)
             .ok_or_else(unexplained)?;
-        self.check_health("G2", node_index, &old.configuration, *since)?;
-        self.check_health("G2", node_index, &new.configuration, *since)?;
+        self.check_quorum_responded("G2", node_index, &old.configuration, *since)?;
+        self.check_quorum_responded("G2", node_index, &new.configuration, *since)?;
         if let MembershipChange::Promote { id } = *change {
             self.check_promotion(step, id)?;
         }
-        let accepted = causes
-            .into_iter()
-            .map(|(change, _)| (step.now, change, None));
-        self.decisions.verdicts.extend(accepted);
+        let accepted = causes.into_iter().map(|(change, _)| Decision {
+            at: step.now,
+            change,
+            error: None,
+        });
+        self.decisions.membership.extend(accepted);
         Ok(())
     }
 
     /// G2: a quorum with intact logs has responded since the request arrived.
-    fn check_health(
+    fn check_quorum_responded(
         &self,
         id: &'static str,
         node_index: usize,
@@ -154,29 +162,29 @@ impl Checks {
         let is_healthy = |id| {
             let peer = peers.get(id);
             id == self.ids[node_index]
-                || !peer.is_repairing && peer.responded.is_some_and(|it| it.1 >= since)
+                || !peer.is_repairing && peer.last_response.is_some_and(|it| it.true_time >= since)
         };
-        ensure(
-            is_quorum(configuration, is_healthy),
-            id,
-            &[node_index],
-            || format!("n{node_index} has no quorum of {configuration:?} since {since}: {peers:?}"),
-        )
+        let has_quorum = is_quorum(configuration, is_healthy);
+        ensure(has_quorum, id, &[node_index], || {
+            format!(
+                "no quorum of {configuration:?} has responded to n{node_index} since {since}: \
+                 {peers:?}"
+            )
+        })
     }
 
     /// G3: a promoted learner responds, can store entries, and has all but the most recent ones.
     fn check_promotion(&self, step: &Step<'_>, id: NodeId) -> Verdict {
         let (node_index, member) = (step.node_index, &self.records[step.node_index].decisions);
-        let (now, timeout, peer) = (
-            member.now(),
-            self.config.election_timeout,
-            member.peers.get(id),
-        );
-        let lengths = &member.changes.lengths;
-        let old = lengths
+        let (now, timeout) = (member.now(), self.config.election_timeout);
+        let peer = member.peers.get(id);
+        let log_growth = &member.changes.log_growth;
+        let old = log_growth
             .iter()
             .rfind(|(at, _)| now.since(*at) >= 3 * timeout);
-        let needed = old.or(lengths.front()).map_or(Index::ZERO, |it| it.1);
+        let needed = old
+            .or(log_growth.front())
+            .map_or(Index::ZERO, |&(_, index)| index);
         let matched = step
             .replica
             .raft()
@@ -184,7 +192,7 @@ impl Checks {
             .get(&id)
             .copied()
             .unwrap_or_default();
-        let is_ready = peer.responded.is_some()
+        let is_ready = peer.last_response.is_some()
             && member.peers.silence(now, id) < 2 * timeout
             && !peer.is_full
             && !peer.is_repairing
@@ -199,15 +207,12 @@ impl Checks {
     /// G4: every started member has announced the format. Unless an operator has requested it, each
     /// is also up, so it was not rolled back.
     fn check_activation(&self, step: &Step<'_>, format: ClusterFormat) -> Verdict {
-        let (node_index, member, raft) = (
-            step.node_index,
-            &self.records[step.node_index].decisions,
-            step.replica.raft(),
-        );
+        let (node_index, raft) = (step.node_index, step.replica.raft());
+        let member = &self.records[node_index].decisions;
         let appended = self.records[node_index]
             .new_entries(raft)
             .find(|it| it.payload.configuration().is_some());
-        let is_new = appended.is_some_and(|entry| entry.id.index <= BOOTSTRAP_INDEX);
+        let is_bootstrap = appended.is_some_and(|entry| entry.id.index <= BOOTSTRAP_INDEX);
         for (other, &id) in self.ids.iter().enumerate() {
             let info = raft.membership().members().get(&id);
             if other == node_index || info.is_none_or(|info| info.identity.is_none()) {
@@ -215,20 +220,17 @@ impl Checks {
             }
             let before = member.changes.formats.get(other).copied().flatten();
             let announced = before.max(step.replica.peer_format(id));
-            let is_up = member.peers.get(id).responded.is_some()
+            let is_up = member.peers.get(id).last_response.is_some()
                 && member.peers.silence(member.changes.clock, id)
                     < 2 * self.config.election_timeout;
-            ensure(
-                announced >= Some(format) && (is_up || is_new || format > ClusterFormat::LATEST),
-                "G4",
-                &[node_index, other],
-                || {
-                    format!(
-                        "n{node_index} activates format {format}; n{other} has \
-                         {announced:?}, up={is_up}"
-                    )
-                },
-            )?;
+            let is_requested = format > ClusterFormat::LATEST;
+            let is_ready = announced >= Some(format) && (is_up || is_bootstrap || is_requested);
+            ensure(is_ready, "G4", &[node_index, other], || {
+                format!(
+                    "n{node_index} activates format {format}, but n{other} has announced \
+                     {announced:?}, up={is_up}"
+                )
+            })?;
         }
         Ok(())
     }
@@ -245,19 +247,21 @@ impl Checks {
         if let MessageBody::Membership(MembershipMessage::Refused { token, error }) = body
             && let Some((change, since)) = changes.forwarded.get(token).cloned()
         {
-            if changes.refused.insert(*token) {
+            if changes.refused_tokens.insert(*token) {
                 self.check_refusal(node_index, &change, since, error, replica)?;
             }
-            self.decisions
-                .verdicts
-                .push((now, change, Some(error.clone())));
+            self.decisions.membership.push(Decision {
+                at: now,
+                change,
+                error: Some(error.clone()),
+            });
         }
         Ok(())
     }
 
-    /// J6, for the result of a request that arrived at `since`: a leader has decided so, or the
-    /// member itself has the grounds.
-    pub(super) fn check_verdict(
+    /// J6: the result of a request that arrived at `since` is either a leader's decision, or
+    /// follows from the member's own state.
+    pub(super) fn check_change_result(
         &mut self,
         node_index: usize,
         change: &MembershipChange,
@@ -265,13 +269,9 @@ impl Checks {
         error: Option<&MembershipError>,
         replica: &Replica,
     ) -> Verdict {
-        let mut verdicts = self
-            .decisions
-            .verdicts
-            .iter()
-            .rev()
-            .take_while(|it| it.0 >= since);
-        if verdicts.any(|it| it.1 == *change && it.2.as_ref() == error) {
+        let decisions = self.decisions.membership.iter().rev();
+        let mut recent = decisions.take_while(|it| it.at >= since);
+        if recent.any(|it| it.change == *change && it.error.as_ref() == error) {
             return Ok(());
         }
         let known = replica.membership();
@@ -327,9 +327,8 @@ impl Checks {
             (&MembershipError::LearnerNotReady(id), Ok(_)) => {
                 let peer = member.peers.get(id);
                 let timeout = self.config.election_timeout;
-                let is_ready = peer.is_current_for(member.now(), timeout)
-                    && !peer.is_full
-                    && !peer.is_repairing;
+                let is_ready =
+                    peer.has_kept_up(member.now(), timeout) && !peer.is_full && !peer.is_repairing;
                 *change == MembershipChange::Promote { id } && !is_ready
             }
             (MembershipError::FormatUnsupported { members }, Ok(next)) => {
@@ -338,7 +337,7 @@ impl Checks {
             (_, Ok(_)) => false,
             (_, Err(errors)) => {
                 // A deposed leader's membership may be outdated.
-                self.check_health("J6", node_index, &old.configuration, since)?;
+                self.check_quorum_responded("J6", node_index, &old.configuration, since)?;
                 errors.contains(error)
             }
         };

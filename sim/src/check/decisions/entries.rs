@@ -12,25 +12,26 @@ use crate::check::v3::request::call_in;
 use crate::check::{Checks, Verdict, ensure};
 use crate::marks::CoverageMark;
 
+/// The earlier state of a process on which the checks of its new entries depend.
 #[derive(Clone, Debug, Default)]
-pub(super) struct History {
+pub(super) struct EntryContext {
     /// With automatic compaction: each v3 revision of the member, and since when it had it.
     revisions: VecDeque<(Instant, i64)>,
-    /// At the previous step.
+    /// This and the next field hold the state at the previous step.
     was_transferring_leadership: bool,
     was_quorum_full: bool,
 }
 
-impl History {
+impl EntryContext {
     /// The highest revision that automatic compaction may discard history up to.
-    fn compactable(&self, now: Instant, replica: &Replica) -> Option<i64> {
+    fn compaction_limit(&self, now: Instant, replica: &Replica) -> Option<i64> {
         match replica.policy().auto_compaction? {
             AutoCompaction::Revisions(count) => Some(replica.store().v3_revision() - count),
             AutoCompaction::Periodic(period) => {
                 let mut revisions = self.revisions.iter();
                 revisions
                     .rfind(|&&(at, _)| now.since(at) >= period)
-                    .map(|it| it.1)
+                    .map(|&(_, revision)| revision)
             }
             _ => None,
         }
@@ -40,67 +41,65 @@ impl History {
 impl Checks {
     pub(super) fn check_new_entries(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, replica) = (step.node_index, step.replica);
-        if step.still_leads() {
+        if step.is_still_leader() {
             for entry in self.records[node_index].new_entries(replica.raft()) {
                 self.check_entry(node_index, entry, replica)?;
             }
         }
         let member = &mut self.records[node_index].decisions;
-        let (now, history) = (member.now(), &mut member.entries);
-        history.was_transferring_leadership = replica.raft().is_handing_over();
-        history.was_quorum_full = replica.is_quorum_full();
+        let (now, context) = (member.now(), &mut member.entries);
+        context.was_transferring_leadership = replica.raft().is_handing_over();
+        context.was_quorum_full = replica.is_quorum_full();
         let revision = replica.store().v3_revision();
         if replica.policy().auto_compaction.is_some()
-            && history.revisions.back().is_none_or(|it| it.1 != revision)
+            && context
+                .revisions
+                .back()
+                .is_none_or(|&(_, last)| last != revision)
         {
-            history.revisions.push_back((now, revision));
+            context.revisions.push_back((now, revision));
         }
         Ok(())
     }
 
     fn check_entry(&mut self, node_index: usize, entry: &Entry, replica: &Replica) -> Verdict {
         let (member, at) = (&self.records[node_index].decisions, entry.id);
-        let history = &member.entries;
-        let is_handing_over =
-            history.was_transferring_leadership && replica.raft().is_handing_over();
-        ensure(!is_handing_over, "G5", &[node_index], || {
+        let context = &member.entries;
+        let is_transferring =
+            context.was_transferring_leadership && replica.raft().is_handing_over();
+        ensure(!is_transferring, "G5", &[node_index], || {
             format!("n{node_index} appends {at} while it transfers leadership")
         })?;
         if let Payload::Expire { limit, until } = entry.payload {
             let is_ready = replica.store().applied().term == at.term;
             let is_bounded = until <= entry.stamp && limit <= self.config.expiry_batch_max;
             return ensure(is_ready && is_bounded, "G7", &[node_index], || {
+                let applied = replica.store().applied();
                 format!(
-                    "n{node_index} appends {entry:?} having applied {}",
-                    replica.store().applied()
+                    "n{node_index} appends {entry:?} too early or beyond its limits; it has \
+                     applied {applied}"
                 )
             });
         }
         let Payload::Command(command) = &entry.payload else {
             return Ok(());
         };
-        ensure(
-            replica
-                .raft()
-                .configuration()
-                .is_voter(self.ids[node_index]),
-            "G1",
-            &[node_index],
-            || format!("n{node_index} accepts the write {at} after appending its own removal"),
-        )?;
+        let is_voter = replica
+            .raft()
+            .configuration()
+            .is_voter(self.ids[node_index]);
+        ensure(is_voter, "G1", &[node_index], || {
+            format!("n{node_index} accepts the write {at} after appending its own removal")
+        })?;
         if is_new_data(command) {
-            ensure(
-                !member.throttle.is_in_force(replica),
-                "G8",
-                &[node_index],
-                || format!("n{node_index} accepts {at} although its checkpoint is too far behind"),
-            )?;
-            ensure(
-                !(history.was_quorum_full && replica.is_quorum_full()),
-                "G9",
-                &[node_index],
-                || format!("n{node_index} accepts {at} although no quorum has disk space"),
-            )?;
+            let is_throttled = member.throttle.is_in_force(replica);
+            ensure(!is_throttled, "G8", &[node_index], || {
+                format!("n{node_index} accepts {at} although its checkpoint is too far behind")
+            })?;
+            let is_quorum_full = context.was_quorum_full && replica.is_quorum_full();
+            ensure(!is_quorum_full, "G9", &[node_index], || {
+                format!("n{node_index} accepts {at} although no quorum has disk space")
+            })?;
         }
         if let Some(&Call {
             user: None,
@@ -109,7 +108,7 @@ impl Checks {
             && command.client.is_none()
             && command.admitted.is_none()
         {
-            let highest = history.compactable(member.now(), replica);
+            let highest = context.compaction_limit(member.now(), replica);
             self.model.marks.add(CoverageMark::AutoCompacted);
             return ensure(Some(revision) <= highest, "G6", &[node_index], || {
                 format!("n{node_index} compacts to {revision}; its policy allows {highest:?}")

@@ -1,6 +1,6 @@
 //! J1 to J8: every refusal is justified. G1 to G9: a leader's decisions meet their preconditions.
 //!
-//! The evidence is what the driver gave a member: requests, messages and disk reports. From it,
+//! The checkers see only a member's inputs: requests, messages and disk reports. From these,
 //! [`peers`] rebuilds what a leader can know, without the leader's own bookkeeping. Time limits
 //! have a margin of a factor of two either way, so that retuning a timeout is not a violation.
 
@@ -25,19 +25,20 @@ use crate::env::clock::Time;
 
 pub(super) const RULES: Rules = Rules {
     step: &[check_step],
-    rest: &[|checks, rest| checks.check_rest(rest.node_index, rest.replica)],
+    idle: &[|checks, idle| checks.check_idle(idle.node_index, idle.replica)],
     ..Rules::NONE
 };
 
-/// What these checkers keep about the cluster.
+/// The cluster-wide state of these checkers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     /// Every member that has been a leader.
     leaders: BTreeSet<NodeId>,
-    verdicts: changes::Verdicts,
+    /// All decisions on membership changes, in order.
+    membership: Vec<changes::Decision>,
 }
 
-/// What they keep about one process.
+/// Their state for one process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
     /// Its clock. `None` under a driver without these hooks, such as the exhaustive search.
@@ -45,9 +46,9 @@ pub(super) struct Member {
     requests: refusals::Requests,
     peers: peers::Peers,
     changes: changes::Changes,
-    entries: entries::History,
+    entries: entries::EntryContext,
     throttle: throttle::Throttle,
-    transfers: BTreeMap<RequestId, transfer::Allowed>,
+    transfers: BTreeMap<RequestId, transfer::AllowedReplies>,
 }
 
 impl Member {
@@ -77,9 +78,9 @@ impl Member {
 }
 
 impl Checks {
-    /// The clock of `node_index` reads `local` during the calls that follow.
+    /// Sets the local time of `node_index` for the calls that follow.
     pub(crate) fn set_clock(&mut self, node_index: usize, local: Instant) {
-        self.records[node_index].decisions.clock = self.on.then_some(local);
+        self.records[node_index].decisions.clock = self.enabled.then_some(local);
     }
 
     /// Checks an output before the driver carries it out.
@@ -91,7 +92,7 @@ impl Checks {
         output: &Output,
         replica: &Replica,
     ) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
         match output {
@@ -117,7 +118,7 @@ impl Checks {
                 message: PeerMessage::Raft(message),
             } => {
                 self.check_disk_report(node_index, &message.body, replica)?;
-                transfer::check_handover(node_index, *to, &message.body, replica)?;
+                transfer::check_timeout_now(node_index, *to, &message.body, replica)?;
                 self.check_sent_refusal(now, node_index, &message.body, replica)
             }
             Output::Watching { header, .. } => self.check_header(now, node_index, *header),
@@ -130,16 +131,16 @@ impl Checks {
         }
     }
 
-    fn check_rest(&mut self, node_index: usize, replica: &Replica) -> Verdict {
-        let state = &mut self.records[node_index];
-        if state.decisions.clock.is_none() {
+    fn check_idle(&mut self, node_index: usize, replica: &Replica) -> Verdict {
+        let record = &mut self.records[node_index];
+        if record.decisions.clock.is_none() {
             return Ok(());
         }
-        state.quota.is_exact = true;
-        state.decisions.throttle.on_rest(replica);
+        record.quota.is_exact = true;
+        record.decisions.throttle.on_idle(replica);
         self.check_impairment(node_index, replica)?;
         self.check_disk_alarm(node_index, replica)?;
-        self.check_open_requests(node_index, replica)
+        self.check_pending_requests(node_index, replica)
     }
 }
 
@@ -148,11 +149,11 @@ fn check_step(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let Some(local) = member.clock else {
         return Ok(());
     };
-    if step.elected().is_some() {
-        member.peers.elected(local);
+    if step.elected_term().is_some() {
+        member.peers.on_elected(local);
         checks.decisions.leaders.insert(checks.ids[step.node_index]);
     }
-    checks.note_justifications(step.node_index, step.replica);
+    checks.update_justifications(step.node_index, step.replica);
     checks.check_new_membership(step)?;
     checks.check_new_entries(step)
 }

@@ -1,4 +1,4 @@
-//! What a member has been told about its peers. G9: full disks are reported truthfully.
+//! What a member has learned about its peers from messages. G9: disk reports are accurate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,22 +13,34 @@ use crate::env::clock::Time;
 /// The responses of one peer to the current leader.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Peer {
-    /// The last one, by the leader's clock and in true time.
-    pub responded: Option<(Instant, Time)>,
-    /// The last one that reported on its disk.
-    reported: Option<Instant>,
+    pub last_response: Option<Arrival>,
+    /// When it last reported the state of its disk.
+    disk_reported_at: Option<Instant>,
     pub is_full: bool,
     pub is_repairing: bool,
     /// The highest entry that it has acknowledged. A reordered refusal lowers the leader's record.
     pub acknowledged: Index,
-    /// The first and the last of a series of prompt acknowledgements of the leader's whole log.
-    current: Option<(Instant, Instant)>,
+    caught_up: Option<CaughtUp>,
+}
+
+/// When a message arrived, by the receiver's clock and in true time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Arrival {
+    local: Instant,
+    pub true_time: Time,
+}
+
+/// A series of prompt acknowledgements of the leader's whole log.
+#[derive(Clone, Copy, Debug)]
+struct CaughtUp {
+    first: Instant,
+    last: Instant,
 }
 
 impl Peer {
     /// Whether it has kept up with the leader for two election timeouts.
-    pub(super) fn is_current_for(&self, now: Instant, timeout: Duration) -> bool {
-        self.current.is_some_and(|(first, last)| {
+    pub(super) fn has_kept_up(&self, now: Instant, timeout: Duration) -> bool {
+        self.caught_up.is_some_and(|CaughtUp { first, last }| {
             last.since(first) > 2 * timeout && now.since(last) < timeout / 2
         })
     }
@@ -39,11 +51,11 @@ pub(super) struct Peers {
     elected_at: Instant,
     peers: BTreeMap<NodeId, Peer>,
     /// Set while the last heartbeat said that no quorum has disk space.
-    alarm: Option<(Term, Instant)>,
+    quorum_full_notice: Option<(Term, Instant)>,
 }
 
 impl Peers {
-    pub(super) fn elected(&mut self, now: Instant) {
+    pub(super) fn on_elected(&mut self, now: Instant) {
         *self = Self {
             elected_at: now,
             ..Self::default()
@@ -56,7 +68,11 @@ impl Peers {
 
     /// How long the leader has gone without a response from `id`.
     pub(super) fn silence(&self, now: Instant, id: NodeId) -> Duration {
-        now.since(self.get(id).responded.map_or(self.elected_at, |it| it.0))
+        now.since(
+            self.get(id)
+                .last_response
+                .map_or(self.elected_at, |it| it.local),
+        )
     }
 }
 
@@ -70,14 +86,14 @@ impl Checks {
         message: &Message,
         replica: &Replica,
     ) {
-        let (state, raft) = (&mut self.records[node_index], replica.raft());
-        state.quota.is_exact = false;
-        let (member, term) = (&mut state.decisions, raft.hard_state().term);
+        let (record, raft) = (&mut self.records[node_index], replica.raft());
+        record.quota.is_exact = false;
+        let (member, term) = (&mut record.decisions, raft.hard_state().term);
         let Some(local) = member.clock.filter(|_| message.term >= term) else {
             return;
         };
         if let MessageBody::Heartbeat { quorum_full, .. } = message.body {
-            member.peers.alarm = quorum_full.then_some((message.term, local));
+            member.peers.quorum_full_notice = quorum_full.then_some((message.term, local));
         }
         if !raft.is_leader() || message.term != term {
             return;
@@ -85,20 +101,16 @@ impl Checks {
         member.changes.on_message(now, &message.body);
         let peer = member.peers.peers.entry(from).or_default();
         if let MessageBody::HeartbeatReply { disk_full, .. } = message.body {
-            (peer.is_full, peer.reported) = (disk_full, Some(local));
+            (peer.is_full, peer.disk_reported_at) = (disk_full, Some(local));
         } else if let MessageBody::AppendReply { outcome, .. } = &message.body {
-            if *outcome
-                == (AppendOutcome::Matched {
-                    through: raft.last().index,
-                })
-            {
-                let series = peer
-                    .current
-                    .filter(|it| local.since(it.1) < self.config.election_timeout / 2);
-                peer.current = Some((series.map_or(local, |it| it.0), local));
-            }
             if let AppendOutcome::Matched { through } = *outcome {
                 peer.acknowledged = peer.acknowledged.max(through);
+                if through == raft.last().index {
+                    let gap_max = self.config.election_timeout / 2;
+                    let series = peer.caught_up.filter(|it| local.since(it.last) < gap_max);
+                    let first = series.map_or(local, |it| it.first);
+                    peer.caught_up = Some(CaughtUp { first, last: local });
+                }
             }
             peer.is_repairing = match outcome {
                 AppendOutcome::Matched { .. } => false,
@@ -108,7 +120,10 @@ impl Checks {
         } else {
             return;
         }
-        peer.responded = Some((local, now));
+        peer.last_response = Some(Arrival {
+            local,
+            true_time: now,
+        });
     }
 
     /// G9: heartbeats and their replies carry the sender's actual state.
@@ -118,28 +133,28 @@ impl Checks {
         body: &MessageBody,
         replica: &Replica,
     ) -> Verdict {
-        let is_true = if let MessageBody::HeartbeatReply { disk_full, .. } = *body {
-            disk_full == self.records[node_index].full
+        let is_accurate = if let MessageBody::HeartbeatReply { disk_full, .. } = *body {
+            disk_full == self.records[node_index].is_disk_full
         } else if let MessageBody::Heartbeat { quorum_full, .. } = *body {
             quorum_full == replica.is_quorum_full()
         } else {
             true
         };
-        ensure(is_true, "G9", &[node_index], || {
+        ensure(is_accurate, "G9", &[node_index], || {
             format!("n{node_index} misreports disk space in {body:?}")
         })
     }
 
-    /// G9: a member holds that no quorum has disk space exactly when it was told so.
+    /// G9: a member treats the quorum as full exactly when the reports that it received say so.
     pub(super) fn check_disk_alarm(&self, node_index: usize, replica: &Replica) -> Verdict {
-        let (state, raft) = (&self.records[node_index], replica.raft());
-        let (peers, now) = (&state.decisions.peers, state.decisions.now());
-        let (own, timeout) = (self.ids[node_index], self.config.election_timeout);
-        let (may, must) = if raft.is_leader() {
+        let (record, raft) = (&self.records[node_index], replica.raft());
+        let (peers, now) = (&record.decisions.peers, record.decisions.now());
+        let (own_id, timeout) = (self.ids[node_index], self.config.election_timeout);
+        let (may_be_full, must_be_full) = if raft.is_leader() {
             let configuration = raft.configuration();
             let is_full = |id| {
-                if id == own {
-                    state.full
+                if id == own_id {
+                    record.is_disk_full
                 } else {
                     peers.get(id).is_full
                 }
@@ -150,12 +165,14 @@ impl Checks {
                 .chain(&configuration.outgoing)
                 .any(|&id| is_full(id));
             let has_space = |is_up: &dyn Fn(NodeId) -> bool| {
-                is_quorum(configuration, |id| !is_full(id) && (id == own || is_up(id)))
+                is_quorum(configuration, |id| {
+                    !is_full(id) && (id == own_id || is_up(id))
+                })
             };
             let is_up = |id| {
                 peers
                     .get(id)
-                    .reported
+                    .disk_reported_at
                     .is_some_and(|at| now.since(at) < timeout / 2)
             };
             let may_be_up = |id| peers.silence(now, id) < 2 * timeout;
@@ -165,22 +182,27 @@ impl Checks {
                 is_any_full && is_settled && !has_space(&may_be_up),
             )
         } else {
-            let alarm = peers
-                .alarm
+            let quorum_full_notice = peers
+                .quorum_full_notice
                 .filter(|&(term, _)| term == raft.hard_state().term);
-            let is_fresh = alarm.is_some_and(|(_, at)| now.since(at) < timeout / 2);
-            let is_stopping = state.stops_in.is_some();
+            let is_fresh = quorum_full_notice.is_some_and(|(_, at)| now.since(at) < timeout / 2);
+            let is_stopping = record.shutdown_term.is_some();
             (
-                alarm.is_some() || is_stopping,
+                quorum_full_notice.is_some() || is_stopping,
                 is_fresh && raft.leader().is_some() && !is_stopping,
             )
         };
-        let holds = replica.is_quorum_full();
-        ensure(if holds { may } else { !must }, "G9", &[node_index], || {
+        let is_quorum_full = replica.is_quorum_full();
+        let is_justified = if is_quorum_full {
+            may_be_full
+        } else {
+            !must_be_full
+        };
+        ensure(is_justified, "G9", &[node_index], || {
             format!(
-                "at {now:?}, n{node_index} has quorum_full={holds}, own disk full={}, and \
+                "at {now:?}, n{node_index} has quorum_full={is_quorum_full}, own disk full={}, and \
                  {peers:?}",
-                state.full
+                record.is_disk_full
             )
         })
     }

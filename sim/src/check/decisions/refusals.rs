@@ -9,6 +9,7 @@ use quorate_core::replica::{Impairment, Reply};
 use quorate_core::store::{Command, Content, GuardedWrite, Operation, Put, Refusal, When};
 use quorate_core::{Index, Replica, RequestError, RequestId};
 
+use crate::check::idle::PendingCounts;
 use crate::check::linearizability::Invocation;
 use crate::check::session::lease_checked;
 use crate::check::v3::request::{Access, adds_data, call_in};
@@ -16,13 +17,14 @@ use crate::check::{Checks, Verdict, ensure, queues};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
 
-/// No batch of keepalives is heavier.
+/// An upper bound on the size of a batch of keepalives.
 const KEEPALIVES_BYTES: usize = 1024;
 
+/// The kinds of request that can be refused for different reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind {
     NewData,
-    /// A write that a full disk must still take.
+    /// A write that is accepted even on a full disk.
     OtherWrite,
     /// New data that waits as a read first, until its leases are checked.
     CheckedWrite,
@@ -31,7 +33,7 @@ enum Kind {
     Change(MembershipChange),
 }
 
-/// The conditions that have held at some moment since a request arrived.
+/// The reasons to refuse a request that have held at some time since it arrived.
 #[derive(Clone, Copy, Debug, Default)]
 struct Justifications {
     /// This member or the quorum lacks disk space.
@@ -46,7 +48,7 @@ struct Justifications {
 }
 
 #[derive(Clone, Debug)]
-struct Open {
+struct PendingRequest {
     kind: Kind,
     arrived: Time,
     /// The ledger's last index when the request arrived.
@@ -59,17 +61,20 @@ struct Open {
 
 /// The unanswered requests of one process.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Requests(BTreeMap<RequestId, Open>);
+pub(super) struct Requests(BTreeMap<RequestId, PendingRequest>);
 
 impl Requests {
     pub(super) fn cancel(&mut self, request: RequestId) {
         self.0
             .entry(request)
-            .and_modify(|open| open.is_cancelled = true);
+            .and_modify(|pending| pending.is_cancelled = true);
     }
 
-    fn count(&self, wanted: impl Fn(&Kind) -> bool) -> usize {
-        self.0.values().filter(|open| wanted(&open.kind)).count()
+    fn count(&self, is_counted: impl Fn(&Kind) -> bool) -> usize {
+        self.0
+            .values()
+            .filter(|pending| is_counted(&pending.kind))
+            .count()
     }
 }
 
@@ -103,8 +108,8 @@ impl Checks {
         replica: &Replica,
     ) {
         self.records[node_index].time.request = Some((request, now));
-        if self.on && Access::of(invocation) == Access::LinearizableRead {
-            self.read_arrives(node_index, request);
+        if self.enabled && Access::of(invocation) == Access::LinearizableRead {
+            self.on_read(node_index, request);
         }
         let kind = match (Access::of(invocation), invocation) {
             _ if lease_checked(invocation).is_some() => {
@@ -116,7 +121,7 @@ impl Checks {
             (Access::KeepAlive, _) => Kind::KeepAlive,
             (Access::LinearizableRead | Access::LocalRead, _) => Kind::Read,
         };
-        self.open_request(now, node_index, request, kind, replica);
+        self.add_pending(now, node_index, request, kind, replica);
     }
 
     /// Records an operator's request before the replica handles it.
@@ -133,7 +138,7 @@ impl Checks {
             .changes
             .on_request(now, change);
         self.membership.on_request(change);
-        self.open_request(
+        self.add_pending(
             now,
             node_index,
             request,
@@ -142,7 +147,7 @@ impl Checks {
         );
     }
 
-    fn open_request(
+    fn add_pending(
         &mut self,
         now: Time,
         node_index: usize,
@@ -150,11 +155,11 @@ impl Checks {
         kind: Kind,
         replica: &Replica,
     ) {
-        if !self.on {
+        if !self.enabled {
             return;
         }
-        let state = &mut self.records[node_index];
-        let requests = &mut state.decisions.requests;
+        let record = &mut self.records[node_index];
+        let requests = &mut record.decisions.requests;
         let is_change = |kind: &Kind| matches!(kind, Kind::Change(_));
         let overloaded = match kind {
             Kind::KeepAlive => requests.count(|it| *it == kind) >= self.config.reads_max,
@@ -164,17 +169,19 @@ impl Checks {
             Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite | Kind::Read => false,
         };
         // A full leader may be transferring leadership, and then forwards the write.
-        let has_no_space = replica.is_quorum_full() || state.full && !replica.raft().is_leader();
-        let must_refuse = if state.stops_in.is_some() || is_change(&kind) && replica.is_removed() {
-            Some("J1")
-        } else {
-            (kind == Kind::NewData && has_no_space).then_some("J3")
-        };
+        let has_no_space =
+            replica.is_quorum_full() || record.is_disk_full && !replica.raft().is_leader();
+        let must_refuse =
+            if record.shutdown_term.is_some() || is_change(&kind) && replica.is_removed() {
+                Some("J1")
+            } else {
+                (kind == Kind::NewData && has_no_space).then_some("J3")
+            };
         let justifications = Justifications {
             overloaded,
             ..Justifications::default()
         };
-        let open = Open {
+        let pending = PendingRequest {
             kind,
             arrived: now,
             committed: self.ledger.last(),
@@ -182,22 +189,23 @@ impl Checks {
             must_refuse,
             justifications,
         };
-        requests.0.insert(request, open);
-        self.note_justifications(node_index, replica);
+        requests.0.insert(request, pending);
+        self.update_justifications(node_index, replica);
     }
 
-    pub(super) fn note_justifications(&mut self, node_index: usize, replica: &Replica) {
-        let (state, raft) = (&mut self.records[node_index], replica.raft());
-        let (no_space, member) = (state.full || replica.is_quorum_full(), &mut state.decisions);
+    pub(super) fn update_justifications(&mut self, node_index: usize, replica: &Replica) {
+        let (record, raft) = (&mut self.records[node_index], replica.raft());
+        let no_space = record.is_disk_full || replica.is_quorum_full();
+        let member = &mut record.decisions;
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
-        for open in member.requests.0.values_mut() {
-            open.justifications.no_space |= no_space;
-            open.justifications.isolated |= replica.impairment() == Some(Impairment::Isolated);
-            open.justifications.lagging |= replica.impairment() == Some(Impairment::Lagging);
+        for pending in member.requests.0.values_mut() {
+            pending.justifications.no_space |= no_space;
+            pending.justifications.isolated |= replica.impairment() == Some(Impairment::Isolated);
+            pending.justifications.lagging |= replica.impairment() == Some(Impairment::Lagging);
             let is_stalled = replica.impairment() == Some(Impairment::StalledByFullDisk);
-            open.justifications.stalled |= is_stalled;
-            open.justifications.stalled |= state.full && !raft.is_leader() && is_behind;
-            open.justifications.overloaded |= open.kind == Kind::KeepAlive
+            pending.justifications.stalled |= is_stalled;
+            pending.justifications.stalled |= record.is_disk_full && !raft.is_leader() && is_behind;
+            pending.justifications.overloaded |= pending.kind == Kind::KeepAlive
                 && queues::may_refuse(&replica.queues(), KEEPALIVES_BYTES, &self.config);
         }
     }
@@ -209,7 +217,7 @@ impl Checks {
         result: &Result<Reply, RequestError>,
         replica: &Replica,
     ) -> Verdict {
-        let Some(open) = self.records[node_index]
+        let Some(pending) = self.records[node_index]
             .decisions
             .requests
             .0
@@ -217,18 +225,24 @@ impl Checks {
         else {
             return Ok(());
         };
-        let (state, justifications) = (&self.records[node_index], open.justifications);
-        let is_stopping = state.stops_in.is_some();
-        let (id, is_justified) = match (result, &open.kind) {
+        let (record, justifications) = (&self.records[node_index], pending.justifications);
+        let is_stopping = record.shutdown_term.is_some();
+        let (id, is_justified) = match (result, &pending.kind) {
             (Ok(_), Kind::Change(change)) => {
-                return self.check_verdict(node_index, change, open.arrived, None, replica);
+                return self.check_change_result(
+                    node_index,
+                    change,
+                    pending.arrived,
+                    None,
+                    replica,
+                );
             }
             (Err(RequestError::Store { error, .. }), Kind::Change(change)) => {
                 if let Refusal::Membership(error) = &error.reason {
-                    return self.check_verdict(
+                    return self.check_change_result(
                         node_index,
                         change,
-                        open.arrived,
+                        pending.arrived,
                         Some(error),
                         replica,
                     );
@@ -237,7 +251,7 @@ impl Checks {
             }
             (Ok(_) | Err(RequestError::Store { .. }), _) => return Ok(()),
             (Err(RequestError::Stopping), _) => {
-                ("J1", is_stopping || open.must_refuse == Some("J1"))
+                ("J1", is_stopping || pending.must_refuse == Some("J1"))
             }
             (Err(RequestError::NotLeader { leader: None }), _) if justifications.isolated => {
                 return Ok(());
@@ -245,9 +259,9 @@ impl Checks {
             (Err(RequestError::Busy), Kind::KeepAlive) if justifications.lagging => return Ok(()),
             (Err(RequestError::NotLeader { leader }), kind) => {
                 // During shutdown, a batch of keepalives ends with its first request.
-                let has_given_up = open.is_cancelled || is_stopping && *kind == Kind::KeepAlive;
+                let was_abandoned = pending.is_cancelled || is_stopping && *kind == Kind::KeepAlive;
                 let was_leader = |id| self.decisions.leaders.contains(&id);
-                ("J2", has_given_up && leader.is_none_or(was_leader))
+                ("J2", was_abandoned && leader.is_none_or(was_leader))
             }
             (Err(RequestError::DiskFull), Kind::NewData | Kind::CheckedWrite) => {
                 ("J3", justifications.no_space || justifications.stalled)
@@ -258,68 +272,64 @@ impl Checks {
             }
             (Err(RequestError::Busy), Kind::NewData) => {
                 self.model.marks.add_if(
-                    state.decisions.may_throttle(),
+                    record.decisions.may_throttle(),
                     CoverageMark::LeaderThrottled,
                 );
                 return Ok(());
             }
-            // B1, B4 and L5.
+            // B1, B4 and L5 check these.
             (Err(RequestError::Busy), _)
             | (Err(RequestError::Dropped), Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite) =>
             {
                 return Ok(());
             }
             (Err(RequestError::Dropped), Kind::KeepAlive) => {
-                let mut entries = (open.committed.0 + 1..=self.ledger.last().0).map(Index);
-                let is_hidden = state.replaced || entries.any(|index| self.model.is_late(index));
-                ("J5", open.is_cancelled || is_stopping || is_hidden)
+                let mut entries = (pending.committed.0 + 1..=self.ledger.last().0).map(Index);
+                let is_result_lost = record.has_installed_snapshot
+                    || entries.any(|index| self.model.was_id_expired(index));
+                ("J5", pending.is_cancelled || is_stopping || is_result_lost)
             }
-            (Err(RequestError::Dropped), Kind::Read) => ("J5", open.is_cancelled),
+            (Err(RequestError::Dropped), Kind::Read) => ("J5", pending.is_cancelled),
             (Err(RequestError::Dropped), Kind::Change(_)) => {
-                ("J5", open.is_cancelled || is_stopping)
+                ("J5", pending.is_cancelled || is_stopping)
             }
         };
         ensure(is_justified, id, &[node_index], || {
-            format!("n{node_index} has no reason for {result:?}: {open:?}")
+            format!(
+                "n{node_index} responds with {result:?}, but no such reason held for {pending:?}"
+            )
         })
     }
 
     /// J8: a member that has a leader steps aside only for a reason that holds now.
     pub(super) fn check_impairment(&self, node_index: usize, replica: &Replica) -> Verdict {
-        let (state, raft) = (&self.records[node_index], replica.raft());
+        let (record, raft) = (&self.records[node_index], replica.raft());
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
-        let is_true = match replica.impairment() {
+        let is_justified = match replica.impairment() {
             // During an election or a shutdown, the last assessment stands.
-            _ if raft.leader().is_none() || state.stops_in.is_some() => true,
+            _ if raft.leader().is_none() || record.shutdown_term.is_some() => true,
             Some(Impairment::Isolated) => false,
             Some(Impairment::Lagging) => is_behind,
-            Some(Impairment::StalledByFullDisk) => is_behind && state.full,
-            Some(Impairment::DiskFull) => state.full,
+            Some(Impairment::StalledByFullDisk) => is_behind && record.is_disk_full,
+            Some(Impairment::DiskFull) => record.is_disk_full,
             Some(_) | None => true,
         };
-        ensure(
-            is_true || !replica.policy().steps_aside,
-            "J8",
-            &[node_index],
-            || {
-                format!(
-                    "n{node_index} steps aside as {:?} without cause",
-                    replica.impairment()
-                )
-            },
-        )
+        let is_exempt = !replica.policy().steps_aside;
+        ensure(is_justified || is_exempt, "J8", &[node_index], || {
+            let impairment = replica.impairment();
+            format!("n{node_index} steps aside as {impairment:?}, which does not apply to it")
+        })
     }
 
-    /// J1, J3: what must be refused has been. J4: the queues hold no more than the open requests.
-    pub(super) fn check_open_requests(&self, node_index: usize, replica: &Replica) -> Verdict {
-        let (requests, queues) = (
-            &self.records[node_index].decisions.requests,
-            replica.queues(),
-        );
-        for open in requests.0.values() {
-            if let Some(id) = open.must_refuse {
+    /// J1, J3: no pending request had to be refused. J4: the queues count no more than the pending
+    /// requests.
+    pub(super) fn check_pending_requests(&self, node_index: usize, replica: &Replica) -> Verdict {
+        let requests = &self.records[node_index].decisions.requests;
+        let queues = replica.queues();
+        for pending in requests.0.values() {
+            if let Some(id) = pending.must_refuse {
                 ensure(false, id, &[node_index], || {
-                    format!("n{node_index} does not refuse {open:?} at once")
+                    format!("n{node_index} does not refuse {pending:?} at once")
                 })?;
             }
         }
@@ -332,10 +342,19 @@ impl Checks {
         let reads = requests.count(|it| matches!(it, Kind::Read | Kind::CheckedWrite));
         let keepalives = requests.count(|it| *it == Kind::KeepAlive);
         let changes = requests.count(|it| matches!(it, Kind::Change(_)));
-        self.check_holdings(node_index, replica, [writes, keepalives, changes])?;
+        self.check_no_leaks(
+            node_index,
+            replica,
+            PendingCounts {
+                writes,
+                keepalives,
+                changes,
+            },
+        )?;
         // A write may begin with a read.
-        let is_exact = queues.writes <= writes && queues.writes + queues.reads <= writes + reads;
-        ensure(is_exact, "J4", &[node_index], || {
+        let is_consistent =
+            queues.writes <= writes && queues.writes + queues.reads <= writes + reads;
+        ensure(is_consistent, "J4", &[node_index], || {
             format!(
                 "n{node_index} has {writes} writes and {reads} reads open, but counts {queues:?}"
             )

@@ -9,24 +9,25 @@ use crate::marks::CoverageMark;
 /// No run writes this much, so a higher limit needs no counting.
 const REACHABLE_BYTES: usize = 64 << 20;
 
+/// Predicts when a process must throttle writes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Throttle {
     pub is_checkpointing: bool,
-    /// Whether it was due when the member last had nothing to do.
-    at_rest: bool,
+    /// Whether throttling was required when the member was last idle.
+    was_required: bool,
     /// Whether the backlog exceeded its limit then, with or without a checkpoint in flight.
     pub was_behind: bool,
 }
 
 impl Throttle {
-    pub(super) fn on_rest(&mut self, replica: &Replica) {
+    pub(super) fn on_idle(&mut self, replica: &Replica) {
         self.was_behind = is_behind(replica);
-        self.at_rest = self.was_behind && self.is_checkpointing;
+        self.was_required = self.was_behind && self.is_checkpointing;
     }
 
-    /// Whether the member has had the time to notice.
+    /// Whether throttling is required now, and already was when the member was last idle.
     pub(super) fn is_in_force(&self, replica: &Replica) -> bool {
-        self.at_rest && self.is_checkpointing && is_behind(replica)
+        self.was_required && self.is_checkpointing && is_behind(replica)
     }
 }
 
@@ -51,20 +52,18 @@ impl Checks {
         write: &Write,
         replica: &Replica,
     ) -> Verdict {
-        let state = &self.records[node_index];
-        if replica.raft().is_leader() || state.full {
+        let record = &self.records[node_index];
+        if replica.raft().is_leader() || record.is_disk_full {
             return Ok(());
         }
-        let (throttle, is_empty) = (&state.decisions.throttle, write.entries.is_empty());
+        let (throttle, is_empty) = (&record.decisions.throttle, write.entries.is_empty());
         self.model.marks.add_if(
-            throttle.at_rest && !is_empty,
+            throttle.was_required && !is_empty,
             CoverageMark::FollowerThrottled,
         );
-        ensure(
-            is_empty || !throttle.is_in_force(replica),
-            "G8",
-            &[node_index],
-            || format!("n{node_index} writes {write} although its checkpoint is too far behind"),
-        )
+        let is_allowed = is_empty || !throttle.is_in_force(replica);
+        ensure(is_allowed, "G8", &[node_index], || {
+            format!("n{node_index} writes {write} although its checkpoint is too far behind")
+        })
     }
 }

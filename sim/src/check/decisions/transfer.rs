@@ -8,23 +8,26 @@ use quorate_core::{NodeId, Replica, RequestError, RequestId};
 
 use crate::check::{Checks, Verdict, ensure};
 
-/// The replies that fit the state in which a request arrived.
+/// The replies that are valid for the state in which a transfer request arrived.
 #[derive(Clone, Debug)]
-pub(super) struct Allowed {
+pub(super) struct AllowedReplies {
     to: NodeId,
     may_start: bool,
     errors: Vec<RequestError>,
-    causes: Vec<MembershipError>,
+    membership_errors: Vec<MembershipError>,
 }
 
-impl Allowed {
+impl AllowedReplies {
     pub(super) fn check(&self, node_index: usize, result: &Result<Reply, RequestError>) -> Verdict {
         let (id, is_allowed) = match result {
             Ok(_) => ("G5", self.may_start),
-            Err(RequestError::Store { error, .. }) => (
-                "J7",
-                matches!(&error.reason, Refusal::Membership(it) if self.causes.contains(it)),
-            ),
+            Err(RequestError::Store { error, .. }) => {
+                let allowed = &self.membership_errors;
+                (
+                    "J7",
+                    matches!(&error.reason, Refusal::Membership(it) if allowed.contains(it)),
+                )
+            }
             Err(error) => ("J7", self.errors.contains(error)),
         };
         ensure(is_allowed, id, &[node_index], || {
@@ -47,7 +50,7 @@ impl Checks {
     ) {
         let (member, raft) = (&mut self.records[node_index].decisions, replica.raft());
         let Some(now) = member.clock else { return };
-        let (mut errors, mut causes) = (Vec::new(), Vec::new());
+        let (mut errors, mut membership_errors) = (Vec::new(), Vec::new());
         if !raft.is_leader() {
             errors.push(RequestError::NotLeader {
                 leader: raft.leader(),
@@ -57,48 +60,46 @@ impl Checks {
         }
         let configuration = raft.configuration();
         if raft.is_leader() && !configuration.voters.contains(&to) {
-            causes.push(match raft.membership().members().contains_key(&to) {
-                true => MembershipError::NotAVoter(to),
-                false => MembershipError::NotFound(to),
+            let is_member = raft.membership().members().contains_key(&to);
+            membership_errors.push(if is_member {
+                MembershipError::NotAVoter(to)
+            } else {
+                MembershipError::NotFound(to)
             });
         }
-        let mut may_start = errors.is_empty() && causes.is_empty();
+        let mut may_start = errors.is_empty() && membership_errors.is_empty();
         if may_start && to != raft.id() {
             let (peer, silence) = (member.peers.get(to), member.peers.silence(now, to));
-            let (is_unfit, timeout) = (
-                peer.is_full || peer.is_repairing,
-                self.config.election_timeout,
-            );
-            may_start = !is_unfit && silence < 2 * timeout;
-            if is_unfit || silence >= timeout / 2 {
-                causes.push(MembershipError::Unavailable(to));
+            let cannot_store = peer.is_full || peer.is_repairing;
+            let timeout = self.config.election_timeout;
+            may_start = !cannot_store && silence < 2 * timeout;
+            if cannot_store || silence >= timeout / 2 {
+                membership_errors.push(MembershipError::Unavailable(to));
             }
         }
         member.transfers.insert(
             request,
-            Allowed {
+            AllowedReplies {
                 to,
                 may_start,
                 errors,
-                causes,
+                membership_errors,
             },
         );
     }
 }
 
 /// G5: a leader tells only a voter to campaign. M8 checks that the voter has the whole log.
-pub(super) fn check_handover(
+pub(super) fn check_timeout_now(
     node_index: usize,
     to: NodeId,
     body: &MessageBody,
     replica: &Replica,
 ) -> Verdict {
     let raft = replica.raft();
-    let is_handover = *body == MessageBody::TimeoutNow && raft.is_leader();
-    ensure(
-        !is_handover || raft.configuration().is_voter(to),
-        "G5",
-        &[node_index],
-        || format!("n{node_index} transfers leadership to {to}, which does not vote"),
-    )
+    let is_transfer = *body == MessageBody::TimeoutNow && raft.is_leader();
+    let is_allowed = !is_transfer || raft.configuration().is_voter(to);
+    ensure(is_allowed, "G5", &[node_index], || {
+        format!("n{node_index} transfers leadership to {to}, which is not a voter")
+    })
 }

@@ -8,6 +8,7 @@ use super::{Model, Node};
 use crate::marks::CoverageMark;
 
 impl Model {
+    /// The target index, if `publish` encodes a request to advance the v2 index.
     pub(super) fn requested_index(&self, publish: &Publish) -> Option<u64> {
         let index = publish.name.strip_prefix("advance-index ")?.parse().ok();
         index.filter(|_| publish.member == NodeId::ZERO && self.format >= ClusterFormat::V2)
@@ -20,18 +21,12 @@ impl Model {
         }
         self.marks.add(CoverageMark::IndexAdvanced);
         if self.v3.revision > 0 {
-            self.v3.restart(self.here(), self.v3.revision + 1);
+            self.v3.restart(self.current_entry(), self.v3.revision + 1);
         }
         while self.revision() < to {
-            let node = Node {
-                value: None,
-                created: 0,
-                modified: 0,
-                lease: None,
-            };
-            self.change(Action::Set, false, &Path::root(), node, None);
+            self.record_change(Action::Set, false, &Path::root(), Node::directory(0), None);
         }
-        self.cleared.set(self.here(), Some(to));
+        self.cleared.set(self.current_entry(), Some(to));
     }
 
     /// The last v2 index whose history was cleared by the entries through `at`.

@@ -1,4 +1,4 @@
-//! Carries each change over to the other API. Unlike the real store, the model keeps the v2 tree
+//! Mirrors each change to the other API. Unlike the real store, the model keeps the v2 tree
 //! and the v3 keys apart.
 
 use quorate_core::store::{Action, Path, Value};
@@ -7,7 +7,7 @@ use super::{Lease, Model, Node};
 use crate::marks::CoverageMark;
 
 impl Model {
-    /// Follows a v2 write of the node at `path`.
+    /// Mirrors a v2 write of the node at `path`.
     pub(super) fn mirror_put_to_v3(&mut self, path: &Path, is_refresh: bool) {
         if self.node(path).is_some_and(|node| node.value.is_some()) {
             self.written_by_v2.insert(path.as_key().clone());
@@ -31,7 +31,7 @@ impl Model {
         }
     }
 
-    /// Follows a v3 put of `key`.
+    /// Mirrors a v3 put of `key`.
     pub(super) fn mirror_put_to_v2(&mut self, key: &Value, keeps_ttl: bool) {
         self.written_by_v2.remove(key);
         let Some(path) = path_of(key) else {
@@ -42,7 +42,7 @@ impl Model {
                 self.marks.add(CoverageMark::Shadowed);
                 self.write(&parent, None);
                 self.shadowed.insert(parent.clone(), node.clone());
-                self.removal(Action::Delete, true, &parent, node);
+                self.record_removal(Action::Delete, true, &parent, node);
             }
             if self.node(&parent).is_none() {
                 self.transient.insert(parent);
@@ -50,15 +50,16 @@ impl Model {
         }
         let index = self.revision() + 1;
         self.make_parents(&path, index);
-        let (kv, old) = (
-            self.v3.get(key).expect("just written"),
-            self.key_node(&path),
-        );
+        let kv = self.v3.get(key).expect("just written");
+        let old = self.key_node(&path);
         let mut node = Node {
             value: Some(kv.value.clone()),
             created: index,
             modified: index,
-            lease: self.v3.lease(self.here(), kv.lease).map(Lease::mirrored),
+            lease: self
+                .v3
+                .lease(self.current_entry(), kv.lease)
+                .map(Lease::mirrored),
         };
         if let Some(old) = &old
             && keeps_ttl
@@ -67,10 +68,10 @@ impl Model {
             (node.created, node.lease) = (old.created, old.lease);
         }
         self.write_key(&path, node.clone());
-        self.change(Action::Set, !self.is_directory(&path), &path, node, old);
+        self.record_change(Action::Set, !self.is_directory(&path), &path, node, old);
     }
 
-    /// Follows a renewal of the lease of `key`.
+    /// Mirrors a renewal of the lease of `key`.
     pub(super) fn mirror_lease_to_v2(&mut self, key: &Value, lease: Lease) {
         if let Some(path) = path_of(key)
             && let Some(node) = self.key_node(&path)
@@ -92,26 +93,26 @@ impl Model {
             return self.skip_index();
         };
         match self.shadowed.remove(&path) {
-            Some(node) => self.removal(action, false, &path, node),
+            Some(node) => self.record_removal(action, false, &path, node),
             None => self.remove(&path, action),
         }
     }
 
     /// After `path` left the v2 tree: reveals the key that it shadowed, or else drops the parents
     /// that existed only for it.
-    pub(super) fn vacate(&mut self, path: &Path) {
+    pub(super) fn after_removal(&mut self, path: &Path) {
         self.transient.remove(path);
         if let Some(mut node) = self.shadowed.remove(path) {
             self.marks.add(CoverageMark::Revealed);
             node.modified = self.revision() + 1;
             self.write(path, Some(node.clone()));
-            self.change(Action::Set, true, path, node, None);
+            self.record_change(Action::Set, true, path, node, None);
         } else if let Some(parent) = path.parent()
             && self.transient.contains(&parent)
             && self.subtree(&parent).is_empty()
         {
             self.write(&parent, None);
-            self.vacate(&parent);
+            self.after_removal(&parent);
         }
     }
 
@@ -138,7 +139,7 @@ impl Model {
     /// Takes a v2 index for a key that v2 cannot name. The root stands in for its path.
     fn skip_index(&mut self) {
         let root = self.node(&Path::root()).cloned().expect("the root exists");
-        self.change(Action::Set, false, &Path::root(), root, None);
+        self.record_change(Action::Set, false, &Path::root(), root, None);
     }
 }
 

@@ -25,19 +25,20 @@ use quorate_core::{ClusterTime, Index, NodeId};
 
 pub(crate) use mvcc::{KeyEvent, Mvcc};
 pub use node::{Change, Found, Lease, Node};
-pub(crate) use permissions::{Rights, prefix_of, single};
-use requests::Requests;
-pub use tally::Tally;
+pub(crate) use permissions::{AllowedKinds, Rights, prefix_of, single};
+use requests::ResponseCache;
+pub use tally::OperationCounts;
 pub(crate) use v3::{V3Response, returns_keys};
 
+use crate::check::to_usize;
 use crate::marks::Reached;
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// It made the event with this v2 index.
+pub enum CommandResult {
+    /// It produced the event with this v2 index.
     Changed(u64),
-    /// Done, without an event.
+    /// It succeeded without an event.
     Done,
     /// It was rejected, at this v2 index.
     Refused(Refusal, u64),
@@ -46,17 +47,17 @@ pub enum Answer {
 /// A path's versions, each with the entry that made it. `None` is a deletion.
 type Versions = Vec<(Index, Option<Node>)>;
 
-/// The model.
+/// The state of the store after every committed entry.
 #[derive(Clone, Debug)]
 pub struct Model {
-    /// Every version of every path: from the entry on, until the next.
+    /// Every version of every path.
     versions: BTreeMap<Path, Versions>,
     /// The event with v2 index `i` is at position `i - 1`.
     changes: Vec<Change>,
     /// The result of each entry's command, with the first entry at position 0.
-    answers: Vec<Option<Answer>>,
+    results: Vec<Option<CommandResult>>,
     /// Whether each entry's command was executed, rather than skipped as a duplicate.
-    done: Vec<bool>,
+    executed: Vec<bool>,
     /// The v2 index after each entry, with the initial one at position 0.
     revisions: Vec<u64>,
     clock: ClusterTime,
@@ -64,24 +65,24 @@ pub struct Model {
     /// The entry that last changed the settings.
     configured: Index,
     /// The oldest event that the count limit retains after each entry.
-    counted: Vec<u64>,
-    requests: Requests,
+    oldest_by_count: Vec<u64>,
+    response_cache: ResponseCache,
     /// The statistics after each entry, with the initial ones at position 0.
-    tallies: Vec<Tally>,
+    stats: Vec<OperationCounts>,
     /// The number of cached responses after each entry, with the initial one at position 0.
-    kept: Vec<usize>,
+    cached_counts: Vec<usize>,
     /// The attributes that each member published, with their entries.
     members: BTreeMap<NodeId, Vec<(Index, Publish)>>,
     /// Every version of the users and roles.
     users: Vec<Users>,
-    /// One for each of `users`.
+    /// The v3 grants, with one version for each version of `users`.
     grants: Vec<permissions::Grants>,
     /// The keys whose last write came through v2.
     written_by_v2: BTreeSet<Value>,
     /// The nodes that were below each removed directory, by the v2 index of the removal.
     removed_below: BTreeMap<u64, Vec<Path>>,
     /// The number of TTLs and leases that the last expiry entry ended.
-    pub(crate) expired: usize,
+    pub(crate) last_expiry_count: usize,
     pub(crate) v3: Mvcc,
     v3_responses: BTreeMap<Index, V3Response>,
     /// The revisions that v2 commands made.
@@ -92,8 +93,8 @@ pub struct Model {
     transient: BTreeSet<Path>,
     format: ClusterFormat,
     /// The entry that activated cluster format 4.
-    purges_from: Option<Index>,
-    /// The v2 indexes to which entries have skipped.
+    purge_enabled_at: Option<Index>,
+    /// The v2 index through which each entry has cleared the history.
     cleared: mvcc::Timeline<Index, u64>,
     pub(crate) marks: Reached,
 }
@@ -115,38 +116,33 @@ impl Model {
     /// An empty store.
     #[must_use]
     pub fn new() -> Self {
-        let root = Node {
-            value: None,
-            created: 0,
-            modified: 0,
-            lease: None,
-        };
+        let root = Node::directory(0);
         Self {
             versions: BTreeMap::from([(Path::root(), vec![(Index::ZERO, Some(root))])]),
             changes: Vec::new(),
-            answers: Vec::new(),
-            done: Vec::new(),
+            results: Vec::new(),
+            executed: Vec::new(),
             revisions: vec![0],
             clock: ClusterTime::ZERO,
             settings: Settings::default(),
             configured: Index::ZERO,
-            counted: vec![0],
-            requests: Requests::default(),
-            tallies: vec![Tally::default()],
-            kept: vec![0],
+            oldest_by_count: vec![0],
+            response_cache: ResponseCache::default(),
+            stats: vec![OperationCounts::default()],
+            cached_counts: vec![0],
             members: BTreeMap::new(),
             users: vec![Users::default()],
             grants: vec![permissions::Grants::default()],
             written_by_v2: BTreeSet::new(),
             removed_below: BTreeMap::new(),
-            expired: 0,
+            last_expiry_count: 0,
             v3: Mvcc::default(),
             v3_responses: BTreeMap::new(),
             v2_revisions: BTreeSet::new(),
             shadowed: BTreeMap::new(),
             transient: BTreeSet::new(),
             format: ClusterFormat::V1,
-            purges_from: None,
+            purge_enabled_at: None,
             cleared: mvcc::Timeline::default(),
             marks: Reached::default(),
         }
@@ -157,16 +153,17 @@ impl Model {
         self.clock = stamp;
         let first = self.revision() + 1;
         self.revisions.push(self.revision());
-        self.tallies.push(*self.tallies.last().expect("one more"));
-        self.done.push(true);
+        self.stats
+            .push(*self.stats.last().expect("starts with the initial state"));
+        self.executed.push(true);
         self.v3.begin();
         if let Payload::Membership(membership) = payload {
             self.format = membership.format();
             if self.format >= ClusterFormat::V4 {
-                self.purges_from = self.purges_from.or(Some(self.here()));
+                self.purge_enabled_at = self.purge_enabled_at.or(Some(self.current_entry()));
             }
         }
-        let answer = match payload {
+        let result = match payload {
             Payload::Membership(membership)
                 if membership.format() >= ClusterFormat::V3 && self.v3.revision == 0 =>
             {
@@ -178,8 +175,8 @@ impl Model {
                 let (until, limit) = (stamp.min(*until), *limit as usize);
                 let nodes = self.expire(until, limit);
                 let expired = nodes + self.expire_leases(until, limit - nodes);
-                self.tallied().expires(expired as u64);
-                self.expired = expired;
+                self.stats_mut().add_expired(expired as u64);
+                self.last_expiry_count = expired;
                 None
             }
             Payload::Renew { since } => {
@@ -187,70 +184,77 @@ impl Model {
                 self.restart_leases(*since);
                 None
             }
-            Payload::Command(command) => Some(self.command(command)),
+            Payload::Command(command) => Some(self.apply_command(command)),
         };
-        self.requests.forget(stamp, &self.settings);
-        self.kept.push(self.requests.kept.len());
+        self.response_cache.evict(stamp, &self.settings);
+        self.cached_counts.push(self.response_cache.responses.len());
         // Raising the limit does not bring evicted events back.
-        let before = self.counted.last().copied().unwrap_or_default();
+        let before = self.oldest_by_count.last().copied().unwrap_or_default();
         let by_count = match self.settings.history_events {
             0 => 0,
             // The current entry's events stay, for watchers that are caught up.
-            most => (self.revision() + 1).saturating_sub(most).min(first),
+            events_max => (self.revision() + 1).saturating_sub(events_max).min(first),
         };
-        self.counted.push(before.max(by_count));
-        self.answers.push(answer);
+        self.oldest_by_count.push(before.max(by_count));
+        self.results.push(result);
         self.v3
             .revisions
             .set(self.applied(), Some(self.v3.revision));
     }
 
-    fn tallied(&mut self) -> &mut Tally {
-        self.tallies.last_mut().expect("one more than entries")
+    fn stats_mut(&mut self) -> &mut OperationCounts {
+        self.stats
+            .last_mut()
+            .expect("starts with the initial state")
     }
 
     /// The statistics through the entry at `index`.
     #[must_use]
-    pub fn tally(&self, index: Index) -> Option<&Tally> {
-        self.tallies.get(place(index.0))
+    pub fn stats_at(&self, index: Index) -> Option<&OperationCounts> {
+        self.stats.get(to_usize(index.0))
     }
 
     /// The last entry applied.
     #[must_use]
     pub const fn applied(&self) -> Index {
-        Index(self.answers.len() as u64)
+        Index(self.results.len() as u64)
     }
 
     /// The result of the command at `index`.
     #[must_use]
-    pub fn answer(&self, index: Index) -> Option<&Answer> {
-        self.answers.get(place(index.0.checked_sub(1)?))?.as_ref()
+    pub fn result_at(&self, index: Index) -> Option<&CommandResult> {
+        self.results
+            .get(to_usize(index.0.checked_sub(1)?))?
+            .as_ref()
     }
 
     /// Whether the command at `index` was executed, being neither a duplicate nor expired.
     #[must_use]
-    pub fn is_done(&self, index: Index) -> bool {
-        let done = index.0.checked_sub(1).map(place);
-        done.is_some_and(|place| self.done.get(place) == Some(&true))
+    pub fn was_executed(&self, index: Index) -> bool {
+        let position = index.0.checked_sub(1).map(to_usize);
+        position.is_some_and(|it| self.executed.get(it) == Some(&true))
     }
 
     /// Whether the command at `index` was rejected because its request ID had expired.
     #[must_use]
-    pub fn is_late(&self, index: Index) -> bool {
-        let answer = self.answer(index);
-        matches!(answer, Some(Answer::Refused(Refusal::Expired, _)))
+    pub fn was_id_expired(&self, index: Index) -> bool {
+        let result = self.result_at(index);
+        matches!(result, Some(CommandResult::Refused(Refusal::Expired, _)))
     }
 
     /// The current v2 index.
     #[must_use]
     pub fn revision(&self) -> u64 {
-        *self.revisions.last().expect("one more than entries")
+        *self
+            .revisions
+            .last()
+            .expect("starts with the initial state")
     }
 
     /// The v2 index after the entry at `index`.
     #[must_use]
     pub fn revision_at(&self, index: Index) -> Option<u64> {
-        self.revisions.get(place(index.0)).copied()
+        self.revisions.get(to_usize(index.0)).copied()
     }
 
     /// All v2 events, the one with index 1 first.
@@ -265,7 +269,7 @@ impl Model {
             .get(usize::try_from(index.checked_sub(1)?).ok()?)
     }
 
-    /// Cluster time now.
+    /// The timestamp of the last entry applied.
     #[must_use]
     pub const fn clock(&self) -> ClusterTime {
         self.clock
@@ -279,30 +283,30 @@ impl Model {
 
     /// Each member's published attributes at `index`.
     pub fn members(&self, index: Index) -> impl Iterator<Item = &Publish> {
-        self.members.values().filter_map(move |known| {
-            let known = known.iter().rev().find(|(at, _)| *at <= index);
-            known.map(|(_, publish)| publish)
+        self.members.values().filter_map(move |published| {
+            let published = published.iter().rev().find(|(at, _)| *at <= index);
+            published.map(|(_, publish)| publish)
         })
     }
 
     /// Users and roles at `index`.
     #[must_use]
     pub fn users(&self, index: Index) -> &Users {
-        let known = self.users.iter().rev().find(|users| users.changed <= index);
-        known.expect("none are there from the beginning")
+        let mut versions = self.users.iter().rev();
+        let latest = versions.find(|users| users.changed <= index);
+        latest.expect("the first version is at index 0")
     }
 
     /// The oldest event that the count limit retains at `index`.
     #[must_use]
-    pub fn counted(&self, index: Index) -> Option<u64> {
-        let place = usize::try_from(index.0).ok()?;
-        self.counted.get(place).copied()
+    pub fn oldest_by_count(&self, index: Index) -> Option<u64> {
+        self.oldest_by_count.get(to_usize(index.0)).copied()
     }
 
     /// The number of cached responses at `index`.
     #[must_use]
-    pub fn kept(&self, index: Index) -> Option<usize> {
-        self.kept.get(place(index.0)).copied()
+    pub fn cached_count(&self, index: Index) -> Option<usize> {
+        self.cached_counts.get(to_usize(index.0)).copied()
     }
 
     /// The entry that set the current settings.
@@ -311,26 +315,26 @@ impl Model {
         self.configured
     }
 
-    /// Every path there ever was.
+    /// Every path that has ever existed.
     pub fn paths(&self) -> impl Iterator<Item = &Path> {
         self.versions.keys()
     }
 
-    /// What was at `path` after the entry at `at`.
+    /// The node at `path` after the entry `at`.
     #[must_use]
     pub fn node_at(&self, at: Index, path: &Path) -> Option<&Node> {
-        latest(self.versions.get(path)?, at)
+        version_at(self.versions.get(path)?, at)
     }
 
-    /// What was at `path` at any time, oldest first.
+    /// Every version of the node at `path`, oldest first.
     pub fn versions(&self, path: &Path) -> impl Iterator<Item = &Node> {
         let versions = self.versions.get(path).into_iter().flatten();
         versions.filter_map(|(_, node)| node.as_ref())
     }
 
-    /// What was ever below `path` and is not there after the entry at `at`.
-    pub fn gone_below(&self, at: Index, path: &Path) -> impl Iterator<Item = &Path> {
-        let paths = self.inside(path).map(|(other, _)| other);
+    /// The descendants of `path` that once existed, but do not after the entry `at`.
+    pub fn removed_descendants(&self, at: Index, path: &Path) -> impl Iterator<Item = &Path> {
+        let paths = self.descendants(path).map(|(other, _)| other);
         paths.filter(move |other| self.node_at(at, other).is_none())
     }
 
@@ -345,7 +349,7 @@ impl Model {
             .filter_map(|(path, node)| Some((path, node, node.ttl()?)))
     }
 
-    /// The v2 TTLs and v3 leases that run now, each with a path to name it in reports.
+    /// The current v2 TTLs and v3 leases, each with a path that identifies it in reports.
     pub(crate) fn timers(&self) -> impl Iterator<Item = (Path, Lease)> {
         let leases = self
             .v3
@@ -361,24 +365,24 @@ impl Model {
     /// # Errors
     /// Fails with the error that the store would return.
     pub fn get(&self, at: Index, path: &Path, recursive: bool) -> Result<Found, Refusal> {
-        self.walk(at, path)?;
+        self.check_ancestors(at, path)?;
         let node = self
             .node_at(at, path)
-            .ok_or_else(|| self.missing(at, path))?;
+            .ok_or_else(|| self.not_found(at, path))?;
         let depth = if recursive { usize::MAX } else { 1 };
-        Ok(self.found(at, path, node, depth))
+        Ok(self.listing(at, path, node, depth))
     }
 
-    /// Whether a watch of `path` wants `change`.
+    /// Whether a watch of `path` must deliver `change`.
     #[must_use]
-    pub fn wants(&self, path: &Path, recursive: bool, change: &Change) -> bool {
+    pub fn matches_watch(&self, path: &Path, recursive: bool, change: &Change) -> bool {
         if !change.visible {
             return false;
         }
         if change.path == *path {
             return true;
         }
-        if let Some(names) = below(&change.path, path) {
+        if let Some(names) = relative_path(&change.path, path) {
             return recursive
                 && !names
                     .split(|&b| b == b'/')
@@ -391,16 +395,16 @@ impl Model {
     }
 
     /// The entry being applied.
-    const fn here(&self) -> Index {
-        Index(self.answers.len() as u64 + 1)
+    const fn current_entry(&self) -> Index {
+        Index(self.results.len() as u64 + 1)
     }
 
     fn node(&self, path: &Path) -> Option<&Node> {
         self.versions.get(path)?.last()?.1.as_ref()
     }
 
-    /// All that was ever below `path`, in order.
-    fn inside(&self, path: &Path) -> impl Iterator<Item = (&Path, &Versions)> {
+    /// All descendants of `path` that have ever existed, in order.
+    fn descendants(&self, path: &Path) -> impl Iterator<Item = (&Path, &Versions)> {
         let prefix = if path.is_root() { b"" } else { &path[..] };
         let end = |byte: u8| [prefix, &[byte]].concat();
         // The root is not below itself.
@@ -412,7 +416,7 @@ impl Model {
     }
 
     /// Fails if an ancestor of `path` is a key.
-    fn walk(&self, at: Index, path: &Path) -> Result<(), Refusal> {
+    fn check_ancestors(&self, at: Index, path: &Path) -> Result<(), Refusal> {
         let mut parents: Vec<_> = path.ancestors().collect();
         parents.reverse();
         for parent in parents {
@@ -426,8 +430,8 @@ impl Model {
         Ok(())
     }
 
-    /// The first part of `path` that is not there.
-    fn missing(&self, at: Index, path: &Path) -> Refusal {
+    /// The error for a missing `path`, which names its highest missing ancestor.
+    fn not_found(&self, at: Index, path: &Path) -> Refusal {
         let mut first = path.clone();
         for parent in path.ancestors() {
             if self.node_at(at, &parent).is_none() {
@@ -437,14 +441,14 @@ impl Model {
         Refusal::NotFound(first)
     }
 
-    fn found(&self, at: Index, path: &Path, node: &Node, depth: usize) -> Found {
+    fn listing(&self, at: Index, path: &Path, node: &Node, depth: usize) -> Found {
         let mut children = Vec::new();
         if node.value.is_none() && depth > 0 {
-            for (child, versions) in self.inside(path) {
-                let name = below(child, path).unwrap_or_default();
-                let shown = !name.contains(&b'/') && !name.starts_with(b"_");
-                if shown && let Some(node) = latest(versions, at) {
-                    children.push(self.found(at, child, node, depth - 1));
+            for (child, versions) in self.descendants(path) {
+                let name = relative_path(child, path).unwrap_or_default();
+                let is_listed = !name.contains(&b'/') && !name.starts_with(b"_");
+                if is_listed && let Some(node) = version_at(versions, at) {
+                    children.push(self.listing(at, child, node, depth - 1));
                 }
             }
         }
@@ -462,76 +466,55 @@ impl Default for Model {
     }
 }
 
-/// What was there after the entry at `at`.
-fn latest(versions: &Versions, at: Index) -> Option<&Node> {
+/// The version that is current after the entry `at`.
+fn version_at(versions: &Versions, at: Index) -> Option<&Node> {
     let after = versions.partition_point(|(since, _)| *since <= at);
     versions[..after].last()?.1.as_ref()
 }
 
-/// The names on the way from `ancestor` to `path`, if it is below it.
-pub(crate) fn below<'a>(path: &'a Path, ancestor: &Path) -> Option<&'a [u8]> {
+/// The part of `path` below `ancestor`, if it is a descendant.
+pub(crate) fn relative_path<'a>(path: &'a Path, ancestor: &Path) -> Option<&'a [u8]> {
     let (path, ancestor): (&'a [u8], &[u8]) = (path, ancestor);
     let prefix = if ancestor == b"/" { b"" } else { ancestor };
     let rest = path.strip_prefix(prefix)?.strip_prefix(b"/")?;
     (!rest.is_empty()).then_some(rest)
 }
 
-fn place(number: u64) -> usize {
-    usize::try_from(number).expect("runs are short")
-}
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{CommandResult as Answer, OperationCounts as Tally};
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use quorate_core::store::{Command, Content, Delete, Operation, Put, Scope, When};
+    use quorate_core::store::{Delete, Operation, Scope};
 
     use super::*;
-
-    fn path(text: &str) -> Path {
-        Path::new(text.as_bytes()).expect("a clean path")
-    }
+    use crate::check::testing::{command_payload, path_of, set};
 
     fn put(model: &mut Model, at: u64, text: &str, ttl: Option<u64>) {
-        let operation = Operation::Put(Put {
-            path: path(text),
-            content: Content::Value("v".into()),
-            when: When::Always,
-            ttl: ttl.map(Duration::from_secs),
-        });
-        let command = Command {
-            client: None,
-            admitted: None,
-            operation,
-        };
-        model.apply(ClusterTime(at), &Payload::Command(command.into()));
+        let operation = set(text, ttl.map(Duration::from_secs));
+        model.apply(ClusterTime(at), &command_payload(operation));
     }
 
     #[test]
-    fn every_version_stays() {
+    fn a_read_at_an_earlier_index_sees_that_version() {
         let mut model = Model::new();
         put(&mut model, 0, "/a/b", None);
         put(&mut model, 0, "/a/b", None);
         assert_eq!(
-            model.get(Index(0), &path("/a"), false),
-            Err(Refusal::NotFound(path("/a")))
+            model.get(Index(0), &path_of("/a"), false),
+            Err(Refusal::NotFound(path_of("/a")))
         );
-        let at = |index| {
+        let get = |index, text| {
             model
-                .get(Index(index), &path("/a/b"), false)
-                .expect("there")
-                .node
-                .modified
+                .get(Index(index), &path_of(text), false)
+                .expect("it exists")
         };
-        assert_eq!((at(1), at(2)), (1, 2));
-        assert_eq!(
-            model
-                .get(Index(2), &path("/a"), false)
-                .expect("there")
-                .children
-                .len(),
-            1
-        );
+        assert_eq!(get(1, "/a/b").node.modified, 1);
+        assert_eq!(get(2, "/a/b").node.modified, 2);
+        assert_eq!(get(2, "/a").children.len(), 1);
     }
 
     #[test]
@@ -539,15 +522,10 @@ mod tests {
         let mut model = Model::new();
         put(&mut model, 0, "/a/b/_c", None);
         let operation = Operation::Delete(Delete {
-            path: path("/a"),
+            path: path_of("/a"),
             scope: Scope::Tree,
         });
-        let command = Command {
-            client: None,
-            admitted: None,
-            operation,
-        };
-        model.apply(ClusterTime(0), &Payload::Command(command.into()));
+        model.apply(ClusterTime(0), &command_payload(operation));
         let removal = &model.changes()[1];
         for (watched, wanted) in [
             ("/a/b/_c", true),
@@ -555,15 +533,12 @@ mod tests {
             ("/a/x", false),
             ("/ab", false),
         ] {
-            assert_eq!(
-                model.wants(&path(watched), false, removal),
-                wanted,
-                "{watched}"
-            );
+            let result = model.matches_watch(&path_of(watched), false, removal);
+            assert_eq!(result, wanted, "{watched}");
         }
         assert!(
-            !model.wants(&path("/a"), true, &model.changes()[0]),
-            "hidden from above"
+            !model.matches_watch(&path_of("/a"), true, &model.changes()[0]),
+            "a recursive watch omits hidden keys"
         );
     }
 
@@ -580,16 +555,16 @@ mod tests {
                 until: ClusterTime(5_000_000_000),
             },
         );
-        let gone: Vec<_> = model.changes()[3..]
+        let expired: Vec<_> = model.changes()[3..]
             .iter()
             .map(|c| c.path.to_string())
             .collect();
-        assert_eq!(gone, ["/first", "/second"]);
+        assert_eq!(expired, ["/first", "/second"]);
         assert_eq!(model.revision(), 5);
     }
 
     #[test]
-    fn the_latest_ttls_are_restarted() {
+    fn a_renewal_restarts_only_recent_ttls() {
         let mut model = Model::new();
         put(&mut model, 0, "/old", Some(9));
         put(&mut model, 1_000_000_000, "/new", Some(9));

@@ -11,7 +11,7 @@ use quorate_core::store::v3::{
 
 use super::Lease;
 
-/// The values that something has had, each with the revision or log index that set it.
+/// The successive values of one item, each with the revision or log index that set it.
 #[derive(Clone, Debug)]
 pub(crate) struct Timeline<At, T>(Vec<(At, Option<T>)>);
 
@@ -40,13 +40,22 @@ pub(crate) struct KeyEvent {
     pub prev_kv: Option<KeyValue>,
 }
 
-/// The keys as v3 clients see them. It knows nothing of paths or history limits.
+/// The combined effect of all purges so far. Both fields are zero before the first.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Purge {
+    /// The entry of the latest purge.
+    pub index: Index,
+    /// The revision through which history is gone.
+    pub revision: i64,
+}
+
+/// The keys as v3 clients see them, without paths or history limits.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Mvcc {
     /// The current revision, or 0 before activation.
     pub revision: i64,
     /// The revision of the atomic change in progress.
-    next: i64,
+    pending_revision: i64,
     keys: BTreeMap<Value, Timeline<i64, KeyValue>>,
     events: Vec<KeyEvent>,
     pub(super) revisions: Timeline<Index, i64>,
@@ -54,22 +63,21 @@ pub(crate) struct Mvcc {
     pub(super) by_v2_index: Timeline<u64, i64>,
     pub(super) leases: BTreeMap<i64, Timeline<Index, Lease>>,
     pub(super) compactions: Timeline<Index, i64>,
-    /// The entry of the latest purge, and the highest revision that any has named.
-    pub(super) purges: Timeline<Index, (Index, i64)>,
+    pub(super) purges: Timeline<Index, Purge>,
     /// The revisions at which activation and imports started a new history.
-    starts: Timeline<Index, i64>,
+    history_starts: Timeline<Index, i64>,
 }
 
 impl Mvcc {
     /// Starts an atomic change, which takes a revision if it touches any key.
     pub(crate) const fn begin(&mut self) {
-        self.next = self.revision + 1;
+        self.pending_revision = self.revision + 1;
     }
 
     /// Continues at `revision`, without the history before it.
     pub(super) fn restart(&mut self, at: Index, revision: i64) {
         self.revision = revision;
-        self.starts.set(at, Some(revision));
+        self.history_starts.set(at, Some(revision));
     }
 
     /// Stores a key without an event.
@@ -81,15 +89,15 @@ impl Mvcc {
     }
 
     pub(crate) fn put(&mut self, key: &Value, value: Value, lease: i64) {
-        self.revision = self.next;
+        self.revision = self.pending_revision;
         let prev_kv = self.get(key).cloned();
         let kv = KeyValue {
             key: key.clone(),
             value,
             create_revision: prev_kv
                 .as_ref()
-                .map_or(self.next, |old| old.create_revision),
-            mod_revision: self.next,
+                .map_or(self.pending_revision, |old| old.create_revision),
+            mod_revision: self.pending_revision,
             version: prev_kv.as_ref().map_or(1, |old| old.version + 1),
             lease,
         };
@@ -105,14 +113,14 @@ impl Mvcc {
     pub(crate) fn delete(&mut self, key: &Value) {
         let prev_kv = self.get(key).cloned();
         if prev_kv.is_some() {
-            self.revision = self.next;
+            self.revision = self.pending_revision;
             self.keys
                 .entry(key.clone())
                 .or_default()
-                .set(self.next, None);
+                .set(self.pending_revision, None);
             let kv = KeyValue {
                 key: key.clone(),
-                mod_revision: self.next,
+                mod_revision: self.pending_revision,
                 ..KeyValue::default()
             };
             self.events.push(KeyEvent {
@@ -146,13 +154,12 @@ impl Mvcc {
 
     /// The oldest revision that a member with unlimited history serves.
     pub(crate) fn floor(&self, at: Index) -> i64 {
-        self.compacted(at)
-            .max(self.starts.get(at).copied().unwrap_or(0))
-            .max(self.purge(at).1)
+        let purged = self.purge(at).revision;
+        let start = self.history_starts.get(at).copied().unwrap_or(0);
+        self.compacted(at).max(start).max(purged)
     }
 
-    /// The entry of the latest purge and the revision through which history is gone, or zeros.
-    pub(crate) fn purge(&self, at: Index) -> (Index, i64) {
+    pub(crate) fn purge(&self, at: Index) -> Purge {
         self.purges.get(at).copied().unwrap_or_default()
     }
 
@@ -214,33 +221,30 @@ impl Mvcc {
         let succeeded = txn
             .compare
             .iter()
-            .all(|compare| self.holds(revision, compare));
-        (
-            succeeded,
-            if succeeded {
-                &txn.success
-            } else {
-                &txn.failure
-            },
-        )
+            .all(|compare| self.compare_holds(revision, compare));
+        let ops = if succeeded {
+            &txn.success
+        } else {
+            &txn.failure
+        };
+        (succeeded, ops)
     }
 
-    /// The ranges, puts and deletes on the chosen path.
-    pub(super) fn chosen<'a>(&self, revision: i64, op: &'a Op) -> Vec<&'a Op> {
+    /// The ranges, puts and deletes in the branches that run at `revision`.
+    pub(super) fn selected_ops<'a>(&self, revision: i64, op: &'a Op) -> Vec<&'a Op> {
         let Op::Txn(txn) = op else {
             return vec![op];
         };
-        self.branch(revision, txn)
-            .1
-            .iter()
-            .flat_map(|op| self.chosen(revision, op))
+        let (_, ops) = self.branch(revision, txn);
+        ops.iter()
+            .flat_map(|op| self.selected_ops(revision, op))
             .collect()
     }
 
-    /// Makes the checks that precede any change, on the state after the entry `at`.
+    /// Validates `op` against the state after the entry `at`, before anything is changed.
     pub(super) fn check(&self, at: Index, op: &Op) -> Result<(), Error> {
-        let chosen = self.chosen(self.revision_at(at), op);
-        for step in &chosen {
+        let selected = self.selected_ops(self.revision_at(at), op);
+        for step in &selected {
             let Op::Put(put) = step else { continue };
             let lacks_key = (put.ignore_value || put.ignore_lease) && self.get(&put.key).is_none();
             let lacks_lease = put.lease != 0 && self.lease(at, put.lease).is_none();
@@ -251,7 +255,7 @@ impl Mvcc {
                 (false, false, _) => {}
             }
         }
-        for step in chosen {
+        for step in selected {
             if let Op::Range(range) = step {
                 self.check_revision(at, range.revision)?;
             }
@@ -295,15 +299,15 @@ impl Mvcc {
         };
         let mut kvs = self.scan(at, &range.keys);
         let count = kvs.len() as i64;
-        let passes = |value, min, max| value >= min && (max == 0 || value <= max);
+        let is_within = |value, min, max| value >= min && (max == 0 || value <= max);
         kvs.retain(|kv| {
             !range.count_only
-                && passes(
+                && is_within(
                     kv.mod_revision,
                     range.min_mod_revision,
                     range.max_mod_revision,
                 )
-                && passes(
+                && is_within(
                     kv.create_revision,
                     range.min_create_revision,
                     range.max_create_revision,
@@ -338,7 +342,7 @@ impl Mvcc {
         }
     }
 
-    fn holds(&self, revision: i64, compare: &Compare) -> bool {
+    fn compare_holds(&self, revision: i64, compare: &Compare) -> bool {
         let mut kvs = self.scan(revision, &compare.keys);
         if kvs.is_empty() {
             if matches!(compare.target, Target::Value(_)) {

@@ -79,6 +79,16 @@ impl Lease {
 }
 
 impl Node {
+    /// A directory without a TTL, created at v2 index `index`.
+    pub(super) const fn directory(index: u64) -> Self {
+        Self {
+            value: None,
+            created: index,
+            modified: index,
+            lease: None,
+        }
+    }
+
     /// Its own v2 TTL, as opposed to a v3 lease.
     pub(crate) fn ttl(&self) -> Option<Lease> {
         self.lease.filter(|lease| !lease.is_mirrored())
@@ -86,12 +96,12 @@ impl Node {
 
     /// Whether the store's node matches this one. Lease IDs are internal and not compared.
     #[must_use]
-    pub fn agrees(&self, real: &NodeState) -> bool {
-        self.value == real.value
-            && self.created == real.created.index().0
-            && self.modified == real.modified.index().0
+    pub fn matches(&self, actual: &NodeState) -> bool {
+        self.value == actual.value
+            && self.created == actual.created.index().0
+            && self.modified == actual.modified.index().0
             && self.lease.map(|lease| (lease.granted, lease.deadline))
-                == real.lease.map(|lease| (lease.granted, lease.deadline))
+                == actual.lease.map(|lease| (lease.granted, lease.deadline))
     }
 }
 
@@ -105,9 +115,9 @@ impl Change {
         )
     }
 
-    /// Whether the store's event is this one.
+    /// Whether the store's event matches this one.
     #[must_use]
-    pub fn agrees(&self, real: &Event) -> bool {
+    pub fn matches(&self, actual: &Event) -> bool {
         let audience = if self.visible {
             Audience::Everyone
         } else {
@@ -115,15 +125,15 @@ impl Change {
         };
         if self.path.is_root() {
             // A key that v2 cannot name only takes an index.
-            return self.index == real.id.index().0 && audience == real.audience.v2();
+            return self.index == actual.id.index().0 && audience == actual.audience.v2();
         }
-        self.index == real.id.index().0
-            && self.action == real.action
-            && audience == real.audience.v2()
-            && self.path == real.path
-            && self.node.agrees(&real.node)
-            && match (&self.previous, &real.previous) {
-                (Some(mine), Some(theirs)) => mine.agrees(theirs),
+        self.index == actual.id.index().0
+            && self.action == actual.action
+            && audience == actual.audience.v2()
+            && self.path == actual.path
+            && self.node.matches(&actual.node)
+            && match (&self.previous, &actual.previous) {
+                (Some(expected), Some(actual_node)) => expected.matches(actual_node),
                 (None, None) => true,
                 (Some(_), None) | (None, Some(_)) => false,
             }
@@ -133,14 +143,14 @@ impl Change {
 impl Found {
     /// Whether the store's read result matches this one.
     #[must_use]
-    pub fn agrees(&self, real: &Tree) -> bool {
-        self.path == real.path
-            && self.node.agrees(&real.node)
-            && self.children.len() == real.children.len()
+    pub fn matches(&self, actual: &Tree) -> bool {
+        self.path == actual.path
+            && self.node.matches(&actual.node)
+            && self.children.len() == actual.children.len()
             && self
                 .children
                 .iter()
-                .zip(&real.children)
-                .all(|(mine, theirs)| mine.agrees(theirs))
+                .zip(&actual.children)
+                .all(|(expected, actual_node)| expected.agrees(actual_node))
     }
 }

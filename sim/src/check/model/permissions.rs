@@ -22,7 +22,14 @@ pub(crate) struct Rights<'a> {
     grants: &'a Grants,
 }
 
-/// The keys from the first one up to the second, or without an end.
+/// The kinds of node that a v2 request may act on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct AllowedKinds {
+    pub key: bool,
+    pub directory: bool,
+}
+
+/// A key range: its first key, and its exclusive end if it has one.
 type Span = (Vec<u8>, Option<Vec<u8>>);
 
 fn span(key: &[u8], end: &[u8]) -> Span {
@@ -38,10 +45,10 @@ fn contains((first, end): &Span, key: &[u8]) -> bool {
     **first <= *key && end.as_ref().is_none_or(|end| *key < **end)
 }
 
-/// A gap in `spans` would begin at the first wanted key, or where one of them ends.
-fn covers(spans: &[Span], wanted: &Span) -> bool {
+/// Whether `spans` cover all of `range`. A gap would begin at its first key or where a span ends.
+fn covers(spans: &[Span], range: &Span) -> bool {
     let ends = spans.iter().filter_map(|(_, end)| end.as_ref());
-    let mut probes = ends.filter(|end| contains(wanted, end)).chain([&wanted.0]);
+    let mut probes = ends.filter(|end| contains(range, end)).chain([&range.0]);
     probes.all(|key| spans.iter().any(|span| contains(span, key)))
 }
 
@@ -79,7 +86,7 @@ impl Grants {
 /// In these methods, the user `None` is a v2 guest.
 impl<'a> Rights<'a> {
     /// Whether `auth` has exactly these users, roles and grants, and the same guest access.
-    pub(crate) fn agrees(self, auth: &Auth) -> bool {
+    pub(crate) fn matches(self, auth: &Auth) -> bool {
         let users = auth.users().iter().map(|(name, user)| (name, &**user));
         let roles = auth.roles().iter().map(|(name, role)| (name, &**role));
         let granted = |role| self.grants.by_role.get(role).map_or(&[][..], Vec::as_slice);
@@ -104,27 +111,33 @@ impl<'a> Rights<'a> {
         self.is_root(user) || covers(&spans, &span(&keys.key, &keys.end))
     }
 
-    /// Whether a v2 access may act on a key, and whether on a directory, at the path `spelled`.
-    pub(crate) fn kinds(
+    /// What a v2 access may act on at `raw_path`, the path as the client sent it.
+    pub(crate) fn allowed_kinds(
         self,
         user: Option<&str>,
         write: bool,
-        spelled: &[u8],
+        raw_path: &[u8],
         recursive: bool,
-    ) -> (bool, bool) {
+    ) -> AllowedKinds {
         let matches = |pattern: &str| match pattern.strip_suffix('*') {
-            Some(prefix) => spelled.starts_with(prefix.as_bytes()),
-            None => pattern.as_bytes() == spelled && (!recursive || user.is_none()),
+            Some(prefix) => raw_path.starts_with(prefix.as_bytes()),
+            None => pattern.as_bytes() == raw_path && (!recursive || user.is_none()),
         };
         if self.is_root(user) || self.patterns(user, write).any(matches) {
-            return (true, true);
+            return AllowedKinds {
+                key: true,
+                directory: true,
+            };
         }
         let is_granted = |keys: KeyRange| {
             covers(&self.granted(user, write), &span(&keys.key, &keys.end))
                 && self.allows(user, false, &keys)
         };
-        let path = spelled.strip_suffix(b"/").unwrap_or(spelled);
-        (is_granted(single(path)), is_granted(prefix_of(path)))
+        let path = raw_path.strip_suffix(b"/").unwrap_or(raw_path);
+        AllowedKinds {
+            key: is_granted(single(path)),
+            directory: is_granted(prefix_of(path)),
+        }
     }
 
     fn roles(self, user: Option<&str>) -> Vec<&'a str> {
@@ -173,7 +186,7 @@ impl Model {
         versions.next().expect("the first version is at index 0")
     }
 
-    /// That version, and all later ones.
+    /// The version in force after the entry `at`, and all later ones.
     pub(crate) fn rights_since(&self, at: Index) -> impl Iterator<Item = Rights<'_>> {
         self.rights_from(self.users.partition_point(|it| it.changed <= at))
     }
@@ -204,18 +217,20 @@ impl Model {
 
     /// Whether the keys that are stored after the entry `at` forbid a read.
     pub(crate) fn forbids_read(&self, at: Index, call: &Call) -> bool {
-        let is_foreign = |id| !self.may_use_lease(at, call.user.as_deref(), false, id);
-        matches!(call.request, Request::TimeToLive { id, keys: true } if is_foreign(id))
-            || call.request == Request::Leases && self.v3.leases(at).any(|(id, _)| is_foreign(id))
+        let is_forbidden_lease = |id| !self.may_use_lease(at, call.user.as_deref(), false, id);
+        matches!(call.request, Request::TimeToLive { id, keys: true } if is_forbidden_lease(id))
+            || call.request == Request::Leases
+                && self.v3.leases(at).any(|(id, _)| is_forbidden_lease(id))
     }
 
     /// Whether the stored keys forbid the write that is being applied.
     pub(super) fn forbids_write(&self, call: &Call) -> bool {
         let (at, user) = (self.applied(), call.user.as_deref());
-        let hides_protected_key = |above: Path| {
-            self.node(&above).is_some_and(|node| node.value.is_some())
-                && self.written_by_v2.contains(above.as_key())
-                && !self.rights(at).allows(user, true, &single(&above))
+        let hides_protected_key = |ancestor: Path| {
+            self.node(&ancestor)
+                .is_some_and(|node| node.value.is_some())
+                && self.written_by_v2.contains(ancestor.as_key())
+                && !self.rights(at).allows(user, true, &single(&ancestor))
         };
         let is_forbidden = |op: &Op| {
             let Op::Put(put) = op else { return false };
@@ -224,8 +239,8 @@ impl Model {
         };
         match (user, &call.request) {
             (Some(_), Request::Kv(op)) => {
-                let chosen = self.v3.chosen(self.v3.revision, op);
-                chosen.into_iter().any(is_forbidden)
+                let selected = self.v3.selected_ops(self.v3.revision, op);
+                selected.into_iter().any(is_forbidden)
             }
             (_, &Request::Revoke(id)) => !self.may_use_lease(at, user, true, id),
             _ => false,
@@ -252,10 +267,10 @@ mod tests {
 
     #[test]
     fn spans_cover_a_range_only_without_a_gap() {
-        let wanted = span(b"a", b"c");
-        assert!(covers(&[span(b"a", b"b"), span(b"b", b"\0")], &wanted));
-        assert!(!covers(&[span(b"a", b""), span(b"b", b"\0")], &wanted));
-        assert!(!covers(&[span(b"b", b"c")], &wanted));
+        let range = span(b"a", b"c");
+        assert!(covers(&[span(b"a", b"b"), span(b"b", b"\0")], &range));
+        assert!(!covers(&[span(b"a", b""), span(b"b", b"\0")], &range));
+        assert!(!covers(&[span(b"b", b"c")], &range));
         assert_eq!(pattern_span("/a/*"), Some(span(b"/a/", b"/a0")));
         assert_eq!(pattern_span("raw*"), None);
     }

@@ -6,53 +6,61 @@ use std::time::Duration;
 use quorate_core::store::{ClientRequest, Settings};
 use quorate_core::{ClusterTime, Index};
 
-use super::{Answer, weight};
+use super::{CommandResult, weight};
 
 /// A cached response.
 #[derive(Clone, Debug)]
-pub(super) struct Kept {
+pub(super) struct CachedResponse {
     /// The entry that created it or, for an opaque request ID, last retried it.
-    pub(super) at: Index,
+    pub(super) last_used: Index,
     /// That entry's timestamp.
-    pub(super) since: ClusterTime,
+    pub(super) last_used_at: ClusterTime,
     pub(super) request: ClientRequest,
-    pub(super) answer: Answer,
-    /// The entry that carried the request out.
+    pub(super) result: CommandResult,
+    /// The entry that executed the request.
     pub(super) origin: Index,
     /// The encoded size in bytes.
-    pub(super) weight: u64,
+    pub(super) bytes: u64,
+}
+
+/// The result of looking up a request ID.
+pub(super) enum Lookup {
+    /// The request has not been executed.
+    New,
+    Cached(CommandResult),
+    /// The request may have been executed, but its response was evicted.
+    Evicted,
 }
 
 /// The response cache.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Requests {
+pub(super) struct ResponseCache {
     /// In order of arrival.
-    pub(super) kept: Vec<Kept>,
+    pub(super) responses: Vec<CachedResponse>,
     /// Per session: the highest sequence number whose response was evicted.
-    gone: BTreeMap<u64, u64>,
+    evicted_through: BTreeMap<u64, u64>,
     /// The latest entry whose response to an opaque request ID was evicted.
-    gone_of_texts: Index,
+    last_opaque_evicted: Index,
 }
 
-impl Requests {
-    /// The entry whose response is kept for `request`.
+impl ResponseCache {
+    /// The entry that executed `request`, if its response is cached.
     pub(super) fn origin(&self, request: &ClientRequest) -> Option<Index> {
-        self.kept
+        self.responses
             .iter()
-            .find(|kept| same_request(request, &kept.request))
-            .map(|kept| kept.origin)
+            .find(|cached| same_request(request, &cached.request))
+            .map(|cached| cached.origin)
     }
 
-    /// Looks up the cached response to `request` for the entry at `at`, stamped `now`. Returns
-    /// `Some(None)` if the response has been evicted.
-    pub(super) fn earlier(
+    /// Looks up the cached response to `request` for the entry `at`, stamped `now`.
+    pub(super) fn lookup(
         &mut self,
         request: &ClientRequest,
         at: Index,
         now: ClusterTime,
         age: Duration,
-    ) -> Option<Option<Answer>> {
-        let mut gone = 0;
+    ) -> Lookup {
+        let mut evicted = 0;
         if let ClientRequest::Numbered {
             client,
             sequence,
@@ -60,87 +68,97 @@ impl Requests {
         } = request
         {
             // A request cannot acknowledge its own response or later ones.
-            gone = self.drop_through(*client, (*acked).min(sequence.saturating_sub(1)));
+            evicted = self.drop_through(*client, (*acked).min(sequence.saturating_sub(1)));
         }
-        let mut kept = self.kept.iter();
-        let mut found = kept.position(|kept| same_request(request, &kept.request));
+        let mut cached = self.responses.iter();
+        let mut found = cached.position(|cached| same_request(request, &cached.request));
         // Eviction runs only when entries are applied, so an idle cluster keeps expired responses.
-        let is_over = |&mut position: &mut usize| now.since(self.kept[position].since) > age;
+        let is_expired =
+            |&mut position: &mut usize| now.since(self.responses[position].last_used_at) > age;
         if !is_numbered(request)
-            && let Some(position) = found.take_if(is_over)
+            && let Some(position) = found.take_if(is_expired)
         {
-            self.gone_of_texts = self.gone_of_texts.max(self.kept.remove(position).at);
+            self.last_opaque_evicted = self
+                .last_opaque_evicted
+                .max(self.responses.remove(position).last_used);
         }
         if let Some(position) = found {
-            let answer = self.kept[position].answer.clone();
+            let result = self.responses[position].result.clone();
             if !is_numbered(request) {
                 // A retry makes it the newest response.
-                let mut kept = self.kept.remove(position);
-                kept.weight -= weight::of_arrival(kept.at, kept.since);
-                kept.weight += weight::of_arrival(at, now);
-                (kept.at, kept.since) = (at, now);
-                self.kept.push(kept);
+                let mut cached = self.responses.remove(position);
+                cached.bytes -= weight::last_use_size(cached.last_used, cached.last_used_at);
+                cached.bytes += weight::last_use_size(at, now);
+                (cached.last_used, cached.last_used_at) = (at, now);
+                self.responses.push(cached);
             }
-            return Some(Some(answer));
+            return Lookup::Cached(result);
         }
-        let is_late = match request {
-            ClientRequest::Numbered { sequence, .. } => *sequence <= gone,
-            ClientRequest::Passed { since, .. } => self.gone_of_texts > *since,
+        let was_evicted = match request {
+            ClientRequest::Numbered { sequence, .. } => *sequence <= evicted,
+            ClientRequest::Passed { since, .. } => self.last_opaque_evicted > *since,
             ClientRequest::Opaque(_) => false,
         };
-        is_late.then_some(None)
+        if was_evicted {
+            Lookup::Evicted
+        } else {
+            Lookup::New
+        }
     }
 
     /// Evicts responses over the age, count or size limit, oldest first and a bounded number per
     /// entry. The limits apply separately to numbered and opaque requests.
-    pub(super) fn forget(&mut self, now: ClusterTime, settings: &Settings) {
-        self.forget_of(false, now, settings);
-        self.forget_of(true, now, settings);
+    pub(super) fn evict(&mut self, now: ClusterTime, settings: &Settings) {
+        self.evict_kind(false, now, settings);
+        self.evict_kind(true, now, settings);
     }
 
-    fn forget_of(&mut self, numbered: bool, now: ClusterTime, settings: &Settings) {
-        let is_of = |kept: &Kept| numbered == is_numbered(&kept.request);
+    fn evict_kind(&mut self, numbered: bool, now: ClusterTime, settings: &Settings) {
+        let is_of_kind = |cached: &CachedResponse| numbered == is_numbered(&cached.request);
         for _ in 0..Settings::FORGOTTEN_PER_ENTRY_MAX {
-            let Some(first) = self.kept.iter().position(is_of) else {
+            let Some(first) = self.responses.iter().position(is_of_kind) else {
                 return;
             };
-            let alike = self.kept.iter().filter(|kept| is_of(kept));
-            let (many, bytes) = alike.fold((0, 0), |(many, bytes), kept| {
-                (many + 1, bytes + kept.weight)
+            let same_kind = self.responses.iter().filter(|cached| is_of_kind(cached));
+            let (count, bytes) = same_kind.fold((0, 0), |(count, bytes), cached| {
+                (count + 1, bytes + cached.bytes)
             });
-            let Kept {
-                at, since, request, ..
-            } = &self.kept[first];
+            let CachedResponse {
+                last_used: at,
+                last_used_at: since,
+                request,
+                ..
+            } = &self.responses[first];
             let too_old = now.since(*since) > settings.request_age;
-            let too_many = many > settings.requests_max;
-            let too_much = bytes > settings.request_bytes_max;
-            if !(too_old || too_many || too_much) {
+            let too_many = count > settings.requests_max;
+            let too_large = bytes > settings.request_bytes_max;
+            if !(too_old || too_many || too_large) {
                 return;
             }
             if let ClientRequest::Numbered {
                 client, sequence, ..
             } = request
             {
-                let gone = self.gone.entry(*client).or_default();
-                *gone = (*gone).max(*sequence);
+                let evicted = self.evicted_through.entry(*client).or_default();
+                *evicted = (*evicted).max(*sequence);
             } else {
-                self.gone_of_texts = self.gone_of_texts.max(*at);
+                self.last_opaque_evicted = self.last_opaque_evicted.max(*at);
             }
-            self.kept.remove(first);
+            self.responses.remove(first);
         }
     }
 
     /// Drops the session's responses through `acked`, and returns its highest dropped number.
     fn drop_through(&mut self, session: u64, acked: u64) -> u64 {
-        self.kept.retain(|kept| match &kept.request {
+        self.responses.retain(|cached| match &cached.request {
             ClientRequest::Numbered {
                 client, sequence, ..
             } => *client != session || *sequence > acked,
             ClientRequest::Opaque(_) | ClientRequest::Passed { .. } => true,
         });
-        let gone = self.gone.entry(session).or_default();
-        *gone = (*gone).max(acked);
-        *gone
+        let evicted = self.evicted_through.entry(session).or_default();
+        *evicted = (*evicted).max(acked);
+        *evicted
     }
 }
 

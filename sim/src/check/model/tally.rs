@@ -4,13 +4,13 @@ use quorate_core::store::{Operation, Scope, StoreStats, When};
 
 /// Counts of writes in the order set, create, update, compareAndSwap, delete, compareAndDelete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    done: [u64; 6],
+pub struct OperationCounts {
+    succeeded: [u64; 6],
     refused: [u64; 6],
     expired: u64,
 }
 
-impl Tally {
+impl OperationCounts {
     /// The statistics that a member reports.
     #[must_use]
     pub fn of(stats: &StoreStats) -> Self {
@@ -23,30 +23,30 @@ impl Tally {
             stats.compare_deletes,
         ];
         Self {
-            done: kinds.map(|count| count.success),
+            succeeded: kinds.map(|count| count.success),
             refused: kinds.map(|count| count.fail),
             expired: stats.expired,
         }
     }
 
-    /// What was counted in `self` and not in `other`.
+    /// The difference between `self` and `other`, which wraps on underflow.
     #[must_use]
-    pub fn without(&self, other: &Self) -> Self {
-        let minus = |ours: [u64; 6], theirs: [u64; 6]| {
+    pub fn minus(&self, other: &Self) -> Self {
+        let subtract = |ours: [u64; 6], theirs: [u64; 6]| {
             std::array::from_fn(|kind| ours[kind].wrapping_sub(theirs[kind]))
         };
         Self {
-            done: minus(self.done, other.done),
-            refused: minus(self.refused, other.refused),
+            succeeded: subtract(self.succeeded, other.succeeded),
+            refused: subtract(self.refused, other.refused),
             expired: self.expired.wrapping_sub(other.expired),
         }
     }
 
     /// Whether no count is below that in `other`.
     #[must_use]
-    pub fn covers(&self, other: &Self) -> bool {
+    pub fn is_at_least(&self, other: &Self) -> bool {
         let all = |tally: &Self| {
-            let counts = tally.done.into_iter().chain(tally.refused);
+            let counts = tally.succeeded.into_iter().chain(tally.refused);
             counts.chain([tally.expired]).collect::<Vec<_>>()
         };
         all(self)
@@ -55,11 +55,11 @@ impl Tally {
             .all(|(ours, theirs)| *ours >= theirs)
     }
 
-    pub(super) const fn expires(&mut self, nodes: u64) {
+    pub(super) const fn add_expired(&mut self, nodes: u64) {
         self.expired += nodes;
     }
 
-    pub(super) fn counts(&mut self, operation: &Operation, refused: bool) {
+    pub(super) fn add(&mut self, operation: &Operation, refused: bool) {
         let kind = match operation {
             Operation::Put(put) => match put.when {
                 When::Always => 0,
@@ -76,12 +76,12 @@ impl Tally {
             | Operation::Publish(_)
             | Operation::Authorize(_)
             | Operation::V3(_) => return,
-            Operation::Guarded { write, .. } => return self.counts(&write.to_operation(), refused),
+            Operation::Guarded { write, .. } => return self.add(&write.to_operation(), refused),
         };
         let counts = if refused {
             &mut self.refused
         } else {
-            &mut self.done
+            &mut self.succeeded
         };
         counts[kind] += 1;
     }

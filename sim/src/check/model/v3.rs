@@ -43,7 +43,7 @@ impl Model {
         } else {
             self.revision().cast_signed()
         };
-        self.v3.restart(self.here(), last + 1);
+        self.v3.restart(self.current_entry(), last + 1);
         keys.into_iter().for_each(|kv| self.v3.insert(kv));
     }
 
@@ -71,7 +71,11 @@ impl Model {
             Request::Purge(revision) => self.purge(revision),
             Request::Grant { id, .. } if self.v3.lease(at, id).is_some() => Err(Error::LeaseExists),
             Request::Grant { id, ttl } => {
-                self.start_lease(id, Duration::from_secs(ttl.cast_unsigned()), self.here());
+                self.start_lease(
+                    id,
+                    Duration::from_secs(ttl.cast_unsigned()),
+                    self.current_entry(),
+                );
                 Ok(Reply::Lease { id, ttl })
             }
             Request::Revoke(id) => {
@@ -82,9 +86,12 @@ impl Model {
             Request::Renew(ref ids) => {
                 self.marks
                     .add_if(ids.len() > 1, CoverageMark::KeepalivesBatched);
-                let renew = |&id| match self.may_use_lease(at, call.user.as_deref(), true, id) {
-                    true => Ok(self.keep_alive(id)),
-                    false => Err(Error::PermissionDenied),
+                let renew = |&id| {
+                    if self.may_use_lease(at, call.user.as_deref(), true, id) {
+                        Ok(self.keep_alive(id))
+                    } else {
+                        Err(Error::PermissionDenied)
+                    }
                 };
                 Ok(Reply::Renewed(ids.iter().map(renew).collect()))
             }
@@ -142,9 +149,9 @@ impl Model {
 
     fn put_key(&mut self, put: &Put) -> OpResult {
         let old = self.v3.get(&put.key).cloned();
-        let kept = |is_kept| old.as_ref().filter(|_| is_kept);
-        let value = kept(put.ignore_value).map_or(&put.value, |old| &old.value);
-        let lease = kept(put.ignore_lease).map_or(put.lease, |old| old.lease);
+        let previous_if = |is_reused| old.as_ref().filter(|_| is_reused);
+        let value = previous_if(put.ignore_value).map_or(&put.value, |old| &old.value);
+        let lease = previous_if(put.ignore_lease).map_or(put.lease, |old| old.lease);
         self.v3.put(&put.key, value.clone(), lease);
         self.mirror_put_to_v2(&put.key, put.ignore_lease);
         OpResult::Put {
@@ -155,20 +162,20 @@ impl Model {
 
     /// Returns the TTL, or 0 for an unknown lease.
     fn keep_alive(&mut self, id: i64) -> i64 {
-        let Some(lease) = self.v3.lease(self.here(), id) else {
+        let Some(lease) = self.v3.lease(self.current_entry(), id) else {
             return 0;
         };
         self.marks.add_if(
             lease.deadline < self.clock,
             CoverageMark::OverdueLeaseRenewed,
         );
-        self.start_lease(id, lease.granted, self.here());
+        self.start_lease(id, lease.granted, self.current_entry());
         lease.granted.as_secs().cast_signed()
     }
 
-    /// Restarts the leases whose last grant or keepalive the previous leader may not have answered.
+    /// Restarts the leases that were granted or renewed at or after `since`.
     pub(super) fn restart_leases(&mut self, since: ClusterTime) {
-        for (id, lease) in Vec::from_iter(self.v3.leases(self.here())) {
+        for (id, lease) in Vec::from_iter(self.v3.leases(self.current_entry())) {
             if lease.deadline >= since + lease.granted {
                 self.start_lease(id, lease.granted, lease.by);
             }
@@ -176,14 +183,12 @@ impl Model {
     }
 
     fn start_lease(&mut self, id: i64, granted: Duration, by: Index) {
-        let (at, lease) = (
-            self.here(),
-            Lease {
-                granted,
-                deadline: self.clock + granted,
-                by,
-            },
-        );
+        let (at, deadline) = (self.current_entry(), self.clock + granted);
+        let lease = Lease {
+            granted,
+            deadline,
+            by,
+        };
         self.v3.leases.entry(id).or_default().set(at, Some(lease));
         for key in self.v3.attached(self.v3.revision, id) {
             self.mirror_lease_to_v2(&key, lease);
@@ -194,8 +199,8 @@ impl Model {
     pub(super) fn expire_leases(&mut self, until: ClusterTime, limit: usize) -> usize {
         let mut due = Vec::from_iter(
             self.v3
-                .leases(self.here())
-                .filter(|it| it.1.deadline <= until),
+                .leases(self.current_entry())
+                .filter(|(_, lease)| lease.deadline <= until),
         );
         due.sort_by_key(|&(id, lease)| (lease.deadline, id));
         due.truncate(limit);
@@ -207,7 +212,7 @@ impl Model {
     }
 
     fn end_lease(&mut self, id: i64, action: Action) {
-        let (at, keys) = (self.here(), self.v3.attached(self.v3.revision, id));
+        let (at, keys) = (self.current_entry(), self.v3.attached(self.v3.revision, id));
         self.marks.add_if(
             action == Action::Expire && keys.len() > 1,
             CoverageMark::SharedLeaseExpired,

@@ -9,105 +9,114 @@ use quorate_core::store::v3::Error;
 use quorate_core::store::{ClientRequest, Refusal};
 use quorate_core::{ClusterTime, Index, LeaseId};
 
-use super::{Answer, Change, Lease, Node, V3Response, returns_keys};
+use super::{Change, CommandResult, Lease, Node, V3Response, returns_keys};
 
 /// The size of an enum or `Option` tag.
-const CHOICE: u64 = 1;
+const TAG: u64 = 1;
 
 /// The size of the table prefix in a row's key.
-const TABLE: u64 = 1;
+const TABLE_PREFIX: u64 = 1;
 
-/// The size of the row that caches `answer` to `request`. `at` and `stamp` identify the entry,
+/// The size of the row that caches `result` to `request`. `at` and `stamp` identify the entry,
 /// `revision` is the v2 index after it, and `change` is the response's event, if any.
 #[must_use]
-pub(super) fn of_answer(
+pub(super) fn row_size(
     request: &ClientRequest,
     (at, stamp): (Index, ClusterTime),
     revision: u64,
-    answer: &Answer,
+    result: &CommandResult,
     change: Option<&Change>,
 ) -> u64 {
-    let outcome = match answer {
-        Answer::Done => CHOICE + CHOICE,
-        Answer::Changed(_) => {
-            let change = change.expect("what changed is at hand");
-            CHOICE + CHOICE + of_change(change, stamp)
+    let outcome = match result {
+        CommandResult::Done => TAG + TAG,
+        CommandResult::Changed(_) => {
+            let change = change.expect("a change has an event");
+            TAG + TAG + event_size(change, stamp)
         }
-        Answer::Refused(refusal, revision) => CHOICE + of_refusal(refusal) + number(*revision),
+        CommandResult::Refused(refusal, revision) => {
+            TAG + refusal_size(refusal) + varint_size(*revision)
+        }
     };
-    of_name(request) + of_arrival(at, stamp) + number(revision) + outcome
+    key_size(request) + last_use_size(at, stamp) + varint_size(revision) + outcome
 }
 
-/// What a v3 response adds to [`Answer::Done`]. It is stored as the value of a blank event.
-pub(super) fn of_v3((revision, reply): &V3Response) -> u64 {
+/// The bytes that a v3 response adds to [`CommandResult::Done`]. It is stored as the value of a
+/// blank event.
+pub(super) fn v3_response_size((revision, reply): &V3Response) -> u64 {
     const BLANK_EVENT: u64 = 14;
-    let kept = if returns_keys(reply) {
+    let stored = if returns_keys(reply) {
         &Err(Error::ResultLost)
     } else {
         reply
     };
-    BLANK_EVENT + bytes(&postcard::to_allocvec(&(revision, kept)).expect("a response encodes"))
+    BLANK_EVENT
+        + bytes_size(&postcard::to_allocvec(&(revision, stored)).expect("a response encodes"))
 }
 
 /// The part of a row's size taken by the index and timestamp of the entry that last used it.
-pub(super) fn of_arrival(at: Index, stamp: ClusterTime) -> u64 {
-    number(at.0) + number(stamp.0)
+pub(super) fn last_use_size(at: Index, stamp: ClusterTime) -> u64 {
+    varint_size(at.0) + varint_size(stamp.0)
 }
 
-fn of_name(request: &ClientRequest) -> u64 {
+fn key_size(request: &ClientRequest) -> u64 {
     match request {
-        ClientRequest::Opaque(id) | ClientRequest::Passed { id, .. } => TABLE + id.len() as u64,
+        ClientRequest::Opaque(id) | ClientRequest::Passed { id, .. } => {
+            TABLE_PREFIX + id.len() as u64
+        }
         // Fixed-width integers, so that keys sort numerically.
-        ClientRequest::Numbered { .. } => TABLE + 8 + 8,
+        ClientRequest::Numbered { .. } => TABLE_PREFIX + 8 + 8,
     }
 }
 
-fn of_change(change: &Change, stamp: ClusterTime) -> u64 {
-    let action_and_audience = CHOICE + CHOICE;
-    let previous = change.previous.as_ref().map_or(0, of_node);
-    of_place(change.index)
-        + number(stamp.0)
+fn event_size(change: &Change, stamp: ClusterTime) -> u64 {
+    let action_and_audience = TAG + TAG;
+    let previous = change.previous.as_ref().map_or(0, node_size);
+    event_id_size(change.index)
+        + varint_size(stamp.0)
         + action_and_audience
-        + bytes(&change.path)
-        + of_node(&change.node)
-        + CHOICE
+        + bytes_size(&change.path)
+        + node_size(&change.node)
+        + TAG
         + previous
 }
 
-fn of_node(node: &Node) -> u64 {
-    let value = node.value.as_ref().map_or(0, |value| bytes(value));
-    let lease = node.lease.map_or(0, of_lease);
-    CHOICE + value + of_place(node.created) + of_place(node.modified) + CHOICE + lease
+fn node_size(node: &Node) -> u64 {
+    let value = node.value.as_ref().map_or(0, |value| bytes_size(value));
+    let lease = node.lease.map_or(0, lease_size);
+    TAG + value + event_id_size(node.created) + event_id_size(node.modified) + TAG + lease
 }
 
-fn of_lease(lease: Lease) -> u64 {
+fn lease_size(lease: Lease) -> u64 {
     let id = if lease.is_mirrored() {
         0
     } else {
         LeaseId::PRIVATE.0
     };
-    number(id) + span(lease.granted) + number(lease.deadline.0)
+    varint_size(id) + duration_size(lease.granted) + varint_size(lease.deadline.0)
 }
 
 /// The size of an event ID. A v2 command makes one event, so the sub-index is zero.
-fn of_place(index: u64) -> u64 {
-    number(index) + number(0)
+fn event_id_size(index: u64) -> u64 {
+    varint_size(index) + varint_size(0)
 }
 
-fn of_refusal(refusal: &Refusal) -> u64 {
-    let inside = match refusal {
+fn refusal_size(refusal: &Refusal) -> u64 {
+    let fields = match refusal {
         Refusal::NotFound(path)
         | Refusal::NotADirectory(path)
         | Refusal::Exists(path)
         | Refusal::NotEmpty(path)
-        | Refusal::TooLong(path) => bytes(path),
-        Refusal::NotAKey(path) => CHOICE + path.as_ref().map_or(0, |path| bytes(path)),
+        | Refusal::TooLong(path) => bytes_size(path),
+        Refusal::NotAKey(path) => TAG + path.as_ref().map_or(0, |path| bytes_size(path)),
         Refusal::CompareFailed { value, modified } => {
             let values = value.as_ref();
-            let values = values.map_or(0, |(expected, found)| bytes(expected) + bytes(found));
-            let indexes =
-                modified.map_or(0, |(expected, found)| number(expected.0) + number(found.0));
-            CHOICE + values + CHOICE + indexes
+            let values = values.map_or(0, |(expected, found)| {
+                bytes_size(expected) + bytes_size(found)
+            });
+            let indexes = modified.map_or(0, |(expected, found)| {
+                varint_size(expected.0) + varint_size(found.0)
+            });
+            TAG + values + TAG + indexes
         }
         Refusal::RootIsReadOnly
         | Refusal::Expired
@@ -115,19 +124,19 @@ fn of_refusal(refusal: &Refusal) -> u64 {
         | Refusal::QuotaExceeded { .. }
         | Refusal::Membership(_) => 0,
     };
-    CHOICE + inside
+    TAG + fields
 }
 
-fn span(time: Duration) -> u64 {
-    number(time.as_secs()) + number(u64::from(time.subsec_nanos()))
+fn duration_size(time: Duration) -> u64 {
+    varint_size(time.as_secs()) + varint_size(u64::from(time.subsec_nanos()))
 }
 
-fn bytes(bytes: &[u8]) -> u64 {
+fn bytes_size(bytes: &[u8]) -> u64 {
     let length = bytes.len() as u64;
-    number(length) + length
+    varint_size(length) + length
 }
 
-fn number(number: u64) -> u64 {
+fn varint_size(number: u64) -> u64 {
     let bits = u64::BITS - (number | 1).leading_zeros();
     u64::from(bits.div_ceil(7))
 }
@@ -138,17 +147,18 @@ mod tests {
 
     use quorate_core::raft::Payload;
     use quorate_core::store::{
-        Append, Command, Compare, Content, Delete, Operation, Path, Put, Scope, Store, When,
+        Append, Command, Compare, Content, Delete, Operation, Put, Scope, Store, When,
     };
     use quorate_core::{LogId, Term, V2Index};
 
     use super::*;
     use crate::check::model::Model;
+    use crate::check::testing::path_of;
 
     #[test]
-    fn numbers_grow_by_seven_bits() {
-        let grown = [0, 127, 128, 1 << 14, (1 << 21) - 1, u64::MAX].map(number);
-        assert_eq!(grown, [1, 1, 2, 3, 3, 10]);
+    fn a_varint_holds_seven_bits_per_byte() {
+        let sizes = [0, 127, 128, 1 << 14, (1 << 21) - 1, u64::MAX].map(varint_size);
+        assert_eq!(sizes, [1, 1, 2, 3, 3, 10]);
     }
 
     fn put(path: &str, value: &str, when: When, ttl: Option<u64>) -> Operation {
@@ -163,10 +173,6 @@ mod tests {
     fn delete(path: &str, scope: Scope) -> Operation {
         let path = path_of(path);
         Operation::Delete(Delete { path, scope })
-    }
-
-    fn path_of(text: &str) -> Path {
-        Path::new(text.as_bytes()).expect("a clean path")
     }
 
     /// Operations that produce each kind of response.
@@ -202,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cached_response_weighs_as_much_as_its_row() {
+    fn the_computed_size_equals_that_of_the_encoded_row() {
         let (mut store, mut model) = (Store::new(), Model::new());
         let mut rows = BTreeMap::new();
         for (position, operation) in (1..).zip(operations()) {
@@ -222,7 +228,7 @@ mod tests {
                 operation,
             };
             let term = Term(1);
-            let real = store.apply(LogId { term, index }, stamp, &command);
+            let actual = store.apply(LogId { term, index }, stamp, &command);
             model.apply(stamp, &Payload::Command(command.clone().into()));
             let before = rows.clone();
             rows = store
@@ -230,12 +236,12 @@ mod tests {
                 .filter(|(key, _)| [9, 10].contains(&key[0]))
                 .collect();
             let mut new = rows.iter().filter(|(key, _)| !before.contains_key(*key));
-            let (key, row) = new.next().expect("its answer");
-            let answer = model.answer(index).expect("a command");
+            let (key, row) = new.next().expect("the response is cached");
+            let result = model.result_at(index).expect("a command");
             let change = model.changes().last();
-            let weight = of_answer(&request, (index, stamp), model.revision(), answer, change);
-            let long = (key.len() + row.len()) as u64;
-            assert_eq!(weight, long, "{command:?} is answered {real:?}");
+            let size = row_size(&request, (index, stamp), model.revision(), result, change);
+            let encoded_size = (key.len() + row.len()) as u64;
+            assert_eq!(size, encoded_size, "{command:?} returns {actual:?}");
         }
     }
 }

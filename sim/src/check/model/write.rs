@@ -8,66 +8,45 @@ use quorate_core::store::{
 };
 use quorate_core::{ClusterTime, Index};
 
-use super::requests::Kept;
-use super::{Answer, Change, Lease, Model, Node, Versions, place, weight};
+use super::requests::{CachedResponse, Lookup};
+use super::{Change, CommandResult, Lease, Model, Node, Versions, weight};
+use crate::check::to_usize;
 use crate::marks::CoverageMark;
 
 impl Model {
-    pub(super) fn command(&mut self, command: &Command) -> Answer {
-        let now = self.clock;
-        if let Some(client) = &command.client
-            && let Some(answer) =
-                self.requests
-                    .earlier(client, self.here(), now, self.settings.request_age)
-        {
-            *self.done.last_mut().expect("of this entry") = false;
-            if let Some(first) = self
-                .requests
-                .origin(client)
-                .and_then(|at| self.v3_response(at))
-            {
-                self.v3_responses.insert(self.here(), first.clone());
-            }
-            return match answer {
-                Some(answer) => answer,
-                None => Answer::Refused(Refusal::Expired, self.revision()),
-            };
+    pub(super) fn apply_command(&mut self, command: &Command) -> CommandResult {
+        if let Some(result) = self.result_without_executing(command) {
+            *self.executed.last_mut().expect("the entry has begun") = false;
+            return result;
         }
-        if let Some(at) = command.admitted
-            && at != self.users(self.here()).changed
-        {
-            // The response is not cached, so that the request can be retried once reauthorized.
-            *self.done.last_mut().expect("of this entry") = false;
-            return Answer::Refused(Refusal::AuthChanged, self.revision());
-        }
-        let answer = match &command.operation {
+        let result = match &command.operation {
             Operation::Put(put) => self.put(put),
             Operation::Append(append) => self.append(append),
             Operation::Delete(delete) => self.delete(delete),
             Operation::Configure(settings) => {
                 self.settings = settings.clone();
                 self.configured = self.applied().next();
-                Ok(Answer::Done)
+                Ok(CommandResult::Done)
             }
             Operation::Publish(publish) => {
                 if let Some(to) = self.requested_index(publish) {
                     self.advance_index(to);
                 } else {
                     let at = self.applied().next();
-                    let known = self.members.entry(publish.member).or_default();
-                    known.push((at, publish.clone()));
+                    let published = self.members.entry(publish.member).or_default();
+                    published.push((at, publish.clone()));
                 }
-                Ok(Answer::Done)
+                Ok(CommandResult::Done)
             }
             Operation::Authorize(edits) => {
                 self.authorize(edits);
-                Ok(Answer::Done)
+                Ok(CommandResult::Done)
             }
             Operation::V3(call) => {
                 let reply = self.v3_request(call);
                 self.v3_responses
-                    .insert(self.here(), (self.v3.revision, reply));
-                Ok(Answer::Done)
+                    .insert(self.current_entry(), (self.v3.revision, reply));
+                Ok(CommandResult::Done)
             }
             Operation::Guarded { directory, write } => self
                 .check_guard(*directory, write)
@@ -76,36 +55,62 @@ impl Model {
                     GuardedWrite::Delete(delete) => self.delete(delete),
                 }),
         };
-        if matches!(answer, Ok(Answer::Changed(_)))
+        if matches!(result, Ok(CommandResult::Changed(_)))
             && self.v3.revision > self.v3.revision_at(self.applied())
         {
             self.v2_revisions.insert(self.v3.revision);
         }
-        self.tallied().counts(&command.operation, answer.is_err());
-        let answer = answer.unwrap_or_else(|refusal| Answer::Refused(refusal, self.revision()));
+        self.stats_mut().add(&command.operation, result.is_err());
+        let result =
+            result.unwrap_or_else(|refusal| CommandResult::Refused(refusal, self.revision()));
         if let Some(request) = &command.client {
-            let change = match answer {
-                Answer::Changed(index) => self.changes.get(place(index - 1)),
-                Answer::Done | Answer::Refused(..) => None,
+            let change = match result {
+                CommandResult::Changed(index) => self.changes.get(to_usize(index - 1)),
+                CommandResult::Done | CommandResult::Refused(..) => None,
             };
-            let (at, revision) = ((self.here(), now), self.revision());
-            let weight = weight::of_answer(request, at, revision, &answer, change)
-                + self.v3_response(at.0).map_or(0, weight::of_v3);
-            self.requests.kept.push(Kept {
-                at: at.0,
-                origin: at.0,
-                since: now,
+            let (at, now) = (self.current_entry(), self.clock);
+            let bytes = weight::row_size(request, (at, now), self.revision(), &result, change)
+                + self.v3_response(at).map_or(0, weight::v3_response_size);
+            self.response_cache.responses.push(CachedResponse {
+                last_used: at,
+                origin: at,
+                last_used_at: now,
                 request: request.clone(),
-                answer: answer.clone(),
-                weight,
+                result: result.clone(),
+                bytes,
             });
         }
-        answer
+        result
+    }
+
+    /// The result of a retry, or of a command that was authorized under outdated permissions.
+    fn result_without_executing(&mut self, command: &Command) -> Option<CommandResult> {
+        let (at, age) = (self.current_entry(), self.settings.request_age);
+        if let Some(request) = &command.client {
+            match self.response_cache.lookup(request, at, self.clock, age) {
+                Lookup::New => {}
+                Lookup::Evicted => {
+                    return Some(CommandResult::Refused(Refusal::Expired, self.revision()));
+                }
+                Lookup::Cached(result) => {
+                    let origin = self.response_cache.origin(request);
+                    if let Some(first) = origin.and_then(|origin| self.v3_response(origin)) {
+                        self.v3_responses.insert(at, first.clone());
+                    }
+                    return Some(result);
+                }
+            }
+        }
+        // This refusal is not cached, so that the request can be retried once reauthorized.
+        let is_outdated = command
+            .admitted
+            .is_some_and(|it| it != self.users(at).changed);
+        is_outdated.then(|| CommandResult::Refused(Refusal::AuthChanged, self.revision()))
     }
 
     fn authorize(&mut self, edits: &[AuthEdit]) {
-        let mut users = self.users(self.here()).clone();
-        users.changed = self.here();
+        let mut users = self.users(self.current_entry()).clone();
+        users.changed = self.current_entry();
         for edit in edits.iter().cloned() {
             match edit {
                 AuthEdit::Enabled(enabled) => users.enabled = enabled,
@@ -121,19 +126,19 @@ impl Model {
         self.grants.push(grants.edited(edits));
     }
 
-    fn put(&mut self, put: &Put) -> Result<Answer, Refusal> {
+    fn put(&mut self, put: &Put) -> Result<CommandResult, Refusal> {
         let path = &put.path;
         if path.is_root() {
             return Err(Refusal::RootIsReadOnly);
         }
-        self.walk(self.here(), path)?;
+        self.check_ancestors(self.current_entry(), path)?;
         let old = self.node(path).cloned();
-        let next = self.revision() + 1;
+        let index = self.revision() + 1;
         let is_directory = old.as_ref().is_some_and(|node| node.value.is_none());
         let needs_old = !matches!(put.when, When::Always | When::Missing)
             || (put.content == Content::Kept && put.when == When::Always);
         if needs_old && old.is_none() {
-            return Err(self.missing(self.here(), path));
+            return Err(self.not_found(self.current_entry(), path));
         }
         let action = match &put.when {
             When::Always if is_directory => return Err(Refusal::NotAKey(Some(path.clone()))),
@@ -143,7 +148,7 @@ impl Model {
             When::Exists => Action::Update,
             When::Matches(_) if is_directory => return Err(Refusal::NotAKey(Some(path.clone()))),
             When::Matches(compare) => {
-                let compared = check_compare(compare, old.as_ref().expect("needed and there"));
+                let compared = check_compare(compare, old.as_ref().expect("the key exists"));
                 if let Some(expected) = &compare.value {
                     self.marks
                         .swap(expected, compared.is_ok(), CoverageMark::SwapWonByV2);
@@ -153,7 +158,7 @@ impl Model {
             }
         };
         let value = match (&put.content, action) {
-            // A directory stays one, and cannot be given a value.
+            // An update cannot give a directory a value.
             (Content::Value(value), Action::Update) if is_directory => {
                 if !value.is_empty() {
                     return Err(Refusal::NotAKey(Some(path.clone())));
@@ -166,55 +171,55 @@ impl Model {
                 Some(Value::default())
             }
             (Content::Directory, _) => None,
-            // There is nothing to keep: an ordinary create.
+            // A refresh that creates the key has no value to keep.
             (Content::Kept, Action::Create) => Some(Value::default()),
             (Content::Kept, _) => old.as_ref().and_then(|old| old.value.clone()),
         };
         let keeps_creation = matches!(action, Action::Update | Action::CompareAndSwap);
         let created = match &old {
             Some(old) if keeps_creation => old.created,
-            Some(_) | None => next,
+            Some(_) | None => index,
         };
         let node = Node {
             value,
             created,
-            modified: next,
-            lease: self.lease(put.ttl),
+            modified: index,
+            lease: self.new_ttl(put.ttl),
         };
-        self.make_parents(path, next);
-        let mut kept = node.clone();
+        self.make_parents(path, index);
+        let mut stored = node.clone();
         if is_directory {
-            // etcd behaves the same way.
-            kept.modified = old.as_ref().expect("a directory is there").modified;
+            // As in etcd, updating a directory does not change its stored modification index.
+            stored.modified = old.as_ref().expect("the directory exists").modified;
         }
-        self.write(path, Some(kept));
+        self.write(path, Some(stored));
         let visible = put.content != Content::Kept || action == Action::Create;
         self.mirror_put_to_v3(path, !visible);
-        self.change(action, visible, path, node, old);
-        Ok(Answer::Changed(next))
+        self.record_change(action, visible, path, node, old);
+        Ok(CommandResult::Changed(index))
     }
 
-    fn append(&mut self, append: &Append) -> Result<Answer, Refusal> {
-        let next = self.revision() + 1;
-        let path = append.directory.child(format!("{next:020}").as_bytes());
-        self.walk(self.here(), &path)?;
+    fn append(&mut self, append: &Append) -> Result<CommandResult, Refusal> {
+        let index = self.revision() + 1;
+        let path = append.directory.child(format!("{index:020}").as_bytes());
+        self.check_ancestors(self.current_entry(), &path)?;
         if self.node(&path).is_some() {
             return Err(Refusal::Exists(path));
         }
         let node = Node {
             value: append.value.clone(),
-            created: next,
-            modified: next,
-            lease: self.lease(append.ttl),
+            created: index,
+            modified: index,
+            lease: self.new_ttl(append.ttl),
         };
-        self.make_parents(&path, next);
+        self.make_parents(&path, index);
         self.write(&path, Some(node.clone()));
         self.mirror_put_to_v3(&path, false);
-        self.change(Action::Create, true, &path, node, None);
-        Ok(Answer::Changed(next))
+        self.record_change(Action::Create, true, &path, node, None);
+        Ok(CommandResult::Changed(index))
     }
 
-    fn delete(&mut self, delete: &Delete) -> Result<Answer, Refusal> {
+    fn delete(&mut self, delete: &Delete) -> Result<CommandResult, Refusal> {
         let path = &delete.path;
         if path.is_root() {
             return Err(match delete.scope {
@@ -222,9 +227,9 @@ impl Model {
                 Scope::Key | Scope::EmptyDirectory | Scope::Tree => Refusal::RootIsReadOnly,
             });
         }
-        self.walk(self.here(), path)?;
+        self.check_ancestors(self.current_entry(), path)?;
         let Some(old) = self.node(path).cloned() else {
-            return Err(self.missing(self.here(), path));
+            return Err(self.not_found(self.current_entry(), path));
         };
         let mut action = Action::Delete;
         match &delete.scope {
@@ -243,9 +248,9 @@ impl Model {
             }
             Scope::Key | Scope::EmptyDirectory | Scope::Tree => {}
         }
-        let next = self.revision() + 1;
+        let index = self.revision() + 1;
         self.remove(path, action);
-        Ok(Answer::Changed(next))
+        Ok(CommandResult::Changed(index))
     }
 
     /// Expires up to `limit` v2 TTLs, each in its own revision, and returns their number.
@@ -261,9 +266,10 @@ impl Model {
             };
             let (path, is_key) = (path.clone(), node.value.is_some());
             self.v3.begin();
-            match is_key {
-                true => self.delete_key(path.as_key(), Action::Expire),
-                false => self.remove(&path, Action::Expire),
+            if is_key {
+                self.delete_key(path.as_key(), Action::Expire);
+            } else {
+                self.remove(&path, Action::Expire);
             }
         }
         limit
@@ -301,30 +307,30 @@ impl Model {
             self.v3.delete(path.as_key());
         }
         let subtree = self.subtree(path);
-        for below in &subtree {
-            self.write(below, None);
-            self.shadowed.remove(below);
-            self.transient.remove(below);
-            self.v3.delete(below.as_key());
+        for descendant in &subtree {
+            self.write(descendant, None);
+            self.shadowed.remove(descendant);
+            self.transient.remove(descendant);
+            self.v3.delete(descendant.as_key());
         }
         self.removed_below.insert(self.revision() + 1, subtree);
         self.write(path, None);
-        self.removal(action, true, path, old);
-        self.vacate(path);
+        self.record_removal(action, true, path, old);
+        self.after_removal(path);
     }
 
     /// Records the v2 event for the removal of `old`.
-    pub(super) fn removal(&mut self, action: Action, visible: bool, path: &Path, old: Node) {
+    pub(super) fn record_removal(&mut self, action: Action, visible: bool, path: &Path, old: Node) {
         let node = Node {
             value: old.value.as_ref().map(|_| Value::default()),
             created: old.created,
             modified: self.revision() + 1,
             lease: None,
         };
-        self.change(action, visible, path, node, Some(old));
+        self.record_change(action, visible, path, node, Some(old));
     }
 
-    pub(super) fn change(
+    pub(super) fn record_change(
         &mut self,
         action: Action,
         visible: bool,
@@ -332,12 +338,15 @@ impl Model {
         node: Node,
         previous: Option<Node>,
     ) {
-        let counter = self.revisions.last_mut().expect("one more than entries");
-        *counter += 1;
-        self.v3.by_v2_index.set(*counter, Some(self.v3.revision));
+        let v2_index = self
+            .revisions
+            .last_mut()
+            .expect("starts with the initial state");
+        *v2_index += 1;
+        self.v3.by_v2_index.set(*v2_index, Some(self.v3.revision));
         self.changes.push(Change {
-            index: *counter,
-            by: Index(self.answers.len() as u64 + 1),
+            index: *v2_index,
+            by: Index(self.results.len() as u64 + 1),
             action,
             visible,
             path: path.clone(),
@@ -352,18 +361,12 @@ impl Model {
             .filter(|parent| self.node(parent).is_none())
             .collect();
         for parent in missing {
-            let directory = Node {
-                value: None,
-                created: index,
-                modified: index,
-                lease: None,
-            };
-            self.write(&parent, Some(directory));
+            self.write(&parent, Some(Node::directory(index)));
         }
     }
 
     pub(super) fn write(&mut self, path: &Path, node: Option<Node>) {
-        let by = self.here();
+        let by = self.current_entry();
         let versions = self.versions.entry(path.clone()).or_default();
         match versions.last_mut() {
             Some((since, latest)) if *since == by => *latest = node,
@@ -371,20 +374,21 @@ impl Model {
         }
     }
 
-    fn lease(&self, ttl: Option<Duration>) -> Option<Lease> {
+    fn new_ttl(&self, ttl: Option<Duration>) -> Option<Lease> {
         ttl.map(|granted| Lease {
             granted,
             deadline: self.clock + granted,
-            by: self.here(),
+            by: self.current_entry(),
         })
     }
 
-    /// What is below `path` now.
+    /// The current descendants of `path`.
     pub(super) fn subtree(&self, path: &Path) -> Vec<Path> {
-        let is_there =
-            |versions: &Versions| versions.last().is_some_and(|(_, node)| node.is_some());
-        let there = self.inside(path).filter(|(_, versions)| is_there(versions));
-        there.map(|(other, _)| other.clone()).collect()
+        let exists = |versions: &Versions| versions.last().is_some_and(|(_, node)| node.is_some());
+        let existing = self
+            .descendants(path)
+            .filter(|(_, versions)| exists(versions));
+        existing.map(|(other, _)| other.clone()).collect()
     }
 }
 
@@ -393,12 +397,12 @@ fn check_compare(compare: &Compare, old: &Node) -> Result<(), Refusal> {
     let value = compare
         .value
         .as_ref()
-        .filter(|given| *given != actual)
-        .map(|given| (given.clone(), actual.clone()));
+        .filter(|expected| *expected != actual)
+        .map(|expected| (expected.clone(), actual.clone()));
     let modified = compare
         .modified
-        .filter(|given| given.0 != old.modified)
-        .map(|given| (given, quorate_core::V2Index(old.modified)));
+        .filter(|expected| expected.0 != old.modified)
+        .map(|expected| (expected, quorate_core::V2Index(old.modified)));
     if value.is_none() && modified.is_none() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! What a restricted client asks for, and whether one version of the users and roles allows it.
+//! The requests of restricted clients, and whether one version of the users and roles allows them.
 
 use quorate_core::session::Denial;
 use quorate_core::store::v3::{Call, KeyRange, Op, Request};
@@ -7,7 +7,8 @@ use quorate_core::store::{
 };
 
 use crate::check::linearizability::Invocation;
-use crate::check::model::{Rights, prefix_of, single};
+use crate::check::model::{AllowedKinds, Rights, prefix_of, single};
+use crate::check::v3::request::leases_in;
 
 /// A client's credentials. A password stands for a token too, since both end when it changes.
 #[derive(Clone, Debug)]
@@ -17,7 +18,7 @@ pub(crate) enum Login {
     Certificate(&'static str),
 }
 
-/// A request. In v2, the first field is the path as the client spells it.
+/// A request. For v2, the first field is the path as the client sent it, before normalization.
 #[derive(Clone, Debug)]
 pub(crate) enum Intent {
     Call(Request),
@@ -30,6 +31,7 @@ pub(crate) enum Intent {
 }
 
 impl Login {
+    /// The authenticated user, or `None` if authentication is disabled.
     pub(super) fn user(&self, rights: Rights<'_>) -> Result<Option<&str>, Denial> {
         let stored = |name: &str| rights.users.users.get(name);
         match *self {
@@ -55,26 +57,26 @@ impl Login {
         require(rights.allows(self.user(rights)?, false, keys))
     }
 
-    /// Whether a v2 read may find a key, and whether a directory.
-    pub(super) fn readable(
+    /// The kinds of node that a v2 read may return.
+    pub(super) fn readable_kinds(
         &self,
         rights: Rights<'_>,
-        spelled: &[u8],
+        raw_path: &[u8],
         recursive: bool,
-    ) -> Result<(bool, bool), Denial> {
-        Ok(rights.kinds(self.v2_user(rights)?, false, spelled, recursive))
+    ) -> Result<AllowedKinds, Denial> {
+        Ok(rights.allowed_kinds(self.v2_user(rights)?, false, raw_path, recursive))
     }
 }
 
 impl Intent {
-    /// Whether `login` may do this. `found` says whether the node at a v2 path is a directory.
-    pub(super) fn verdict(
+    /// Checks that `login` may do this. `is_directory` describes the node at a v2 path, if known.
+    pub(super) fn authorize(
         &self,
         login: &Login,
         rights: Rights<'_>,
-        found: Option<bool>,
+        is_directory: Option<bool>,
     ) -> Result<(), Denial> {
-        let accepts = |(key, directory)| match found {
+        let accepts = |AllowedKinds { key, directory }| match is_directory {
             Some(true) => directory,
             Some(false) => key,
             None => key || directory,
@@ -83,22 +85,28 @@ impl Intent {
             Self::Call(request) => allows_call(rights, login.user(rights)?, request),
             Self::Range(keys) => return login.may_read(rights, keys),
             Self::Edit(_) => rights.is_root(login.user(rights)?),
-            Self::Read(spelled, query) => {
-                accepts(login.readable(rights, spelled, query.recursive)?)
+            Self::Read(raw_path, query) => {
+                accepts(login.readable_kinds(rights, raw_path, query.recursive)?)
             }
-            Self::Watch(spelled, filter) => {
-                let (key, directory) = login.readable(rights, spelled, filter.recursive)?;
-                directory || key && !filter.recursive
+            Self::Watch(raw_path, filter) => {
+                let kinds = login.readable_kinds(rights, raw_path, filter.recursive)?;
+                kinds.directory || kinds.key && !filter.recursive
             }
-            Self::Write(spelled, operation, _) => {
+            Self::Write(raw_path, operation, _) => {
                 let user = login.v2_user(rights)?;
-                let (key, mut directory) = rights.kinds(user, true, spelled, self.is_recursive());
+                let mut kinds = rights.allowed_kinds(user, true, raw_path, self.is_recursive());
                 let path = self.path().expect("a v2 write has a path");
                 if sets_directory_ttl(operation) {
-                    directory &= rights.allows(user, true, &prefix_of(path));
+                    kinds.directory &= rights.allows(user, true, &prefix_of(path));
                 }
-                let allows_new = |is_directory| if is_directory { directory } else { key };
-                accepts((key, directory)) && makes_directory(operation).is_none_or(allows_new)
+                let may_create = |directory| {
+                    if directory {
+                        kinds.directory
+                    } else {
+                        kinds.key
+                    }
+                };
+                accepts(kinds) && creates_directory(operation).is_none_or(may_create)
             }
         })
     }
@@ -124,23 +132,9 @@ impl Intent {
 
 /// The call, if a member checks its leases by a read before it proposes it.
 pub(crate) fn lease_checked(invocation: &Invocation) -> Option<&Call> {
-    let has_leases = |op: &Op| matches!(op, Op::Txn(_)) && !leases_of(op).is_empty();
+    let has_leases = |op: &Op| matches!(op, Op::Txn(_)) && !leases_in(op).is_empty();
     let call = invocation.v3().filter(|call| call.user.is_some());
     call.filter(|call| matches!(&call.request, Request::Kv(op) if has_leases(op)))
-}
-
-/// The leases that the puts of `op` name, in any branch.
-pub(super) fn leases_of(op: &Op) -> Vec<i64> {
-    match op {
-        Op::Put(put) if put.lease != 0 => vec![put.lease],
-        Op::Txn(txn) => txn
-            .success
-            .iter()
-            .chain(&txn.failure)
-            .flat_map(leases_of)
-            .collect(),
-        Op::Put(_) | Op::Range(_) | Op::Delete(_) => Vec::new(),
-    }
 }
 
 fn require(is_allowed: bool) -> Result<(), Denial> {
@@ -173,8 +167,8 @@ fn allows_op(allows: &dyn Fn(bool, &KeyRange) -> bool, op: &Op) -> bool {
     }
 }
 
-/// The kind of node that a write leaves at its path, unless it keeps the kind that is there.
-fn makes_directory(operation: &Operation) -> Option<bool> {
+/// Whether a write leaves a directory at its path, or `None` if it keeps the existing kind of node.
+fn creates_directory(operation: &Operation) -> Option<bool> {
     if let Operation::Put(put) = operation {
         return (put.when != When::Exists).then_some(put.content == Content::Directory);
     }
@@ -187,5 +181,5 @@ fn sets_directory_ttl(operation: &Operation) -> bool {
         return matches!(operation, Operation::Append(it) if it.ttl.is_some() && it.value.is_none());
     };
     let has_value = matches!(&put.content, Content::Value(value) if !value.is_empty());
-    put.ttl.is_some() && !has_value && makes_directory(operation) != Some(false)
+    put.ttl.is_some() && !has_value && creates_directory(operation) != Some(false)
 }

@@ -10,7 +10,7 @@ mod stream;
 use quorate_core::Index;
 
 pub(crate) use intent::{Intent, Login, lease_checked};
-pub(crate) use permissions::{Answer, RequestCheck, V2WatchCheck};
+pub(crate) use permissions::{RequestCheck, Submission, V2WatchCheck};
 pub(crate) use queue::{ContenderCheck, ObserverCheck, TicketUse};
 pub(crate) use stream::{DeliveryCheck, StreamCheck, StreamRequest};
 
@@ -18,7 +18,7 @@ use super::ledger::Ledger;
 use super::model::Model;
 use super::{Verdict, ensure};
 
-/// The true state, and how much of it one member has applied.
+/// The committed state, and how much of it one member has applied.
 #[derive(Clone, Copy)]
 pub(crate) struct TrueState<'a> {
     pub model: &'a Model,

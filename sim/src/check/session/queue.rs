@@ -1,12 +1,12 @@
-//! Q1 to Q5: locks and elections exclude each other, are granted in order, fence off former
-//! holders, and leave no waiter or observer behind.
+//! Q1 to Q5: locks and elections have one holder at a time, are granted in order, fence off former
+//! holders, and never leave a waiter or observer stuck.
 
 use quorate_core::Index;
 use quorate_core::session::{QueueError, QueueReply, Ticket};
 use quorate_core::store::Value;
 use quorate_core::store::v3::{KeyValue, Reply, Request, Watch};
 
-use super::{Answer, Login, TrueState};
+use super::{Login, Submission, TrueState};
 use crate::check::Verdict;
 use crate::check::model::{KeyEvent, prefix_of, single};
 use crate::check::v3::request::Access;
@@ -31,22 +31,24 @@ impl<'a> TrueState<'a> {
     }
 }
 
-/// Follows one Lock or Campaign call.
+/// Checks one Lock or Campaign call, which makes several requests to the store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ContenderCheck {
     name: &'static str,
     lease: i64,
     value: Option<Value>,
     /// The revision that had been acknowledged when the last request was made.
-    floor: i64,
+    acknowledged_revision: i64,
     /// The revisions of the first reply that concerned the key, and of the last reply.
-    joined: Option<i64>,
+    joined_at: Option<i64>,
     revision: i64,
     /// The revision at which this call created its key.
-    created: Option<i64>,
+    created_at: Option<i64>,
     /// Whether an earlier call with this lease held the lock when this one joined.
     was_held: bool,
+    /// Whether the latest request is a write.
     is_writing: bool,
+    /// Whether any request has failed, and whether the latest one has.
     has_failed: bool,
     last_failed: bool,
     pub is_canceled: bool,
@@ -64,19 +66,19 @@ impl ContenderCheck {
         }
     }
 
-    pub(crate) fn calls(&mut self, truth: TrueState<'_>, request: &Request) {
-        self.floor = truth.model.v3.revision_at(truth.acknowledged);
+    pub(crate) fn on_call(&mut self, actual: TrueState<'_>, request: &Request) {
+        self.acknowledged_revision = actual.model.v3.revision_at(actual.acknowledged);
         self.is_writing = !Access::of_v3(request).is_read();
     }
 
-    pub(crate) const fn call_fails(&mut self) {
+    pub(crate) const fn on_call_failed(&mut self) {
         (self.has_failed, self.last_failed) = (true, true);
     }
 
     /// Q1: a call changes only its own key, and does not release a lock that an earlier call holds.
-    pub(crate) fn replies(
+    pub(crate) fn on_reply(
         &mut self,
-        truth: TrueState<'_>,
+        actual: TrueState<'_>,
         at: Index,
         revision: i64,
         reply: &Reply,
@@ -87,16 +89,19 @@ impl ContenderCheck {
             return Ok(());
         }
         let key = self.key();
-        let before = truth.model.v3.revision_at(Index(at.0 - 1));
-        let has_written = self.is_writing && truth.model.is_done(at) && revision > before;
-        let own = truth.key_at(&key, revision);
-        if self.joined.is_none() {
-            self.joined = Some(revision);
-            let is_new = has_written && own.as_ref().is_some_and(|kv| kv.version == 1);
-            self.created = is_new.then_some(revision);
-            self.was_held = !is_new && own.is_some() && own == truth.holder(self.name, revision);
+        let before = actual.model.v3.revision_at(Index(at.0 - 1));
+        let has_written = self.is_writing && actual.model.was_executed(at) && revision > before;
+        let own_key = actual.key_at(&key, revision);
+        if self.joined_at.is_none() {
+            self.joined_at = Some(revision);
+            let is_new = has_written && own_key.as_ref().is_some_and(|kv| kv.version == 1);
+            self.created_at = is_new.then_some(revision);
+            self.was_held =
+                !is_new && own_key.is_some() && own_key == actual.holder(self.name, revision);
         }
-        let joined = self.joined.and_then(|joined| truth.key_at(&key, joined));
+        let joined = self
+            .joined_at
+            .and_then(|joined| actual.key_at(&key, joined));
         let is_own = |event: &KeyEvent| {
             let kv = event.prev_kv.as_ref().unwrap_or(&event.kv);
             joined
@@ -104,73 +109,75 @@ impl ContenderCheck {
                 .is_some_and(|it| it.create_revision == kv.create_revision)
                 && !(event.is_delete && self.was_held)
         };
-        let is_right = !has_written || truth.events_of(&key, revision, revision).iter().any(is_own);
-        truth.ensure(is_right, "Q1", || {
+        let is_allowed = !has_written
+            || actual
+                .events_of(&key, revision, revision)
+                .iter()
+                .any(is_own);
+        actual.ensure(is_allowed, "Q1", || {
             format!("{self:?} changes a key that is not its own at revision {revision}")
         })
     }
 
     /// Q1, Q2: at a current revision, the key exists and no older one does. So there is one holder
     /// at a time, holders follow the order of their keys, and their ticket revisions rise.
-    pub(crate) fn acquires(&self, truth: TrueState<'_>, ticket: &Ticket) -> Verdict {
-        let (key, holder) = (self.key(), truth.holder(self.name, self.revision));
-        let own = truth.key_at(&key, self.revision);
+    pub(crate) fn check_acquired(&self, actual: TrueState<'_>, ticket: &Ticket) -> Verdict {
+        let (key, holder) = (self.key(), actual.holder(self.name, self.revision));
+        let own_key = actual.key_at(&key, self.revision);
         let has_value = |value: &Value| {
-            let events = truth.events_of(&key, ticket.revision, self.revision);
+            let events = actual.events_of(&key, ticket.revision, self.revision);
             events.iter().any(|event| event.kv.value == *value)
         };
-        let is_valid = own.as_ref().is_some_and(|kv| {
+        let is_valid = own_key.as_ref().is_some_and(|kv| {
             *ticket == Ticket::new(kv.key.clone(), kv.create_revision, kv.lease)
                 && kv.lease == self.lease
                 && kv.lease != 0
         });
-        let is_current = self.revision >= self.floor && !self.last_failed;
-        truth.ensure(
-            is_valid && is_current && self.value.iter().all(has_value),
-            "Q1",
-            || format!("{self:?} acquires {ticket:?}, but its key is {own:?}"),
-        )?;
-        truth.ensure(own == holder, "Q2", || {
+        let is_current = self.revision >= self.acknowledged_revision && !self.last_failed;
+        let has_own_value = self.value.iter().all(has_value);
+        actual.ensure(is_valid && is_current && has_own_value, "Q1", || {
+            format!("{self:?} acquires {ticket:?}, but its key is {own_key:?}")
+        })?;
+        actual.ensure(own_key == holder, "Q2", || {
             format!("{self:?} acquires {ticket:?} ahead of {holder:?}")
         })?;
-        truth.ensure(!self.is_canceled || self.was_held, "Q4", || {
+        actual.ensure(!self.is_canceled || self.was_held, "Q4", || {
             format!("{self:?} keeps the lock for a client that has gone away")
         })
     }
 
     /// Q4: a call fails only for its stated reason, and then tries to leave the queue.
-    pub(crate) fn fails(&self, truth: TrueState<'_>, error: &QueueError) -> Verdict {
+    pub(crate) fn check_failure(&self, actual: TrueState<'_>, error: &QueueError) -> Verdict {
         let key = self.key();
         let is_justified = match error {
             QueueError::Call => self.has_failed,
             QueueError::Canceled => self.is_canceled,
             QueueError::Watch(_) => self.lost_watch,
-            QueueError::Expired => self.joined.is_some_and(|joined| {
-                let events = truth.events_of(&key, joined, self.revision);
+            QueueError::Expired => self.joined_at.is_some_and(|joined| {
+                let events = actual.events_of(&key, joined, self.revision);
                 events.iter().any(|event| event.is_delete)
             }),
             QueueError::Denied(_) | _ => false,
         };
-        let own = truth.key_at(&key, self.revision);
-        let is_left_behind = own.is_some_and(|kv| Some(kv.create_revision) == self.created);
-        let has_tried = self.last_failed && self.is_writing;
-        truth.ensure(is_justified && (!is_left_behind || has_tried), "Q4", || {
+        let own_key = actual.key_at(&key, self.revision);
+        let is_left_behind = own_key.is_some_and(|kv| Some(kv.create_revision) == self.created_at);
+        let tried_to_delete = self.last_failed && self.is_writing;
+        let is_clean_failure = is_justified && (!is_left_behind || tried_to_delete);
+        actual.ensure(is_clean_failure, "Q4", || {
             format!("{self:?} fails with {error:?}; its key is left behind: {is_left_behind}")
         })
     }
 
     /// Q4: on an idle member, a call waits only while its key is behind another one.
-    pub(crate) fn rests(&self, truth: TrueState<'_>) -> Verdict {
-        let created = |revision| Some(truth.key_at(&self.key(), revision)?.create_revision);
-        let (own, holder) = (
-            created(truth.revision()),
-            truth.holder(self.name, truth.revision()),
-        );
-        let is_behind = own.is_some()
-            && own == self.joined.and_then(created)
-            && holder.as_ref().map(|kv| kv.create_revision) < own;
-        truth.ensure(is_behind && !self.is_canceled, "Q4", || {
-            format!("{self:?} waits with a key from revision {own:?}; the holder is {holder:?}")
+    pub(crate) fn check_idle(&self, actual: TrueState<'_>) -> Verdict {
+        let created = |revision| Some(actual.key_at(&self.key(), revision)?.create_revision);
+        let own_key = created(actual.revision());
+        let holder = actual.holder(self.name, actual.revision());
+        let is_behind = own_key.is_some()
+            && own_key == self.joined_at.and_then(created)
+            && holder.as_ref().map(|kv| kv.create_revision) < own_key;
+        actual.ensure(is_behind && !self.is_canceled, "Q4", || {
+            format!("{self:?} waits with a key from revision {own_key:?}; the holder is {holder:?}")
         })
     }
 
@@ -181,7 +188,7 @@ impl ContenderCheck {
     }
 }
 
-/// A request that finishes at once.
+/// A lock or election request that does not wait in the queue.
 #[derive(Clone, Debug)]
 pub(crate) enum TicketUse {
     Proclaim(Ticket, Value),
@@ -191,8 +198,9 @@ pub(crate) enum TicketUse {
 
 impl TicketUse {
     /// Q3: a ticket has an effect exactly while the key that it was issued for exists.
-    pub(crate) fn check(&self, truth: TrueState<'_>, answer: &Answer) -> Verdict {
-        let (Some(at), Some((revision, Ok(reply)))) = (answer.index(), answer.v3.clone()) else {
+    pub(crate) fn check(&self, actual: TrueState<'_>, submission: &Submission) -> Verdict {
+        let (Some(at), Some((revision, Ok(reply)))) = (submission.index(), submission.v3.clone())
+        else {
             return Ok(());
         };
         let mut reply = QueueReply::from(reply);
@@ -200,43 +208,42 @@ impl TicketUse {
             Self::Proclaim(ticket, value) => (ticket, Some(value)),
             Self::Resign(ticket) => (ticket, None),
             Self::Leader(name) => {
-                let (found, holder) = (reply.kvs.pop(), truth.holder(name, revision));
-                return truth.ensure(found == holder, "Q5", || {
+                let (found, holder) = (reply.kvs.pop(), actual.holder(name, revision));
+                return actual.ensure(found == holder, "Q5", || {
                     format!("{found:?} is reported as the leader instead of {holder:?}")
                 });
             }
         };
         // A stored response to a forwarded write does not say where that write is in the log.
-        if !truth.model.is_done(at) {
+        if !actual.model.was_executed(at) {
             return Ok(());
         }
-        let before = truth.model.v3.revision_at(Index(at.0 - 1));
-        let [old, new] = [before, revision].map(|it| truth.key_at(&ticket.key, it));
+        let before = actual.model.v3.revision_at(Index(at.0 - 1));
+        let [old, new] = [before, revision].map(|it| actual.key_at(&ticket.key, it));
         let is_valid = old
             .as_ref()
             .is_some_and(|kv| kv.create_revision == ticket.revision);
-        let has_right_effect = match is_valid {
-            true => {
-                new.map(|kv| (kv.value, kv.lease)) == value.map(|it| (it.clone(), ticket.lease))
-            }
-            false => revision == before,
+        let has_expected_effect = if is_valid {
+            new.map(|kv| (kv.value, kv.lease)) == value.map(|it| (it.clone(), ticket.lease))
+        } else {
+            revision == before
         };
-        truth.ensure(
-            has_right_effect && reply.succeeded == is_valid,
-            "Q3",
-            || format!("{self:?} returns {reply:?} at revision {revision}; the key was {old:?}"),
-        )
+        let is_correct = has_expected_effect && reply.succeeded == is_valid;
+        actual.ensure(is_correct, "Q3", || {
+            format!("{self:?} returns {reply:?} at revision {revision}; the key was {old:?}")
+        })
     }
 }
 
-/// Follows one Observe call.
+/// Checks one Observe call.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ObserverCheck {
     name: &'static str,
+    /// The last leader that it reported, and at which revision.
     last: Option<(i64, KeyValue)>,
     /// Whether the leader was read again since then, which may skip or repeat a proclamation.
     has_read: bool,
-    /// Whether an end of its watch excuses that.
+    /// Whether the member has ended its watch, which allows such a skip or repetition.
     pub lost_watch: bool,
 }
 
@@ -248,33 +255,33 @@ impl ObserverCheck {
         }
     }
 
-    pub(crate) const fn reads(&mut self) {
+    pub(crate) const fn on_leader_read(&mut self) {
         self.has_read = true;
     }
 
-    /// Q5, U2: each report is true, and has the next proclamation unless the leader has changed.
-    pub(crate) fn sends(
+    /// Q5, U2: each report names the actual leader, and has the next proclamation unless the leader
+    /// has changed.
+    pub(crate) fn on_report(
         &mut self,
-        truth: TrueState<'_>,
+        actual: TrueState<'_>,
         login: &Login,
         revision: i64,
         kv: KeyValue,
     ) -> Verdict {
         let keys = prefix_of(self.name.as_bytes());
-        let mut versions = truth.model.rights_since_revision(revision);
-        truth.ensure(
-            versions.any(|it| login.may_read(it, &keys).is_ok()),
-            "U2",
-            || format!("{login:?} observes {kv:?}, which it may not read"),
-        )?;
+        let mut versions = actual.model.rights_since_revision(revision);
+        let may_read = versions.any(|it| login.may_read(it, &keys).is_ok());
+        actual.ensure(may_read, "U2", || {
+            format!("{login:?} observes {kv:?}, which it may not read")
+        })?;
         let is_next = self.last.as_ref().is_none_or(|(last_revision, last)| {
             let is_new_leader = last.create_revision < kv.create_revision;
             let may_skip = self.has_read && self.lost_watch;
             *last_revision <= revision
                 && (is_new_leader || may_skip || kv.version == last.version + 1)
         });
-        let holder = truth.holder(self.name, revision);
-        truth.ensure(is_next && holder.as_ref() == Some(&kv), "Q5", || {
+        let holder = actual.holder(self.name, revision);
+        actual.ensure(is_next && holder.as_ref() == Some(&kv), "Q5", || {
             format!("{self:?} reports {kv:?} at revision {revision}; the leader is {holder:?}")
         })?;
         (self.last, self.has_read) = (Some((revision, kv)), false);
@@ -282,24 +289,29 @@ impl ObserverCheck {
     }
 
     /// U3, Q5: the call ends only for its stated reason.
-    pub(crate) fn fails(&self, truth: TrueState<'_>, login: &Login, error: &QueueError) -> Verdict {
+    pub(crate) fn check_failure(
+        &self,
+        actual: TrueState<'_>,
+        login: &Login,
+        error: &QueueError,
+    ) -> Verdict {
         let keys = prefix_of(self.name.as_bytes());
         let QueueError::Denied(denial) = *error else {
-            return truth.ensure(self.lost_watch, "Q5", || {
-                format!("{self:?} fails with {error:?}")
+            return actual.ensure(self.lost_watch, "Q5", || {
+                format!("{self:?} fails with {error:?}, although its watch was not ended")
             });
         };
-        let verdict = login.may_read(truth.model.rights(truth.applied), &keys);
-        truth.ensure(verdict == Err(denial), "U3", || {
+        let verdict = login.may_read(actual.model.rights(actual.applied), &keys);
+        actual.ensure(verdict == Err(denial), "U3", || {
             format!("{self:?} of {login:?} is denied as {denial:?}; expected {verdict:?}")
         })
     }
 
     /// Q5: on an idle member, the current leader has been reported.
-    pub(crate) fn rests(&self, truth: TrueState<'_>) -> Verdict {
-        let holder = truth.holder(self.name, truth.revision());
-        let last = self.last.as_ref().map(|it| &it.1);
-        truth.ensure(holder.is_none() || holder.as_ref() == last, "Q5", || {
+    pub(crate) fn check_idle(&self, actual: TrueState<'_>) -> Verdict {
+        let holder = actual.holder(self.name, actual.revision());
+        let last = self.last.as_ref().map(|(_, kv)| kv);
+        actual.ensure(holder.is_none() || holder.as_ref() == last, "Q5", || {
             format!("{self:?} has not reported {holder:?}")
         })
     }

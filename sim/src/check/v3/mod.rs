@@ -14,7 +14,7 @@ use quorate_core::store::v3::{KeyRange, Op, Request};
 use quorate_core::store::{HistoryLost, Store};
 
 use self::watch::Watches;
-use super::rule::{Apply, Rest, Rules, Step};
+use super::rule::{Apply, Idle, Rules, Step};
 use super::{Checks, Verdict, ensure};
 use crate::marks::CoverageMark;
 
@@ -22,39 +22,42 @@ pub(super) const RULES: Rules = Rules {
     step: &[track_member],
     apply: &[revision_matches, floor_is_justified],
     audit: &[|checks, apply| checks.check_v3_state(apply.node_index, apply.replica.store())],
-    rest: &[watches_catch_up],
+    idle: &[watches_catch_up],
     ..Rules::NONE
 };
 
-/// What the v3 checkers keep between steps.
+/// The cluster-wide state of the v3 checkers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     /// The first result of HashKV for each revision.
     hashes: BTreeMap<i64, u32>,
 }
 
-/// What they keep about one process.
+/// Their state for one process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
-    /// Its highest floor so far. A response may be older than the snapshot that lowered it.
+    /// The highest value so far of its *floor*, the oldest revision that it serves. A snapshot may
+    /// lower the floor while a response from before it is still pending.
     floor: i64,
     pub(super) watches: Watches,
 }
 
 impl Checks {
-    /// A2: the store has the model's keys and leases.
-    pub(super) fn check_v3_state(&self, node_index: usize, store: &Store) -> Verdict {
-        let at = store.applied().index;
-        let leases = self
-            .model
-            .v3
-            .leases(at)
-            .map(|(id, _)| Request::TimeToLive { id, keys: true });
+    /// The reads that together return all keys and leases of the model after the entry `at`.
+    pub(super) fn state_queries(&self, at: Index) -> impl Iterator<Item = Request> {
         let listings = [
             Request::Kv(Op::Range(KeyRange::all().into())),
             Request::Leases,
         ];
-        for request in listings.into_iter().chain(leases) {
+        let leases = self.model.v3.leases(at);
+        let leases = leases.map(|(id, _)| Request::TimeToLive { id, keys: true });
+        listings.into_iter().chain(leases)
+    }
+
+    /// A2: the store has the model's keys and leases.
+    pub(super) fn check_v3_state(&self, node_index: usize, store: &Store) -> Verdict {
+        let at = store.applied().index;
+        for request in self.state_queries(at) {
             let expected = self.expected_read(at, store.clock(), &request);
             let (found, _) = store
                 .read_v3(&request.into())
@@ -68,12 +71,10 @@ impl Checks {
 }
 
 fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (member, store) = (
-        &mut checks.records[step.node_index].v3,
-        step.replica.store(),
-    );
+    let member = &mut checks.records[step.node_index].v3;
+    let store = step.replica.store();
     member.floor = member.floor.max(store.v3_floor());
-    if step.installs {
+    if step.installed_snapshot {
         member.watches.snapshot_installed();
     }
     checks
@@ -85,10 +86,8 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 
 fn revision_matches(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, at) = (apply.node_index, apply.index);
-    let (found, expected) = (
-        apply.replica.store().v3_revision(),
-        checks.model.v3.revision_at(at),
-    );
+    let found = apply.replica.store().v3_revision();
+    let expected = checks.model.v3.revision_at(at);
     ensure(found == expected, "A2", &[node_index], || {
         format!("at index {at}, n{node_index} has revision {found}; expected {expected}")
     })
@@ -107,33 +106,28 @@ fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let is_newest_last = last_change
         .is_some_and(|it| model.v3.revision_at(Index(it.by.0 - 1)) < store.v3_revision());
     // In the simulator, only members with a policy evict history.
-    let (_, purged) = model.v3.purge(apply.index);
+    let purged = model.v3.purge(apply.index).revision;
     if is_newest_last && apply.replica.policy().removal_step.is_none() && purged == 0 {
         highest = highest.min(store.v3_revision());
     }
     highest = highest.max(purged + 1);
     let floor = store.v3_floor().max(1);
-    ensure(
-        (lowest..=highest).contains(&floor),
-        "A3",
-        &[node_index],
-        || {
-            format!(
-                "at index {}, n{node_index} serves revisions from {floor}; expected \
-                 {lowest} to {highest}",
-                apply.index
-            )
-        },
-    )
+    let (at, is_justified) = (apply.index, (lowest..=highest).contains(&floor));
+    ensure(is_justified, "A3", &[node_index], || {
+        format!(
+            "at index {at}, n{node_index} serves revisions from {floor}; expected {lowest} to \
+             {highest}"
+        )
+    })
 }
 
-fn watches_catch_up(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
-    let store = rest.replica.store();
-    if rest.reading > 0 || rest.replica.watches().has_work() || store.has_backlog() {
+fn watches_catch_up(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
+    let store = idle.replica.store();
+    if idle.slices_being_read > 0 || idle.replica.watches().has_work() || store.has_backlog() {
         return Ok(());
     }
-    checks.records[rest.node_index].v3.watches.check_idle(
-        rest.node_index,
+    checks.records[idle.node_index].v3.watches.check_idle(
+        idle.node_index,
         store.v3_revision(),
         &checks.model.v3,
     )

@@ -97,17 +97,27 @@ pub(super) fn reads_below(request: &Request, floor: i64) -> bool {
 
 /// The ranges, puts and deletes in all branches.
 fn operations(request: &Request) -> Vec<&Op> {
-    fn leaves(op: &Op) -> Vec<&Op> {
-        let Op::Txn(txn) = op else { return vec![op] };
-        txn.success
-            .iter()
-            .chain(&txn.failure)
-            .flat_map(leaves)
-            .collect()
-    }
     if let Request::Kv(op) = request {
-        leaves(op)
+        leaf_ops(op)
     } else {
         Vec::new()
     }
+}
+
+fn leaf_ops(op: &Op) -> Vec<&Op> {
+    let Op::Txn(txn) = op else { return vec![op] };
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .flat_map(leaf_ops)
+        .collect()
+}
+
+/// The leases that the puts of `op` name, in any branch.
+pub(crate) fn leases_in(op: &Op) -> Vec<i64> {
+    let lease = |op: &Op| {
+        let Op::Put(put) = op else { return None };
+        (put.lease != 0).then_some(put.lease)
+    };
+    leaf_ops(op).into_iter().filter_map(lease).collect()
 }

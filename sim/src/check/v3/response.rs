@@ -18,55 +18,59 @@ impl Checks {
         header: Header,
         response: &V3Response,
     ) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
-        let (at, request, reply) = (header.index(), &call.request, &response.1);
+        let (at, request) = (header.index(), &call.request);
+        let (response_revision, reply) = response;
         let revision = self.model.v3.revision_at(at);
-        if let (&Request::HashKv(wanted), &Ok(Reply::Hash { hash, .. })) = (request, reply) {
+        if let (&Request::HashKv(requested), &Ok(Reply::Hash { hash, .. })) = (request, reply) {
             self.v3
                 .hashes
-                .entry(if wanted > 0 { wanted } else { revision })
+                .entry(if requested > 0 { requested } else { revision })
                 .or_insert(hash);
         }
         let is_write = revision > 0 && !Access::of_v3(request).is_read();
-        let expected = match is_write {
-            true if matches!(request, Request::Purge(_)) && !self.model.can_purge(at) => {
-                Some((revision, Err(Error::NotCapable)))
-            }
-            true => self.expected_write(at, request),
-            false if self.model.forbids_read(at, call) => {
-                Some((revision, Err(Error::PermissionDenied)))
-            }
-            false => Some((revision, self.expected_read(at, header.now, request))),
+        let expected = if !is_write {
+            let result = if self.model.forbids_read(at, call) {
+                Err(Error::PermissionDenied)
+            } else {
+                self.expected_read(at, header.now, request)
+            };
+            Some((revision, result))
+        } else if matches!(request, Request::Purge(_)) && !self.model.can_purge(at) {
+            Some((revision, Err(Error::NotCapable)))
+        } else {
+            self.expected_write(at, request)
         };
 
         let member = &self.records[node_index];
-        let is_retry = is_write && !self.model.is_done(at);
+        let is_retry = is_write && !self.model.was_executed(at);
         // The model has no history limits, so A3 checks the member's floor instead.
-        let is_dropped = reads_below(request, member.v3.floor.min(revision));
-        let may_lose_keys = is_write && (is_dropped || is_retry || member.replaced);
-        let agrees = expected.as_ref().is_some_and(|(revision, expected)| {
+        let reads_evicted = reads_below(request, member.v3.floor.min(revision));
+        let may_lose_keys =
+            is_write && (reads_evicted || is_retry || member.has_installed_snapshot);
+        let is_expected = expected.as_ref().is_some_and(|(revision, expected)| {
             let is_excused = match reply {
-                Err(Error::Compacted) => is_dropped,
+                Err(Error::Compacted) => reads_evicted,
                 Err(Error::ResultLost) => may_lose_keys && returns_keys(expected),
                 Ok(_) | Err(_) => false,
             };
-            response.0 == *revision && (reply == expected || is_excused)
+            response_revision == revision && (reply == expected || is_excused)
         });
 
         let marks = &mut self.model.marks;
         marks.add_if(revision == 0, CoverageMark::NotCapable);
         marks.add_if(is_retry && reply.is_ok(), CoverageMark::Replayed);
         marks.add_if(
-            is_write && member.full && reply.is_ok(),
+            is_write && member.is_disk_full && reply.is_ok(),
             CoverageMark::WriteOnFullDisk,
         );
         marks.add_if(
             !is_write && *reply == Err(Error::Compacted),
             CoverageMark::ReadCompacted,
         );
-        ensure(agrees, "A1", &[node_index], || {
+        ensure(is_expected, "A1", &[node_index], || {
             format!("{request:?} at index {at} returned {response:?}; expected {expected:?}")
         })
     }
@@ -76,11 +80,11 @@ impl Checks {
         let Payload::Command(command) = &self.ledger.get(at)?.payload else {
             return None;
         };
-        let response = self.model.v3_response(at)?;
-        let is_own = match (request, &call_in(command)?.request, &response.1) {
+        let (revision, reply) = self.model.v3_response(at)?;
+        let is_own = match (request, &call_in(command)?.request, reply) {
             (&Request::KeepAlive(id), Request::Renew(ids), Ok(Reply::Renewed(ttls))) => {
                 let ttl = ttls[ids.iter().position(|&other| other == id)?];
-                return Some((response.0, ttl.map(|ttl| Reply::Lease { id, ttl })));
+                return Some((*revision, ttl.map(|ttl| Reply::Lease { id, ttl })));
             }
             (
                 &Request::Grant { id, ttl },
@@ -90,15 +94,15 @@ impl Checks {
                 },
                 _,
             ) => {
-                let shortest = (self.config.election_timeout * 3 / 2)
+                let ttl_min = (self.config.election_timeout * 3 / 2)
                     .as_nanos()
                     .div_ceil(1_000_000_000);
                 let has_id = if id == 0 { chosen > 0 } else { chosen == id };
-                has_id && granted == ttl.max(shortest.try_into().ok()?)
+                has_id && granted == ttl.max(ttl_min.try_into().ok()?)
             }
             (request, committed, _) => request == committed,
         };
-        is_own.then(|| response.clone())
+        is_own.then(|| (*revision, reply.clone()))
     }
 
     #[expect(
@@ -133,12 +137,12 @@ impl Checks {
                     },
                 }
             }
-            Request::HashKv(wanted) => {
-                model.check_revision(at, wanted)?;
+            Request::HashKv(requested) => {
+                model.check_revision(at, requested)?;
                 let first = self
                     .v3
                     .hashes
-                    .get(if wanted > 0 { &wanted } else { &revision });
+                    .get(if requested > 0 { &requested } else { &revision });
                 Reply::Hash {
                     hash: first.copied().unwrap_or(0),
                     compact_revision: model.compacted(at),

@@ -1,5 +1,5 @@
-//! A4 to A7: v3 watches deliver whole revisions in order, keep their progress promises, end only
-//! for a reason, and catch up.
+//! A4 to A7: v3 watches deliver whole revisions in order, report progress only after all earlier
+//! events, end only for a valid reason, and catch up.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +18,7 @@ pub(in crate::check) struct Watches {
     requested: BTreeMap<u64, i64>,
 }
 
+/// The position of one watch.
 #[derive(Clone, Debug, Default)]
 struct Cursor {
     stream: u64,
@@ -25,11 +26,11 @@ struct Cursor {
     /// The member's revision when the watch was opened.
     opened_at: i64,
     /// The number of other watches then.
-    others: usize,
+    other_watches: usize,
     /// Whether it starts at a revision that was already compacted.
     starts_compacted: bool,
     is_created: bool,
-    /// The first revision that has been neither delivered nor promised.
+    /// The first revision that neither an event nor a progress notification has covered.
     next: i64,
     /// No event through this revision is outstanding.
     checked: i64,
@@ -53,23 +54,18 @@ impl Cursor {
     ) -> Verdict {
         let expected = || model.events(&self.filter, self.next, revision);
         let is_next = self.is_created && (self.next..=model.revision).contains(&revision);
-        ensure(
-            is_next && expected().eq(events),
-            "A4",
-            &[node_index],
-            || {
-                let expected = Vec::from_iter(expected());
-                format!(
-                    "{self:?} receives {events:?} through revision {revision}; expected \
-                     {expected:?}"
-                )
-            },
-        )?;
+        let is_exact = is_next && expected().eq(events);
+        ensure(is_exact, "A4", &[node_index], || {
+            let expected = Vec::from_iter(expected());
+            format!(
+                "{self:?} receives {events:?} through revision {revision}; expected {expected:?}"
+            )
+        })?;
         self.advance(node_index, revision)
     }
 
     /// A5: all events through `revision` were delivered, and none after it.
-    fn promise(&mut self, node_index: usize, revision: i64, model: &Mvcc) -> Verdict {
+    fn report_progress(&mut self, node_index: usize, revision: i64, model: &Mvcc) -> Verdict {
         let missed = model.events(&self.filter, self.next, revision).next();
         let is_next = self.is_created && (self.next - 1..=model.revision).contains(&revision);
         ensure(is_next && missed.is_none(), "A5", &[node_index], || {
@@ -81,7 +77,7 @@ impl Cursor {
     fn advance(&mut self, node_index: usize, revision: i64) -> Verdict {
         self.next = revision + 1;
         ensure(!self.starts_compacted, "A6", &[node_index], || {
-            format!("{self:?} was not canceled")
+            format!("{self:?} starts at a compacted revision but was not canceled")
         })
     }
 }
@@ -116,7 +112,7 @@ impl Watches {
             .for_each(|cursor| cursor.crossed_snapshot = true);
     }
 
-    /// A7: an idle member at `revision` owes no event and no progress, except for lack of credit.
+    /// A7: an idle member at `revision` has sent all events and progress for which it has credit.
     pub(super) fn check_idle(&mut self, node_index: usize, revision: i64, model: &Mvcc) -> Verdict {
         for cursor in self
             .open
@@ -125,22 +121,18 @@ impl Watches {
         {
             let first = cursor.next.max(cursor.checked + 1);
             let missed = model.events(&cursor.filter, first, revision).next();
-            ensure(
-                missed.is_none() && cursor.is_created,
-                "A7",
-                &[node_index],
-                || format!("n{node_index} is idle, but {cursor:?} lacks {missed:?}"),
-            )?;
+            let is_caught_up = missed.is_none() && cursor.is_created;
+            ensure(is_caught_up, "A7", &[node_index], || {
+                format!("n{node_index} is idle, but {cursor:?} lacks {missed:?}")
+            })?;
             cursor.checked = revision;
         }
         for &stream in self.requested.keys() {
             let mut cursors = self.open.values().filter(|it| it.stream == stream);
-            ensure(
-                cursors.any(|it| it.credit <= 0 || it.next > revision + 1),
-                "A7",
-                &[node_index],
-                || format!("n{node_index} is idle, but owes progress to stream {stream}"),
-            )?;
+            let is_blocked = cursors.any(|it| it.credit <= 0 || it.next > revision + 1);
+            ensure(is_blocked, "A7", &[node_index], || {
+                format!("n{node_index} is idle, but has not sent progress to stream {stream}")
+            })?;
         }
         Ok(())
     }
@@ -153,24 +145,18 @@ impl Watches {
         model: &Mvcc,
     ) -> Verdict {
         let requested = self.requested.remove(&stream);
-        ensure(
-            requested.is_some_and(|at| at <= revision),
-            "A5",
-            &[node_index],
-            || {
-                format!(
-                    "stream {stream} receives progress {revision} for a request at {requested:?}"
-                )
-            },
-        )?;
+        let is_requested = requested.is_some_and(|at| at <= revision);
+        ensure(is_requested, "A5", &[node_index], || {
+            format!("stream {stream} receives progress {revision} for a request at {requested:?}")
+        })?;
         let mut cursors = self.open.values_mut().filter(|it| it.stream == stream);
-        cursors.try_for_each(|cursor| cursor.promise(node_index, revision, model))
+        cursors.try_for_each(|cursor| cursor.report_progress(node_index, revision, model))
     }
 }
 
 impl Checks {
-    /// `replica` is about to open a v3 watch.
-    pub(crate) fn v3_watch_opens(
+    /// Records a v3 watch that `replica` is about to open.
+    pub(crate) fn on_v3_watch_open(
         &mut self,
         node_index: usize,
         stream: u64,
@@ -188,7 +174,7 @@ impl Checks {
             stream,
             filter: filter.clone(),
             opened_at: store.v3_revision(),
-            others: replica.watches().len(),
+            other_watches: replica.watches().len(),
             starts_compacted: next < self.model.v3.floor(store.applied().index),
             next,
             credit: credit.into(),
@@ -201,7 +187,7 @@ impl Checks {
             .insert(watch, cursor);
     }
 
-    pub(crate) fn v3_progress_requested(&mut self, node_index: usize, stream: u64, revision: i64) {
+    pub(crate) fn on_v3_progress_request(&mut self, node_index: usize, stream: u64, revision: i64) {
         self.records[node_index]
             .v3
             .watches
@@ -210,8 +196,8 @@ impl Checks {
     }
 
     /// D10: `node_index` fails to read a history slice.
-    pub(crate) fn history_unreadable(&mut self, node_index: usize) {
-        self.streams.unreadable(node_index);
+    pub(crate) fn on_history_unreadable(&mut self, node_index: usize) {
+        self.streams.on_history_unreadable(node_index);
         let cursors = self.records[node_index].v3.watches.open.values_mut();
         cursors.for_each(|cursor| cursor.may_lose_history = true);
     }
@@ -221,7 +207,7 @@ impl Checks {
         node_index: usize,
         notification: &Notification,
     ) -> Verdict {
-        if !self.on {
+        if !self.enabled {
             return Ok(());
         }
         let Notification {
@@ -243,33 +229,24 @@ impl Checks {
         let may_end = match *update {
             WatchUpdate::Created { revision } => {
                 let is_first = !std::mem::replace(&mut cursor.is_created, true);
-                return ensure(
-                    is_first && revision == cursor.opened_at,
-                    "A4",
-                    &[node_index],
-                    || format!("{cursor:?} is created at revision {revision}"),
-                );
+                let is_valid = is_first && revision == cursor.opened_at;
+                return ensure(is_valid, "A4", &[node_index], || {
+                    format!("{cursor:?} is created twice, or at the wrong revision {revision}")
+                });
             }
             WatchUpdate::Events(ref batch) => {
                 if batch.revision() > cursor.reclaimed_at {
                     cursor.reclaimed = 0;
                 }
-                ensure(
-                    cursor.credit + cursor.reclaimed > 0,
-                    "W11",
-                    &[node_index],
-                    || format!("{cursor:?} receives events without credit"),
-                )?;
+                let has_credit = cursor.credit + cursor.reclaimed > 0;
+                ensure(has_credit, "W11", &[node_index], || {
+                    format!("{cursor:?} receives events without credit")
+                })?;
                 cursor.credit -= i64::from(batch.credit());
-                let convert = |WatchEvent {
-                                   is_delete,
-                                   kv,
-                                   prev_kv,
-                                   ..
-                               }| KeyEvent {
-                    is_delete,
-                    kv,
-                    prev_kv,
+                let convert = |event: WatchEvent| KeyEvent {
+                    is_delete: event.is_delete,
+                    kv: event.kv,
+                    prev_kv: event.prev_kv,
                 };
                 let events: Vec<_> = batch.events().map(convert).collect();
                 let is_large = events
@@ -282,18 +259,15 @@ impl Checks {
                     .requested
                     .get(stream)
                     .is_some_and(|&at| batch.revision() <= at);
-                model.marks.add_if(is_large, CoverageMark::LargeRevision);
-                model.marks.add_if(is_from_v2, CoverageMark::WatchSeesV2);
-                model
-                    .marks
-                    .add_if(is_awaited, CoverageMark::ProgressDelayed);
-                model
-                    .marks
-                    .add_if(cursor.crossed_snapshot, CoverageMark::WatchAcrossSnapshot);
+                let marks = &mut model.marks;
+                marks.add_if(is_large, CoverageMark::LargeRevision);
+                marks.add_if(is_from_v2, CoverageMark::WatchSeesV2);
+                marks.add_if(is_awaited, CoverageMark::ProgressDelayed);
+                marks.add_if(cursor.crossed_snapshot, CoverageMark::WatchAcrossSnapshot);
                 return cursor.deliver(node_index, &events, batch.revision(), &model.v3);
             }
             WatchUpdate::Progress { revision } => {
-                return cursor.promise(node_index, revision, &model.v3);
+                return cursor.report_progress(node_index, revision, &model.v3);
             }
             WatchUpdate::Compacted { compact_revision } => {
                 model.marks.add(CoverageMark::WatchCompacted);
@@ -301,10 +275,10 @@ impl Checks {
                 cursor.is_created && needed < compact_revision && compact_revision <= member.floor
             }
             WatchUpdate::Ended(EndReason::Busy) => {
-                queues::refused(
+                queues::check_busy_refusal(
                     node_index,
                     "watches",
-                    cursor.others,
+                    cursor.other_watches,
                     self.config.watches_max,
                 )?;
                 !cursor.is_created
@@ -328,7 +302,7 @@ mod tests {
     use quorate_core::store::v3::KeyRange;
 
     use super::*;
-    use crate::check::id_of;
+    use crate::check::testing::id_of;
 
     /// Revision 2 writes `a` and `b`, revision 3 writes `z`, and the watch covers `[a, c)`.
     fn fixture() -> (Mvcc, Cursor) {
@@ -356,26 +330,26 @@ mod tests {
     }
 
     #[test]
-    fn a4_a5_split_or_repeated_revisions_and_early_progress() {
+    fn a4_a5_revisions_arrive_whole_and_once_and_before_progress() {
         let (model, mut cursor) = fixture();
         let events: Vec<_> = model.events(&cursor.filter, 1, 3).cloned().collect();
-        assert_eq!(cursor.promise(0, 1, &model), Ok(()));
-        assert_eq!(id_of(&cursor.promise(0, 2, &model)), "A5");
+        assert_eq!(cursor.report_progress(0, 1, &model), Ok(()));
+        assert_eq!(id_of(&cursor.report_progress(0, 2, &model)), "A5");
         assert_eq!(id_of(&cursor.deliver(0, &events[..1], 2, &model)), "A4");
         assert_eq!(cursor.deliver(0, &events, 2, &model), Ok(()));
         assert_eq!(id_of(&cursor.deliver(0, &events, 2, &model)), "A4");
-        assert_eq!(id_of(&cursor.promise(0, 4, &model)), "A5");
-        assert_eq!(cursor.promise(0, 3, &model), Ok(()));
+        assert_eq!(id_of(&cursor.report_progress(0, 4, &model)), "A5");
+        assert_eq!(cursor.report_progress(0, 3, &model), Ok(()));
     }
 
     #[test]
-    fn a6_a7_compacted_or_stuck_watches() {
+    fn a6_a7_compacted_watches_end_and_others_catch_up() {
         let (model, cursor) = fixture();
         let mut compacted = Cursor {
             starts_compacted: true,
             ..cursor.clone()
         };
-        assert_eq!(id_of(&compacted.promise(0, 1, &model)), "A6");
+        assert_eq!(id_of(&compacted.report_progress(0, 1, &model)), "A6");
         let mut watches = Watches::default();
         watches.open.insert(
             WatchId(1),
@@ -389,10 +363,7 @@ mod tests {
         watches.add_credit(WatchId(1), 1);
         assert_eq!(id_of(&watches.check_idle(0, 3, &model)), "A7");
         watches.close(WatchId(1));
-        assert_eq!(
-            id_of(&watches.check_idle(0, 3, &model)),
-            "A7",
-            "progress is due"
-        );
+        let result = watches.check_idle(0, 3, &model);
+        assert_eq!(id_of(&result), "A7", "progress is due");
     }
 }

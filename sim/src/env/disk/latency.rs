@@ -11,31 +11,31 @@ use crate::rng::Draw;
 pub struct LatencyModel {
     base: Duration,
     /// The slowdown factor (D15).
-    times: u32,
+    slowdown: u32,
 }
 
 impl LatencyModel {
-    /// Draws one node's base latency for the run. `times` is the factor of a slow disk (D15).
+    /// Draws one node's base latency for the run. `slowdown` is the factor of a slow disk (D15).
     #[must_use]
-    pub fn new(times: u32, draw: &mut Draw) -> Self {
+    pub fn new(slowdown: u32, draw: &mut Draw) -> Self {
         Self {
             base: Duration::from_micros(draw.between(50, 2_000)),
-            times,
+            slowdown,
         }
     }
 
     /// Ends the slow-disk fault (D15).
     pub const fn heal(&mut self) {
-        self.times = 1;
+        self.slowdown = 1;
     }
 
     /// The latency of a job that syncs.
-    pub fn sync_latency(&self, here: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
-        let mut latency = self.read_latency(here, draw);
-        let intensities = here.dials();
-        let stalls =
-            intensities.on(Fault::D2) && draw.below(100_000) < intensities.scale(Fault::D2, 200);
-        if here.strikes(Fault::D2, stalls) {
+    pub fn sync_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
+        let mut latency = self.read_latency(site, draw);
+        let intensities = site.intensities();
+        let stalls = intensities.is_enabled(Fault::STALLED_SYNC)
+            && draw.below(100_000) < intensities.scale(Fault::STALLED_SYNC, 200);
+        if site.try_inject(Fault::STALLED_SYNC, stalls) {
             latency += Duration::from_millis(draw.between(1_000, 30_000));
         }
         latency
@@ -43,20 +43,20 @@ impl LatencyModel {
 
     /// The latency of reading a history slice. A stall can last long enough for the history to
     /// change meanwhile.
-    pub fn slice_latency(&self, here: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
-        let latency = self.read_latency(here, draw);
-        let hangs = draw.percent(here.dials().scale(Fault::D2, 30));
-        if here.strikes(Fault::D2, hangs) {
+    pub fn slice_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
+        let latency = self.read_latency(site, draw);
+        let stalls = draw.percent(site.intensities().scale(Fault::STALLED_SYNC, 30));
+        if site.try_inject(Fault::STALLED_SYNC, stalls) {
             return latency + Duration::from_millis(draw.skewed(1_000).min(30_000));
         }
         latency
     }
 
     /// The latency of a read-only job, which never stalls.
-    pub fn read_latency(&self, here: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
-        let mut latency = (self.base + Duration::from_micros(draw.skewed(100))) * self.times;
-        let is_late = draw.percent(here.dials().scale(Fault::D1, 40));
-        if here.strikes(Fault::D1, is_late) {
+    pub fn read_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
+        let mut latency = (self.base + Duration::from_micros(draw.skewed(100))) * self.slowdown;
+        let is_late = draw.percent(site.intensities().scale(Fault::SLOW_SYNC, 40));
+        if site.try_inject(Fault::SLOW_SYNC, is_late) {
             latency += Duration::from_millis(draw.skewed(80).min(1_000));
         }
         latency

@@ -1,11 +1,12 @@
 //! A sector-level disk. Writes are volatile until a sync that covers them completes.
 //!
-//! A process sees its own writes at once (`view`). They reach the device (`media`) when their job
+//! A process sees its own writes at once (`view`). They reach the device (`device`) when their job
 //! completes in virtual time. A crash applies a prefix of the job and keeps an arbitrary subset of
 //! the unsynced sectors, some of them torn.
 
+mod corruption;
+mod device;
 mod latency;
-mod media;
 #[cfg(test)]
 mod tests;
 
@@ -18,19 +19,15 @@ use quorate_core::wal::{FileError, Files};
 
 pub use latency::LatencyModel;
 
-use crate::faults::kind::Fault;
 use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;
-use media::{Media, Medium, NameChange, Written};
+use device::{Device, NameChange, StoredFile};
 
 /// The unit of atomic writes, unless writes are torn (D4).
 pub const SECTOR: usize = 512;
 
 /// The reserved space: enough for a few small segments or for most checkpoints.
 const RESERVE_BYTES: usize = 20_000;
-
-/// The file in which an idle WAL records its last write.
-const SEALS: &str = "wal.seals";
 
 type Inode = u64;
 
@@ -43,31 +40,31 @@ pub struct Disk {
     /// The files as the process sees them.
     view: View,
     /// The state of the device.
-    media: Media,
+    device: Device,
     /// The operations of the job being built.
     job: Job,
-    inodes: Inode,
+    last_inode: Inode,
     /// D10: sectors that cannot be read until they are written.
     unreadable: BTreeSet<(Inode, usize)>,
     /// Whether data dropped by a failed fsync (D11) stays readable for only one more start.
-    forgets: bool,
+    evicts_dropped_data: bool,
     /// D11: the number of syncs that succeed before one fails.
     syncs_left: Option<usize>,
     /// D11: the length of the job when a sync failed.
     failed_at: Option<usize>,
     /// Whether the disk is full (D12).
     full: bool,
-    /// The remainder of the reserved space, once it has been released.
-    given_back: Option<usize>,
+    /// The space that remains on a full disk, once the reserve has been released.
+    free_bytes: Option<usize>,
     /// The start of the last WAL record that overwrote earlier entries.
-    seam: Option<(Inode, usize)>,
+    last_overwrite: Option<(Inode, usize)>,
     /// Whether that record has been corrupted.
-    seam_corrupted: bool,
+    is_overwrite_corrupted: bool,
     /// The write number of the WAL's last record, if it was corrupted.
-    end_corrupted: Option<u64>,
+    corrupted_last_write: Option<u64>,
 }
 
-/// The operations of one job of a node's program, in order.
+/// The disk operations of one job of a node, such as a WAL write or a checkpoint, in order.
 pub type Job = Vec<Operation>;
 
 /// One operation on a disk.
@@ -79,10 +76,10 @@ pub enum Operation {
         inode: Inode,
         /// Its name.
         name: String,
-        /// How long it is.
+        /// Its length.
         bytes: usize,
     },
-    /// Bytes are written.
+    /// Writes bytes to a file.
     Write {
         /// The file.
         inode: Inode,
@@ -91,13 +88,13 @@ pub enum Operation {
         /// The data.
         bytes: Vec<u8>,
     },
-    /// A file becomes durable.
+    /// Syncs a file.
     Sync(Inode),
-    /// The directory is synced.
+    /// Syncs the directory.
     SyncNames,
-    /// A file gets another name.
+    /// Renames a file.
     Rename(String, String),
-    /// A file is removed.
+    /// Removes a file.
     Remove(String),
 }
 
@@ -128,23 +125,30 @@ impl Disk {
     /// Completes `job`: its writes reach the device, and its syncs make them durable.
     pub fn complete(&mut self, job: Job) {
         for operation in job {
-            self.media.play(operation);
+            self.device.apply(operation);
         }
+    }
+
+    /// Completes the operations since the last job, without any time passing.
+    pub(crate) fn complete_now(&mut self) {
+        let job = self.take_job();
+        self.complete(job);
     }
 
     /// Describes a directory entry or file that a power cut could still change, if any.
     #[must_use]
-    pub fn volatile(&self) -> Option<String> {
-        let mut names = self.media.volatile_names.iter();
-        let is_back = |change: &&NameChange| matches!(change, NameChange::Remove(_));
-        if let Some(name) = names.find(|change| !is_back(change)) {
+    pub fn find_unsynced(&self) -> Option<String> {
+        let mut names = self.device.volatile_names.iter();
+        let is_removal = |change: &&NameChange| matches!(change, NameChange::Remove(_));
+        if let Some(name) = names.find(|change| !is_removal(change)) {
             return Some(format!("{name:?}"));
         }
-        let names = self.media.names_seen();
+        let names = self.device.visible_names();
         let found = names.iter().find(|(name, inode)| {
-            let file = self.media.files.get(inode);
+            let file = self.device.files.get(inode);
             // The length of an unwritten segment need not be durable.
-            let is_short = |file: &Medium| !is_segment(name) && file.synced_len < file.bytes.len();
+            let is_short =
+                |file: &StoredFile| !is_segment(name) && file.synced_len < file.bytes.len();
             file.is_some_and(|file| !file.volatile.is_empty() || is_short(file))
         });
         found.map(|(name, _)| name.clone())
@@ -163,63 +167,69 @@ impl Disk {
 
     /// Fills the disk (D12), leaving `bytes` free and no reserve.
     pub const fn fill(&mut self, bytes: usize) {
-        (self.full, self.given_back) = (true, Some(bytes));
+        (self.full, self.free_bytes) = (true, Some(bytes));
     }
 
     /// Whether there is no space at all, even for the tables.
     #[must_use]
-    pub fn is_stuffed(&self) -> bool {
-        self.full && self.given_back == Some(0)
+    pub fn has_no_space(&self) -> bool {
+        self.full && self.free_bytes == Some(0)
     }
 
     /// Releases the reserved space, so that work in progress can finish.
     pub fn release_reserve(&mut self) {
-        self.given_back.get_or_insert(RESERVE_BYTES);
+        self.free_bytes.get_or_insert(RESERVE_BYTES);
     }
 
     /// Whether the reserve is held, or there is space for it.
     pub(crate) const fn can_hold_reserve(&self) -> bool {
-        !self.full || self.given_back.is_none()
+        !self.full || self.free_bytes.is_none()
     }
 
     /// Reserves space again if possible, and returns whether it is reserved.
     pub const fn hold_reserve(&mut self) -> bool {
         if !self.full {
-            self.given_back = None;
+            self.free_bytes = None;
         }
-        self.given_back.is_none()
+        self.free_bytes.is_none()
     }
 
-    /// Crashes the node in the middle of `jobs`. With `power` loss only durable data is sure to
+    /// Crashes the node in the middle of `jobs`. With a power loss, only durable data is sure to
     /// survive. Without it, the next process sees all completed writes, synced or not.
-    pub fn crash(&mut self, jobs: Vec<Job>, power: bool, here: FaultSite<'_>, draw: &mut Draw) {
+    pub fn crash(
+        &mut self,
+        jobs: Vec<Job>,
+        loses_power: bool,
+        site: FaultSite<'_>,
+        draw: &mut Draw,
+    ) {
         self.job.clear();
-        self.media.stop(jobs, power, here, draw);
-        self.see();
+        self.device.interrupt(jobs, loses_power, site, draw);
+        self.reset_view();
     }
 
     /// Resets the process's view to the device's contents.
-    fn see(&mut self) {
-        let bytes = |(&inode, medium): (&Inode, &Medium)| (inode, medium.bytes.clone());
+    fn reset_view(&mut self) {
+        let bytes = |(&inode, file): (&Inode, &StoredFile)| (inode, file.bytes.clone());
         self.view = View {
-            names: self.media.names_seen(),
-            files: self.media.files.iter().map(bytes).collect(),
+            names: self.device.visible_names(),
+            files: self.device.files.iter().map(bytes).collect(),
         };
     }
 
     /// A copy of the disk after a power cut in the middle of `jobs`. Recovery may write to the
     /// copy, but those writes never become durable.
     #[must_use]
-    pub fn after_power_cut(&self, jobs: Vec<Job>, here: FaultSite<'_>, draw: &mut Draw) -> Self {
-        let mut media = self.media.without_records();
-        media.stop(jobs, true, here, draw);
-        let bytes = |(inode, medium): (Inode, Medium)| (inode, medium.bytes);
+    pub fn after_power_cut(&self, jobs: Vec<Job>, site: FaultSite<'_>, draw: &mut Draw) -> Self {
+        let mut device = self.device.without_records();
+        device.interrupt(jobs, true, site, draw);
+        let bytes = |(inode, file): (Inode, StoredFile)| (inode, file.bytes);
         Self {
             view: View {
-                names: media.names_seen(),
-                files: media.files.into_iter().map(bytes).collect(),
+                names: device.visible_names(),
+                files: device.files.into_iter().map(bytes).collect(),
             },
-            inodes: self.inodes,
+            last_inode: self.last_inode,
             unreadable: self.unreadable.clone(),
             ..Self::default()
         }
@@ -251,175 +261,38 @@ impl Disk {
 
     /// D11: completes `job` up to its last sync, which fails. The next process can still read
     /// the data, but another sync alone will not make it durable.
-    pub fn fail(&mut self, mut job: Job, draw: &mut Draw) {
+    pub fn fail_sync(&mut self, mut job: Job, draw: &mut Draw) {
         self.job.clear();
         let is_sync = |it: &Operation| matches!(it, Operation::Sync(_) | Operation::SyncNames);
-        let rest = job.split_off(job.iter().rposition(is_sync).unwrap_or(job.len()));
+        let unfinished = job.split_off(job.iter().rposition(is_sync).unwrap_or(job.len()));
         self.complete(job);
-        if let Some(Operation::Sync(inode)) = rest.first()
-            && let Some(medium) = self.media.files.get_mut(inode)
+        if let Some(Operation::Sync(inode)) = unfinished.first()
+            && let Some(file) = self.device.files.get_mut(inode)
         {
-            medium.dropped.extend(medium.volatile.keys());
-            medium.unsynced.clear();
-            self.forgets = draw.percent(50);
+            file.dropped.extend(file.volatile.keys());
+            file.unsynced.clear();
+            self.evicts_dropped_data = draw.percent(50);
         }
     }
 
     /// May evict the data that a failed fsync dropped (D11) from the page cache.
-    pub fn forget(&mut self) {
-        if std::mem::take(&mut self.forgets) {
-            self.media.forget();
-            self.see();
+    pub fn evict_dropped_data(&mut self) {
+        if std::mem::take(&mut self.evicts_dropped_data) {
+            self.device.evict_dropped_sectors();
+            self.reset_view();
         }
     }
 
-    /// Corrupts a durable WAL record of a stopped node (D6 to D10), and returns whether there was
-    /// one. An unsealed last record is spared, because its loss would be undetectable. With a
-    /// probability of `seams` percent, the target is where the log was last overwritten.
-    pub fn damage(&mut self, fault: Fault, seams: u64, draw: &mut Draw) -> bool {
-        let mut records = self.log_records();
-        let Some(last) = records.pop() else {
-            return false;
-        };
-        if fault == Fault::D10 {
-            return self.end_corrupted != Some(last.0) && self.cannot_read(&records, last, draw);
-        }
-        // Recovery from an unreadable sector needs the last record, since a seal does not show
-        // whether more records followed.
-        let end = last.0;
-        let mut files = records.iter().map(|(_, inode, _)| *inode).chain([last.1]);
-        let is_read = !files.any(|file| self.unreadable.iter().any(|(bad, _)| *bad == file));
-        drop(files);
-        if self.sealed() > Some(end) && is_read {
-            records.push(last);
-        }
-        if records.is_empty() {
-            return false;
-        }
-        let recent = records.len().saturating_sub(6);
-        let pick = |draw: &mut Draw| {
-            let from = if draw.percent(60) { recent } else { 0 };
-            from + draw.place(records.len() - from)
-        };
-        let at = match self.last_seam(&records) {
-            Some(seam) if seams > 0 && draw.percent(seams) => {
-                // Hit that record or the one before it, which still holds the old entries.
-                let is_before = self.seam_corrupted || draw.percent(50);
-                self.seam_corrupted |= !is_before;
-                seam.saturating_sub(usize::from(is_before))
-            }
-            Some(_) | None => pick(draw),
-        };
-        let run = if fault == Fault::D7 {
-            1 + draw.place(3)
-        } else {
-            1
-        };
-        let mut struck = records[at..].iter().take(run);
-        if struck.any(|&(number, ..)| number == end) {
-            self.end_corrupted = Some(end);
-        }
-        let (_, inode, Written { range, before, .. }) = records[at].clone();
-        let (_, from, other) = records[pick(draw)].clone();
-        let other = self.media.files[&from].bytes[other.range].to_vec();
-        let medium = self.media.files.get_mut(&inode).expect("it has records");
-        if fault == Fault::D7 {
-            // Zero a run of consecutive records in the file.
-            let run = records[at..].iter().take(run);
-            for (.., record) in run.filter(|(_, file, _)| *file == inode) {
-                medium.bytes[record.range.clone()].fill(0);
-            }
-        }
-        let record = &mut medium.bytes[range];
-        let length = other.len().min(record.len());
-        if fault == Fault::D6 {
-            record[draw.place(record.len())] ^= 1 << draw.below(8);
-        } else if fault == Fault::D8 && record[..length] != other[..length] {
-            record[..length].copy_from_slice(&other[..length]);
-        } else if fault == Fault::D9 {
-            record.copy_from_slice(&before);
-        } else {
-            record.fill(0);
-        }
-        let bytes = medium.bytes.clone();
-        self.view.files.insert(inode, bytes);
-        true
-    }
-
-    /// The durable records of the log, in the order they were written.
-    fn log_records(&self) -> Vec<(u64, Inode, Written)> {
-        let names = self.media.names.iter();
-        let segments = names.filter(|(name, _)| is_segment(name));
-        let inodes: Vec<Inode> = segments.map(|(_, &inode)| inode).collect();
-        let mut records: Vec<(u64, Inode, Written)> = inodes
-            .iter()
-            .filter_map(|inode| Some((inode, self.media.files.get(inode)?)))
-            .flat_map(|(&inode, medium)| {
-                let records = medium.records.iter();
-                records.map(move |record| (record.number, inode, record.clone()))
-            })
-            .collect();
-        records.sort_unstable_by_key(|&(number, ..)| number);
-        records
-    }
-
-    /// Records that the newest WAL record overwrites earlier entries.
-    pub fn seam(&mut self) {
-        let records = self.log_records();
-        self.seam_corrupted = false;
-        self.seam = records
-            .last()
-            .map(|(_, inode, record)| (*inode, record.range.start));
-    }
-
-    /// Which of the `records` of the log last superseded others.
-    fn last_seam(&self, records: &[(u64, Inode, Written)]) -> Option<usize> {
-        let (file, start) = self.seam?;
-        let is_seam = |(_, inode, record): &(u64, Inode, Written)| {
-            *inode == file && record.range.start == start
-        };
-        records.iter().position(is_seam)
-    }
-
-    /// The write number of the last durable seal.
-    fn sealed(&self) -> Option<u64> {
-        let seals = self.media.files.get(self.media.names.get(SEALS)?)?;
-        seals.records.iter().map(|seal| seal.number).max()
-    }
-
-    /// Makes a sector before the `last` record unreadable (D10). A member cannot start with an
-    /// unreadable tail, and later sectors hold only records from a recycled segment's earlier use.
-    fn cannot_read(
-        &mut self,
-        records: &[(u64, Inode, Written)],
-        (_, inode, last): (u64, Inode, Written),
-        draw: &mut Draw,
-    ) -> bool {
-        let own = records.iter().filter(|(_, file, _)| *file == inode);
-        let before: BTreeSet<usize> = own
-            .flat_map(|(.., record)| sectors(&record.range))
-            .filter(|&sector| sector < last.range.start / SECTOR)
-            .collect();
-        let bad = before.iter().nth(draw.place(before.len().max(1)));
-        bad.is_some_and(|&sector| self.unreadable.insert((inode, sector)))
-    }
-
-    /// A sector of the last durable record of the log, if there is one.
-    pub fn end_of_log(&self, draw: &mut Draw) -> Option<Sector> {
-        let (_, inode, last) = self.log_records().pop()?;
-        let of_it = sectors(&last.range);
-        Some((inode, of_it.start + draw.place(of_it.len())))
-    }
-
-    /// D10: this sector cannot be read any more.
-    pub fn lose(&mut self, sector: Sector) {
+    /// Makes a sector unreadable (D10).
+    pub fn make_unreadable(&mut self, sector: Sector) {
         self.unreadable.insert(sector);
     }
 
-    /// D10: the first of these bytes that cannot be read.
+    /// The offset of the first unreadable sector in `range`, if any (D10).
     fn unreadable_in(&self, inode: Inode, range: &Range<usize>) -> Option<usize> {
-        let bad = sectors(range).find(|&sector| self.unreadable.contains(&(inode, sector)));
-        bad.map(|sector| sector * SECTOR)
+        sectors(range)
+            .find(|&sector| self.unreadable.contains(&(inode, sector)))
+            .map(|sector| sector * SECTOR)
     }
 
     fn inode(&self, name: &str) -> Result<Inode, FileError> {
@@ -446,13 +319,13 @@ impl Files for SimFiles {
 
     fn allocate(&mut self, name: &str, bytes: u64) -> Result<(), FileError> {
         let disk = &mut *self.0.borrow_mut();
-        let bytes = place(bytes);
+        let bytes = to_usize(bytes);
         if disk.full {
-            let left = disk.given_back.and_then(|left| left.checked_sub(bytes));
-            disk.given_back = Some(left.ok_or(FileError::Full)?);
+            let left = disk.free_bytes.and_then(|left| left.checked_sub(bytes));
+            disk.free_bytes = Some(left.ok_or(FileError::Full)?);
         }
-        disk.inodes += 1;
-        let inode = disk.inodes;
+        disk.last_inode += 1;
+        let inode = disk.last_inode;
         if let Some(replaced) = disk.view.names.insert(name.to_owned(), inode) {
             disk.view.files.remove(&replaced);
         }
@@ -464,13 +337,15 @@ impl Files for SimFiles {
 
     fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
         let disk = self.0.borrow();
-        let offset = place(offset);
+        let offset = to_usize(offset);
         let range = offset..offset + buffer.len();
         if let Some(at) = disk.unreadable_in(disk.inode(name)?, &range) {
             return Err(FileError::Other(format!("{name} cannot be read at {at}")));
         }
-        let part = disk.file(name)?.get(range);
-        let part = part.ok_or_else(|| FileError::Other(format!("{name} ends before {offset}")))?;
+        let part = disk
+            .file(name)?
+            .get(range)
+            .ok_or_else(|| FileError::Other(format!("{name} ends before {offset}")))?;
         buffer.copy_from_slice(part);
         Ok(())
     }
@@ -478,7 +353,7 @@ impl Files for SimFiles {
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
         let disk = &mut *self.0.borrow_mut();
         let inode = disk.inode(name)?;
-        let offset = place(offset);
+        let offset = to_usize(offset);
         let file = disk.view.files.get_mut(&inode).expect("named files exist");
         let Some(part) = file.get_mut(offset..offset + bytes.len()) else {
             return Err(FileError::Other(format!(
@@ -522,16 +397,16 @@ impl Files for SimFiles {
     fn remove(&mut self, name: &str) -> Result<(), FileError> {
         let disk = &mut *self.0.borrow_mut();
         let inode = disk.view.names.remove(name).ok_or(FileError::NotFound)?;
-        let gone = disk.view.files.remove(&inode);
-        if let Some(room) = &mut disk.given_back {
-            *room += gone.map_or(0, |file| file.len());
+        let removed = disk.view.files.remove(&inode);
+        if let Some(free_bytes) = &mut disk.free_bytes {
+            *free_bytes += removed.map_or(0, |file| file.len());
         }
         disk.job.push(Operation::Remove(name.to_owned()));
         Ok(())
     }
 }
 
-/// Whether the file of this name is a segment of the log.
+/// Whether `name` is the file name of a WAL segment.
 pub fn is_segment(name: &str) -> bool {
     let number = name.strip_prefix("wal.");
     number.is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()))
@@ -542,6 +417,6 @@ const fn sectors(range: &Range<usize>) -> Range<usize> {
     range.start / SECTOR..range.end.div_ceil(SECTOR)
 }
 
-fn place(number: u64) -> usize {
+fn to_usize(number: u64) -> usize {
     usize::try_from(number).expect("simulated files are small")
 }

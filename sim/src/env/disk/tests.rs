@@ -1,52 +1,54 @@
 //! Tests of crash and corruption behavior.
 
 use super::*;
+use crate::faults::kind::Fault;
 use crate::faults::kind::Intensities;
 use crate::faults::schedule::{FaultSchedule, Place};
 use crate::rng::{Purpose, Seed};
 
 fn read(files: &SimFiles, name: &str) -> Result<Vec<u8>, FileError> {
-    let mut bytes = vec![0; place(files.len(name)?)];
+    let mut bytes = vec![0; to_usize(files.len(name)?)];
     files.read_at(name, 0, &mut bytes)?;
     Ok(bytes)
 }
 
 /// Writes `1`s durably, then `2`s without a sync, then crashes.
-fn crashed(seed: u64, intensities: &Intensities) -> Vec<u8> {
-    let mut fates = FaultSchedule::of_chance(intensities.clone());
+fn contents_after_crash(seed: u64, intensities: &Intensities) -> Vec<u8> {
+    let mut faults = FaultSchedule::random(intensities.clone());
     let disk = Rc::new(RefCell::new(Disk::default()));
     let mut files = SimFiles::new(disk.clone());
     let write = |files: &mut SimFiles, byte: u8| {
         files
             .write_at("f", 0, &[byte; 4 * SECTOR])
-            .expect("allocated");
+            .expect("the file is allocated");
     };
-    files.allocate("f", 4 * SECTOR as u64).expect("room");
+    files
+        .allocate("f", 4 * SECTOR as u64)
+        .expect("the disk has space");
     write(&mut files, 1);
-    files.sync("f").expect("there");
-    files.sync_dir().expect("there");
-    let job = disk.borrow_mut().take_job();
-    disk.borrow_mut().complete(job);
+    files.sync("f").expect("the file exists");
+    files.sync_dir().expect("the file exists");
+    disk.borrow_mut().complete_now();
     write(&mut files, 2);
     assert_eq!(
         read(&files, "f"),
         Ok(vec![2; 4 * SECTOR]),
-        "seen before it is durable"
+        "a process reads its own unsynced writes"
     );
-    let job = disk.borrow_mut().take_job();
-    disk.borrow_mut().complete(job);
+    disk.borrow_mut().complete_now();
     let mut draw = Seed::new(seed).draw(Purpose::DiskCrash, 0, 0);
     disk.borrow_mut()
-        .crash(Vec::new(), true, fates.at(Place::Node(0), 0), &mut draw);
+        .crash(Vec::new(), true, faults.site(Place::Node(0), 0), &mut draw);
     read(&files, "f").expect("its name is durable")
 }
 
 #[test]
 fn a_crash_keeps_whole_sectors_in_any_mixture() {
-    let intensities = Intensities::off().with(&[(Fault::D3, 100), (Fault::D5, 100)]);
+    let intensities =
+        Intensities::off().with(&[(Fault::UNSYNCED_LOSS, 100), (Fault::REORDERED_WRITES, 100)]);
     let mut mixtures = BTreeSet::new();
     for seed in 0..200 {
-        let bytes = crashed(seed, &intensities);
+        let bytes = contents_after_crash(seed, &intensities);
         let sectors: Vec<u8> = bytes.chunks(SECTOR).map(|sector| sector[0]).collect();
         assert!(
             bytes
@@ -59,109 +61,127 @@ fn a_crash_keeps_whole_sectors_in_any_mixture() {
 }
 
 #[test]
-fn a_torn_sector_holds_something_of_both() {
-    let intensities =
-        Intensities::off().with(&[(Fault::D3, 100), (Fault::D4, 100), (Fault::D5, 100)]);
+fn a_torn_sector_mixes_old_and_new_bytes() {
+    let intensities = Intensities::off().with(&[
+        (Fault::UNSYNCED_LOSS, 100),
+        (Fault::TORN_WRITE, 100),
+        (Fault::REORDERED_WRITES, 100),
+    ]);
     let torn = |bytes: Vec<u8>| bytes.chunks(SECTOR).any(|s| s.iter().any(|&b| b != s[0]));
-    assert!((0..50).any(|seed| torn(crashed(seed, &intensities))));
+    assert!((0..50).any(|seed| torn(contents_after_crash(seed, &intensities))));
 }
 
 #[test]
 fn without_the_fault_nothing_is_lost() {
-    assert!((0..20).all(|seed| crashed(seed, &Intensities::off()) == vec![2; 4 * SECTOR]));
-}
-
-#[test]
-fn an_interrupted_job_applies_a_prefix_of_its_operations() {
-    let mut seen = BTreeSet::new();
-    for seed in 0..100 {
-        let disk = Rc::new(RefCell::new(Disk::default()));
-        let mut files = SimFiles::new(disk.clone());
-        files.allocate("f", 1).expect("room");
-        files.sync("f").expect("there");
-        files.sync_dir().expect("there");
-        files.write_at("f", 0, &[1]).expect("allocated");
-        files.sync("f").expect("there");
-        let job = disk.borrow_mut().take_job();
-        let mut fates = FaultSchedule::of_chance(Intensities::off().with(&[(Fault::D3, 100)]));
-        let mut draw = Seed::new(seed).draw(Purpose::DiskCrash, 0, 0);
-        disk.borrow_mut()
-            .crash(vec![job], true, fates.at(Place::Node(0), 0), &mut draw);
-        seen.insert(read(&files, "f").ok());
-    }
-    let whole = [None, Some(vec![0]), Some(vec![1])];
     assert!(
-        whole.iter().all(|outcome| seen.contains(outcome)),
-        "{seen:?}"
+        (0..20).all(|seed| contents_after_crash(seed, &Intensities::off()) == vec![2; 4 * SECTOR])
     );
 }
 
 #[test]
-fn a_sector_that_cannot_be_read_can_be_once_it_is_written() {
+fn an_interrupted_job_applies_a_prefix_of_its_operations() {
+    let mut outcomes = BTreeSet::new();
+    for seed in 0..100 {
+        let disk = Rc::new(RefCell::new(Disk::default()));
+        let mut files = SimFiles::new(disk.clone());
+        files.allocate("f", 1).expect("the disk has space");
+        files.sync("f").expect("the file exists");
+        files.sync_dir().expect("the file exists");
+        files.write_at("f", 0, &[1]).expect("the file is allocated");
+        files.sync("f").expect("the file exists");
+        let job = disk.borrow_mut().take_job();
+        let mut faults =
+            FaultSchedule::random(Intensities::off().with(&[(Fault::UNSYNCED_LOSS, 100)]));
+        let mut draw = Seed::new(seed).draw(Purpose::DiskCrash, 0, 0);
+        disk.borrow_mut()
+            .crash(vec![job], true, faults.site(Place::Node(0), 0), &mut draw);
+        outcomes.insert(read(&files, "f").ok());
+    }
+    let prefixes = [None, Some(vec![0]), Some(vec![1])];
+    assert!(
+        prefixes.iter().all(|outcome| outcomes.contains(outcome)),
+        "{outcomes:?}"
+    );
+}
+
+#[test]
+fn rewriting_an_unreadable_sector_makes_it_readable() {
     let disk = Rc::new(RefCell::new(Disk::default()));
     let mut files = SimFiles::new(disk.clone());
-    files.allocate("wal.1", 4 * SECTOR as u64).expect("room");
+    files
+        .allocate("wal.1", 4 * SECTOR as u64)
+        .expect("the disk has space");
     for sector in 0..4 {
         let at = sector * SECTOR as u64;
         files
             .write_at("wal.1", at, &[7; SECTOR])
-            .expect("allocated");
+            .expect("the file is allocated");
     }
-    files.sync("wal.1").expect("there");
-    files.sync_dir().expect("there");
-    let job = disk.borrow_mut().take_job();
-    disk.borrow_mut().complete(job);
-    let mut draw = Seed::new(1).draw(Purpose::Damage, 0, 0);
-    assert!(disk.borrow_mut().damage(Fault::D10, 0, &mut draw));
-    let reads = |files: &SimFiles| -> Vec<bool> {
+    files.sync("wal.1").expect("the file exists");
+    files.sync_dir().expect("the file exists");
+    disk.borrow_mut().complete_now();
+    let mut draw = Seed::new(1).draw(Purpose::DISK_CORRUPTION, 0, 0);
+    assert!(disk.borrow_mut().corrupt(Fault::READ_ERROR, 0, &mut draw));
+    let readable_sectors = |files: &SimFiles| -> Vec<bool> {
         let sectors = (0..4).map(|sector| sector * SECTOR as u64);
-        let reads = sectors.map(|at| files.read_at("wal.1", at, &mut [0; SECTOR]).is_ok());
-        reads.collect()
+        sectors
+            .map(|at| files.read_at("wal.1", at, &mut [0; SECTOR]).is_ok())
+            .collect()
     };
-    let bad = reads(&files).iter().position(|&is_read| !is_read);
-    let bad = bad.expect("one of them");
-    assert!(bad < 3, "the last record is spared");
+    let unreadable = readable_sectors(&files)
+        .iter()
+        .position(|&is_readable| !is_readable);
+    let unreadable = unreadable.expect("one sector is unreadable");
+    assert!(unreadable < 3, "the last record is spared");
     assert!(read(&files, "wal.1").is_err());
     files
-        .write_at("wal.1", (bad * SECTOR) as u64, &[8])
-        .expect("allocated");
-    assert_eq!(reads(&files), [true; 4]);
+        .write_at("wal.1", (unreadable * SECTOR) as u64, &[8])
+        .expect("the file is allocated");
+    assert_eq!(readable_sectors(&files), [true; 4]);
 }
 
 #[test]
 fn corruption_hits_overwritten_log_entries() {
-    let struck = |seed: u64| {
+    let corrupt_twice = |seed: u64| {
         let disk = Rc::new(RefCell::new(Disk::default()));
         let mut files = SimFiles::new(disk.clone());
-        files.allocate("wal.1", 6 * SECTOR as u64).expect("room");
-        files.sync_dir().expect("there");
+        files
+            .allocate("wal.1", 6 * SECTOR as u64)
+            .expect("the disk has space");
+        files.sync_dir().expect("the file exists");
         for sector in 0..6 {
             let at = sector * SECTOR as u64;
             files
                 .write_at("wal.1", at, &[7; SECTOR])
-                .expect("allocated");
-            files.sync("wal.1").expect("there");
-            let job = disk.borrow_mut().take_job();
-            disk.borrow_mut().complete(job);
+                .expect("the file is allocated");
+            files.sync("wal.1").expect("the file exists");
+            disk.borrow_mut().complete_now();
             if sector == 3 {
-                disk.borrow_mut().seam();
+                disk.borrow_mut().note_overwrite();
             }
         }
-        let mut draw = Seed::new(seed).draw(Purpose::Damage, 0, 0);
-        let mut strike = || {
-            let before = read(&files, "wal.1").expect("there");
-            assert!(disk.borrow_mut().damage(Fault::D7, 100, &mut draw));
-            let after = read(&files, "wal.1").expect("there");
-            let sectors = before.chunks(SECTOR).zip(after.chunks(SECTOR));
-            sectors
+        let mut draw = Seed::new(seed).draw(Purpose::DISK_CORRUPTION, 0, 0);
+        let mut corrupt = || {
+            let before = read(&files, "wal.1").expect("the file exists");
+            assert!(
+                disk.borrow_mut()
+                    .corrupt(Fault::ZEROED_RECORDS, 100, &mut draw)
+            );
+            let after = read(&files, "wal.1").expect("the file exists");
+            before
+                .chunks(SECTOR)
+                .zip(after.chunks(SECTOR))
                 .into_iter()
                 .position(|(before, after)| before != after)
         };
-        (strike(), strike())
+        (corrupt(), corrupt())
     };
-    let all: Vec<_> = (0..50).map(struck).collect();
+    let all: Vec<_> = (0..50).map(corrupt_twice).collect();
     assert!(all.iter().all(|(first, _)| matches!(first, Some(2 | 3))));
-    assert!(all.contains(&(Some(3), Some(2))), "then before it");
+    assert!(
+        all.contains(&(Some(3), Some(2))),
+        "the second corruption can hit the preceding record"
+    );
     assert!(
         !all.iter()
             .any(|(first, second)| *first == Some(3) && *second == Some(3))
@@ -173,21 +193,24 @@ fn old_contents_of_a_recycled_segment_are_not_corrupted() {
     let disk = Rc::new(RefCell::new(Disk::default()));
     let mut files = SimFiles::new(disk.clone());
     let (old, new) = ("wal.0000000001", "wal.0000000002");
-    files.allocate(old, 4 * SECTOR as u64).expect("room");
+    files
+        .allocate(old, 4 * SECTOR as u64)
+        .expect("the disk has space");
     for record in 0..3 {
         let at = record * SECTOR as u64;
-        files.write_at(old, at, &[1; SECTOR]).expect("allocated");
+        files
+            .write_at(old, at, &[1; SECTOR])
+            .expect("the file is allocated");
     }
-    files.sync(old).expect("there");
-    files.sync_dir().expect("there");
-    let done = || {
-        let job = disk.borrow_mut().take_job();
-        disk.borrow_mut().complete(job);
-        let mut draw = Seed::new(1).draw(Purpose::Damage, 0, 0);
-        disk.borrow_mut().damage(Fault::D6, 0, &mut draw)
+    files.sync(old).expect("the file exists");
+    files.sync_dir().expect("the file exists");
+    let try_corrupt = || {
+        disk.borrow_mut().complete_now();
+        let mut draw = Seed::new(1).draw(Purpose::DISK_CORRUPTION, 0, 0);
+        disk.borrow_mut().corrupt(Fault::BIT_ROT, 0, &mut draw)
     };
-    assert!(done(), "the log is in it");
-    files.rename(old, new).expect("there");
-    files.sync_dir().expect("there");
-    assert!(!done(), "the log is not in it yet");
+    assert!(try_corrupt(), "the segment has records to corrupt");
+    files.rename(old, new).expect("the file exists");
+    files.sync_dir().expect("the file exists");
+    assert!(!try_corrupt(), "a recycled segment has no records yet");
 }

@@ -1,6 +1,7 @@
 //! Renders a run as a space-time diagram in one self-contained HTML page.
 //!
-//! The page embeds the run as JSON, together with the scripts in this directory that draw it.
+//! The page embeds the run as JSON, together with the scripts in this directory that draw it. Each
+//! item is an array of numbers, in the order in which `things.js` decodes them.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +11,12 @@ use crate::env::clock::{Time, nanos};
 use crate::faults::kind::kinds;
 use crate::options::Options;
 use crate::run::Report;
+use crate::trace::event::Event;
 use crate::trace::labels;
 use crate::trace::timeline::{
     Band, Change, Job, MESSAGE_KINDS, Mark, Message, Notice, Operation, Outcome, Part, Progress,
     Recording, Ring, Sign, Standing, Timeline, Transfer, Try, Writing,
 };
-use crate::world::event::Event;
 use crate::world::node::node_ids;
 
 const PAGE: &str = include_str!("page.html");
@@ -55,45 +56,48 @@ pub fn page(options: &Options, report: &Report, replay: &str) -> String {
 
 /// The run as JSON, escaped so that no value can close the enclosing script element.
 fn data(options: &Options, report: &Report, replay: &str) -> String {
-    let mut rows = Rows::default();
+    let mut json = JsonWriter::default();
     let empty = Recording::default();
     let recording = match &report.scene {
         Timeline::Off => &empty,
         Timeline::On(recording) => recording,
     };
-    rows.head("run", &json!(report.run.to_string()));
-    rows.head("replay", &json!(replay));
-    rows.head("header", &json!(options.to_string()));
-    rows.head("members", &json!(options.nodes()));
+    json.field("run", &json!(report.run.to_string()));
+    json.field("replay", &json!(replay));
+    json.field("header", &json!(options.to_string()));
+    json.field("members", &json!(options.nodes()));
     let ids: Vec<_> = node_ids(options)
         .iter()
         .map(|id| id.0.to_string())
         .collect();
-    rows.head("ids", &json!(ids));
-    rows.head("clients", &json!(options.clients));
-    rows.head("unit", &json!(nanos(options.unit()) / 1_000));
-    rows.head(
+    json.field("ids", &json!(ids));
+    json.field("clients", &json!(options.clients));
+    json.field(
+        "unit",
+        &json!(nanos(options.election_timeout_max()) / 1_000),
+    );
+    json.field(
         "heartbeat",
         &json!(nanos(options.config.heartbeat_interval) / 1_000),
     );
-    rows.head("end", &json!(micros(recording.now)));
-    rows.head("from", &json!(micros(recording.span.from)));
-    rows.head("steps", &json!(report.steps));
-    rows.head("failure", &failure(report, recording));
-    rows.head("counters", &json!(report.counters.to_string()));
+    json.field("end", &json!(micros(recording.now)));
+    json.field("from", &json!(micros(recording.span.from)));
+    json.field("steps", &json!(report.steps));
+    json.field("failure", &failure(report, recording));
+    json.field("counters", &json!(report.counters.to_string()));
     let faults = kinds().map(|kind| (kind.fault.to_string(), json!(kind.what)));
-    rows.head("faults", &Value::Object(faults.collect()));
-    rows.head("kinds", &json!(MESSAGE_KINDS));
-    rows.ring("messages", &recording.messages, message);
-    rows.ring("standings", &recording.standings, standing);
-    rows.ring("progress", &recording.progress, progress);
-    rows.ring("writings", &recording.writings, writing);
-    rows.ring("bands", &recording.bands, band);
-    rows.ring("marks", &recording.marks, mark);
-    rows.ring("transfers", &recording.transfers, transfer);
-    rows.ring("notices", &recording.notices, notice);
-    rows.list("operations", recording.operations.values(), operation);
-    rows.list(
+    json.field("faults", &Value::Object(faults.collect()));
+    json.field("kinds", &json!(MESSAGE_KINDS));
+    json.ring("messages", &recording.messages, message);
+    json.ring("standings", &recording.standings, standing);
+    json.ring("progress", &recording.progress, progress);
+    json.ring("writings", &recording.writings, writing);
+    json.ring("bands", &recording.bands, band);
+    json.ring("marks", &recording.marks, mark);
+    json.ring("transfers", &recording.transfers, transfer);
+    json.ring("notices", &recording.notices, notice);
+    json.list("operations", recording.operations.values(), operation);
+    json.list(
         "entries",
         &recording.entries,
         |strings, (id, (text, key))| {
@@ -105,7 +109,7 @@ fn data(options: &Options, report: &Report, replay: &str) -> String {
             ])
         },
     );
-    rows.end()
+    json.end()
 }
 
 /// The violation, and the event being handled when it was found.
@@ -116,7 +120,7 @@ fn failure(report: &Report, recording: &Recording) -> Value {
     let event = match &recording.event {
         None => String::new(),
         Some(Event::Deliver { to, from, .. }) => format!("n{to} receives from n{from}"),
-        Some(event) => labels::cut(format!("{event:?}")),
+        Some(event) => labels::truncate(format!("{event:?}")),
     };
     json!({
         "id": failure.violation.id,
@@ -132,7 +136,7 @@ fn failure(report: &Report, recording: &Recording) -> Value {
 
 /// Builds the JSON object, with a table of deduplicated strings.
 #[derive(Default)]
-struct Rows {
+struct JsonWriter {
     out: String,
     strings: StringTable,
 }
@@ -155,8 +159,8 @@ impl StringTable {
     }
 }
 
-impl Rows {
-    fn head(&mut self, name: &str, value: &Value) {
+impl JsonWriter {
+    fn field(&mut self, name: &str, value: &Value) {
         self.out.push(if self.out.is_empty() { '{' } else { ',' });
         self.out.push_str(&format!("\n\"{name}\":{value}"));
     }
@@ -179,12 +183,12 @@ impl Rows {
 
     fn ring<T>(&mut self, name: &str, ring: &Ring<T>, row: fn(&mut StringTable, &T) -> Value) {
         self.list(name, ring.iter(), row);
-        self.head(&format!("{name}_dropped"), &json!(ring.dropped()));
+        self.field(&format!("{name}_dropped"), &json!(ring.dropped()));
     }
 
     fn end(mut self) -> String {
         let strings = json!(self.strings.list);
-        self.head("words", &strings);
+        self.field("words", &strings);
         self.out.push_str("\n}");
         self.out.replace('<', "\\u003c")
     }
@@ -195,7 +199,7 @@ const fn micros(time: Time) -> u64 {
 }
 
 /// Encodes a missing time as -1.
-fn maybe(time: Option<Time>) -> Value {
+fn optional_time(time: Option<Time>) -> Value {
     time.map_or(json!(-1), |time| json!(micros(time)))
 }
 
@@ -210,12 +214,22 @@ fn message(strings: &mut StringTable, message: &Message) -> Value {
         term,
         text,
         indexes: (after, through),
-        fate,
+        fate: loss_reason,
     } = message;
-    let (sent, arrived) = (micros(*sent), maybe(*arrived));
-    let (text, fate) = (strings.intern(text), strings.intern(fate));
+    let (sent, arrived) = (micros(*sent), optional_time(*arrived));
+    let (text, loss_reason) = (strings.intern(text), strings.intern(loss_reason));
     json!([
-        from, to, sent, arrived, step, kind, term, text, after, through, fate
+        from,
+        to,
+        sent,
+        arrived,
+        step,
+        kind,
+        term,
+        text,
+        after,
+        through,
+        loss_reason
     ])
 }
 
@@ -225,7 +239,7 @@ fn standing(strings: &mut StringTable, change: &Change<Standing>) -> Value {
         at,
         step,
         now,
-        why,
+        why: reason,
     } = change;
     let part = match now.part {
         Part::Follower => 0,
@@ -246,7 +260,7 @@ fn standing(strings: &mut StringTable, change: &Change<Standing>) -> Value {
         now.term,
         vote,
         leader,
-        strings.intern(why)
+        strings.intern(reason)
     ])
 }
 
@@ -256,7 +270,7 @@ fn progress(strings: &mut StringTable, change: &Change<Progress>) -> Value {
         at,
         step,
         now,
-        why,
+        why: reason,
     } = change;
     json!([
         node_index,
@@ -267,7 +281,7 @@ fn progress(strings: &mut StringTable, change: &Change<Progress>) -> Value {
         now.persisted,
         now.committed,
         now.applied,
-        strings.intern(why)
+        strings.intern(reason)
     ])
 }
 
@@ -283,7 +297,7 @@ fn writing(strings: &mut StringTable, writing: &Writing) -> Value {
         writing.seat,
         job,
         micros(writing.from),
-        maybe(writing.to),
+        optional_time(writing.to),
         writing.step,
         writing.ended,
         strings.intern(&writing.text),
@@ -297,7 +311,7 @@ fn band(strings: &mut StringTable, band: &Band) -> Value {
     let to = (band.to < Time(u64::MAX)).then_some(band.to);
     let fault = strings.intern(&band.fault.to_string());
     let text = strings.intern(&band.text);
-    json!([band.seat, fault, micros(band.from), maybe(to), text])
+    json!([band.seat, fault, micros(band.from), optional_time(to), text])
 }
 
 fn mark(strings: &mut StringTable, mark: &Mark) -> Value {
@@ -321,7 +335,7 @@ fn transfer(strings: &mut StringTable, transfer: &Transfer) -> Value {
         transfer.from,
         transfer.to,
         micros(transfer.begun),
-        maybe(transfer.ended),
+        optional_time(transfer.ended),
         transfer.step,
         u8::from(transfer.arrived),
         strings.intern(&transfer.text)
@@ -341,12 +355,16 @@ fn operation(strings: &mut StringTable, operation: &Operation) -> Value {
         Outcome::Refused => 2,
         Outcome::Unknown => 3,
     };
-    let tries: Vec<_> = operation.tries.iter().map(|t| tried(strings, t)).collect();
+    let tries: Vec<_> = operation
+        .tries
+        .iter()
+        .map(|attempt| attempt_row(strings, attempt))
+        .collect();
     json!([
         operation.client,
         operation.number & u64::from(u32::MAX),
         micros(operation.begun),
-        maybe(operation.over),
+        optional_time(operation.over),
         operation.step,
         u8::from(operation.writes),
         strings.intern(&operation.asked),
@@ -359,14 +377,14 @@ fn operation(strings: &mut StringTable, operation: &Operation) -> Value {
     ])
 }
 
-fn tried(strings: &mut StringTable, tried: &Try) -> Value {
+fn attempt_row(strings: &mut StringTable, attempt: &Try) -> Value {
     json!([
-        tried.seat,
-        micros(tried.asked),
-        maybe(tried.arrived),
-        maybe(tried.answered),
-        maybe(tried.ended),
-        strings.intern(&tried.text)
+        attempt.seat,
+        micros(attempt.asked),
+        optional_time(attempt.arrived),
+        optional_time(attempt.answered),
+        optional_time(attempt.ended),
+        strings.intern(&attempt.text)
     ])
 }
 
@@ -380,12 +398,12 @@ mod tests {
     fn report(seed: u64, until: u64) -> (Options, Report) {
         let profile = crate::options::Profile::Swarm;
         let options = Options::new(Run { profile, seed });
-        let look = Instrumentation {
+        let instrumentation = Instrumentation {
             until: Some(until),
             scene: Some(Span::default()),
             ..Instrumentation::default()
         };
-        (options.clone(), run_with(options, look))
+        (options.clone(), run_with(options, instrumentation))
     }
 
     fn data_in(page: &str) -> Value {
@@ -412,13 +430,13 @@ mod tests {
             "writings",
             "operations",
         ] {
-            let rows = data[name].as_array().expect("rows");
+            let rows = data[name].as_array().expect("the rows are an array");
             assert!(rows.len() > 10, "{name}: {}", rows.len());
         }
-        for loads in [
+        for external_reference in [
             "http:", "https:", "src=", "href=", "url(", "import", "fetch",
         ] {
-            assert!(!page.contains(loads), "{loads}");
+            assert!(!page.contains(external_reference), "{external_reference}");
         }
         assert!(!page.contains("<!--"), "a placeholder remains");
     }
@@ -426,22 +444,22 @@ mod tests {
     #[test]
     fn no_value_can_close_the_script_element() {
         let (options, mut report) = report(3, 500);
-        let bad = "</script><script>alert(1)</script><!--data-->\u{2028}\"\\";
+        let markup = "</script><script>alert(1)</script><!--data-->\u{2028}\"\\";
         let Timeline::On(recording) = &mut report.scene else {
             panic!("no timeline was recorded");
         };
-        recording.mark(Sign::Strike, Some(0), bad.to_owned());
-        let page = page(&options, &report, bad);
+        recording.record_mark(Sign::Strike, Some(0), markup.to_owned());
+        let page = page(&options, &report, markup);
         assert_eq!(page.matches("</script").count(), 2);
         assert_eq!(page.matches("<script").count(), 2);
         let data = data_in(&page);
-        assert_eq!(data["replay"], json!(bad));
+        assert_eq!(data["replay"], json!(markup));
         let strings = data["words"].as_array().expect("words");
-        assert!(strings.contains(&json!(bad)));
+        assert!(strings.contains(&json!(markup)));
     }
 
     #[test]
-    fn a_seed_gives_one_page() {
+    fn a_seed_always_gives_the_same_page() {
         let page = || {
             let (options, report) = report(5, 4_000);
             page(&options, &report, "again")

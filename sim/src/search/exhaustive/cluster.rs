@@ -14,13 +14,13 @@ pub(super) struct Cluster {
     pub(super) bounds: Bounds,
     pub(super) bootstrap: BootstrapRecord,
     pub(super) nodes: [NodeId; MEMBERS],
-    /// Of the members that have joined as learners.
+    /// The join tickets of the members that have joined as learners.
     pub(super) tickets: [Option<JoinTicket>; MEMBERS],
     pub(super) config: Config,
-    /// In the order in which they are issued, followed by those of the setup.
+    /// The operations in the order in which they are issued, followed by those of the setup.
     pub(super) operations: Vec<Request>,
     /// Makes crashes lose durable state, to test that the search detects it.
-    pub(super) disks_forget: bool,
+    pub(super) disks_lose_data: bool,
 }
 
 impl Cluster {
@@ -34,13 +34,13 @@ impl Cluster {
             tickets: Default::default(),
             config: super::member::config(bounds.budget.batch),
             operations: bounds.budget.operations.requests(nodes),
-            disks_forget: false,
+            disks_lose_data: false,
             bounds,
         }
     }
 
     pub(super) fn operation(&self, request: RequestId) -> &Request {
-        &self.operations[usize::try_from(request.0).expect("there are few")]
+        &self.operations[usize::try_from(request.0).expect("the request ID fits usize")]
     }
 
     /// The index of member `node`.
@@ -49,11 +49,11 @@ impl Cluster {
         node_index.expect("messages name only members")
     }
 
-    /// For a write, the submission number that [`ClientHistory::hands_in`] returned.
+    /// For a write, the submission number that [`ClientHistory::on_submit`] returned.
     ///
-    /// [`ClientHistory::hands_in`]: crate::check::linearizability::ClientHistory::hands_in
-    pub(super) fn handed(&self, request: RequestId) -> Option<u64> {
-        let position = usize::try_from(request.0).expect("there are few");
+    /// [`ClientHistory::on_submit`]: crate::check::linearizability::ClientHistory::on_submit
+    pub(super) fn submission_number(&self, request: RequestId) -> Option<u64> {
+        let position = usize::try_from(request.0).expect("the request ID fits usize");
         let is_write = |it: &&Request| matches!(it, Request::Client(Invocation::Write(_)));
         let before = self.operations[..position].iter().filter(is_write).count();
         is_write(&&self.operations[position]).then_some(before as u64)

@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::member::QUANTUM;
 
-/// Hashes the parts of `thing` that determine its future behavior.
+/// Hashes the parts of `value` that determine its future behavior.
 ///
 /// The hash covers the derived `Debug` output, so new fields are included automatically and
 /// collections print deterministically. Five things that cannot affect a search are omitted:
@@ -17,17 +17,17 @@ use super::member::QUANTUM;
 /// - `WriteSeq`, because at most one write is in flight.
 /// - `cut`, the log's cache of its last batch, which is rebuilt when it does not match.
 /// - `witnessed`, what peers had on disk, which is only sent to a peer that reconnects.
-pub(super) fn fingerprint(thing: &impl Debug) -> u128 {
-    let mut text = Text::default();
-    write!(text, "{thing:?}").expect("writing to memory cannot fail");
+pub(super) fn fingerprint(value: &impl Debug) -> u128 {
+    let mut text = Filter::default();
+    write!(text, "{value:?}").expect("writing to memory cannot fail");
     xxh3_128(text.kept.as_bytes())
 }
 
 /// `Debug` output without the irrelevant parts.
 #[derive(Default)]
-struct Text {
+struct Filter {
     kept: String,
-    passing: FilterState,
+    state: FilterState,
 }
 
 /// The state of the filter.
@@ -41,17 +41,17 @@ enum FilterState {
     /// Inside the parentheses of such a number.
     Number { instant: bool },
     /// Inside the value of `cut` or `witnessed`, at this bracket depth.
-    Cut { depth: u32 },
+    SkippedField { depth: u32 },
 }
 
-impl Write for Text {
+impl Write for Filter {
     /// Derived `Debug` writes each name, bracket and number as a separate piece.
     fn write_str(&mut self, piece: &str) -> fmt::Result {
-        match self.passing {
-            FilterState::Cut { depth } => self.cut(depth, piece),
+        match self.state {
+            FilterState::SkippedField { depth } => self.skip(depth, piece),
             FilterState::Number { instant } => self.number(instant, piece),
             FilterState::Name { instant } if piece == "(" => {
-                self.passing = FilterState::Number { instant };
+                self.state = FilterState::Number { instant };
             }
             FilterState::Name { .. } | FilterState::Kept => self.keep(piece),
         }
@@ -59,20 +59,20 @@ impl Write for Text {
     }
 }
 
-impl Text {
+impl Filter {
     fn keep(&mut self, piece: &str) {
         self.kept.push_str(piece);
-        self.passing = match piece {
+        self.state = match piece {
             "Instant" => FilterState::Name { instant: true },
             "Rng" | "WriteSeq" => FilterState::Name { instant: false },
-            "cut" | "witnessed" => FilterState::Cut { depth: 0 },
+            "cut" | "witnessed" => FilterState::SkippedField { depth: 0 },
             _ => FilterState::Kept,
         };
     }
 
     fn number(&mut self, instant: bool, piece: &str) {
         if piece == ")" {
-            self.passing = FilterState::Kept;
+            self.state = FilterState::Kept;
         } else if instant {
             let nanos: u64 = piece.parse().expect("an instant is a number");
             let quantum = u64::try_from(QUANTUM.as_nanos()).expect("the quantum fits 64 bits");
@@ -86,15 +86,15 @@ impl Text {
         }
     }
 
-    fn cut(&mut self, depth: u32, piece: &str) {
+    fn skip(&mut self, depth: u32, piece: &str) {
         let depth = match piece {
             "[" | "{" => depth + 1,
             "]" | "}" => depth - 1,
             _ => depth,
         };
-        self.passing = match (piece, depth) {
+        self.state = match (piece, depth) {
             ("]" | "}", 0) => FilterState::Kept,
-            _ => FilterState::Cut { depth },
+            _ => FilterState::SkippedField { depth },
         };
     }
 }
@@ -112,7 +112,7 @@ mod tests {
 
     #[derive(Debug)]
     #[expect(dead_code, reason = "only its text is read")]
-    struct Token {
+    struct Sample {
         cut: Vec<Vec<u8>>,
         at: Instant,
         seq: WriteSeq,
@@ -120,8 +120,8 @@ mod tests {
         index: Index,
     }
 
-    fn thing() -> Token {
-        Token {
+    fn value() -> Sample {
+        Sample {
             cut: vec![vec![1], vec![]],
             at: nanos(2, 5),
             seq: WriteSeq(3),
@@ -132,25 +132,25 @@ mod tests {
 
     #[test]
     fn irrelevant_differences_do_not_change_the_fingerprint() {
-        let same = Token {
+        let same = Sample {
             cut: vec![],
             at: nanos(2, 6),
             seq: WriteSeq(4),
             rng: Rng::new(8),
-            ..thing()
+            ..value()
         };
-        assert_eq!(fingerprint(&thing()), fingerprint(&same));
+        assert_eq!(fingerprint(&value()), fingerprint(&same));
     }
 
     #[test]
-    fn all_else_is_seen() {
-        let mut found = vec![fingerprint(&thing())];
+    fn relevant_differences_change_the_fingerprint() {
+        let mut found = vec![fingerprint(&value())];
         for (at, index) in [(nanos(2, 0), 9), (nanos(3, 5), 9), (nanos(2, 5), 8)] {
             let index = Index(index);
-            found.push(fingerprint(&Token {
+            found.push(fingerprint(&Sample {
                 at,
                 index,
-                ..thing()
+                ..value()
             }));
         }
         for (position, one) in found.iter().enumerate() {

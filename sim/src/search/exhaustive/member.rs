@@ -57,21 +57,21 @@ struct Disk {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum MemberEvent<'a> {
     /// A message arrives.
-    Arrives { from: usize, message: &'a Message },
+    Deliver { from: usize, message: &'a Message },
     /// The longest election timeout passes without a message. A leader waits less.
-    TimesOut,
+    ElectionTimeout,
     /// The minimum election timeout passes without a message, so the member accepts vote requests.
-    Lapses,
+    LeaderContactLost,
     /// Half of that passes at a leader, which sends heartbeats.
     Heartbeat,
     /// The write in flight becomes durable.
-    Written,
+    WriteDone,
     /// A client issues an operation.
     Invocation { operation: usize },
     /// A snapshot of this store arrives intact.
-    Receives { store: &'a Store },
-    /// The process crashes and restarts. The write in flight survives if `kept`.
-    Crashes { kept: bool },
+    Snapshot { store: &'a Store },
+    /// The process crashes and restarts. The write in flight survives if `keeps_write`.
+    Crash { keeps_write: bool },
 }
 
 /// The effects of an event.
@@ -84,7 +84,7 @@ pub(super) struct Outcome {
     /// Whether anything was written.
     pub(super) wrote: bool,
     /// Whether the replica produced any output.
-    pub(super) spoke: bool,
+    pub(super) has_output: bool,
     /// Operations that were answered, one bit for each.
     pub(super) answered: u64,
     /// A description of its outputs, if requested.
@@ -94,7 +94,7 @@ pub(super) struct Outcome {
 impl Member {
     /// Creates a member with an empty disk.
     pub(super) fn new(cluster: &Cluster, node_index: usize) -> Self {
-        // A pipeline saves up its first burst from the clock's origin.
+        // A pipeline's allowance for its first burst accrues from the clock's origin.
         let now = Instant(0) + QUANTUM * u32::from(cluster.bounds.pipeline);
         let disk = Disk::default();
         Self {
@@ -111,7 +111,7 @@ impl Member {
     }
 
     /// Whether it has heard from its leader recently enough to ignore vote requests.
-    pub(super) fn is_sticky(&self) -> bool {
+    pub(super) fn ignores_votes(&self) -> bool {
         let raft = self.replica.raft();
         let follows = raft.role() == Role::Follower && raft.leader().is_some();
         follows && raft.age(self.now).is_some_and(|age| age < QUANTUM)
@@ -121,7 +121,7 @@ impl Member {
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub(super) fn happens(
+    pub(super) fn handle(
         &mut self,
         cluster: &Cluster,
         node_index: usize,
@@ -130,20 +130,21 @@ impl Member {
         outcome: &mut Outcome,
     ) -> Verdict {
         match member_event {
-            MemberEvent::Arrives { from, message } => {
+            MemberEvent::Deliver { from, message } => {
                 let from = cluster.nodes[from];
-                let message = through_codec(node_index, message)?;
-                let before = match self.replica.membership().is_removed(from) {
-                    true => (Term::ZERO, None),
-                    false => checks.before(self.now, &self.replica, &message),
+                let message = encode_and_decode(node_index, message)?;
+                let before = if self.replica.membership().is_removed(from) {
+                    (Term::ZERO, None)
+                } else {
+                    checks.capture_before_message(self.now, &self.replica, &message)
                 };
                 self.step(Input::Receive {
                     from,
                     message: message.into(),
                 });
-                checks.after(node_index, before, &self.replica)?;
+                checks.check_after_message(node_index, before, &self.replica)?;
             }
-            MemberEvent::TimesOut => {
+            MemberEvent::ElectionTimeout => {
                 let quanta = if self.replica.raft().is_leader() {
                     1
                 } else {
@@ -152,7 +153,7 @@ impl Member {
                 self.now = self.now + QUANTUM * quanta;
                 self.step(Input::Deadline);
             }
-            MemberEvent::Lapses => {
+            MemberEvent::LeaderContactLost => {
                 self.now = self.now + QUANTUM;
                 self.step(Input::Deadline);
             }
@@ -160,12 +161,14 @@ impl Member {
                 self.now = self.now + QUANTUM / 2;
                 self.step(Input::Deadline);
             }
-            MemberEvent::Written => self.written(node_index, checks),
-            MemberEvent::Invocation { operation } => self.asked(cluster, operation, checks),
-            MemberEvent::Receives { store } => self.receives(node_index, store, checks)?,
-            MemberEvent::Crashes { kept } => self.crashes(cluster, node_index, kept, checks)?,
+            MemberEvent::WriteDone => self.complete_write(node_index, checks),
+            MemberEvent::Invocation { operation } => self.submit(cluster, operation, checks),
+            MemberEvent::Snapshot { store } => self.receive_snapshot(node_index, store, checks)?,
+            MemberEvent::Crash { keeps_write } => {
+                self.crash(cluster, node_index, keeps_write, checks)?
+            }
         }
-        self.turn(cluster, node_index, checks, outcome)
+        self.poll(cluster, node_index, checks, outcome)
     }
 
     /// Whether it knows a leader to forward requests to.
@@ -186,19 +189,19 @@ impl Member {
 
     /// A snapshot of its applied state.
     pub(super) fn snapshot(&self) -> Store {
-        Store::load(self.replica.store().encode()).expect("what was saved is loaded")
+        Store::load(self.replica.store().encode()).expect("a saved store loads")
     }
 
     /// Whether `other` has applied more than this one knows to be committed.
-    pub(super) fn may_use(&self, other: &Self) -> bool {
+    pub(super) fn can_install_from(&self, other: &Self) -> bool {
         self.replica.raft().committed() < other.replica.store().applied().index
     }
 
     /// Completes the write in flight.
-    fn written(&mut self, node_index: usize, checks: &mut Checks) {
+    fn complete_write(&mut self, node_index: usize, checks: &mut Checks) {
         let write = self.disk.writing.take().expect("a write is in flight");
         self.disk.write(&write);
-        checks.durable(node_index, std::slice::from_ref(&write));
+        checks.on_writes_durable(node_index, std::slice::from_ref(&write));
         self.step(Input::Persisted { through: write.seq });
     }
 
@@ -206,7 +209,7 @@ impl Member {
         self.replica.handle_input(self.now, input);
     }
 
-    fn asked(&mut self, cluster: &Cluster, operation: usize, checks: &mut Checks) {
+    fn submit(&mut self, cluster: &Cluster, operation: usize, checks: &mut Checks) {
         let request = RequestId(operation as u64);
         let invocation = match cluster.operation(request) {
             Request::Client(invocation) => invocation,
@@ -215,10 +218,10 @@ impl Member {
                 return self.step(Input::ChangeMembership { request, change });
             }
         };
-        if checks.are_on() {
-            checks.witness.asks(request.0, invocation.clone());
+        if checks.is_enabled() {
+            checks.witness.on_invoke(request.0, invocation.clone());
             if let Invocation::Write(command) = invocation {
-                checks.witness.hands_in(command);
+                checks.witness.on_submit(command);
             }
         }
         match invocation {
@@ -233,25 +236,30 @@ impl Member {
         }
     }
 
-    fn receives(&mut self, node_index: usize, store: &Store, checks: &mut Checks) -> Verdict {
-        checks.received(node_index, store, &store.encode().collect())?;
+    fn receive_snapshot(
+        &mut self,
+        node_index: usize,
+        store: &Store,
+        checks: &mut Checks,
+    ) -> Verdict {
+        checks.on_snapshot_received(node_index, store, &store.encode().collect())?;
         self.disk.received.push(Rc::new(store.clone()));
         let store = Box::new(store.clone());
         self.step(Input::SnapshotReceived { store });
         Ok(())
     }
 
-    fn crashes(
+    fn crash(
         &mut self,
         cluster: &Cluster,
         node_index: usize,
-        kept: bool,
+        keeps_write: bool,
         checks: &mut Checks,
     ) -> Verdict {
-        if let Some(write) = self.disk.writing.take().filter(|_| kept) {
+        if let Some(write) = self.disk.writing.take().filter(|_| keeps_write) {
             self.disk.write(&write);
         }
-        if cluster.disks_forget {
+        if cluster.disks_lose_data {
             self.disk = Disk::default();
         }
         self.disk.received.clear();
@@ -263,11 +271,11 @@ impl Member {
             ..
         } = &self.disk;
         let start = self.disk.start();
-        checks.restarted(NOW, node_index, *hard_state, start, entries, start, None)
+        checks.on_restart(NOW, node_index, *hard_state, start, entries, start, None)
     }
 
     /// Polls until there is nothing left to do.
-    fn turn(
+    fn poll(
         &mut self,
         cluster: &Cluster,
         node_index: usize,
@@ -277,9 +285,9 @@ impl Member {
         checks.observe(NOW, node_index, &self.replica)?;
         while let Some(output) = self.replica.poll_output(self.now) {
             checks.observe(NOW, node_index, &self.replica)?;
-            outcome.spoke = true;
+            outcome.has_output = true;
             if let Some(lines) = &mut outcome.lines {
-                lines.push(told(cluster, node_index, &output));
+                lines.push(describe_output(cluster, node_index, &output));
             }
             self.output(cluster, node_index, output, checks, outcome)?;
         }
@@ -300,12 +308,12 @@ impl Member {
     ) -> Verdict {
         match output {
             Output::Persist(write) => {
-                checks.persists(node_index, &write)?;
+                checks.on_write_submitted(node_index, &write)?;
                 assert!(self.disk.writing.is_none(), "two writes in flight");
                 self.disk.writing = Some(write);
                 outcome.wrote = true;
                 if !outcome.slow {
-                    self.written(node_index, checks);
+                    self.complete_write(node_index, checks);
                 }
                 Ok(())
             }
@@ -313,11 +321,11 @@ impl Member {
                 to,
                 message: PeerMessage::Raft(message),
             } => {
-                checks.sends(NOW, node_index, to, &self.replica, &message)?;
+                checks.on_send(NOW, node_index, to, &self.replica, &message)?;
                 outcome.sent.push((cluster.node_index_of(to), message));
                 Ok(())
             }
-            Output::Reply { request, result } if checks.are_on() => {
+            Output::Reply { request, result } if checks.is_enabled() => {
                 if matches!(cluster.operation(request), Request::Change(_)) {
                     outcome.answered |= u64::from(result.is_ok()) << request.0;
                     return Ok(());
@@ -326,18 +334,19 @@ impl Member {
                 let is_served = matches!(result, Ok(_) | Err(RequestError::Store { .. }));
                 outcome.answered |= u64::from(is_served) << request.0;
                 let result = result.map(Reply::into_response);
-                let not_done = is_refusal(&result);
+                let is_refused = is_refusal(&result);
                 let Checks {
                     witness,
                     ledger,
                     model,
                     ..
                 } = checks;
-                if let Some(handed) = cluster.handed(request).filter(|_| not_done) {
-                    witness.refuses(handed)?;
+                if let Some(submission) = cluster.submission_number(request).filter(|_| is_refused)
+                {
+                    witness.on_refusal(submission)?;
                 }
-                witness.answers(request.0, node_index, &result, ledger, model)?;
-                witness.closes(request.0);
+                witness.on_response(request.0, node_index, &result, ledger, model)?;
+                witness.on_finish(request.0);
                 Ok(())
             }
             Output::Reply { .. } | Output::Free(_) => Ok(()),
@@ -397,27 +406,29 @@ impl Disk {
 impl fmt::Display for MemberEvent<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Arrives { from, message } => {
+            Self::Deliver { from, message } => {
                 write!(
                     f,
                     "receives from n{from} @{} {}",
                     message.term, message.body
                 )
             }
-            Self::TimesOut => write!(f, "reaches its election timeout"),
-            Self::Lapses => write!(f, "reaches the minimum election timeout"),
+            Self::ElectionTimeout => write!(f, "reaches its election timeout"),
+            Self::LeaderContactLost => write!(f, "reaches the minimum election timeout"),
             Self::Heartbeat => write!(f, "reaches its heartbeat interval"),
-            Self::Written => write!(f, "completes its write"),
+            Self::WriteDone => write!(f, "completes its write"),
             Self::Invocation { operation } => write!(f, "receives operation {operation}"),
-            Self::Receives { store } => write!(f, "receives a snapshot of {}", store.applied()),
-            Self::Crashes { kept: false } => write!(f, "crashes and loses the write in flight"),
-            Self::Crashes { kept: true } => write!(f, "crashes and keeps the write in flight"),
+            Self::Snapshot { store } => write!(f, "receives a snapshot of {}", store.applied()),
+            Self::Crash { keeps_write: false } => {
+                write!(f, "crashes and loses the write in flight")
+            }
+            Self::Crash { keeps_write: true } => write!(f, "crashes and keeps the write in flight"),
         }
     }
 }
 
 fn open(cluster: &Cluster, node_index: usize, disk: &Disk, now: Instant, starts: u64) -> Replica {
-    let opening = RecoveredState {
+    let recovered = RecoveredState {
         birth: cluster.bootstrap.clone(),
         node: cluster.nodes[node_index],
         hard_state: disk.hard_state,
@@ -429,11 +440,11 @@ fn open(cluster: &Cluster, node_index: usize, disk: &Disk, now: Instant, starts:
         seed: (node_index as u64) << 32 | starts,
     };
     if !cluster.bounds.is_running() {
-        return Replica::new(cluster.config.clone(), opening, now);
+        return Replica::new(cluster.config.clone(), recovered, now);
     }
     let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
     options.ticket.clone_from(&cluster.tickets[node_index]);
-    let mut replica = Replica::with_cluster(cluster.config.clone(), opening, options, now);
+    let mut replica = Replica::with_cluster(cluster.config.clone(), recovered, options, now);
     for (other, peer) in cluster.nodes.into_iter().enumerate() {
         if other == node_index {
             continue;
@@ -450,7 +461,7 @@ fn open(cluster: &Cluster, node_index: usize, disk: &Disk, now: Instant, starts:
     replica
 }
 
-fn through_codec(node_index: usize, message: &Message) -> Result<Message, Violation> {
+fn encode_and_decode(node_index: usize, message: &Message) -> Result<Message, Violation> {
     decode_message(&encode_message(message)).map_err(|error| {
         let description = format!("cannot decode a message to n{node_index}: {error}");
         Violation::new("codec", &[node_index], description)
@@ -474,7 +485,7 @@ pub(super) fn config(batch: usize) -> Config {
     clippy::wildcard_enum_match_arm,
     reason = "a search causes no other output"
 )]
-fn told(cluster: &Cluster, node_index: usize, output: &Output) -> String {
+fn describe_output(cluster: &Cluster, node_index: usize, output: &Output) -> String {
     match output {
         Output::Send {
             to,

@@ -31,7 +31,7 @@ impl Operations {
     /// The number of operations.
     #[must_use]
     pub fn len(&self) -> u8 {
-        u8::try_from(self.0.len()).expect("no more than were taken in")
+        u8::try_from(self.0.len()).expect("parsing limits the length")
     }
 
     /// Whether there are no operations.

@@ -17,33 +17,33 @@ use super::state::{Event, EventKind, State};
 use super::{Bounds, Budget, Failure, MEMBERS, Report, setup};
 use crate::check::durability::Image;
 use crate::check::{Checks, Violation};
-use crate::run::text_of;
+use crate::run::panic_message;
 
 /// A huge clock tolerance, since members' clocks jump while true time stands still.
-const GRAIN: Duration = Duration::from_secs(1 << 32);
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(1 << 32);
 
 /// The explored states and their caches. Most states share the same few members, messages and
-/// checker states ("pasts"), and a step depends only on its member. So each step is computed once
-/// per member, and checked once per member and past.
+/// checker states, and a step depends only on its member. So each step is computed once per member,
+/// and checked once per member and checker state.
 pub(super) struct Search {
     cluster: Cluster,
     budget: Budget,
     members: Interned<u128, Member>,
-    pasts: Interned<u128, Checks>,
-    messages: Interned<(usize, usize, Vec<u8>), Attempt>,
+    checker_states: Interned<u128, Checks>,
+    messages: Interned<(usize, usize, Vec<u8>), Envelope>,
     /// Sorted IDs of the messages in flight to one member.
     inboxes: Interned<Rc<[u32]>, [u32]>,
     /// The result of an event at a member, or `None` if it has no effect.
     steps: HashMap<(u32, Event), Option<Rc<Step>>>,
     /// By member and inbox: the messages that have an effect.
-    heard: HashMap<(u32, u32), Rc<[u32]>>,
+    effective_messages: HashMap<(u32, u32), Rc<[u32]>>,
     /// By member and inbox: the messages that may be discarded.
-    digested: HashMap<(u32, u32), Rc<Discardable>>,
-    /// By past, member and event: the resulting past.
-    checked: HashMap<(u32, u32, Event), u32>,
+    discardable: HashMap<(u32, u32), Rc<Discardable>>,
+    /// By checker state, member and event: the resulting checker state.
+    checked_steps: HashMap<(u32, u32, Event), u32>,
     states: Vec<State>,
     /// For each state: its first predecessor, and the member and event that led from there.
-    ways: Vec<(u32, u8, Event)>,
+    predecessors: Vec<(u32, u8, Event)>,
     seen: HashSet<State>,
     transitions: u64,
     /// Bit set of the operations that got a response in some state.
@@ -53,7 +53,7 @@ pub(super) struct Search {
 }
 
 /// A message in flight.
-struct Attempt {
+struct Envelope {
     from: usize,
     message: Message,
 }
@@ -72,7 +72,7 @@ struct Step {
 #[derive(Default)]
 struct Discardable {
     /// Responses that have no effect.
-    done: Vec<u32>,
+    useless: Vec<u32>,
     /// Requests whose only effect is a response, with the step that sends it.
     answered: Vec<(u32, Rc<Step>)>,
 }
@@ -83,15 +83,15 @@ impl Search {
             budget: bounds.budget.clone(),
             cluster: Cluster::new(bounds),
             members: Interned::new(),
-            pasts: Interned::new(),
+            checker_states: Interned::new(),
             messages: Interned::new(),
             inboxes: Interned::new(),
             steps: HashMap::new(),
-            heard: HashMap::new(),
-            digested: HashMap::new(),
-            checked: HashMap::new(),
+            effective_messages: HashMap::new(),
+            discardable: HashMap::new(),
+            checked_steps: HashMap::new(),
             states: Vec::new(),
-            ways: Vec::new(),
+            predecessors: Vec::new(),
             seen: HashSet::new(),
             transitions: 0,
             answered: 0,
@@ -100,28 +100,28 @@ impl Search {
         let mut checks = search.checks(true);
         for node_index in 0..MEMBERS {
             let (state, zero) = (HardState::default(), LogId::ZERO);
-            let started = checks.restarted(NOW, node_index, state, zero, &[], zero, None);
-            started.expect("an empty disk is one to start from");
+            let started = checks.on_restart(NOW, node_index, state, zero, &[], zero, None);
+            started.expect("a member can start from an empty disk");
         }
         let members = setup::start(&mut search.cluster, &mut checks);
         let members = std::array::from_fn(|node_index| {
             let member = &members[node_index];
-            (search.members).name(fingerprint(member), || Rc::new(member.clone()))
+            (search.members).intern(fingerprint(member), || Rc::new(member.clone()))
         });
-        let past = search.keep_past(checks);
-        let inbox = search.keep_inbox(Vec::new());
-        let first = State::new(members, inbox, past, &search.cluster.bounds);
-        let (what, slow) = (EventKind::Written, false);
-        search.reached(first, (0, 0, Event { what, slow }));
+        let checker_state = search.intern_checks(checks);
+        let inbox = search.intern_inbox(Vec::new());
+        let first = State::new(members, inbox, checker_state, &search.cluster.bounds);
+        let (kind, slow) = (EventKind::WriteDone, false);
+        search.add_state(first, (0, 0, Event { kind, slow }));
         search
     }
 
     pub(super) fn run(mut self) -> Report {
-        let (mut next, mut depth, mut level) = (0, 0, 1);
+        let (mut next, mut depth, mut level_end) = (0, 0, 1);
         let mut failure = None;
         while next < self.states.len() && self.states.len() < self.budget.states {
-            if next == level {
-                (depth, level) = (depth + 1, self.states.len());
+            if next == level_end {
+                (depth, level_end) = (depth + 1, self.states.len());
             }
             if let Err((node_index, event, violation)) = self.expand(next) {
                 failure = Some(self.explain(next, node_index, event, violation));
@@ -135,7 +135,7 @@ impl Search {
             depth,
             members: self.members.len(),
             messages: self.messages.len(),
-            pasts: self.pasts.len(),
+            pasts: self.checker_states.len(),
             complete: next == self.states.len(),
             answered: self.answered.count_ones(),
             committed: self.committed,
@@ -147,23 +147,23 @@ impl Search {
     fn expand(&mut self, at: usize) -> Result<(), (usize, Event, Violation)> {
         let state = self.states[at];
         for node_index in (0..MEMBERS).filter(|&node_index| state.may_touch(node_index)) {
-            for what in self.member_events(&state, node_index).into_iter().flatten() {
-                self.goes(at, node_index, what)?;
+            for kind in self.member_events(&state, node_index).into_iter().flatten() {
+                self.explore_event(at, node_index, kind)?;
             }
-            for &message in self.heard(&state, node_index)?.iter() {
-                self.goes(at, node_index, EventKind::Arrives(message))?;
+            for &message in self.effective_messages(&state, node_index)?.iter() {
+                self.explore_event(at, node_index, EventKind::Deliver(message))?;
             }
             for sender in state
                 .members
                 .into_iter()
-                .filter(|_| state.left.snapshots > 0)
+                .filter(|_| state.remaining.snapshots > 0)
             {
                 let (from, to) = (
                     self.members.get(sender),
                     self.members.get(state.members[node_index]),
                 );
-                if to.may_use(from) {
-                    self.goes(at, node_index, EventKind::Snapshot(sender))?;
+                if to.can_install_from(from) {
+                    self.explore_event(at, node_index, EventKind::Snapshot(sender))?;
                 }
             }
         }
@@ -171,17 +171,17 @@ impl Search {
     }
 
     /// Explores an event, with any resulting write both completed and left in flight.
-    fn goes(
+    fn explore_event(
         &mut self,
         at: usize,
         node_index: usize,
-        what: EventKind,
+        kind: EventKind,
     ) -> Result<(), (usize, Event, Violation)> {
         for slow in [false, true] {
-            let event = Event { what, slow };
-            let wrote = self.goes_on(at, node_index, event);
+            let event = Event { kind, slow };
+            let wrote = self.add_successor(at, node_index, event);
             let wrote = wrote.map_err(|violation| (node_index, event, violation))?;
-            if !wrote || self.states[at].left.slow == 0 {
+            if !wrote || self.states[at].remaining.slow == 0 {
                 break;
             }
         }
@@ -191,176 +191,181 @@ impl Search {
     /// The events possible at a member, other than messages and snapshots.
     fn member_events(&self, state: &State, node_index: usize) -> [Option<EventKind>; 7] {
         let member = self.members.get(state.members[node_index]);
-        let left = state.left;
-        let asked = self.budget.operations.len() - left.operations;
-        let may_ask = left.operations > 0 && member.knows_leader();
-        let may_crash = left.crashes > 0 && state.is_touched(node_index);
+        let remaining = state.remaining;
+        let next_operation = self.budget.operations.len() - remaining.operations;
+        let may_submit = remaining.operations > 0 && member.knows_leader();
+        let may_crash = remaining.crashes > 0 && state.is_touched(node_index);
         let is_writing = member.is_writing();
-        let may = |may: bool, what| may.then_some(what);
+        let only_if = |is_possible: bool, kind| is_possible.then_some(kind);
         [
-            may(is_writing, EventKind::Written),
-            may(left.elections > 0, EventKind::TimesOut),
-            may(left.lapses > 0 && member.is_sticky(), EventKind::Lapses),
-            may(
-                left.heartbeats > 0 && member.replica.raft().is_leader(),
+            only_if(is_writing, EventKind::WriteDone),
+            only_if(remaining.elections > 0, EventKind::ElectionTimeout),
+            only_if(
+                remaining.lapses > 0 && member.ignores_votes(),
+                EventKind::LeaderContactLost,
+            ),
+            only_if(
+                remaining.heartbeats > 0 && member.replica.raft().is_leader(),
                 EventKind::Heartbeat,
             ),
-            may(may_ask, EventKind::Invocation(asked)),
-            may(may_crash, EventKind::Crashes { kept: false }),
-            may(may_crash && is_writing, EventKind::Crashes { kept: true }),
+            only_if(may_submit, EventKind::Invocation(next_operation)),
+            only_if(may_crash, EventKind::Crash { keeps_write: false }),
+            only_if(
+                may_crash && is_writing,
+                EventKind::Crash { keeps_write: true },
+            ),
         ]
     }
 
     /// The messages that have an effect on a member. The others stay in the inbox, since losing a
     /// message allows no behavior that delaying it does not.
-    fn heard(
+    fn effective_messages(
         &mut self,
         state: &State,
         node_index: usize,
     ) -> Result<Rc<[u32]>, (usize, Event, Violation)> {
         let key = (state.members[node_index], state.inboxes[node_index]);
-        if let Some(heard) = self.heard.get(&key) {
-            return Ok(heard.clone());
+        if let Some(effective_messages) = self.effective_messages.get(&key) {
+            return Ok(effective_messages.clone());
         }
         let inbox = self.inboxes.get(state.inboxes[node_index]).clone();
-        let mut heard = Vec::new();
+        let mut effective_messages = Vec::new();
         for &message in inbox.iter() {
-            let (what, slow) = (EventKind::Arrives(message), false);
-            let event = Event { what, slow };
+            let (kind, slow) = (EventKind::Deliver(message), false);
+            let event = Event { kind, slow };
             let step = self.step(node_index, state.members[node_index], event);
             if step
                 .map_err(|violation| (node_index, event, violation))?
                 .is_some()
             {
-                heard.push(message);
+                effective_messages.push(message);
             }
         }
-        let heard: Rc<[u32]> = heard.into();
-        self.heard.insert(key, heard.clone());
-        Ok(heard)
+        let effective_messages: Rc<[u32]> = effective_messages.into();
+        self.effective_messages
+            .insert(key, effective_messages.clone());
+        Ok(effective_messages)
     }
 
     /// Adds the successor of state `at` under `event`. Returns whether the member wrote anything.
-    fn goes_on(&mut self, at: usize, node_index: usize, event: Event) -> Result<bool, Violation> {
+    fn add_successor(
+        &mut self,
+        at: usize,
+        node_index: usize,
+        event: Event,
+    ) -> Result<bool, Violation> {
         let state = self.states[at];
         let Some(step) = self.step(node_index, state.members[node_index], event)? else {
             return Ok(false);
         };
         self.transitions += 1;
         let mut next = state;
-        next.past = self.checked(&state, node_index, event)?;
+        next.checker_state = self.check_step(&state, node_index, event)?;
         next.members[node_index] = step.member;
         next.spend(node_index, event);
         next.inboxes[node_index] = self.inbox_after(&state, node_index, event, step.member);
         for &(to, message) in &step.sent {
             let inbox = self.inboxes.get(next.inboxes[to]);
             if let Err(position) = inbox.binary_search(&message)
-                && !self.is_lost(message, next.members[to])
+                && !self.is_obsolete(message, next.members[to])
             {
                 let mut inbox = inbox.to_vec();
                 inbox.insert(position, message);
-                next.inboxes[to] = self.keep_inbox(inbox);
+                next.inboxes[to] = self.intern_inbox(inbox);
             }
         }
         if !self.budget.late {
             for node_index in 0..MEMBERS {
-                self.digest(&mut next, node_index);
+                self.discard_useless_messages(&mut next, node_index);
             }
         }
-        let from = u32::try_from(at).expect("it has a name");
+        let from = u32::try_from(at).expect("the state index fits u32");
         let node_index = u8::try_from(node_index).expect("the node index fits a byte");
-        self.reached(next, (from, node_index, event));
+        self.add_state(next, (from, node_index, event));
         Ok(step.wrote)
     }
 
     /// The inbox that remains after `event`. `member` is the member's new state.
     fn inbox_after(&mut self, state: &State, node_index: usize, event: Event, member: u32) -> u32 {
-        let arrived = match event.what {
-            EventKind::Arrives(message) => Some(message).filter(|&message| {
+        let arrived = match event.kind {
+            EventKind::Deliver(message) => Some(message).filter(|&message| {
                 let body = &self.messages.get(message).message.body;
                 let has_effect = member != state.members[node_index];
                 let starts_round = matches!(body, MessageBody::ReadIndex { .. }) && has_effect;
                 matches!(body, MessageBody::Propose { .. })
                     || starts_round && self.cluster.bounds.is_running()
             }),
-            EventKind::TimesOut
-            | EventKind::Lapses
+            EventKind::ElectionTimeout
+            | EventKind::LeaderContactLost
             | EventKind::Heartbeat
-            | EventKind::Written
+            | EventKind::WriteDone
             | EventKind::Invocation(_)
             | EventKind::Snapshot(_)
-            | EventKind::Crashes { .. } => None,
+            | EventKind::Crash { .. } => None,
         };
         let inbox = self.inboxes.get(state.inboxes[node_index]).iter().copied();
-        let left =
-            inbox.filter(|&message| Some(message) != arrived && !self.is_lost(message, member));
-        let left = left.collect();
-        self.keep_inbox(left)
+        let remaining =
+            inbox.filter(|&message| Some(message) != arrived && !self.is_obsolete(message, member));
+        let remaining = remaining.collect();
+        self.intern_inbox(remaining)
     }
 
     /// Whether a message is obsolete, given the member's durable term.
-    fn is_lost(&self, message: u32, member: u32) -> bool {
+    fn is_obsolete(&self, message: u32, member: u32) -> bool {
         let message = &self.messages.get(message).message;
-        let held = self.members.get(member).hard_state();
-        let is_over = match message.body {
-            // These carry the prospective term.
-            MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true } => {
-                message.term <= held.term
-            }
-            MessageBody::PreVoteReply { granted: false }
-            | MessageBody::Vote { .. }
-            | MessageBody::VoteReply { .. }
-            | MessageBody::Append { .. }
-            | MessageBody::AppendReply { .. }
-            | MessageBody::TimeoutNow
-            | MessageBody::Heartbeat { .. }
-            | MessageBody::HeartbeatReply { .. }
-            | MessageBody::Membership(_)
-            | MessageBody::Propose { .. }
-            | MessageBody::ProposeRefused { .. }
-            | MessageBody::ReadIndex { .. }
-            | MessageBody::ReadIndexReply { .. } => message.term < held.term,
+        let durable = self.members.get(member).hard_state();
+        // These two carry the prospective term.
+        let is_prospective = matches!(
+            message.body,
+            MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true }
+        );
+        let is_stale = if is_prospective {
+            message.term <= durable.term
+        } else {
+            message.term < durable.term
         };
-        is_over && !self.budget.late
+        is_stale && !self.budget.late
     }
 
     /// Discards the messages to a member that would have no effect, either there or through its
     /// response.
-    fn digest(&mut self, state: &mut State, node_index: usize) {
-        let digested = self.digested(
+    fn discard_useless_messages(&mut self, state: &mut State, node_index: usize) {
+        let discardable = self.discardable(
             state.members[node_index],
             state.inboxes[node_index],
             node_index,
         );
-        let mut done = digested.done.clone();
-        for (message, step) in &digested.answered {
-            let is_known = step.sent.iter().all(|&(to, answer)| {
-                let inbox = self.inboxes.get(state.inboxes[to]);
-                inbox.binary_search(&answer).is_ok()
-                    || self.is_lost(answer, state.members[to])
-                    || self.changes_nothing(to, state.members[to], answer)
+        let mut useless = discardable.useless.clone();
+        for (message, step) in &discardable.answered {
+            let is_known = step.sent.iter().all(|&(to, response)| {
+                self.inboxes
+                    .get(state.inboxes[to])
+                    .binary_search(&response)
+                    .is_ok()
+                    || self.is_obsolete(response, state.members[to])
+                    || self.changes_nothing(to, state.members[to], response)
             });
             if is_known {
-                done.push(*message);
+                useless.push(*message);
             }
         }
-        if !done.is_empty() {
+        if !useless.is_empty() {
             let inbox = self.inboxes.get(state.inboxes[node_index]).iter().copied();
-            let left = inbox.filter(|message| !done.contains(message)).collect();
-            state.inboxes[node_index] = self.keep_inbox(left);
+            let remaining = inbox.filter(|message| !useless.contains(message)).collect();
+            state.inboxes[node_index] = self.intern_inbox(remaining);
         }
     }
 
     /// Finds candidates for discarding. A message that causes a violation stays, so that delivering
     /// it reports the violation.
-    fn digested(&mut self, member: u32, inbox: u32, node_index: usize) -> Rc<Discardable> {
-        if let Some(digested) = self.digested.get(&(member, inbox)) {
-            return digested.clone();
+    fn discardable(&mut self, member: u32, inbox: u32, node_index: usize) -> Rc<Discardable> {
+        if let Some(discardable) = self.discardable.get(&(member, inbox)) {
+            return discardable.clone();
         }
-        let mut digested = Discardable::default();
+        let mut discardable = Discardable::default();
         for &message in self.inboxes.get(inbox).clone().iter() {
-            let (what, slow) = (EventKind::Arrives(message), false);
-            let Ok(step) = self.step(node_index, member, Event { what, slow }) else {
+            let (kind, slow) = (EventKind::Deliver(message), false);
+            let Ok(step) = self.step(node_index, member, Event { kind, slow }) else {
                 continue;
             };
             match (&self.messages.get(message).message.body, step) {
@@ -370,7 +375,7 @@ impl Search {
                     | MessageBody::HeartbeatReply { .. },
                     None,
                 ) => {
-                    digested.done.push(message);
+                    discardable.useless.push(message);
                 }
                 (
                     MessageBody::PreVote { .. }
@@ -379,38 +384,23 @@ impl Search {
                     | MessageBody::Heartbeat { .. },
                     Some(step),
                 ) if step.member == member && !step.sent.is_empty() => {
-                    digested.answered.push((message, step));
+                    discardable.answered.push((message, step));
                 }
                 // The rest may matter later: a request that is ignored for now, or a response to a
                 // request that may be repeated.
-                (
-                    MessageBody::PreVote { .. }
-                    | MessageBody::PreVoteReply { .. }
-                    | MessageBody::Vote { .. }
-                    | MessageBody::VoteReply { .. }
-                    | MessageBody::Append { .. }
-                    | MessageBody::AppendReply { .. }
-                    | MessageBody::TimeoutNow
-                    | MessageBody::Heartbeat { .. }
-                    | MessageBody::HeartbeatReply { .. }
-                    | MessageBody::Membership(_)
-                    | MessageBody::Propose { .. }
-                    | MessageBody::ProposeRefused { .. }
-                    | MessageBody::ReadIndex { .. }
-                    | MessageBody::ReadIndexReply { .. },
-                    _,
-                ) => {}
+                (_, _) => {}
             }
         }
-        let digested = Rc::new(digested);
-        self.digested.insert((member, inbox), digested.clone());
-        digested
+        let discardable = Rc::new(discardable);
+        self.discardable
+            .insert((member, inbox), discardable.clone());
+        discardable
     }
 
     fn changes_nothing(&mut self, node_index: usize, member: u32, message: u32) -> bool {
-        let (what, slow) = (EventKind::Arrives(message), false);
+        let (kind, slow) = (EventKind::Deliver(message), false);
         matches!(
-            self.step(node_index, member, Event { what, slow }),
+            self.step(node_index, member, Event { kind, slow }),
             Ok(None)
         )
     }
@@ -431,13 +421,15 @@ impl Search {
             slow: event.slow,
             ..Outcome::default()
         };
-        self.happens(&mut after, node_index, event, &mut checks, &mut outcome)?;
-        let after = self.members.name(fingerprint(&after), || Rc::new(after));
-        let sent = outcome.sent.into_iter();
-        let sent = sent.map(|(to, message)| (to, self.keep_message(node_index, to, message)));
-        let sent = sent.collect();
-        let is_something = after != member || outcome.spoke;
-        let step = is_something.then(|| {
+        self.handle(&mut after, node_index, event, &mut checks, &mut outcome)?;
+        let after = self.members.intern(fingerprint(&after), || Rc::new(after));
+        let sent = outcome
+            .sent
+            .into_iter()
+            .map(|(to, message)| (to, self.intern_message(node_index, to, message)))
+            .collect();
+        let has_effect = after != member || outcome.has_output;
+        let step = has_effect.then(|| {
             Rc::new(Step {
                 member: after,
                 sent,
@@ -449,41 +441,42 @@ impl Search {
     }
 
     /// Runs the checkers on an event and returns their new state.
-    fn checked(
+    fn check_step(
         &mut self,
         state: &State,
         node_index: usize,
         event: Event,
     ) -> Result<u32, Violation> {
-        let key = (state.past, state.members[node_index], event);
-        if let Some(&past) = self.checked.get(&key) {
-            return Ok(past);
+        let key = (state.checker_state, state.members[node_index], event);
+        if let Some(&checker_state) = self.checked_steps.get(&key) {
+            return Ok(checker_state);
         }
         let mut after = Member::clone(self.members.get(state.members[node_index]));
-        let mut checks = Checks::clone(self.pasts.get(state.past));
+        let mut checks = Checks::clone(self.checker_states.get(state.checker_state));
         let mut outcome = Outcome {
             slow: event.slow,
             ..Outcome::default()
         };
-        self.happens(&mut after, node_index, event, &mut checks, &mut outcome)?;
-        // The past includes the disks, so durability (R11) is checked once per past.
+        self.handle(&mut after, node_index, event, &mut checks, &mut outcome)?;
+        // The checker state includes the disks, so durability (R11) is checked once per checker
+        // state.
         let images: Vec<Image> = (0..MEMBERS)
             .map(|other| {
                 let member: &Member = self.members.get(state.members[other]);
                 if other == node_index { &after } else { member }.durable()
             })
             .collect();
-        checks.forked(&images)?;
+        checks.check_power_loss(&images)?;
         self.answered |= outcome.answered;
         let committed = checks.ledger.iter().next_back().map(|entry| entry.id);
         self.committed = self.committed.max(committed.unwrap_or_default());
-        let past = self.keep_past(checks);
-        self.checked.insert(key, past);
-        Ok(past)
+        let checker_state = self.intern_checks(checks);
+        self.checked_steps.insert(key, checker_state);
+        Ok(checker_state)
     }
 
     /// Handles an event, reporting a panic in core as a violation.
-    fn happens(
+    fn handle(
         &self,
         member: &mut Member,
         node_index: usize,
@@ -492,82 +485,88 @@ impl Search {
         outcome: &mut Outcome,
     ) -> Result<(), Violation> {
         let (packet, store);
-        let member_event = match event.what {
-            EventKind::Arrives(message) => {
+        let member_event = match event.kind {
+            EventKind::Deliver(message) => {
                 packet = self.messages.get(message).clone();
-                MemberEvent::Arrives {
+                MemberEvent::Deliver {
                     from: packet.from,
                     message: &packet.message,
                 }
             }
-            EventKind::TimesOut => MemberEvent::TimesOut,
-            EventKind::Lapses => MemberEvent::Lapses,
+            EventKind::ElectionTimeout => MemberEvent::ElectionTimeout,
+            EventKind::LeaderContactLost => MemberEvent::LeaderContactLost,
             EventKind::Heartbeat => MemberEvent::Heartbeat,
-            EventKind::Written => MemberEvent::Written,
+            EventKind::WriteDone => MemberEvent::WriteDone,
             EventKind::Invocation(operation) => MemberEvent::Invocation {
                 operation: usize::from(operation),
             },
             EventKind::Snapshot(sender) => {
                 store = self.members.get(sender).snapshot();
-                MemberEvent::Receives { store: &store }
+                MemberEvent::Snapshot { store: &store }
             }
-            EventKind::Crashes { kept } => MemberEvent::Crashes { kept },
+            EventKind::Crash { keeps_write } => MemberEvent::Crash { keeps_write },
         };
         if let Some(lines) = &mut outcome.lines {
             lines.push(format!("n{node_index} {member_event}"));
         }
-        let turn = || member.happens(&self.cluster, node_index, member_event, checks, outcome);
-        catch_unwind(AssertUnwindSafe(turn))
-            .unwrap_or_else(|panic| Err(Violation::new("panic", &[node_index], text_of(&*panic))))
+        let handle_event =
+            || member.handle(&self.cluster, node_index, member_event, checks, outcome);
+        catch_unwind(AssertUnwindSafe(handle_event)).unwrap_or_else(|panic| {
+            Err(Violation::new(
+                "panic",
+                &[node_index],
+                panic_message(&*panic),
+            ))
+        })
     }
 
-    fn reached(&mut self, state: State, way: (u32, u8, Event)) {
+    fn add_state(&mut self, state: State, path: (u32, u8, Event)) {
         if self.seen.insert(state) {
             self.states.push(state);
-            self.ways.push(way);
+            self.predecessors.push(path);
         }
     }
 
-    fn checks(&self, on: bool) -> Checks {
+    fn checks(&self, is_enabled: bool) -> Checks {
         let initial_members = self.cluster.bootstrap.configuration();
         let (ids, config) = (self.cluster.nodes.to_vec(), self.cluster.config.clone());
-        let mut checks = Checks::with_nodes(on, initial_members, ids, GRAIN, config);
-        checks.count_nothing();
+        let mut checks =
+            Checks::with_nodes(is_enabled, initial_members, ids, CLOCK_TOLERANCE, config);
+        checks.disable_counters();
         checks
     }
 
-    fn keep_past(&mut self, checks: Checks) -> u32 {
-        self.pasts.name(fingerprint(&checks), || Rc::new(checks))
+    fn intern_checks(&mut self, checks: Checks) -> u32 {
+        self.checker_states
+            .intern(fingerprint(&checks), || Rc::new(checks))
     }
 
-    fn keep_inbox(&mut self, inbox: Vec<u32>) -> u32 {
+    fn intern_inbox(&mut self, inbox: Vec<u32>) -> u32 {
         let inbox: Rc<[u32]> = inbox.into();
-        self.inboxes.name(inbox.clone(), || inbox)
+        self.inboxes.intern(inbox.clone(), || inbox)
     }
 
-    fn keep_message(&mut self, from: usize, to: usize, message: Message) -> u32 {
+    fn intern_message(&mut self, from: usize, to: usize, message: Message) -> u32 {
         let key = (from, to, encode_message(&message));
         self.messages
-            .name(key, || Rc::new(Attempt { from, message }))
+            .intern(key, || Rc::new(Envelope { from, message }))
     }
 
     /// Describes the path to state `at` and the event that fails there.
     fn explain(&self, at: usize, node_index: usize, event: Event, violation: Violation) -> Failure {
-        let mut way = vec![(node_index, event)];
+        let mut path = vec![(node_index, event)];
         let mut at = at;
         while at > 0 {
-            let (before, node_index, event) = self.ways[at];
-            way.push((usize::from(node_index), event));
+            let (before, node_index, event) = self.predecessors[at];
+            path.push((usize::from(node_index), event));
             at = before as usize;
         }
-        way.reverse();
+        path.reverse();
         let first = self.states[0];
-        let mut members = first
-            .members
-            .map(|name| Member::clone(self.members.get(name)));
-        let mut checks = Checks::clone(self.pasts.get(first.past));
+        let mut members = first.members.map(|id| Member::clone(self.members.get(id)));
+        let mut checks = Checks::clone(self.checker_states.get(first.checker_state));
         let mut lines = Vec::new();
-        for (number, &(node_index, event)) in way.iter().enumerate() {
+        for (number, &(node_index, event)) in path.iter().enumerate() {
             let mut outcome = Outcome {
                 slow: event.slow,
                 lines: Some(Vec::new()),
@@ -575,7 +574,7 @@ impl Search {
             };
             let member = &mut members[node_index];
             // The last event repeats the known violation.
-            let _ = self.happens(member, node_index, event, &mut checks, &mut outcome);
+            let _ = self.handle(member, node_index, event, &mut checks, &mut outcome);
             let mut descriptions = outcome.lines.unwrap_or_default().into_iter();
             lines.extend(
                 descriptions
@@ -586,7 +585,7 @@ impl Search {
         }
         Failure {
             violation,
-            steps: way.len(),
+            steps: path.len(),
             lines,
         }
     }
@@ -597,7 +596,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_forgets_is_found_out_on_the_shortest_way() {
+    fn a_disk_that_loses_data_is_reported_with_a_shortest_path() {
         let mut search = Search::new(Bounds::from(Budget {
             elections: 1,
             lapses: 0,
@@ -605,12 +604,12 @@ mod tests {
             slow: 0,
             snapshots: 0,
             late: false,
-            operations: "".parse().expect("none"),
+            operations: "".parse().expect("no operations are valid"),
             batch: 1,
             states: usize::MAX,
         }));
-        search.cluster.disks_forget = true;
-        let failure = search.run().failure.expect("a vote is forgotten");
+        search.cluster.disks_lose_data = true;
+        let failure = search.run().failure.expect("the lost vote is reported");
         assert_eq!(failure.violation.id, "R11", "{failure}");
         // The member times out, wins a pre-vote, votes for itself durably, and crashes.
         assert_eq!(failure.steps, 4, "{failure}");

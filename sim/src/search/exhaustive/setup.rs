@@ -23,7 +23,7 @@ pub(super) fn start(cluster: &mut Cluster, checks: &mut Checks) -> Vec<Member> {
     // A sole voter campaigns as soon as it runs.
     let first = match voters {
         1 => MemberEvent::Heartbeat,
-        _ => MemberEvent::TimesOut,
+        _ => MemberEvent::ElectionTimeout,
     };
     settle(cluster, &mut members, checks, first);
     for node_index in voters..MEMBERS {
@@ -55,15 +55,17 @@ fn settle(cluster: &Cluster, members: &mut [Member], checks: &mut Checks, event:
     let mut handle = |node_index: usize, event: MemberEvent<'_>| {
         let mut outcome = Outcome::default();
         if let Some(member) = members.get_mut(node_index) {
-            let verdict = member.happens(cluster, node_index, event, checks, &mut outcome);
+            let verdict = member.handle(cluster, node_index, event, checks, &mut outcome);
             verdict.expect("a healthy cluster starts");
         }
-        let sent = outcome.sent.into_iter();
-        sent.map(move |(to, message)| (node_index, to, message))
+        outcome
+            .sent
+            .into_iter()
+            .map(move |(to, message)| (node_index, to, message))
     };
     let mut network: VecDeque<(usize, usize, Message)> = handle(0, event).collect();
     while let Some((from, to, message)) = network.pop_front() {
         let message = &message;
-        network.extend(handle(to, MemberEvent::Arrives { from, message }));
+        network.extend(handle(to, MemberEvent::Deliver { from, message }));
     }
 }

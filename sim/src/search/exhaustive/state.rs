@@ -7,8 +7,9 @@ use super::{Bounds, MEMBERS};
 pub(super) struct State {
     pub(super) members: [u32; MEMBERS],
     pub(super) inboxes: [u32; MEMBERS],
-    pub(super) past: u32,
-    pub(super) left: Remaining,
+    /// The ID of the checkers' state.
+    pub(super) checker_state: u32,
+    pub(super) remaining: Remaining,
     /// Bit set of the members that have handled an event.
     pub(super) touched: u8,
 }
@@ -28,7 +29,7 @@ pub(super) struct Remaining {
 /// An event at one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Event {
-    pub(super) what: EventKind,
+    pub(super) kind: EventKind,
     /// Whether a resulting write stays in flight instead of completing immediately.
     pub(super) slow: bool,
 }
@@ -37,32 +38,37 @@ pub(super) struct Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum EventKind {
     /// The message with this ID arrives.
-    Arrives(u32),
+    Deliver(u32),
     /// An election timeout passes.
-    TimesOut,
+    ElectionTimeout,
     /// The minimum election timeout passes.
-    Lapses,
+    LeaderContactLost,
     /// The leader's heartbeat timer fires.
     Heartbeat,
     /// The write in flight becomes durable.
-    Written,
+    WriteDone,
     /// A client issues this operation.
     Invocation(u8),
     /// A snapshot of the member state with this ID arrives.
     Snapshot(u32),
-    /// The member crashes. The write in flight survives if `kept`.
-    Crashes { kept: bool },
+    /// The member crashes. The write in flight survives if `keeps_write`.
+    Crash { keeps_write: bool },
 }
 
 impl State {
     /// The first state.
-    pub(super) fn new(members: [u32; MEMBERS], inbox: u32, past: u32, bounds: &Bounds) -> Self {
+    pub(super) fn new(
+        members: [u32; MEMBERS],
+        inbox: u32,
+        checker_state: u32,
+        bounds: &Bounds,
+    ) -> Self {
         let budget = &bounds.budget;
         Self {
             members,
             inboxes: [inbox; MEMBERS],
-            past,
-            left: Remaining {
+            checker_state,
+            remaining: Remaining {
                 elections: budget.elections,
                 lapses: budget.lapses,
                 heartbeats: bounds.heartbeats,
@@ -90,16 +96,16 @@ impl State {
     pub(super) const fn spend(&mut self, node_index: usize, event: Event) {
         self.touched |= 1 << node_index;
         if event.slow {
-            self.left.slow -= 1;
+            self.remaining.slow -= 1;
         }
-        match event.what {
-            EventKind::Arrives(_) | EventKind::Written => {}
-            EventKind::TimesOut => self.left.elections -= 1,
-            EventKind::Lapses => self.left.lapses -= 1,
-            EventKind::Heartbeat => self.left.heartbeats -= 1,
-            EventKind::Invocation(_) => self.left.operations -= 1,
-            EventKind::Snapshot(_) => self.left.snapshots -= 1,
-            EventKind::Crashes { .. } => self.left.crashes -= 1,
+        match event.kind {
+            EventKind::Deliver(_) | EventKind::WriteDone => {}
+            EventKind::ElectionTimeout => self.remaining.elections -= 1,
+            EventKind::LeaderContactLost => self.remaining.lapses -= 1,
+            EventKind::Heartbeat => self.remaining.heartbeats -= 1,
+            EventKind::Invocation(_) => self.remaining.operations -= 1,
+            EventKind::Snapshot(_) => self.remaining.snapshots -= 1,
+            EventKind::Crash { .. } => self.remaining.crashes -= 1,
         }
     }
 }

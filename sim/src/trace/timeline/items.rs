@@ -1,4 +1,6 @@
 //! The types of item on a timeline.
+//!
+//! `seat` is the released name of a node's index.
 
 use quorate_core::LogId;
 

@@ -14,8 +14,8 @@ pub use items::{
 pub use ring::Ring;
 
 use crate::env::clock::Time;
-use crate::faults::kind::Counters;
-use crate::world::event::Event;
+use crate::faults::kind::{Counters, Fault};
+use crate::trace::event::Event;
 
 /// The timeline of a run, if one is recorded.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ pub struct Recording {
     /// The number of messages lost to queue overflow (N10).
     pub(crate) overflows: u64,
     /// The message about to be sent, with its sender and receiver.
-    pub(crate) leaving: Option<(usize, NodeId, raft::Message)>,
+    pub(crate) outgoing: Option<(usize, NodeId, raft::Message)>,
     /// Whether the heal phase has begun.
     pub(crate) is_healing: bool,
     /// Messages.
@@ -84,11 +84,31 @@ pub struct Recording {
     /// The last observed state of each node.
     last_states: BTreeMap<usize, (Standing, Progress)>,
     /// Bands that have not ended.
-    open: BTreeMap<BandName, Band>,
+    open_bands: BTreeMap<BandName, Band>,
     /// Disk jobs in progress, in order of submission.
-    busy: BTreeMap<(usize, Job, u64), Writing>,
+    open_jobs: BTreeMap<(usize, Job, u64), Writing>,
     /// Snapshot transfers in progress, by number.
-    carried: BTreeMap<u64, Transfer>,
+    open_transfers: BTreeMap<u64, Transfer>,
+}
+
+/// A lasting fault that affects a node now.
+pub(crate) struct ActiveFault {
+    pub fault: Fault,
+    pub node_index: usize,
+    /// Tells overlapping faults of one kind apart. Zero for kinds that cannot overlap.
+    pub since: Time,
+    pub until: Time,
+    pub text: String,
+}
+
+/// A snapshot transfer in progress.
+pub(crate) struct ActiveTransfer {
+    pub number: u64,
+    pub from: usize,
+    pub to: usize,
+    /// Whether all frames have arrived.
+    pub arrived: bool,
+    pub text: String,
 }
 
 impl Timeline {
@@ -107,55 +127,61 @@ impl Timeline {
         matches!(self, Self::On(_))
     }
 
-    /// An event is about to be handled.
-    pub fn begins(&mut self, now: Time, step: u64, event: &Event) {
-        if let Self::On(film) = self {
-            (film.now, film.step) = (now, step);
-            film.event = Some(event.clone());
+    /// Records that `event` is about to be handled.
+    pub fn begin_event(&mut self, now: Time, step: u64, event: &Event) {
+        if let Self::On(recording) = self {
+            (recording.now, recording.step) = (now, step);
+            recording.event = Some(event.clone());
         }
     }
 
     /// Records a message before it is checked, so that it is shown if sending it is a violation.
-    pub fn leaves(&mut self, from: usize, to: NodeId, message: &raft::Message) {
-        if let Self::On(film) = self {
-            film.leaving = Some((from, to, message.clone()));
+    pub fn record_outgoing(&mut self, from: usize, to: NodeId, message: &raft::Message) {
+        if let Self::On(recording) = self {
+            recording.outgoing = Some((from, to, message.clone()));
         }
     }
 
     /// The recording, if enabled.
     #[must_use]
-    pub fn film(&mut self) -> Option<&mut Recording> {
+    pub fn recording(&mut self) -> Option<&mut Recording> {
         match self {
             Self::Off => None,
-            Self::On(film) => Some(film),
+            Self::On(recording) => Some(recording),
         }
     }
 
     /// Whether the run should continue, which it does until the recorded span ends.
     #[must_use]
-    pub fn goes_on(&self, now: Time) -> bool {
+    pub fn continues_at(&self, now: Time) -> bool {
         match self {
             Self::Off => true,
-            Self::On(film) => now <= film.span.to,
+            Self::On(recording) => now <= recording.span.to,
         }
     }
 }
 
 impl Recording {
-    fn is_wanted(&self) -> bool {
+    fn is_in_span(&self) -> bool {
         self.now >= self.span.from
     }
 
     /// Records a delivered or lost message.
-    pub(crate) fn message(&mut self, message: Message) {
-        if self.is_wanted() {
+    pub(crate) fn record_message(&mut self, message: Message) {
+        if self.is_in_span() {
             self.messages.push(message);
         }
     }
 
     /// Records a watch notification.
-    pub(crate) fn notice(&mut self, client: usize, node_index: usize, text: String, index: u64) {
-        if self.is_wanted() {
+    pub(crate) fn record_notice(
+        &mut self,
+        client: usize,
+        node_index: usize,
+        text: String,
+        index: u64,
+    ) {
+        if self.is_in_span() {
             let (at, step) = (self.now, self.step);
             self.notices.push(Notice {
                 client,
@@ -169,7 +195,7 @@ impl Recording {
     }
 
     /// Records a point event.
-    pub(crate) fn mark(&mut self, sign: Sign, node_index: Option<usize>, text: String) {
+    pub(crate) fn record_mark(&mut self, sign: Sign, node_index: Option<usize>, text: String) {
         let (at, step) = (self.now, self.step);
         self.marks.push(Mark {
             sign,
@@ -180,71 +206,71 @@ impl Recording {
         });
     }
 
-    /// Records a node's role and term. `why` is called only if they changed.
-    pub(crate) fn record_standing(
+    /// Records a node's role and term. `reason` is called only if they changed.
+    pub(crate) fn record_role(
         &mut self,
         node_index: usize,
         now: Standing,
-        why: impl FnOnce() -> String,
+        reason: impl FnOnce() -> String,
     ) {
         let (at, step) = (self.now, self.step);
-        let (last_states, _) = self
+        let (last, _) = self
             .last_states
             .entry(node_index)
             .or_insert((Standing::without(Part::Down), Progress::default()));
-        if *last_states == now {
+        if *last == now {
             return;
         }
-        *last_states = now;
+        *last = now;
         self.standings.push(Change {
             seat: node_index,
             at,
             step,
             now,
-            why: why(),
+            why: reason(),
         });
         if now.part == Part::Down {
-            self.drop_writes(node_index);
+            self.abort_jobs(node_index);
         }
     }
 
     /// The last recorded log indexes of a node.
-    pub(crate) fn came(&self, node_index: usize) -> Progress {
+    pub(crate) fn last_progress(&self, node_index: usize) -> Progress {
         self.last_states
             .get(&node_index)
-            .map_or_else(Progress::default, |s| s.1)
+            .map_or_else(Progress::default, |&(_, progress)| progress)
     }
 
-    /// Records a node's log indexes. `why` describes any truncation.
-    pub(crate) fn comes(&mut self, node_index: usize, now: Progress, why: String) {
+    /// Records a node's log indexes. `reason` describes any truncation.
+    pub(crate) fn record_progress(&mut self, node_index: usize, now: Progress, reason: String) {
         let (at, step) = (self.now, self.step);
-        if let Some((_, came)) = self.last_states.get_mut(&node_index)
-            && *came != now
+        if let Some((_, previous)) = self.last_states.get_mut(&node_index)
+            && *previous != now
         {
-            *came = now;
+            *previous = now;
             if self.now >= self.span.from {
                 self.progress.push(Change {
                     seat: node_index,
                     at,
                     step,
                     now,
-                    why,
+                    why: reason,
                 });
             }
         }
     }
 
-    /// Records the start of a disk job. `name` orders it among the jobs of its kind.
-    pub(crate) fn writes(
+    /// Records the start of a disk job. `number` orders it among the jobs of its kind.
+    pub(crate) fn start_job(
         &mut self,
         node_index: usize,
         job: Job,
-        name: u64,
+        number: u64,
         text: String,
         indexes: (u64, u64),
     ) {
         let (from, step) = (self.now, self.step);
-        let writing = Writing {
+        let disk_job = Writing {
             seat: node_index,
             job,
             from,
@@ -255,75 +281,91 @@ impl Recording {
             indexes,
             durable: false,
         };
-        self.busy.insert((node_index, job, name), writing);
+        self.open_jobs.insert((node_index, job, number), disk_job);
     }
 
-    /// Tracks a kind of job of which only one runs at a time. `of` is the entry whose state is
+    /// Tracks a kind of job of which only one runs at a time. `entry` is the entry whose state is
     /// being written, or `None` if the job has ended. `is_done` says whether that state became
     /// durable.
     pub(crate) fn track_job(
         &mut self,
         node_index: usize,
         job: Job,
-        of: Option<LogId>,
+        entry: Option<LogId>,
         is_done: impl FnOnce(u64) -> bool,
     ) {
-        let busy = self.busy.get(&(node_index, job, 0));
-        match (busy, of) {
-            (None, Some(of)) => {
-                let index = of.index.0;
-                let text = format!("{} {of}", job.name());
-                self.writes(node_index, job, 0, text, (index.saturating_sub(1), index));
+        let open_jobs = self.open_jobs.get(&(node_index, job, 0));
+        match (open_jobs, entry) {
+            (None, Some(entry)) => {
+                let index = entry.index.0;
+                let text = format!("{} {entry}", job.name());
+                self.start_job(node_index, job, 0, text, (index.saturating_sub(1), index));
             }
-            (Some(writing), None) => {
-                let done = is_done(writing.indexes.1);
-                self.written(node_index, job, 0, done);
+            (Some(disk_job), None) => {
+                let is_durable = is_done(disk_job.indexes.1);
+                self.finish_jobs(node_index, job, 0, is_durable);
             }
             (Some(_), Some(_)) | (None, None) => {}
         }
     }
 
-    /// Ends the disk jobs through `name`, as durable if `done`.
-    pub(crate) fn written(&mut self, node_index: usize, job: Job, name: u64, done: bool) {
-        let names = (node_index, job, 0)..=(node_index, job, name);
-        let over: Vec<_> = self.busy.range(names).map(|(&name, _)| name).collect();
-        for name in over {
-            if let Some(writing) = self.busy.remove(&name) {
-                self.ends(writing, done);
+    /// Ends the disk jobs through `number`, as durable if `is_durable`.
+    pub(crate) fn finish_jobs(
+        &mut self,
+        node_index: usize,
+        job: Job,
+        number: u64,
+        is_durable: bool,
+    ) {
+        let keys = (node_index, job, 0)..=(node_index, job, number);
+        let finished: Vec<_> = self
+            .open_jobs
+            .range(keys)
+            .map(|(&number, _)| number)
+            .collect();
+        for number in finished {
+            if let Some(disk_job) = self.open_jobs.remove(&number) {
+                self.finish_job(disk_job, is_durable);
             }
         }
     }
 
-    fn ends(&mut self, mut writing: Writing, durable: bool) {
-        writing.to = Some(self.now);
-        writing.ended = self.step;
-        writing.durable = durable;
-        if self.is_wanted() {
-            self.writings.push(writing);
+    fn finish_job(&mut self, mut disk_job: Writing, durable: bool) {
+        disk_job.to = Some(self.now);
+        disk_job.ended = self.step;
+        disk_job.durable = durable;
+        if self.is_in_span() {
+            self.writings.push(disk_job);
         }
     }
 
-    fn drop_writes(&mut self, node_index: usize) {
+    fn abort_jobs(&mut self, node_index: usize) {
         for job in [Job::Log, Job::Checkpoint, Job::Store, Job::Install] {
-            self.written(node_index, job, u64::MAX, false);
+            self.finish_jobs(node_index, job, u64::MAX, false);
         }
     }
 
-    /// Sets the active bands, each with its end time, and ends all others.
-    pub(crate) fn covers(&mut self, lying: Vec<(BandName, Time, String)>) {
-        let mut ended = std::mem::take(&mut self.open);
-        for (name, to, text) in lying {
-            let (fault, node_index, _) = name;
-            let from = self.now;
-            let mut band = ended.remove(&name).unwrap_or(Band {
+    /// Sets the faults that are active now, and ends the bands of all others.
+    pub(crate) fn set_active_faults(&mut self, active: Vec<ActiveFault>) {
+        let mut ended = std::mem::take(&mut self.open_bands);
+        for ActiveFault {
+            fault,
+            node_index,
+            since,
+            until,
+            text,
+        } in active
+        {
+            let key = (fault, node_index, since);
+            let mut band = ended.remove(&key).unwrap_or(Band {
                 seat: node_index,
                 fault,
-                from,
-                to,
+                from: self.now,
+                to: until,
                 text,
             });
-            band.to = to;
-            self.open.insert(name, band);
+            band.to = until;
+            self.open_bands.insert(key, band);
         }
         for (_, mut band) in ended {
             band.to = band.to.min(self.now);
@@ -331,12 +373,19 @@ impl Recording {
         }
     }
 
-    /// Sets the transfers in progress: number, sender, receiver, whether arrived, and description.
-    pub(crate) fn set_transfers(&mut self, under_way: Vec<(u64, usize, usize, bool, String)>) {
-        let mut over = std::mem::take(&mut self.carried);
-        for (number, from, to, arrived, text) in under_way {
+    /// Sets the snapshot transfers that are in progress now, and ends all others.
+    pub(crate) fn set_transfers(&mut self, in_progress: Vec<ActiveTransfer>) {
+        let mut finished = std::mem::take(&mut self.open_transfers);
+        for ActiveTransfer {
+            number,
+            from,
+            to,
+            arrived,
+            text,
+        } in in_progress
+        {
             let (begun, step) = (self.now, self.step);
-            let mut transfer = over.remove(&number).unwrap_or(Transfer {
+            let mut transfer = finished.remove(&number).unwrap_or(Transfer {
                 from,
                 to,
                 begun,
@@ -350,9 +399,9 @@ impl Recording {
                 (transfer.arrived, transfer.ended) = (true, Some(self.now));
                 transfer.step = self.step;
             }
-            self.carried.insert(number, transfer);
+            self.open_transfers.insert(number, transfer);
         }
-        for (_, mut transfer) in over {
+        for (_, mut transfer) in finished {
             if !transfer.arrived {
                 transfer.ended = Some(self.now);
                 transfer.step = self.step;
@@ -362,15 +411,15 @@ impl Recording {
     }
 
     /// Records an operation, unless it is already known.
-    pub(crate) fn wants(
+    pub(crate) fn record_operation(
         &mut self,
         client: usize,
         number: u64,
-        asked: impl FnOnce() -> (String, String, bool),
+        describe: impl FnOnce() -> (String, String, bool),
     ) {
         let (begun, step) = (self.now, self.step);
         self.operations.entry(number).or_insert_with(|| {
-            let (asked, key, writes) = asked();
+            let (description, key, writes) = describe();
             Operation {
                 client,
                 number,
@@ -378,7 +427,7 @@ impl Recording {
                 over: None,
                 step,
                 writes,
-                asked,
+                asked: description,
                 key,
                 outcome: Outcome::Open,
                 unsure: false,
@@ -404,14 +453,14 @@ impl Recording {
     }
 
     /// Ends the recording, keeping unfinished items as open-ended.
-    pub(crate) fn closes(&mut self) {
-        for (_, writing) in std::mem::take(&mut self.busy) {
-            self.writings.push(writing);
+    pub(crate) fn finish(&mut self) {
+        for (_, disk_job) in std::mem::take(&mut self.open_jobs) {
+            self.writings.push(disk_job);
         }
-        for (_, band) in std::mem::take(&mut self.open) {
+        for (_, band) in std::mem::take(&mut self.open_bands) {
             self.bands.push(band);
         }
-        for (_, transfer) in std::mem::take(&mut self.carried) {
+        for (_, transfer) in std::mem::take(&mut self.open_transfers) {
             self.transfers.push(transfer);
         }
     }
@@ -420,14 +469,13 @@ impl Recording {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::faults::kind::Fault;
 
-    fn film() -> Recording {
-        let Timeline::On(mut film) = Timeline::of(Span::default()) else {
+    fn new_recording() -> Recording {
+        let Timeline::On(mut recording) = Timeline::of(Span::default()) else {
             panic!("no timeline was recorded");
         };
-        film.record_standing(0, Standing::without(Part::Starting), String::new);
-        *film
+        recording.record_role(0, Standing::without(Part::Starting), String::new);
+        *recording
     }
 
     #[test]
@@ -442,50 +490,62 @@ mod tests {
 
     #[test]
     fn a_write_is_durable_or_lost_with_its_process() {
-        let mut film = film();
+        let mut recording = new_recording();
         for name in 1..=3 {
-            film.now = Time(name);
-            film.writes(0, Job::Log, name, format!("w{name}"), (0, 0));
+            recording.now = Time(name);
+            recording.start_job(0, Job::Log, name, format!("w{name}"), (0, 0));
         }
-        film.now = Time(9);
-        film.written(0, Job::Log, 2, true);
-        film.record_standing(0, Standing::without(Part::Down), || "P1".to_owned());
-        let ends: Vec<_> = film
+        recording.now = Time(9);
+        recording.finish_jobs(0, Job::Log, 2, true);
+        recording.record_role(0, Standing::without(Part::Down), || "P1".to_owned());
+        let ends: Vec<_> = recording
             .writings
             .iter()
             .map(|w| (w.from.0, w.durable))
             .collect();
         assert_eq!(ends, [(1, true), (2, true), (3, false)]);
-        assert!(film.writings.iter().all(|w| w.to == Some(Time(9))));
+        assert!(recording.writings.iter().all(|w| w.to == Some(Time(9))));
     }
 
     #[test]
     fn a_band_lasts_until_its_fault_ends() {
-        let mut film = film();
-        let lying = |until| vec![((Fault::N6, 0, Time(1)), Time(until), String::new())];
-        film.now = Time(1);
-        film.covers(lying(50));
-        film.now = Time(7);
-        film.covers(lying(60));
-        film.now = Time(70);
-        film.covers(Vec::new());
-        film.covers(lying(99));
-        film.now = Time(80);
-        film.covers(Vec::new());
-        let bands: Vec<_> = film.bands.iter().map(|b| (b.from.0, b.to.0)).collect();
+        let mut recording = new_recording();
+        let active = |until| {
+            vec![ActiveFault {
+                fault: Fault::PARTITION,
+                node_index: 0,
+                since: Time(1),
+                until: Time(until),
+                text: String::new(),
+            }]
+        };
+        recording.now = Time(1);
+        recording.set_active_faults(active(50));
+        recording.now = Time(7);
+        recording.set_active_faults(active(60));
+        recording.now = Time(70);
+        recording.set_active_faults(Vec::new());
+        recording.set_active_faults(active(99));
+        recording.now = Time(80);
+        recording.set_active_faults(Vec::new());
+        let bands: Vec<_> = recording.bands.iter().map(|b| (b.from.0, b.to.0)).collect();
         assert_eq!(bands, [(1, 60), (70, 80)]);
     }
 
     #[test]
     fn items_before_the_span_are_omitted() {
-        let mut film = film();
-        film.span.from = Time(5);
+        let mut recording = new_recording();
+        recording.span.from = Time(5);
         for at in [4, 5] {
-            film.now = Time(at);
-            film.notice(0, 0, String::new(), at);
+            recording.now = Time(at);
+            recording.record_notice(0, 0, String::new(), at);
         }
         assert_eq!(
-            film.notices.iter().map(|n| n.index).collect::<Vec<_>>(),
+            recording
+                .notices
+                .iter()
+                .map(|n| n.index)
+                .collect::<Vec<_>>(),
             [5]
         );
     }

@@ -3,42 +3,42 @@
 use std::collections::VecDeque;
 
 /// Items kept of each kind: enough for minutes, and few enough for the page to open quickly.
-const KEPT: usize = 40_000;
+const CAPACITY: usize = 40_000;
 
 /// The most recent items of one kind.
 #[derive(Clone, Debug)]
 pub struct Ring<T> {
-    kept: VecDeque<T>,
+    items: VecDeque<T>,
     dropped: u64,
-    max: usize,
+    capacity: usize,
 }
 
 impl<T> Default for Ring<T> {
     fn default() -> Self {
-        Self::new(KEPT)
+        Self::new(CAPACITY)
     }
 }
 
 impl<T> Ring<T> {
-    pub(super) const fn new(max: usize) -> Self {
+    pub(super) const fn new(capacity: usize) -> Self {
         Self {
-            kept: VecDeque::new(),
+            items: VecDeque::new(),
             dropped: 0,
-            max,
+            capacity,
         }
     }
 
     pub(super) fn push(&mut self, item: T) {
-        if self.kept.len() == self.max {
-            self.kept.pop_front();
+        if self.items.len() == self.capacity {
+            self.items.pop_front();
             self.dropped += 1;
         }
-        self.kept.push_back(item);
+        self.items.push_back(item);
     }
 
     /// The retained items, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
-        self.kept.iter()
+        self.items.iter()
     }
 
     /// The number of older items that were dropped.

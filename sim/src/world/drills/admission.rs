@@ -1,4 +1,5 @@
-//! One roster, through bootstrap and membership changes, meets honest and misconfigured peers.
+//! Checks which peers one roster admits, during bootstrap and membership changes. Some of the peers
+//! are misconfigured.
 
 use std::collections::BTreeMap;
 
@@ -49,13 +50,13 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
         ids,
         directory,
     };
-    let initialized_at = drill.draw.place(STEPS / 4);
+    let initialized_at = drill.draw.index(STEPS / 4);
     for step in 0..STEPS {
         if step == initialized_at {
             roster.initialize(&drill.bootstrap, drill.ids[0], &drill.directory.peers)?;
         }
         let entries = roster.roster().entries();
-        let peer = entries.get(drill.draw.place(MACHINES)).map(|it| it.handle);
+        let peer = entries.get(drill.draw.index(MACHINES)).map(|it| it.handle);
         match (drill.draw.below(8), peer) {
             (0, _) if step >= initialized_at => {
                 drill.change_membership();
@@ -78,7 +79,7 @@ impl Drill<'_> {
     }
 
     fn change_membership(&mut self) {
-        let machine = 1 + self.draw.place(MACHINES - 1);
+        let machine = 1 + self.draw.index(MACHINES - 1);
         let (id, mut member) = (self.ids[machine], identity(machine));
         match self.draw.below(8) {
             0 | 1 => self.directory.secret = Some(self.secret()),
@@ -104,9 +105,9 @@ impl Drill<'_> {
             .then(|| (identity(machine).name, node))
     }
 
-    /// An honest hello with up to two mistakes.
+    /// A correct hello with up to two mistakes.
     fn hello(&mut self) -> (Handshake, Voucher) {
-        let machine = 1 + self.draw.place(MACHINES - 1);
+        let machine = 1 + self.draw.index(MACHINES - 1);
         let mut hello = Handshake::new(identity(machine), self.bootstrap.token.clone());
         hello.cluster = self.draw.percent(80).then_some(self.hash);
         hello.node = self.draw.percent(80).then_some(self.ids[machine]);
@@ -114,15 +115,15 @@ impl Drill<'_> {
         (hello.addressee, hello.dialed) = (self.target(0), self.target(machine));
         let stolen = PeerId::new(self.ids[machine], &hello.sender);
         for _ in 0..*self.draw.pick(&[0, 0, 1, 1, 2]) {
-            self.spoil(&mut hello);
+            self.misconfigure(&mut hello);
         }
         let own = hello.node.map(|node| PeerId::new(node, &hello.sender));
         let id = *self.draw.pick(&[own, own, own, Some(stolen), None]);
         (hello, id.map(|id| (self.secret(), id)))
     }
 
-    fn spoil(&mut self, hello: &mut Handshake) {
-        let machine = self.draw.place(MACHINES);
+    fn misconfigure(&mut self, hello: &mut Handshake) {
+        let machine = self.draw.index(MACHINES);
         let (MemberIdentity { name, disk, .. }, node) =
             (identity(machine), Some(self.ids[machine]));
         let mut formats = || {

@@ -19,7 +19,7 @@ pub(super) const MEMBERS: usize = 3;
 
 /// Members are fifty times slower than real ones, so that a load of a thousand keys or watches has
 /// the effect of a large one.
-const UNIT: Duration = Duration::from_micros(10);
+const WORK_UNIT: Duration = Duration::from_micros(10);
 /// The duration of a step without counted work.
 const STEP_MIN: Duration = Duration::from_micros(50);
 /// The time for a sync, or for a message within a site.
@@ -37,8 +37,8 @@ pub(super) struct Cluster {
 
 pub(super) struct Member {
     pub(super) replica: Replica,
-    /// How long it takes for a unit of work, a write to its log, and a checkpoint.
-    pub(super) unit: Duration,
+    /// The durations of a unit of counted work, a WAL write and a checkpoint.
+    pub(super) work_unit: Duration,
     pub(super) sync_time: Duration,
     pub(super) checkpoint_time: Duration,
     /// By time of arrival, then in order.
@@ -85,7 +85,7 @@ impl Cluster {
             options.format_max = ClusterFormat::MAX;
             let mut replica = Replica::with_cluster(config.clone(), recovered, options, now);
             replica.handle_input(now, Input::SetPolicy(policy(&config)));
-            for (peer, identity) in record.nodes().filter(|it| it.0 != node) {
+            for (peer, identity) in record.nodes().filter(|&(peer, _)| peer != node) {
                 let connected = Input::PeerConnected {
                     peer,
                     disk: identity.disk,
@@ -97,7 +97,7 @@ impl Cluster {
             }
             Member {
                 replica,
-                unit: UNIT,
+                work_unit: WORK_UNIT,
                 sync_time: LATENCY,
                 checkpoint_time: LATENCY,
                 inbox: BTreeMap::new(),
@@ -219,7 +219,8 @@ impl Member {
         }
         outputs.extend(std::iter::from_fn(|| replica.poll_output(now)));
         check(replica)?;
-        self.busy_until = now + STEP_MIN + self.unit * u32::try_from(total).unwrap_or(u32::MAX);
+        self.busy_until =
+            now + STEP_MIN + self.work_unit * u32::try_from(total).unwrap_or(u32::MAX);
         Ok(outputs)
     }
 }

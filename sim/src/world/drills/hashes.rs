@@ -19,7 +19,7 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
     if !draw.one_in(SEEDS_PER_RUN) {
         return Ok(());
     }
-    let corrupt = draw.place(MEMBERS);
+    let corrupt = draw.index(MEMBERS);
     let mut drill = Drill {
         cluster: Cluster::new(&mut draw, 2 * LATENCY),
         checks: HashChecks::new(draw, Duration::from_millis(500)),
@@ -28,8 +28,9 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
     };
     drill.cluster.start()?;
     drill.run_until("all members compare their hashes", |it| {
-        let members = it.checks.members.values();
-        members
+        it.checks
+            .members
+            .values()
             .filter(|it| it.compared.len() == MEMBERS - 1)
             .count()
             == MEMBERS
@@ -102,7 +103,10 @@ impl Drill {
     /// The first index that no member has applied.
     fn next_index(&self) -> Index {
         let members = self.cluster.members.iter();
-        let applied = members.map(|it| it.replica.store().applied().index);
-        applied.max().unwrap_or_default().next()
+        members
+            .map(|it| it.replica.store().applied().index)
+            .max()
+            .unwrap_or_default()
+            .next()
     }
 }

@@ -29,7 +29,7 @@ fn measure(mut cluster: Cluster, round_trip: Duration, draw: &mut Draw) -> Verdi
     // For each request: its member, its arrival, and the round trips that it needs.
     let mut pending = BTreeMap::new();
     for request in (1..=REQUESTS).map(RequestId) {
-        let (member, is_write) = (draw.place(MEMBERS), draw.percent(60));
+        let (member, is_write) = (draw.index(MEMBERS), draw.percent(60));
         let offset = u32::try_from(draw.below(300)).unwrap_or_default();
         let arrival = cluster.now + round_trip * offset / 100;
         let is_forwarded = is_write && !cluster.members[member].replica.raft().is_leader();
@@ -58,15 +58,16 @@ fn measure(mut cluster: Cluster, round_trip: Duration, draw: &mut Draw) -> Verdi
 }
 
 fn call(request: RequestId, is_write: bool) -> Input {
-    let operation = match is_write {
-        true => Op::Put(v3::Put {
+    let operation = if is_write {
+        Op::Put(v3::Put {
             key: "/key".into(),
             ..v3::Put::default()
-        }),
-        false => Op::Range(v3::Range {
+        })
+    } else {
+        Op::Range(v3::Range {
             keys: KeyRange::new(b"/key", b""),
             ..v3::Range::default()
-        }),
+        })
     };
     Input::Call {
         request,

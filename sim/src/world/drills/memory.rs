@@ -40,16 +40,16 @@ fn serve(
         let user = draw.pick(&[None, Some("a"), Some("b")]).map(Into::into);
         let (holder, bytes) = (
             Holder::new(class, user, draw.below(4)),
-            draw.place(TOTAL / 3),
+            draw.index(TOTAL / 3),
         );
         let is_granted = match draw.below(8) {
             action if !held.is_empty() && (action < 2 || decisions.len() >= STEPS) => {
-                let position = draw.place(held.len());
+                let position = draw.index(held.len());
                 let (holder, bytes) = &mut held[position];
                 let part = if draw.percent(30) { *bytes / 2 } else { *bytes };
                 budget.release(holder, part);
                 *bytes -= part;
-                held.retain(|it| it.1 > 0);
+                held.retain(|&(_, bytes)| bytes > 0);
                 false
             }
             2 => {
@@ -63,11 +63,11 @@ fn serve(
         now = now + Duration::from_secs(1);
         let (evicted, sum) = (
             budget.poll_evictions(now),
-            held.iter().map(|it| it.1).sum::<usize>(),
+            held.iter().map(|&(_, bytes)| bytes).sum::<usize>(),
         );
-        let is_calm = budget.is_plentiful() && !budget.is_scarce() && evicted.is_empty();
+        let has_no_pressure = budget.is_plentiful() && !budget.is_scarce() && evicted.is_empty();
         ensure(
-            budget.used() == sum && (is_calm || sum > TOTAL / 4),
+            budget.used() == sum && (has_no_pressure || sum > TOTAL / 4),
             "B11",
             &[],
             || format!("clients hold {sum} bytes of {budget:?}"),

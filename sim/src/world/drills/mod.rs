@@ -1,4 +1,4 @@
-//! Short runs of core's small machines on their own, at the start of every seed.
+//! Drills: short runs of core's small state machines on their own, at the start of every seed.
 //!
 //! They use the same checkers as the cluster, and reach what an honest cluster rarely or never
 //! does: misconfigured peers, invalid frames, sizes exactly at a threshold, greedy clients, lasting

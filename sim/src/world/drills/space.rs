@@ -1,4 +1,5 @@
-//! The quota alarm at sizes around its quota, and the default limits against the manual.
+//! Checks the quota alarm at sizes around the quota, and that the default disk-space limits leave
+//! the headroom that the manual states.
 
 use quorate_core::Config;
 use quorate_core::space::SpaceLimits;

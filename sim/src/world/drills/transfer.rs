@@ -15,6 +15,7 @@ use crate::check::{Verdict, Violation, ensure};
 use crate::env::snapshot::{Incoming, Outgoing, SnapshotData};
 use crate::env::tables::Tables;
 use crate::rng::Draw;
+use crate::world::transfers::next_frame;
 
 const STEPS: usize = 150;
 const TICK: Duration = Duration::from_millis(1);
@@ -86,7 +87,7 @@ impl Drill<'_> {
             revision: V2Index(revision),
             sub: 0,
         };
-        let rows = (0..*draw.pick(&[0, 1, 5])).map(|key: u8| (vec![key], vec![key; draw.place(4)]));
+        let rows = (0..*draw.pick(&[0, 1, 5])).map(|key: u8| (vec![key], vec![key; draw.index(4)]));
         let tables = Tables {
             rows: Rc::new(rows.collect()),
             applied: LogId {
@@ -95,8 +96,12 @@ impl Drill<'_> {
             },
             slices: (0..draw.below(4)).map(id).collect(),
         };
-        let evicted = tables.slices.iter().copied().filter(|_| draw.one_in(5));
-        let evicted = evicted.collect();
+        let evicted = tables
+            .slices
+            .iter()
+            .copied()
+            .filter(|_| draw.one_in(5))
+            .collect();
         let data = SnapshotData::with_files(tables, || (0..*draw.pick(&[1, 4, 5, 8])).collect());
         Leader {
             snapshot: Outgoing::new(Rc::new(data), draw.next_u64().into(), &evicted),
@@ -137,8 +142,9 @@ impl Drill<'_> {
         }
         let draw = &mut *self.draw;
         let files = header.slices.iter();
-        let local = files.map(|file| *draw.pick(&[None, None, Some(4), file.bytes]));
-        let local: Vec<_> = local.collect();
+        let local: Vec<_> = files
+            .map(|file| *draw.pick(&[None, None, Some(4), file.bytes]))
+            .collect();
         let available = draw.percent(50).then(|| draw.below(30));
         let offer = self.receiver.on_header(&header, &local, available)?;
         if let (Some(build), SnapshotReply::From { have, .. }) = (offer.build, &offer.reply) {
@@ -146,7 +152,7 @@ impl Drill<'_> {
             let sent =
                 files.filter(|(position, file)| file.bytes.is_some() && !have.contains(position));
             self.requested = sent.map(|(_, file)| file.id).collect();
-            self.incoming = Some(Incoming::building(build));
+            self.incoming = Some(Incoming::for_header(build));
         }
         Ok(offer.reply)
     }
@@ -154,20 +160,27 @@ impl Drill<'_> {
     fn send_frame(&mut self, leader: &mut Leader) -> Result<Option<SnapshotReply>, Violation> {
         let (snapshot, sender) = (&leader.snapshot, &mut leader.sender);
         let framer = leader.framer.as_mut().expect("the transfer is streaming");
-        let frame = snapshot.next_frame(0, framer)?;
+        let frame = next_frame(0, snapshot, framer)?;
         sender.check_size(&snapshot.header, &frame)?;
-        sender.delay(self.now, self.draw.place(20))?;
+        sender.delay(self.now, self.draw.index(20))?;
         for invalid in invalid_variants(snapshot, &frame) {
-            self.receiver.refuses(&invalid)?;
+            self.receiver.check_rejects(&invalid)?;
         }
         let part = self.receiver.on_frame(frame.clone())?;
-        self.receiver.refuses(&frame)?;
+        self.receiver.check_rejects(&frame)?;
         let is_end = part == Part::End;
-        self.incoming.as_mut().expect("it is built").store(part);
+        self.incoming
+            .as_mut()
+            .expect("a snapshot is being received")
+            .store(part);
         if !is_end {
             return Ok(None);
         }
-        let received = self.incoming.take().expect("it is built").into_parcel();
+        let received = self
+            .incoming
+            .take()
+            .expect("a snapshot is being received")
+            .into_data();
         let is_intact = received == snapshot.data.with_only(&self.requested);
         let mut reader = &*snapshot.data;
         let is_over = framer.next_frame(&snapshot.header, &mut reader).is_none();
@@ -223,7 +236,7 @@ fn rejects_invalid_positions(snapshot: &Outgoing) -> Verdict {
         let mut next = || framer.next_frame(&snapshot.header, &mut reader);
         let found = (next(), next());
         ensure(matches!(found, (Some(Err(_)), None)), "H1", &[], || {
-            format!("a sender makes {found:?} of slice {place} at {offset}, which does not exist")
+            format!("reading beyond slice {place} at {offset} must fail, but gives {found:?}")
         })?;
     }
     Ok(())

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use super::{Heal, Stage};
 use crate::env::clock::Time;
+use crate::env::network::Direction;
 use crate::rng::{Draw, Purpose};
 use crate::trace::coverage::Mark;
-use crate::world::World;
-use crate::world::event::Event;
-use crate::world::node::ProcessState;
+use crate::trace::event::Event;
+use crate::world::Simulation;
 
-impl World {
+impl Simulation {
     /// Ends the fault phase.
     pub(crate) fn begin_heal(&mut self) {
-        self.fates.end();
+        self.faults.stop();
         self.network.heal();
         self.finish_upgrade();
         for node_index in 0..self.nodes.len() {
@@ -21,58 +21,59 @@ impl World {
         }
         self.restore_timeouts();
         let mut heal = Heal {
-            core: Vec::new(),
+            healthy: Vec::new(),
             begun: self.now,
-            stage: Stage::Elect,
+            stage: Stage::AwaitLeader,
             since: self.now,
             backlog: Duration::ZERO,
-            is_whole: false,
+            all_running: false,
             leader: None,
-            working: None,
-            apart: Vec::new(),
-            equal: false,
+            expiry_window: None,
+            excluded: Vec::new(),
+            has_converged: false,
             quiet: None,
-            probes: 0,
-            took: Duration::ZERO,
-            loses_lead: false,
-            slow: None,
+            probes_done: 0,
+            probe_latency: Duration::ZERO,
+            drops_next_transfer: false,
+            slow_writer: None,
             large_messages: 0,
             scenario: None,
         };
-        match self.options.has_churn() {
-            true => self.begin_finish_change(&mut heal),
-            false => self.choose_core(&mut heal),
+        if self.options.has_churn() {
+            self.begin_finish_change(&mut heal)
+        } else {
+            self.choose_majority(&mut heal)
         }
         self.heal = Some(heal);
         self.queue.push(self.now, Event::Tick);
     }
 
     /// Picks the healthy majority among voters that no longer change, and cuts the others off.
-    pub(super) fn choose_core(&mut self, heal: &mut Heal) {
+    pub(super) fn choose_majority(&mut self, heal: &mut Heal) {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 0);
         let mut node_indexes = self.voters();
         draw.shuffle(&mut node_indexes);
         node_indexes.sort_by_key(|&node_index| self.nodes[node_index].is_impaired());
         let majority = node_indexes.len() / 2 + 1;
         // Only the `beyond` profile corrupts a majority.
-        let is_stuck = self.nodes[node_indexes[majority - 1]].is_impaired();
-        self.marking.marks.add_if(is_stuck, Mark::NoCore);
-        if !is_stuck && draw.percent(50) {
+        let lacks_quorum = self.nodes[node_indexes[majority - 1]].is_impaired();
+        self.coverage.marks.add_if(lacks_quorum, Mark::NoCore);
+        if !lacks_quorum && draw.percent(50) {
             for node_index in node_indexes.split_off(majority) {
-                self.leave_out(node_index, &mut draw);
+                self.exclude(node_index, &mut draw);
             }
         }
         node_indexes.sort_unstable();
         for &node_index in &node_indexes {
-            self.queue.push(self.now, Event::Start { seat: node_index });
+            self.queue.push(self.now, Event::start(node_index));
         }
-        heal.core = node_indexes;
-        self.advance(
+        heal.healthy = node_indexes;
+        self.enter_stage(
             heal,
-            if is_stuck {
-                Stage::DeadEnd
+            if lacks_quorum {
+                Stage::NoQuorum
             } else {
-                Stage::Elect
+                Stage::AwaitLeader
             },
         );
     }
@@ -83,7 +84,7 @@ impl World {
         self.nodes[node_index].paused_until = Time(0);
         self.nodes[node_index].clock.wake(self.now);
         self.resume(node_index);
-        self.nodes[node_index].pace.heal();
+        self.nodes[node_index].restore_disk_speed();
         if let Some(host) = &mut self.hosts[node_index] {
             host.space.set_checkpoint_waiting(false);
         }
@@ -94,73 +95,62 @@ impl World {
             self.crash(node_index, Some(Duration::from_millis(1)));
         }
         if let Some(process) = self.nodes[node_index].process_mut() {
-            process.fuse = None;
-            process.log_fuse = false;
+            process.disarm_crashes();
         }
         // A timer can be two election timeouts late (C7), which would depose a leader.
-        self.reset_alarm(node_index);
+        self.reset_timer(node_index);
         self.end_stalls(node_index);
     }
 
     /// Completes any stalled disk jobs (D2).
     fn end_stalls(&mut self, node_index: usize) {
         let incarnation = self.nodes[node_index].incarnation;
-        if matches!(self.nodes[node_index].life, ProcessState::Starting { .. }) {
-            self.queue.push(
-                self.now,
-                Event::Started {
-                    seat: node_index,
-                    incarnation,
-                },
-            );
+        if self.nodes[node_index].is_starting() {
+            self.queue
+                .push(self.now, Event::recovery_done(node_index, incarnation));
         }
         let Some(process) = self.nodes[node_index].process() else {
             return;
         };
-        let log = process.writing.as_ref().map(|writing| Event::LogDone {
-            seat: node_index,
-            incarnation,
-            job: writing.number,
-        });
-        let checkpoint = process.checkpoint.as_ref();
-        let checkpoint = checkpoint.map(|_| Event::CheckpointDone {
-            seat: node_index,
-            incarnation,
-        });
-        let switching = process.switching.as_ref();
-        let switching = switching.map(|_| Event::Switched {
-            seat: node_index,
-            incarnation,
-        });
-        let storing = process.storing.iter().map(|storing| Event::SnapshotStored {
-            seat: node_index,
-            incarnation,
-            number: storing.number,
-        });
-        let reading = process.reading.iter().map(|&slice| Event::SliceRead {
-            seat: node_index,
-            incarnation,
-            slice,
-        });
-        let ends = log.into_iter().chain(checkpoint).chain(switching);
-        for event in ends.chain(storing).chain(reading) {
+        let log = process
+            .writing
+            .as_ref()
+            .map(|writing| Event::wal_done(node_index, incarnation, writing.number));
+        let checkpoint = process
+            .checkpoint
+            .as_ref()
+            .map(|_| Event::checkpoint_done(node_index, incarnation));
+        let switching = process
+            .switching
+            .as_ref()
+            .map(|_| Event::tables_switched(node_index, incarnation));
+        let storing = process
+            .storing
+            .iter()
+            .map(|storing| Event::snapshot_stored(node_index, incarnation, storing.number));
+        let reading = process
+            .reading
+            .iter()
+            .map(|&slice| Event::slice_read(node_index, incarnation, slice));
+        let completions = log.into_iter().chain(checkpoint).chain(switching);
+        for event in completions.chain(storing).chain(reading) {
             self.queue.push(self.now, event);
         }
     }
 
     /// Excludes a node from the healthy majority.
-    fn leave_out(&mut self, node_index: usize, draw: &mut Draw) {
+    fn exclude(&mut self, node_index: usize, draw: &mut Draw) {
         // Kill it or partition it in one or both directions, which can provoke election livelocks.
         match draw.below(4) {
             0 => self.decommission(node_index),
-            1 => self.network.isolate(node_index, false, false),
+            1 => self.network.block(node_index, Direction::Both),
             2 => {
-                self.network.isolate(node_index, true, false);
-                self.marking.goes_one_way();
+                self.network.block(node_index, Direction::Outgoing);
+                self.coverage.on_one_way_partition();
             }
             _ => {
-                self.network.isolate(node_index, false, true);
-                self.marking.goes_one_way();
+                self.network.block(node_index, Direction::Incoming);
+                self.coverage.on_one_way_partition();
             }
         }
     }

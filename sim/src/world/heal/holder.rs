@@ -12,7 +12,7 @@ use crate::check::Verdict;
 use crate::check::linearizability::Invocation;
 use crate::check::model::Lease;
 use crate::env::clock::Time;
-use crate::world::World;
+use crate::world::Simulation;
 
 /// A v2 key with a TTL, or a lease.
 #[derive(Clone, Copy, Debug)]
@@ -24,13 +24,15 @@ pub(super) struct Timer {
 
 impl Timer {
     pub(super) fn path(self) -> Path {
-        match self.is_lease {
-            true => Lease::label(self.id),
-            false => Path::root().child(format!("_held{:x}", self.id).as_bytes()),
+        if self.is_lease {
+            Lease::label(self.id)
+        } else {
+            Path::root().child(format!("_held{:x}", self.id).as_bytes())
         }
     }
 
-    /// The request that creates it, or renews it if it still exists. `serial` makes that unique.
+    /// The request that creates the timer, or renews it if it still exists. `serial` makes the
+    /// request unique.
     pub(super) fn write(self, is_grant: bool, serial: u64) -> Invocation {
         let (id, ttl) = (self.id, self.ttl.as_secs().cast_signed());
         match (self.is_lease, is_grant) {
@@ -47,13 +49,14 @@ impl Timer {
 
     /// A request for its remaining time. For a lease, that is always linearizable.
     pub(super) fn read(self, consistency: Consistency) -> Invocation {
-        match self.is_lease {
-            true => call(None, self.time_to_live()),
-            false => Invocation::Read(Query {
+        if self.is_lease {
+            call(None, self.time_to_live())
+        } else {
+            Invocation::Read(Query {
                 path: self.path(),
                 recursive: false,
                 consistency,
-            }),
+            })
         }
     }
 
@@ -109,7 +112,7 @@ impl Holder {
     }
 }
 
-impl World {
+impl Simulation {
     /// The timer `number`, of at least `ttl`. It is a lease if `prefers_lease` and v3 is in use.
     pub(super) fn timer(&self, number: u64, prefers_lease: bool, ttl: Duration) -> Timer {
         let has_v3 =
@@ -118,9 +121,10 @@ impl World {
         Timer {
             id: 0x401d_0000 + number.cast_signed(),
             is_lease,
-            ttl: match is_lease {
-                true => Duration::from_secs(ttl.as_secs() + 1),
-                false => ttl,
+            ttl: if is_lease {
+                Duration::from_secs(ttl.as_secs() + 1)
+            } else {
+                ttl
             },
         }
     }
@@ -139,7 +143,7 @@ impl World {
         let leader = self.leader().filter(|_| holder.is_failing);
         let serial = ((holder.attempts << 8) + holder.client) as u64;
         let request = holder.timer.write(!holder.is_granted, serial);
-        self.ask_as(holder.client, request, leader.unwrap_or(next));
+        self.send_request(holder.client, request, leader.unwrap_or(next));
         (holder.is_failing, holder.attempted) = (true, self.now);
         // gRPC multiplies its delay by 1.6, so it waits 0.6 times as long as it has so far.
         holder.next_attempt = self.now + (outage * 3 / 5).min(holder.pause_max);

@@ -8,14 +8,15 @@ use quorate_core::membership::MembershipChange;
 
 use super::{Heal, Stage};
 use crate::check::{Verdict, ensure};
+use crate::env::network::Direction;
 use crate::rng::Purpose;
-use crate::world::World;
-use crate::world::event::Event;
+use crate::trace::event::Event;
+use crate::world::Simulation;
 
 /// The time allowed for each stage, in longest election timeouts, on top of catching up.
 const TIMEOUTS_MAX: u32 = 40;
 
-impl World {
+impl Simulation {
     /// In half of the runs, cuts off every node that the quorum can do without.
     pub(super) fn begin_finish_change(&mut self, heal: &mut Heal) {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 9);
@@ -23,30 +24,31 @@ impl World {
         draw.shuffle(&mut node_indexes);
         let mut isolated = Vec::new();
         for node_index in node_indexes {
-            self.queue.push(self.now, Event::Start { seat: node_index });
+            self.queue.push(self.now, Event::start(node_index));
             isolated.push(node_index);
             if is_minimal && self.can_progress_without(&isolated) {
-                let direction = draw.below(3);
-                self.network
-                    .isolate(node_index, direction == 1, direction == 2);
+                let direction =
+                    *draw.pick(&[Direction::Both, Direction::Outgoing, Direction::Incoming]);
+                self.network.block(node_index, direction);
             } else {
-                heal.core.extend(isolated.pop());
+                heal.healthy.extend(isolated.pop());
             }
         }
-        self.advance(heal, Stage::FinishChange);
+        self.enter_stage(heal, Stage::FinishChange);
     }
 
+    /// Waits until no membership change is in progress, then reconnects all nodes.
     pub(super) fn finish_change(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
         let leader = self
             .leader()
             .and_then(|node_index| self.nodes[node_index].process());
         let term = leader.map(|it| it.replica.raft().hard_state().term);
-        // An isolated leader has stepped down after 2 E.
-        let is_done = waited > self.options.unit() * 2
+        // An isolated leader has stepped down after two election timeouts.
+        let is_done = waited > self.options.election_timeout_max() * 2
             && term == Some(self.roster.applied.term)
             && !self.roster.is_changing();
         // A change that was approved before the isolation may need the isolated nodes.
-        let isolated = self.nodes_where(|node_index| !heal.core.contains(&node_index));
+        let isolated = self.nodes_where(|node_index| !heal.healthy.contains(&node_index));
         if !is_done && self.can_progress_without(&isolated) {
             return self.await_progress(heal, waited, "the change in progress to finish");
         }
@@ -59,7 +61,7 @@ impl World {
             self.connect(node_index)?;
         }
         let replaced = *self.operator_draw(2).pick(&self.voters());
-        self.advance(heal, Stage::Replace(replaced));
+        self.enter_stage(heal, Stage::Replace(replaced));
         Ok(())
     }
 
@@ -70,7 +72,7 @@ impl World {
         replaced: usize,
         waited: Duration,
     ) -> Verdict {
-        self.operate()?;
+        self.run_operator()?;
         for node_index in self.nodes_where(|node_index| {
             self.is_removed(node_index) && self.knows_no_member(node_index)
         }) {
@@ -98,7 +100,7 @@ impl World {
         } else if self.nodes_where(is_alive) != self.voters() {
             "removed members to exit"
         } else {
-            self.choose_core(heal);
+            self.choose_majority(heal);
             return Ok(());
         };
         self.await_progress(heal, waited, awaited)
@@ -114,10 +116,11 @@ impl World {
         })
     }
 
+    /// Fails if the stage has taken too long to reach `awaited`, although a quorum is available.
     fn await_progress(&self, heal: &mut Heal, waited: Duration, awaited: &str) -> Verdict {
         let node_indexes = self.in_service();
         heal.backlog = heal.backlog.max(self.backlog(&node_indexes));
-        if waited <= self.options.unit() * TIMEOUTS_MAX + heal.backlog * 2 {
+        if waited <= self.options.election_timeout_max() * TIMEOUTS_MAX + heal.backlog * 2 {
             return Ok(());
         }
         // A disk can fail between the leader's health check and the change that relies on it.
@@ -126,10 +129,10 @@ impl World {
                 "waited {waited:?} for {awaited} in {:?} with {:?} pending: {}",
                 self.roster.committed.configuration(),
                 self.operator.pending,
-                self.states(&node_indexes)
+                self.describe_nodes(&node_indexes)
             )
         })?;
-        self.advance(heal, Stage::DeadEnd);
+        self.enter_stage(heal, Stage::NoQuorum);
         Ok(())
     }
 }

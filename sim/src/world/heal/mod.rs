@@ -1,6 +1,6 @@
 //! The heal phase: random faults stop, and the cluster must make progress.
 //!
-//! A healthy majority, the *core*, recovers first, then the remaining members. Single-fault
+//! A healthy majority recovers first, then the remaining members. Single-fault
 //! scenarios chosen by the seed follow, roughly in the order of `Stage`.
 
 mod begin;
@@ -26,21 +26,20 @@ use self::probe::PROBES;
 pub(super) use self::rollback::DiskCopy;
 use self::scenario::Scenario;
 use crate::check::liveness::Leader;
-use crate::check::traffic::Quiet;
-use crate::check::ttl::Working;
+use crate::check::traffic::IdleBaseline;
+use crate::check::ttl::HealthyPeriod;
 use crate::check::{Verdict, liveness};
 use crate::env::clock::Time;
 use crate::faults::kind::Fault;
 use crate::rng::Purpose;
-use crate::world::World;
-use crate::world::event::Event;
-use crate::world::node::ProcessState;
+use crate::trace::event::Event;
+use crate::world::Simulation;
 
 /// The state of the heal phase.
 #[derive(Clone, Debug)]
 pub struct Heal {
-    /// A majority that is without faults from now on.
-    core: Vec<usize>,
+    /// The members that have no faults from now on. They form a majority.
+    healthy: Vec<usize>,
     /// When random faults ended.
     begun: Time,
     stage: Stage,
@@ -49,29 +48,32 @@ pub struct Heal {
     /// The time allowed for the work that was outstanding when the stage began.
     backlog: Duration,
     /// Whether all members have been seen running since the rest were healed.
-    is_whole: bool,
-    /// The core's leader, once elected, and the clocks at that time.
+    all_running: bool,
+    /// The healthy members' term and leader, once elected.
     leader: Option<(Term, usize)>,
-    working: Option<Working>,
-    /// The members running outside the core at that election, with incarnation and term.
-    apart: Vec<(usize, u64, Term)>,
-    /// The core's stores were seen to be equal.
-    equal: bool,
+    /// The period in which overdue keys must expire (T2).
+    expiry_window: Option<HealthyPeriod>,
+    /// The members running outside the healthy majority at that election, with incarnation and
+    /// term.
+    excluded: Vec<(usize, u64, Term)>,
+    /// Whether the healthy members' stores were seen to be equal.
+    has_converged: bool,
     /// The traffic counters at the start of the idle period.
-    quiet: Option<Quiet>,
+    quiet: Option<IdleBaseline>,
     /// The number of probes that got a response.
-    probes: u64,
+    probes_done: u64,
     /// The latency of the last probe, which is meaningful only in an idle cluster.
-    took: Duration,
+    probe_latency: Duration,
     /// Whether to drop the next leadership transfer message.
-    loses_lead: bool,
+    drops_next_transfer: bool,
     /// The member whose next WAL write is slow, though shorter than an election timeout.
-    slow: Option<usize>,
+    slow_writer: Option<usize>,
     /// The number of large messages sent over slow links.
     large_messages: u64,
     scenario: Option<Scenario>,
 }
 
+/// What the heal phase is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// A bare quorum must finish the membership change in progress.
@@ -82,351 +84,344 @@ enum Stage {
     SlowLink(Leader),
     /// A [`Scenario`] runs, and ends the run.
     Scenario,
-    /// Waits for the core to run and to have a leader.
-    Elect,
+    /// Waits for the healthy majority to run and to have a leader.
+    AwaitLeader,
     /// Waits for the probe requests to succeed.
-    Write,
-    /// Observes the core for a while.
-    Settle,
+    Probe,
+    /// Observes the healthy majority for a while.
+    Observe,
     /// The leader and one follower are partitioned from each other, but not from the rest.
-    Bridge,
-    /// The members outside the core are healed too.
-    Rest,
+    BridgedPartition,
+    /// The members outside the healthy majority are healed too.
+    HealRest,
     /// This former leader is partitioned, and the others continue.
-    Behind(usize),
+    ForceSnapshot(usize),
     /// This leader is partitioned, and appends more entries than the others do meanwhile.
-    Alone(usize),
+    LeaderIsolated(usize),
     /// This member has reconnected and must catch up.
-    Back(usize),
+    LeaderRejoined(usize),
     /// Leadership is being transferred back to this member.
-    Again(usize),
+    TransferBack(usize),
     /// That member leads again, and a TTL is about to expire.
-    Due(Leader),
+    AwaitExpiry(Leader),
     /// All members are partitioned from each other. This was the leader.
-    Scattered(Leader),
+    AllIsolated(Leader),
     /// The partition has healed, and this former leader may be reelected.
-    Gathered(Leader),
+    AwaitReelection(Leader),
     /// All members are connected, and pending requests must finish.
-    Together,
+    AwaitResponses,
     /// This member's disk is full.
-    Full(usize),
+    FullDisk(usize),
     /// Only this leader has free disk space, and it is about to crash.
-    Cramped(usize),
+    FollowersFull(usize),
     /// The leader is dead, and the others time out simultaneously.
-    Orphans,
+    SimultaneousElection,
     /// A member is dead, and this leader will be shut down once it has noticed.
-    Bereft(usize),
+    StopBesideDeadMember(usize),
     /// This member will be shut down right after it receives a request.
-    Busy(usize),
+    StopOnRequest(usize),
     /// This member is partitioned, and will be shut down.
-    CutOff(usize),
-    /// This member is shutting down. `led` is its term if it should transfer leadership.
+    StopIsolated(usize),
+    /// This member is shutting down. `led_term` is its term if it should transfer leadership.
     Stop {
         node_index: usize,
         incarnation: u64,
-        led: Option<Term>,
+        led_term: Option<Term>,
     },
     /// Corruption has left no intact majority.
-    DeadEnd,
+    NoQuorum,
     /// The cluster is idle, and must respond without delay.
-    Prompt,
+    CheckLatency,
     /// Leadership is being transferred to this member, from the leader of this term.
-    HandOver(Leader),
+    TransferLeadership(Leader),
 }
 
 impl Heal {
     /// Whether to drop a message sent at `sent`. Messages from before the heal phase are dropped
-    /// once the core has served its probes.
-    pub(crate) fn loses(&self, sent: Time) -> bool {
-        let is_over = match self.stage {
-            Stage::Elect | Stage::Write | Stage::FinishChange | Stage::DeadEnd => false,
-            Stage::Settle
-            | Stage::Replace(_)
-            | Stage::SlowLink(_)
-            | Stage::Scenario
-            | Stage::Bridge
-            | Stage::Rest
-            | Stage::Prompt
-            | Stage::HandOver(_)
-            | Stage::Behind(_)
-            | Stage::Alone(_)
-            | Stage::Back(_)
-            | Stage::Again(_)
-            | Stage::Due(_)
-            | Stage::Scattered(_)
-            | Stage::Gathered(_)
-            | Stage::Together
-            | Stage::Full(_)
-            | Stage::Cramped(_)
-            | Stage::Orphans
-            | Stage::Bereft(_)
-            | Stage::Busy(_)
-            | Stage::CutOff(_)
-            | Stage::Stop { .. } => true,
-        };
-        is_over && sent < self.begun
+    /// once the healthy majority has served its probes.
+    pub(crate) fn drops_old_message(&self, sent: Time) -> bool {
+        let accepts_old = matches!(
+            self.stage,
+            Stage::AwaitLeader | Stage::Probe | Stage::FinishChange | Stage::NoQuorum
+        );
+        !accepts_old && sent < self.begun
     }
 
     /// Whether `node_index` is a leader that is shutting down, and whose followers could all take
     /// over.
-    pub(crate) fn hands_over(&self, node_index: usize) -> bool {
-        matches!(self.stage, Stage::Stop { node_index: of, led: Some(_), .. } if of == node_index)
+    pub(crate) fn expects_transfer_from(&self, node_index: usize) -> bool {
+        let Stage::Stop {
+            node_index: stopping,
+            led_term,
+            ..
+        } = self.stage
+        else {
+            return false;
+        };
+        stopping == node_index && led_term.is_some()
     }
 
     /// Whether to drop an arriving leadership transfer message. Transfers requested before the heal
     /// phase (M8) must not depose the new leader, and a leader with a full disk (D12) must retry.
-    pub(crate) fn loses_lead(&mut self) -> bool {
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other stages need transfers"
+    )]
+    pub(crate) fn drops_transfer(&mut self) -> bool {
         match self.stage {
-            Stage::Elect | Stage::Write | Stage::Settle | Stage::Bridge | Stage::Rest => true,
-            Stage::Full(_) => std::mem::take(&mut self.loses_lead),
-            Stage::Prompt
-            | Stage::FinishChange
-            | Stage::Replace(_)
-            | Stage::SlowLink(_)
-            | Stage::Scenario
-            | Stage::HandOver(_)
-            | Stage::Behind(_)
-            | Stage::Alone(_)
-            | Stage::Back(_)
-            | Stage::Again(_)
-            | Stage::Due(_)
-            | Stage::Scattered(_)
-            | Stage::Gathered(_)
-            | Stage::Together
-            | Stage::Cramped(_)
-            | Stage::Orphans
-            | Stage::Bereft(_)
-            | Stage::Busy(_)
-            | Stage::CutOff(_)
-            | Stage::Stop { .. }
-            | Stage::DeadEnd => false,
+            Stage::AwaitLeader
+            | Stage::Probe
+            | Stage::Observe
+            | Stage::BridgedPartition
+            | Stage::HealRest => true,
+            Stage::FullDisk(_) => std::mem::take(&mut self.drops_next_transfer),
+            _ => false,
         }
     }
 }
 
-impl World {
+impl Simulation {
     /// Called when `node_index` receives a request. Shuts it down if the stage waits for that.
-    pub(crate) fn got_to_do(&mut self, node_index: usize) -> Verdict {
+    pub(crate) fn maybe_stop_on_request(&mut self, node_index: usize) -> Verdict {
         let Some(mut heal) = self
             .heal
-            .take_if(|heal| heal.stage == Stage::Busy(node_index))
+            .take_if(|heal| heal.stage == Stage::StopOnRequest(node_index))
         else {
             return Ok(());
         };
-        let led = self.led_and_can_hand_over(&heal.core, node_index);
-        let verdict = self.ask_to_stop(&mut heal, node_index, led);
+        let led_term = self.transferable_term(&heal.healthy, node_index);
+        let verdict = self.begin_shutdown(&mut heal, node_index, led_term);
         self.heal = Some(heal);
         verdict
     }
 
     /// Checks progress and advances the stage.
-    pub(crate) fn heal_tick(&mut self) -> Verdict {
+    pub(crate) fn on_heal_tick(&mut self) -> Verdict {
         let Some(mut heal) = self.heal.take() else {
             return Ok(());
         };
-        let unit = self.options.unit();
+        let timeout_max = self.options.election_timeout_max();
         let waited = self.now.since(heal.since);
         let verdict = match heal.stage {
             Stage::FinishChange => self.finish_change(&mut heal, waited),
             Stage::Replace(node_index) => self.replace(&mut heal, node_index, waited),
-            Stage::SlowLink(leader) => self.slow_link(&heal, leader, waited),
+            Stage::SlowLink(leader) => self.check_slow_link(&heal, leader, waited),
             Stage::Scenario => self.continue_scenario(&mut heal),
-            Stage::Elect => self.elect(&mut heal, waited),
-            Stage::Write => self.fresh_write(&mut heal, waited),
-            Stage::Settle => self.settle(&mut heal, waited),
-            Stage::Bridge => self.bridge(&mut heal, waited),
-            Stage::Rest => self.rest(&mut heal, waited),
-            Stage::DeadEnd => {
+            Stage::AwaitLeader => self.await_leader(&mut heal, waited),
+            Stage::Probe => self.run_probes(&mut heal, waited),
+            Stage::Observe => self.observe_majority(&mut heal, waited),
+            Stage::BridgedPartition => self.check_bridged_partition(&mut heal, waited),
+            Stage::HealRest => self.check_rest_catches_up(&mut heal, waited),
+            Stage::NoQuorum => {
                 // Only safety is checked here, not progress.
-                if waited >= unit * 20 {
+                if waited >= timeout_max * 20 {
                     self.finish();
                 }
                 Ok(())
             }
-            Stage::Prompt => self.prompt(&mut heal, waited),
-            Stage::HandOver(asked) => self.hand_over(&mut heal, asked, waited),
-            Stage::Behind(node_index) => self.behind(&mut heal, node_index, waited),
-            Stage::Alone(node_index) => self.alone(&mut heal, node_index, waited),
-            Stage::Back(node_index) => self.back(&mut heal, node_index, waited),
-            Stage::Again(node_index) => self.again(&mut heal, node_index, waited),
-            Stage::Due(led) => self.due(&mut heal, led, waited),
-            Stage::Scattered(led) => self.scattered(&mut heal, led, waited),
-            Stage::Gathered(_) | Stage::Together => self.together(&mut heal, waited),
-            Stage::Full(node_index) => self.full(&mut heal, node_index, waited),
-            Stage::Cramped(led) => self.check_full_quorum(&mut heal, led, waited),
-            Stage::Orphans => self.orphans(&heal, waited),
-            Stage::Bereft(_) if waited < unit => Ok(()),
-            Stage::Bereft(node_index) => {
-                let led = self.led_and_can_hand_over(&heal.core, node_index);
-                self.ask_to_stop(&mut heal, node_index, led)
+            Stage::CheckLatency => self.check_latency(&mut heal, waited),
+            Stage::TransferLeadership(target) => self.check_transfer(&mut heal, target, waited),
+            Stage::ForceSnapshot(node_index) => self.force_snapshot(&mut heal, node_index, waited),
+            Stage::LeaderIsolated(node_index) => {
+                self.isolate_with_writes(&mut heal, node_index, waited)
             }
-            Stage::Busy(_) if waited < unit => Ok(()),
-            Stage::Busy(node_index) | Stage::CutOff(node_index) => {
-                self.ask_to_stop(&mut heal, node_index, None)
+            Stage::LeaderRejoined(node_index) => self.await_repair(&mut heal, node_index, waited),
+            Stage::TransferBack(node_index) => {
+                self.check_leads_again(&mut heal, node_index, waited)
+            }
+            Stage::AwaitExpiry(leader) => self.check_expiry(&mut heal, leader, waited),
+            Stage::AllIsolated(leader) => self.keep_all_isolated(&mut heal, leader, waited),
+            Stage::AwaitReelection(_) | Stage::AwaitResponses => {
+                self.await_responses(&mut heal, waited)
+            }
+            Stage::FullDisk(node_index) => self.check_full_disk(&mut heal, node_index, waited),
+            Stage::FollowersFull(leader) => self.check_full_quorum(&mut heal, leader, waited),
+            Stage::SimultaneousElection => self.check_simultaneous_election(&heal, waited),
+            Stage::StopBesideDeadMember(_) if waited < timeout_max => Ok(()),
+            Stage::StopBesideDeadMember(node_index) => {
+                let led_term = self.transferable_term(&heal.healthy, node_index);
+                self.begin_shutdown(&mut heal, node_index, led_term)
+            }
+            Stage::StopOnRequest(_) if waited < timeout_max => Ok(()),
+            Stage::StopOnRequest(node_index) | Stage::StopIsolated(node_index) => {
+                self.begin_shutdown(&mut heal, node_index, None)
             }
             Stage::Stop {
                 node_index,
                 incarnation,
-                led,
-            } => self.stop(node_index, incarnation, led, waited),
+                led_term,
+            } => self.check_shutdown(node_index, incarnation, led_term, waited),
         };
         self.heal = Some(heal);
-        self.queue.push(self.now + unit / 4, Event::Tick);
+        self.queue.push(self.now + timeout_max / 4, Event::Tick);
         verdict
     }
 
-    fn elect(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        let unit = self.options.unit();
+    /// Waits for the healthy members to elect a leader (V1), then starts the probes.
+    fn await_leader(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
+        let timeout_max = self.options.election_timeout_max();
         let running = heal
-            .core
+            .healthy
             .iter()
             .all(|&node_index| self.nodes[node_index].process().is_some());
         // A leader that was partitioned until now may be about to step down.
-        let settled = running && waited >= unit;
-        let leader = self.leader_of(&heal.core).filter(|_| settled);
-        liveness::elected(&heal.core, leader, waited, unit, || self.states(&heal.core))?;
+        let settled = running && waited >= timeout_max;
+        let leader = self.leader_of(&heal.healthy).filter(|_| settled);
+        liveness::check_elected(&heal.healthy, leader, waited, timeout_max, || {
+            self.describe_nodes(&heal.healthy)
+        })?;
         let Some(leader) = leader else {
             return Ok(());
         };
+        let (_, leader_index) = leader;
         heal.leader = Some(leader);
-        heal.working = Some(self.works(&heal.core));
-        heal.apart = self.apart(&heal.core);
-        self.advance(heal, Stage::Write);
-        self.probe(heal, leader.1);
+        heal.expiry_window = Some(self.expiry_window(&heal.healthy));
+        heal.excluded = self.excluded_members(&heal.healthy);
+        self.enter_stage(heal, Stage::Probe);
+        self.send_next_probe(heal, leader_index);
         Ok(())
     }
 
-    /// Starts the period in which `core` counts as healthy for the expiry bound (T2).
-    fn works(&self, core: &[usize]) -> Working {
+    /// Starts the period in which the expiry bound (T2) applies to the `healthy` members.
+    fn expiry_window(&self, healthy: &[usize]) -> HealthyPeriod {
         let config = &self.options.config;
-        Working {
+        HealthyPeriod {
             since: self.now,
             clock: self.checks.model.clock(),
-            // Two heartbeats, 2 E, the probe's first attempt and one commit, plus the time by which
-            // a late response postpones expiry.
-            slack: self.options.unit() * 3
+            // Two heartbeats, two election timeouts, the probe's first attempt and one commit, plus
+            // the time by which a late response postpones expiry.
+            slack: self.options.election_timeout_max() * 3
                 + config.election_timeout * 2
                 + config.expiry_interval * 2
-                + self.backlog(core),
+                + self.backlog(healthy),
         }
     }
 
-    fn fresh_write(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        if heal.probes == PROBES {
-            self.advance(heal, Stage::Settle);
-            return self.open_competing_watches(heal.core[0]);
+    /// Sends one probe after another, all of which must be served in time (V3).
+    fn run_probes(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
+        if heal.probes_done == PROBES {
+            self.enter_stage(heal, Stage::Observe);
+            return self.open_competing_watches(heal.healthy[0]);
         }
-        if self.clients[self.options.clients].pending.is_none()
-            && let Some((_, leader)) = self.leader_of(&heal.core)
+        if self.clients[self.probe_client()].pending.is_none()
+            && let Some((_, leader)) = self.leader_of(&heal.healthy)
         {
-            self.probe(heal, leader);
+            self.send_next_probe(heal, leader);
         }
-        let unit = self.options.unit();
-        liveness::served(&heal.core, waited, unit, heal.backlog, || {
-            let probe = self.clients[self.options.clients].pending.as_ref();
-            format!("{probe:?} has no response: {}", self.states(&heal.core))
+        let timeout_max = self.options.election_timeout_max();
+        liveness::check_served(&heal.healthy, waited, timeout_max, heal.backlog, || {
+            let probe = self.clients[self.probe_client()].pending.as_ref();
+            format!(
+                "{probe:?} has no response: {}",
+                self.describe_nodes(&heal.healthy)
+            )
         })
     }
 
-    fn settle(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        let unit = self.options.unit();
-        heal.equal |= self.equal(&heal.core);
-        liveness::steady(&heal.core, heal.leader, self.leader_of(&heal.core))?;
-        if waited >= unit * 10 + heal.backlog && heal.quiet.is_none() {
-            heal.quiet = self.quiet_begins(&heal.core);
+    /// Checks that the leader stays (V2), the members converge (V4), and an idle cluster sends
+    /// little (B6).
+    fn observe_majority(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
+        let timeout_max = self.options.election_timeout_max();
+        heal.has_converged |= self.have_converged(&heal.healthy);
+        liveness::check_leader_stable(&heal.healthy, heal.leader, self.leader_of(&heal.healthy))?;
+        if waited >= timeout_max * 10 + heal.backlog && heal.quiet.is_none() {
+            heal.quiet = self.begin_idle_period(&heal.healthy);
         }
-        if waited < unit * 20 + heal.backlog {
+        if waited < timeout_max * 20 + heal.backlog {
             return Ok(());
         }
-        liveness::still_led(&heal.core, self.leader_of(&heal.core))?;
-        let states = || self.states(&heal.core);
-        liveness::converged("V4", &heal.core, heal.equal, states)?;
-        self.nothing_overdue(heal)?;
+        liveness::check_still_has_leader(&heal.healthy, self.leader_of(&heal.healthy))?;
+        let states = || self.describe_nodes(&heal.healthy);
+        liveness::check_converged("V4", &heal.healthy, heal.has_converged, states)?;
+        self.check_nothing_overdue(heal)?;
         self.check_cluster_time(heal)?;
-        self.stay_apart(heal)?;
-        self.was_quiet(heal)?;
-        self.check_purges_finished(&heal.core)?;
-        if heal.core.len() == self.voters().len() {
-            return if self.parts(heal) {
+        self.check_excluded_terms(heal)?;
+        self.check_idle_traffic(heal)?;
+        self.check_purges_finished(&heal.healthy)?;
+        if heal.healthy.len() == self.voters().len() {
+            return if self.begin_bridged_partition(heal) {
                 Ok(())
             } else {
-                self.begin_prompt(heal)
+                self.begin_latency_check(heal)
             };
         }
-        self.rejoin(heal);
+        self.heal_rest(heal);
         Ok(())
     }
 
-    /// Checks that the members outside the core do not raise their terms.
-    fn stay_apart(&self, heal: &Heal) -> Verdict {
-        let led = heal.leader.map_or(Term::default(), |(term, _)| term);
-        liveness::stays_apart(&heal.apart, &self.apart(&heal.core), led)
+    /// Checks that the members outside the healthy majority do not raise their terms.
+    fn check_excluded_terms(&self, heal: &Heal) -> Verdict {
+        let led_term = heal.leader.map_or(Term::default(), |(term, _)| term);
+        let excluded = self.excluded_members(&heal.healthy);
+        liveness::check_outsider_terms(&heal.excluded, &excluded, led_term)
     }
 
     /// Sometimes partitions the leader from one up-to-date follower (N8), and returns whether it
     /// did. Members that still hear the leader must not help depose it (thesis §4.2.3).
-    fn parts(&mut self, heal: &mut Heal) -> bool {
+    fn begin_bridged_partition(&mut self, heal: &mut Heal) -> bool {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 1);
-        let wanted = self.voters().len() > 2 && draw.percent(30);
-        let Some((_, leader)) = heal.leader.filter(|_| wanted) else {
+        let is_chosen = self.voters().len() > 2 && draw.percent(30);
+        let Some((_, leader)) = heal.leader.filter(|_| is_chosen) else {
             return false;
         };
         let other = self.other_voter(leader, &mut draw);
-        self.network.part(leader, other);
-        heal.core.retain(|&node_index| node_index != other);
-        heal.apart = self.apart(&heal.core);
-        self.advance(heal, Stage::Bridge);
+        self.network.cut_between(leader, other);
+        heal.healthy.retain(|&node_index| node_index != other);
+        heal.excluded = self.excluded_members(&heal.healthy);
+        self.enter_stage(heal, Stage::BridgedPartition);
         true
     }
 
-    fn bridge(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        liveness::steady(&heal.core, heal.leader, self.leader_of(&heal.core))?;
-        if waited >= self.options.unit() * 10 {
-            liveness::still_led(&heal.core, self.leader_of(&heal.core))?;
-            self.stay_apart(heal)?;
-            self.rejoin(heal);
+    /// Checks that the partitioned follower does not depose the leader.
+    fn check_bridged_partition(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
+        liveness::check_leader_stable(&heal.healthy, heal.leader, self.leader_of(&heal.healthy))?;
+        if waited >= self.options.election_timeout_max() * 10 {
+            liveness::check_still_has_leader(&heal.healthy, self.leader_of(&heal.healthy))?;
+            self.check_excluded_terms(heal)?;
+            self.heal_rest(heal);
         }
         Ok(())
     }
 
-    /// Heals the members outside the core.
-    fn rejoin(&mut self, heal: &mut Heal) {
+    /// Heals the members outside the healthy majority.
+    fn heal_rest(&mut self, heal: &mut Heal) {
         self.network.heal();
         let all = self.voters();
         for &node_index in &all {
             self.nodes[node_index].dead = false;
-            if matches!(self.nodes[node_index].life, ProcessState::Down) {
-                self.queue.push(self.now, Event::Start { seat: node_index });
+            if self.nodes[node_index].is_down() {
+                self.queue.push(self.now, Event::start(node_index));
             }
         }
-        heal.core = all;
-        (heal.equal, heal.is_whole) = (false, false);
-        self.advance(heal, Stage::Rest);
+        heal.healthy = all;
+        (heal.has_converged, heal.all_running) = (false, false);
+        self.enter_stage(heal, Stage::HealRest);
     }
 
-    fn rest(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        heal.equal |= self.equal(&heal.core);
-        if !heal.is_whole
+    /// Checks that all members catch up and are repaired (V9).
+    fn check_rest_catches_up(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
+        heal.has_converged |= self.have_converged(&heal.healthy);
+        if !heal.all_running
             && heal
-                .core
+                .healthy
                 .iter()
                 .all(|&node_index| self.nodes[node_index].process().is_some())
         {
             // The last member's backlog was unknown while it was down.
-            heal.is_whole = true;
-            heal.backlog = heal.backlog.max(waited + self.backlog(&heal.core));
+            heal.all_running = true;
+            heal.backlog = heal.backlog.max(waited + self.backlog(&heal.healthy));
         }
-        if waited < self.options.unit() * 20 + heal.backlog {
+        if waited < self.options.election_timeout_max() * 20 + heal.backlog {
             return Ok(());
         }
-        let states = || self.states(&heal.core);
-        liveness::converged("V9", &heal.core, heal.equal, states)?;
+        let states = || self.describe_nodes(&heal.healthy);
+        liveness::check_converged("V9", &heal.healthy, heal.has_converged, states)?;
         for (node_index, node) in self.nodes.iter().enumerate() {
             if let Some(process) = node.process() {
-                liveness::repaired(node_index, process.replica.raft().repairing())?;
+                liveness::check_repaired(node_index, process.replica.raft().repairing())?;
             }
         }
-        self.begin_prompt(heal)
+        self.begin_latency_check(heal)
     }
 
     /// The extra latency (D1) of the WAL write that `node_index` starts now.
@@ -435,24 +430,27 @@ impl World {
         if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(node_index)) {
             return until.since(self.now);
         }
-        let slow = self
-            .heal
+        self.heal
             .as_mut()
-            .and_then(|heal| heal.slow.take_if(|slow| *slow == node_index));
-        slow.map_or(Duration::ZERO, |_| {
-            self.options.config.election_timeout * 2 / 5
-        })
+            .and_then(|heal| heal.slow_writer.take_if(|slow| *slow == node_index))
+            .map_or(Duration::ZERO, |_| {
+                self.options.config.election_timeout * 2 / 5
+            })
     }
 
+    /// Ends the run.
     fn finish(&mut self) {
-        self.marking.ends();
+        self.coverage.on_healed();
         self.finished = true;
     }
 
-    fn nothing_overdue(&self, heal: &Heal) -> Verdict {
-        match heal.working {
-            Some(working) if self.checks.are_on() && !self.options.dials.on(Fault::C4) => {
-                crate::check::ttl::overdue(&self.checks.model, self.now, working)
+    /// Checks that no key has outlived its expiry bound (T2).
+    fn check_nothing_overdue(&self, heal: &Heal) -> Verdict {
+        match heal.expiry_window {
+            Some(working)
+                if self.checks.is_enabled() && !self.options.enables(Fault::EXCESSIVE_DRIFT) =>
+            {
+                crate::check::ttl::check_not_overdue(&self.checks.model, self.now, working)
             }
             Some(_) | None => Ok(()),
         }
@@ -463,32 +461,35 @@ impl World {
     fn check_cluster_time(&self, heal: &Heal) -> Verdict {
         let (ledger, model) = (&self.checks.ledger, &self.checks.model);
         let last = ledger.get(ledger.last());
-        match last.filter(|_| self.checks.are_on() && model.timers().next().is_some()) {
+        match last.filter(|_| self.checks.is_enabled() && model.timers().next().is_some()) {
             Some(last) => {
-                let rest = self.options.config.seal_after.saturating_mul(4);
-                let most = (self.options.unit() * 3).saturating_add(rest);
-                crate::check::ttl::keeps_time(&heal.core, last, self.now, most)
+                let idle_time = self.options.config.seal_after.saturating_mul(4);
+                let age_max = (self.options.election_timeout_max() * 3).saturating_add(idle_time);
+                crate::check::ttl::check_time_recorded(&heal.healthy, last, self.now, age_max)
             }
             None => Ok(()),
         }
     }
 
     /// Starts an idle period for the traffic bound (B6). Returns `None` if a client still waits.
-    fn quiet_begins(&self, core: &[usize]) -> Option<Quiet> {
-        let is_quiet = self.checks.are_on() && self.still_waits(core).is_none();
-        is_quiet.then(|| self.checks.quiet(self.now, core))
+    fn begin_idle_period(&self, healthy: &[usize]) -> Option<IdleBaseline> {
+        let is_quiet = self.checks.is_enabled() && self.find_unanswered(healthy).is_none();
+        is_quiet.then(|| self.checks.idle_baseline(self.now, healthy))
     }
 
-    fn was_quiet(&self, heal: &Heal) -> Verdict {
+    fn check_idle_traffic(&self, heal: &Heal) -> Verdict {
         match &heal.quiet {
-            Some(quiet) => self.checks.was_quiet(self.now, &heal.core, quiet),
+            Some(quiet) => self
+                .checks
+                .check_idle_traffic(self.now, &heal.healthy, quiet),
             None => Ok(()),
         }
     }
 
-    fn advance(&self, heal: &mut Heal, stage: Stage) {
+    /// Enters `stage`.
+    fn enter_stage(&self, heal: &mut Heal, stage: Stage) {
         heal.stage = stage;
         heal.since = self.now;
-        heal.backlog = self.backlog(&heal.core);
+        heal.backlog = self.backlog(&heal.healthy);
     }
 }

@@ -17,10 +17,11 @@ use super::holder::{Holder, call, read_now, write};
 use crate::check::cluster_time::tick;
 use crate::check::linearizability::Invocation;
 use crate::check::{Verdict, ensure, liveness, ttl};
-use crate::env::clock::{Time, nanos};
+use crate::env::clock::Time;
+use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose};
-use crate::world::World;
+use crate::world::Simulation;
 
 const HOLDERS_MAX: usize = 3;
 /// Separates the draws of each step from the other ones of the heal phase.
@@ -83,12 +84,7 @@ impl Outage {
     }
 }
 
-/// A random time below `limit`.
-fn part_of(limit: Duration, draw: &mut Draw) -> Duration {
-    Duration::from_nanos(draw.below(nanos(limit)))
-}
-
-impl World {
+impl Simulation {
     pub(super) fn plan_outage(&self, draw: &mut Draw) -> Option<Outage> {
         let (tick, timeout) = (
             tick(&self.options.config),
@@ -104,7 +100,7 @@ impl World {
             Cause::Pause,
         ]);
         let holders = (0..self.options.clients.min(HOLDERS_MAX)).map(|client| {
-            let (is_lease, ttl) = (self.options.speaks_v3(client), tick * *draw.pick(&[8, 10]));
+            let (is_lease, ttl) = (self.options.uses_v3(client), tick * *draw.pick(&[8, 10]));
             let timer = self.timer(client as u64, is_lease, ttl);
             let pause_max = match cause {
                 _ if draw.one_in(4) => Duration::ZERO,
@@ -123,9 +119,12 @@ impl World {
         let is_idle = draw.percent(50);
         let outage = Outage {
             cause,
-            idle: part_of(timeout * 20, draw) * u32::from(is_idle),
-            before: part_of(tick * 8, draw),
-            length: part_of(tick * *draw.pick(&[5, 10, 20, 40]), draw),
+            idle: draw.duration_below(timeout * 20) * u32::from(is_idle),
+            before: draw.duration_below(tick * 8),
+            length: {
+                let length_max = tick * *draw.pick(&[5, 10, 20, 40]);
+                draw.duration_below(length_max)
+            },
             ttl_max: ttls.fold(ttl_max, Duration::max),
             holders,
             cleanup: is_idle
@@ -138,7 +137,7 @@ impl World {
             victims: Vec::new(),
             next_election: None,
         };
-        (!self.options.dials.on(Fault::C4)).then_some(outage)
+        (!self.options.enables(Fault::EXCESSIVE_DRIFT)).then_some(outage)
     }
 
     /// Requests that revoke all leases, and remove the directories of the workload and the probe.
@@ -149,11 +148,15 @@ impl World {
             let revoke = |(id, serial)| call(Some(u64::MAX - serial), Request::Revoke(id));
             requests.extend(ids.into_iter().zip(0..).map(revoke));
         }
-        let paths = self.paths.iter().cloned().chain([super::probe::probed()]);
+        let paths = self
+            .paths
+            .iter()
+            .cloned()
+            .chain([super::probe::probe_key()]);
         let paths =
             paths.flat_map(|path| path.ancestors().chain([path.clone()]).collect::<Vec<_>>());
-        let is_top = |path: &Path| path.parent().is_some_and(|parent| parent.is_root());
-        for path in paths.filter(is_top).collect::<BTreeSet<_>>() {
+        let is_top_level = |path: &Path| path.parent().is_some_and(|parent| parent.is_root());
+        for path in paths.filter(is_top_level).collect::<BTreeSet<_>>() {
             let scope = Scope::Tree;
             requests.push(write(Operation::Delete(Delete { path, scope })));
         }
@@ -163,25 +166,30 @@ impl World {
     pub(super) fn continue_outage(&mut self, outage: &mut Outage) -> Verdict {
         outage.steps += 1;
         let mut draw = self.seed.draw(Purpose::Heal, STREAM, outage.steps);
-        let (waited, unit) = (self.now.since(outage.since), self.options.unit());
+        let (waited, timeout_max) = (
+            self.now.since(outage.since),
+            self.options.election_timeout_max(),
+        );
         let next = match outage.phase {
             Phase::Idle if !outage.cleanup.is_empty() => return self.clean_up(outage),
             Phase::Idle => (waited >= outage.idle).then_some(Phase::Grant),
             Phase::Grant => {
                 let is_granted = outage.holders.iter().all(|holder| holder.is_granted);
-                ensure(is_granted || waited <= unit * 20, "V3", &[], || {
+                ensure(is_granted || waited <= timeout_max * 20, "V3", &[], || {
                     format!("{:?} were not granted in {waited:?}", outage.holders)
                 })?;
                 is_granted.then_some(Phase::Before)
             }
             Phase::Before => (waited >= outage.before).then_some(Phase::During),
             Phase::During => (waited >= outage.length).then_some(Phase::After),
-            Phase::After => (waited >= outage.ttl_max + unit * 3).then_some(Phase::Abandoned),
+            Phase::After => {
+                (waited >= outage.ttl_max + timeout_max * 3).then_some(Phase::Abandoned)
+            }
             Phase::Abandoned => return self.change_leaders(outage, waited),
         };
         for holder in outage.holders.iter().filter(|holder| holder.is_granted) {
-            if self.checks.are_on() {
-                ttl::survives(&self.checks.model, &holder.timer.path(), outage.cause)?;
+            if self.checks.is_enabled() {
+                ttl::check_survived(&self.checks.model, &holder.timer.path(), outage.cause)?;
             }
         }
         if let Some(phase) = next {
@@ -190,7 +198,7 @@ impl World {
                 Phase::During => self.begin_outage(outage, &mut draw),
                 Phase::After => {
                     self.network.heal();
-                    let at = self.now + part_of(unit * 4, &mut draw);
+                    let at = self.now + draw.duration_below(timeout_max * 4);
                     outage.next_election = draw.percent(50).then_some(at);
                 }
                 Phase::Abandoned if draw.percent(60) => self.finish(),
@@ -205,8 +213,8 @@ impl World {
         // A partition does not affect a lone member, so a refusal there is no reason to back off.
         let is_unaffected = outage.cause == Cause::Partition && self.voters().len() == 1;
         let is_down = outage.phase == Phase::During && !is_unaffected;
-        let down = self.now.since(outage.since) * u32::from(is_down);
-        (outage.holders.iter_mut()).try_for_each(|holder| self.renew(holder, down))
+        let downtime = self.now.since(outage.since) * u32::from(is_down);
+        (outage.holders.iter_mut()).try_for_each(|holder| self.renew(holder, downtime))
     }
 
     /// Gives each idle client one of the requests that remove TTLs.
@@ -215,7 +223,7 @@ impl World {
         for client in 0..self.options.clients {
             self.abandon(client)?;
             if let Some(request) = outage.cleanup.pop() {
-                self.ask_as(client, request, self.voters()[0]);
+                self.send_request(client, request, self.voters()[0]);
             }
         }
         Ok(())
@@ -237,10 +245,10 @@ impl World {
             Phase::After => outage.next_election.is_some_and(|at| at <= self.now),
             Phase::Grant | Phase::Before | Phase::During | Phase::Abandoned => false,
         };
-        let is_ready = is_due && self.is_awake(node_index) && self.nodes[node_index].may_lead();
+        let is_ready = is_due && self.is_unpaused(node_index) && self.nodes[node_index].may_lead();
         let leader = self
             .leader()
-            .filter(|&it| it != node_index && self.is_awake(it));
+            .filter(|&it| it != node_index && self.is_unpaused(it));
         let Some(leader) = leader.filter(|_| is_ready) else {
             return Ok(());
         };
@@ -253,7 +261,7 @@ impl World {
         let request = if outage.phase == Phase::Before {
             // Every second TTL is nearly the longest, so that it ends in a long grace period.
             let spread = outage.ttl_max / *draw.pick(&[1, 8]);
-            let ttl = outage.ttl_max - part_of(spread, draw);
+            let ttl = outage.ttl_max - draw.duration_below(spread);
             let number = outage.steps + HOLDERS_MAX as u64;
             let timer = self.timer(number, draw.percent(50), ttl);
             timer.write(true, (number << 8) + HOLDERS_MAX as u64)
@@ -264,18 +272,22 @@ impl World {
         } else {
             return Ok(());
         };
-        self.abandon(self.options.clients)?;
+        self.abandon(self.probe_client())?;
         self.send_probe(request, *draw.pick(&self.voters()));
         Ok(())
     }
 
-    /// Tells the survivors who is down, as the server's probes do. None of them may step aside.
+    /// Tells the survivors which members are down, as the server's probes do. None of them may step
+    /// aside.
     fn report_crashes(&mut self, victims: &[usize]) -> Verdict {
         for node_index in self.voters() {
-            let down = victims.iter().map(|&it| self.nodes[it].id).collect();
-            self.input(node_index, Input::PeersDown(down))?;
+            let downtime = victims.iter().map(|&it| self.nodes[it].id).collect();
+            self.step_replica(node_index, Input::PeersDown(downtime))?;
             let process = self.nodes[node_index].process();
-            liveness::stays(node_index, process.and_then(|it| it.replica.impairment()))?;
+            liveness::check_survivor_stays(
+                node_index,
+                process.and_then(|it| it.replica.impairment()),
+            )?;
         }
         Ok(())
     }
@@ -283,7 +295,7 @@ impl World {
     fn begin_outage(&mut self, outage: &mut Outage, draw: &mut Draw) {
         let (mut victims, leader) = (self.voters(), self.leader());
         draw.shuffle(&mut victims);
-        let blocking = victims.len().div_ceil(2);
+        let quorum_blockers = victims.len().div_ceil(2);
         let leader_last = |&node_index: &usize| Some(node_index) == leader;
         match outage.cause {
             Cause::Crash {
@@ -294,23 +306,24 @@ impl World {
             Cause::Restart | Cause::Partition | Cause::Pause => {}
         }
         if matches!(outage.cause, Cause::Crash { .. } | Cause::StalledDisks) {
-            victims.truncate(blocking);
+            victims.truncate(quorum_blockers);
         }
         for (position, &node_index) in victims.iter().enumerate() {
-            // The outage ends when one of the first `blocking` members returns.
+            // The outage ends when one of the first `quorum_blockers` members returns.
             let offset = match position {
                 0 => Duration::ZERO,
-                _ if position < blocking => part_of(outage.ttl_max, draw),
+                _ if position < quorum_blockers => draw.duration_below(outage.ttl_max),
                 _ => outage.length,
             };
             let offset = *draw.pick(&[Duration::ZERO, offset / 2, offset]);
-            let downtime = match position < blocking {
-                true => outage.length + offset,
-                false => outage.length - offset,
+            let downtime = if position < quorum_blockers {
+                outage.length + offset
+            } else {
+                outage.length - offset
             };
             match outage.cause {
                 Cause::Crash { .. } | Cause::Restart => self.crash(node_index, Some(downtime)),
-                Cause::Partition => self.network.isolate(node_index, false, false),
+                Cause::Partition => self.network.block(node_index, Direction::Both),
                 Cause::Pause => self.nodes[node_index].paused_until = self.now + downtime,
                 Cause::StalledDisks => {}
             }
@@ -319,25 +332,26 @@ impl World {
     }
 
     /// Replaces each leader soon after its election, until the dead holders' keys have expired.
-    fn change_leaders(&mut self, outage: &mut Outage, dead: Duration) -> Verdict {
-        let (unit, voters) = (self.options.unit(), self.voters());
+    fn change_leaders(&mut self, outage: &mut Outage, since_death: Duration) -> Verdict {
+        let (timeout_max, voters) = (self.options.election_timeout_max(), self.voters());
         let timers = || outage.holders.iter().map(|holder| holder.timer);
-        let limit = timers().map(|timer| timer.ttl).max().unwrap_or_default() * 4 + unit * 4;
-        for timer in timers().filter(|_| self.checks.are_on()) {
-            ttl::abandoned(&self.checks.model, &timer.path(), dead, limit)?;
+        let limit = timers().map(|timer| timer.ttl).max().unwrap_or_default() * 4 + timeout_max * 4;
+        for timer in timers().filter(|_| self.checks.is_enabled()) {
+            ttl::check_abandoned_expires(&self.checks.model, &timer.path(), since_death, limit)?;
         }
         let have_expired = voters.iter().all(|&node_index| {
-            let process = self.nodes[node_index].process();
-            process.is_some_and(|it| timers().all(|timer| !timer.exists_in(it.replica.store())))
+            self.nodes[node_index]
+                .process()
+                .is_some_and(|it| timers().all(|timer| !timer.exists_in(it.replica.store())))
         });
-        if have_expired || dead > limit {
+        if have_expired || since_death > limit {
             self.finish();
         }
         let leader = self.leader_of(&voters).filter(|_| voters.len() > 1);
         let Some((term, leader)) = leader.filter(|_| outage.next_election <= Some(self.now)) else {
             return Ok(());
         };
-        outage.next_election = Some(self.now + unit / 2);
+        outage.next_election = Some(self.now + timeout_max / 2);
         if term.0.is_multiple_of(4) {
             self.crash(leader, Some(Duration::from_millis(1)));
             return Ok(());

@@ -15,15 +15,16 @@ use crate::env::disk::Disk;
 use crate::env::tables::Tables;
 use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose};
-use crate::world::World;
+use crate::world::Simulation;
 
-const RESTART: Option<Duration> = Some(Duration::from_millis(1));
+const SHORT_DOWNTIME: Option<Duration> = Some(Duration::from_millis(1));
 
 /// A copy of a stopped member's disk.
 #[derive(Debug)]
 pub(crate) enum DiskCopy {
     Taken(Box<(Disk, Tables)>),
-    /// It is back in place, and the member had acknowledged the log through here.
+    /// The copy has been restored. Before that, the member had acknowledged the log through this
+    /// index.
     Restored(Index),
 }
 
@@ -43,15 +44,15 @@ enum Phase {
     Repair,
 }
 
-impl World {
+impl Simulation {
     /// Copies the disk of a member that has just stopped, at some of its crashes.
     pub(crate) fn maybe_copy_disk(&mut self, node_index: usize, incarnation: u64) {
         let mut draw = self
             .seed
             .draw(Purpose::Heal, 1 + node_index as u64, incarnation);
-        let is_wanted = self.options.dials.on(Fault::P8) && draw.one_in(4);
+        let is_wanted = self.options.enables(Fault::DISK_ROLLBACK) && draw.one_in(4);
         // The node index of a replaced member may hold another member's disk later.
-        if is_wanted && self.chaos_ended.is_none() && !self.options.has_churn() {
+        if is_wanted && self.is_fault_phase() && !self.options.has_churn() {
             self.copy_disk(node_index);
         }
     }
@@ -64,11 +65,12 @@ impl World {
         }
     }
 
-    /// Tells the checkers what a starting member owes, if its disk was rolled back.
-    pub(crate) fn started_on_copy(&mut self, node_index: usize) {
+    /// Tells the checkers which entries a starting member had acknowledged, if its disk was rolled
+    /// back.
+    pub(crate) fn note_start_on_copy(&mut self, node_index: usize) {
         if let Some(&DiskCopy::Restored(acknowledged)) = self.disk_copies.get(&node_index) {
             self.disk_copies.remove(&node_index);
-            self.checks.owes(node_index, acknowledged);
+            self.checks.require_repair(node_index, acknowledged);
             // Nothing that was sent to the previous process reaches this one.
             self.network.reset_all(self.now);
         }
@@ -76,7 +78,7 @@ impl World {
 
     pub(super) fn plan_rollback(&self, draw: &mut Draw) -> Option<Rollback> {
         let voters = self.voters();
-        let is_possible = self.options.dials.on(Fault::P8)
+        let is_possible = self.options.enables(Fault::DISK_ROLLBACK)
             && voters.len() > 2
             && self.roster.committed.format() >= ClusterFormat::V2;
         is_possible.then(|| Rollback {
@@ -88,19 +90,15 @@ impl World {
 
     pub(super) fn continue_rollback(&mut self, rollback: &mut Rollback) -> Verdict {
         let (node_index, voters) = (rollback.node_index, self.voters());
-        let timeout = self.options.unit() * 20 + self.backlog(&voters);
+        let timeout = self.options.election_timeout_max() * 20 + self.backlog(&voters);
         let is_in_time = self.now.since(rollback.since) <= timeout;
-        liveness::converged("V9", &voters, is_in_time, || self.states(&voters))?;
-        let is_settled = self.equal(&voters) && self.still_waits(&voters).is_none();
+        liveness::check_converged("V9", &voters, is_in_time, || self.describe_nodes(&voters))?;
+        let is_settled = self.have_converged(&voters) && self.find_unanswered(&voters).is_none();
         let leader = self.leader_of(&voters).filter(|_| is_settled);
         let Some((_, leader)) = leader else {
             return Ok(());
         };
-        let raft = self.nodes[node_index]
-            .process()
-            .expect("the process runs")
-            .replica
-            .raft();
+        let raft = self.nodes[node_index].running().replica.raft();
         if raft.persisted_index() < raft.last().index {
             return Ok(());
         }
@@ -108,13 +106,13 @@ impl World {
         rollback.phase = match rollback.phase {
             Phase::Copy => {
                 if !self.disk_copies.contains_key(&node_index) {
-                    self.crash(node_index, RESTART);
+                    self.crash(node_index, SHORT_DOWNTIME);
                     self.copy_disk(node_index);
                 }
                 Phase::Write
             }
             Phase::Write => {
-                self.send_probe(self.fresh(self.options.clients), leader);
+                self.send_probe(self.unique_write(self.probe_client()), leader);
                 Phase::Restore
             }
             Phase::Restore => {
@@ -125,7 +123,7 @@ impl World {
                 ensure(raft.rollback().is_some(), "R10", &[node_index], || {
                     format!("n{node_index} did not notice that it started on an older disk")
                 })?;
-                liveness::repaired(node_index, raft.repairing())?;
+                liveness::check_repaired(node_index, raft.repairing())?;
                 self.finish();
                 Phase::Repair
             }
@@ -134,22 +132,18 @@ impl World {
     }
 
     fn restore_copy(&mut self, node_index: usize) {
-        let raft = self.nodes[node_index]
-            .process()
-            .expect("the process runs")
-            .replica
-            .raft();
+        let raft = self.nodes[node_index].running().replica.raft();
         let restored = DiskCopy::Restored(raft.committed());
         let Some(DiskCopy::Taken(copy)) = self.disk_copies.insert(node_index, restored) else {
             return self.finish();
         };
-        self.crash(node_index, RESTART);
+        self.crash(node_index, SHORT_DOWNTIME);
         let node = &mut self.nodes[node_index];
         (*node.disk.borrow_mut(), node.tables) = *copy;
         self.purged[node_index] = None;
-        self.fates.count(Fault::P8);
-        self.checks.rolls_back(node_index);
+        self.faults.count(Fault::DISK_ROLLBACK);
+        self.checks.on_disk_rollback(node_index);
         // Messages arrive in order, as on a QUIC stream.
-        self.network.level(Duration::from_micros(200));
+        self.network.set_latency(Duration::from_micros(200));
     }
 }

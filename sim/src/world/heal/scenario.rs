@@ -7,7 +7,7 @@ use super::{Heal, Stage};
 use crate::check::Verdict;
 use crate::env::clock::Time;
 use crate::rng::Purpose;
-use crate::world::World;
+use crate::world::Simulation;
 
 #[derive(Clone, Debug)]
 pub(super) enum Scenario {
@@ -28,11 +28,11 @@ impl Scenario {
     }
 }
 
-impl World {
+impl Simulation {
     /// Starts a scenario in some runs, and returns whether it did.
     pub(super) fn begin_scenario(&self, heal: &mut Heal) -> bool {
         let voters = self.voters();
-        if heal.core != voters || !self.all_may_lead() || self.leader_of(&voters).is_none() {
+        if heal.healthy != voters || !self.all_may_lead() || self.leader_of(&voters).is_none() {
             return false;
         }
         let mut draw = self.seed.draw(Purpose::Heal, 0, 11);
@@ -43,13 +43,13 @@ impl World {
             _ => None,
         };
         if heal.scenario.is_some() {
-            self.advance(heal, Stage::Scenario);
+            self.enter_stage(heal, Stage::Scenario);
         }
         heal.scenario.is_some()
     }
 
     /// Called when a request of `client` has succeeded.
-    pub(crate) fn scenario_answered(&mut self, client: usize) {
+    pub(crate) fn on_scenario_response(&mut self, client: usize) {
         let scenario = self.heal.as_mut().and_then(|heal| heal.scenario.as_mut());
         if let Some(Scenario::Outage(outage)) = scenario {
             outage.on_success(client);

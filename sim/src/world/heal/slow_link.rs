@@ -10,42 +10,47 @@ use crate::check::liveness::Leader;
 use crate::check::{Verdict, ensure};
 use crate::env::clock::nanos;
 use crate::rng::Purpose;
-use crate::world::World;
+use crate::world::Simulation;
 
 const VALUE_BYTES: usize = 48 << 10;
 const WRITES: u64 = 2;
 
 impl Heal {
     /// Records that a peer message of this size was sent.
-    pub(crate) fn sent(&mut self, bytes: usize) {
+    pub(crate) fn on_message_sent(&mut self, bytes: usize) {
         if matches!(self.stage, Stage::SlowLink(_)) && bytes >= VALUE_BYTES {
             self.large_messages += 1;
         }
     }
 }
 
-impl World {
+impl Simulation {
     /// Starts the scenario in some runs, and returns whether it did. Format 1 has no heartbeat
     /// that could overtake an append.
     pub(super) fn begin_slow_link(&mut self, heal: &mut Heal) -> bool {
         let wanted = self.seed.draw(Purpose::Heal, 0, 10).percent(12)
-            && heal.core.len() > 1
+            && heal.healthy.len() > 1
             && self.roster.committed.format() >= ClusterFormat::V2;
-        let Some(leader) = self.leader_of(&heal.core).filter(|_| wanted) else {
+        let Some(leader) = self.leader_of(&heal.healthy).filter(|_| wanted) else {
             return false;
         };
-        let transit = nanos(self.options.unit()) * 3 / 2;
+        let transit = nanos(self.options.election_timeout_max()) * 3 / 2;
         self.network
             .throttle(VALUE_BYTES as u64 * 1_000_000_000 / transit);
         // Without jitter, each lane delivers in order, as a QUIC stream does.
-        self.network.level(Duration::from_micros(200));
-        heal.probes = 0;
-        self.advance(heal, Stage::SlowLink(leader));
+        self.network.set_latency(Duration::from_micros(200));
+        heal.probes_done = 0;
+        self.enter_stage(heal, Stage::SlowLink(leader));
         true
     }
 
-    pub(super) fn slow_link(&mut self, heal: &Heal, leader: Leader, waited: Duration) -> Verdict {
-        let (voters, (term, node_index)) = (&heal.core, leader);
+    pub(super) fn check_slow_link(
+        &mut self,
+        heal: &Heal,
+        leader: Leader,
+        waited: Duration,
+    ) -> Verdict {
+        let (voters, (term, node_index)) = (&heal.healthy, leader);
         ensure(
             self.leader_of(voters) == Some(leader),
             "V10",
@@ -53,7 +58,7 @@ impl World {
             || {
                 format!(
                     "a large write disrupted term {term}: {}",
-                    self.states(voters)
+                    self.describe_nodes(voters)
                 )
             },
         )?;
@@ -62,16 +67,16 @@ impl World {
             format!("{WRITES} large writes took {sent} messages to {peers} followers")
         })?;
         ensure(
-            waited <= self.options.unit() * 10 + heal.backlog,
+            waited <= self.options.election_timeout_max() * 10 + heal.backlog,
             "V10",
             voters,
             || format!("a large write has no response after {waited:?}"),
         )?;
-        if heal.probes == WRITES {
+        if heal.probes_done == WRITES {
             self.finish();
-        } else if self.clients[self.options.clients].pending.is_none() {
-            let value = heal.probes.to_string().repeat(VALUE_BYTES);
-            self.send_probe(self.put(None, &value, None), node_index);
+        } else if self.clients[self.probe_client()].pending.is_none() {
+            let value = heal.probes_done.to_string().repeat(VALUE_BYTES);
+            self.send_probe(self.probe_write(None, &value, None), node_index);
         }
         Ok(())
     }

@@ -7,13 +7,14 @@ use quorate_core::V2Index;
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::Input;
 
-use super::full_disk::MANY_VOTES;
+use super::full_disk::MANY_ELECTIONS_SEGMENTS;
 use crate::check::Verdict;
 use crate::check::liveness::{self, Service};
 use crate::env::clock::Time;
+use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 use crate::rng::Draw;
-use crate::world::World;
+use crate::world::Simulation;
 
 #[derive(Clone, Debug)]
 pub(super) struct StepAside {
@@ -34,10 +35,10 @@ enum Cause {
     FullDisk,
     StalledDisk,
     Isolated,
-    /// It hears the others, but they do not hear it.
-    Muted,
+    /// It receives messages, but its own are lost.
+    CannotSend,
     /// It reaches all members but the leader.
-    PartedFromLeader,
+    CutFromLeader,
 }
 
 impl StepAside {
@@ -46,28 +47,28 @@ impl StepAside {
     }
 }
 
-impl World {
+impl Simulation {
     pub(super) fn plan_step_aside(&self, draw: &mut Draw) -> Option<StepAside> {
         let voters = self.voters();
-        let unit = self.options.unit();
+        let timeout_max = self.options.election_timeout_max();
         let causes = [
             Cause::FullDisk,
             Cause::StalledDisk,
             Cause::Isolated,
-            Cause::Muted,
-            Cause::PartedFromLeader,
+            Cause::CannotSend,
+            Cause::CutFromLeader,
         ];
         // This allows for an election, and for the member to notice.
-        let settled = self.now + unit * 8 + Duration::from_secs(4);
+        let settled = self.now + timeout_max * 8 + Duration::from_secs(4);
         let is_possible = voters.len() > 2
             && self.roster.committed.format() >= ClusterFormat::V2
-            && !self.options.dials.on(Fault::C4);
+            && !self.options.enables(Fault::EXCESSIVE_DRIFT);
         is_possible.then(|| StepAside {
             cause: *draw.pick(&causes),
             victim: *draw.pick(&voters),
             start: self.now,
             settled,
-            end: settled + unit * 8,
+            end: settled + timeout_max * 8,
             is_injected: false,
             writes: 0,
             last: None,
@@ -75,23 +76,20 @@ impl World {
     }
 
     pub(super) fn continue_step_aside(&mut self, scenario: &mut StepAside) -> Verdict {
-        let (voters, unit) = (self.voters(), self.options.unit());
+        let (voters, timeout_max) = (self.voters(), self.options.election_timeout_max());
         if !std::mem::replace(&mut scenario.is_injected, true) {
             self.impair(scenario)?;
         }
         if self.now >= scenario.end {
             return self.await_return(scenario);
         }
-        let client = self.options.clients;
+        let client = self.probe_client();
         let is_pending = self.clients[client].pending.is_some();
         if let Some((node_index, sent, before)) = scenario.last {
-            if is_pending && self.now.since(sent) < unit {
+            if is_pending && self.now.since(sent) < timeout_max {
                 return Ok(());
             }
-            let replica = &self.nodes[node_index]
-                .process()
-                .expect("the process runs")
-                .replica;
+            let replica = &self.nodes[node_index].running().replica;
             let service = Service {
                 is_healthy: node_index != scenario.victim,
                 has_responded: !is_pending,
@@ -101,7 +99,7 @@ impl World {
                 watches: replica.watches().len(),
             };
             if sent >= scenario.settled {
-                liveness::serves_or_steps_aside(node_index, &service)?;
+                liveness::check_serves_or_steps_aside(node_index, &service)?;
             }
             self.abandon(client)?;
         }
@@ -110,7 +108,7 @@ impl World {
         scenario.writes += 1;
         let node_index = voters[scenario.writes % voters.len()];
         scenario.last = Some((node_index, self.now, latest.unwrap_or_default()));
-        self.send_probe(self.fresh(client), node_index);
+        self.send_probe(self.unique_write(client), node_index);
         Ok(())
     }
 
@@ -118,31 +116,28 @@ impl World {
     fn impair(&mut self, scenario: &mut StepAside) -> Verdict {
         self.enable_stepping_aside()?;
         let leader = self.leader().expect("a scenario begins with a leader");
-        if scenario.cause == Cause::PartedFromLeader && scenario.victim == leader {
+        if scenario.cause == Cause::CutFromLeader && scenario.victim == leader {
             scenario.victim = self.next_voter(leader);
         }
-        let (victim, client) = (scenario.victim, self.options.clients);
-        let stream = self.clients[client].looks_back(V2Index(u64::MAX >> 2));
+        let (victim, client) = (scenario.victim, self.probe_client());
+        let stream = self.clients[client].add_history_watch(V2Index(u64::MAX >> 2));
         self.open_stream(client, stream, Some(victim))?;
         match scenario.cause {
-            Cause::FullDisk => return self.fill(victim, MANY_VOTES),
+            Cause::FullDisk => return self.fill_member_disk(victim, MANY_ELECTIONS_SEGMENTS),
             Cause::StalledDisk => {}
-            Cause::Isolated => self.network.isolate(victim, false, false),
-            Cause::Muted => self.network.isolate(victim, true, false),
-            Cause::PartedFromLeader => self.network.part(victim, leader),
+            Cause::Isolated => self.network.block(victim, Direction::Both),
+            Cause::CannotSend => self.network.block(victim, Direction::Outgoing),
+            Cause::CutFromLeader => self.network.cut_between(victim, leader),
         }
         Ok(())
     }
 
     fn enable_stepping_aside(&mut self) -> Verdict {
         for node_index in self.voters() {
-            let replica = &self.nodes[node_index]
-                .process()
-                .expect("the process runs")
-                .replica;
+            let replica = &self.nodes[node_index].running().replica;
             let mut policy = replica.policy().clone();
             policy.steps_aside = true;
-            self.input(node_index, Input::SetPolicy(policy))?;
+            self.step_replica(node_index, Input::SetPolicy(policy))?;
         }
         Ok(())
     }
@@ -152,15 +147,12 @@ impl World {
         let (victim, voters) = (scenario.victim, self.voters());
         self.network.heal();
         self.nodes[victim].disk.borrow_mut().set_full(false);
-        let replica = &self.nodes[victim]
-            .process()
-            .expect("the process runs")
-            .replica;
+        let replica = &self.nodes[victim].running().replica;
         if replica.impairment().is_none() {
             self.finish();
         }
-        let timeout = scenario.end.since(scenario.start) + self.options.unit() * 20;
+        let timeout = scenario.end.since(scenario.start) + self.options.election_timeout_max() * 20;
         let is_in_time = self.finished || self.now.since(scenario.end) <= timeout;
-        liveness::converged("V11", &voters, is_in_time, || self.states(&voters))
+        liveness::check_converged("V11", &voters, is_in_time, || self.describe_nodes(&voters))
     }
 }

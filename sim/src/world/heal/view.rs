@@ -8,9 +8,9 @@ use quorate_core::raft::Raft;
 use crate::check::liveness;
 use crate::check::without_backlog;
 use crate::rng::Draw;
-use crate::world::World;
+use crate::world::Simulation;
 
-impl World {
+impl Simulation {
     /// A random voter other than `node_index`.
     pub(super) fn other_voter(&self, node_index: usize, draw: &mut Draw) -> usize {
         let mut others = self.voters();
@@ -34,9 +34,9 @@ impl World {
             .all(|&node_index| self.nodes[node_index].may_lead())
     }
 
-    /// The leader that all of `core` follow.
-    pub(super) fn leader_of(&self, core: &[usize]) -> Option<(Term, usize)> {
-        let leader = core.iter().copied().find(|&node_index| {
+    /// The leader that all of `healthy` follow.
+    pub(super) fn leader_of(&self, healthy: &[usize]) -> Option<(Term, usize)> {
+        let leader = healthy.iter().copied().find(|&node_index| {
             let process = self.nodes[node_index].process();
             process.is_some_and(|process| process.replica.raft().is_leader())
         })?;
@@ -47,7 +47,7 @@ impl World {
             .raft()
             .hard_state()
             .term;
-        let all = core.iter().all(|&node_index| {
+        let all = healthy.iter().all(|&node_index| {
             self.nodes[node_index].process().is_some_and(|process| {
                 let raft = process.replica.raft();
                 raft.leader() == Some(id) && raft.hard_state().term == term
@@ -56,40 +56,45 @@ impl World {
         all.then_some((term, leader))
     }
 
-    pub(super) fn equal(&self, core: &[usize]) -> bool {
-        let shown = |&node_index: &usize| {
+    /// Whether the `healthy` members have the same store and the same last entry.
+    pub(super) fn have_converged(&self, healthy: &[usize]) -> bool {
+        let state_of = |&node_index: &usize| {
             let replica = &self.nodes[node_index].process()?.replica;
             let raft = replica.raft();
             let settled = without_backlog(replica);
             let store = settled.store();
             Some((store.applied(), store.hash(), raft.last()))
         };
-        let shown: Vec<_> = core.iter().map(shown).collect();
-        liveness::are_equal(&shown)
+        let states: Vec<_> = healthy.iter().map(state_of).collect();
+        liveness::are_equal(&states)
     }
 
-    /// The running members outside the core, with their incarnations and terms.
-    pub(super) fn apart(&self, core: &[usize]) -> Vec<(usize, u64, Term)> {
-        let outside = self.nodes.iter().enumerate();
-        let outside = outside.filter(|(node_index, _)| !core.contains(node_index));
-        let running = outside.filter_map(|(node_index, node)| {
-            let raft = node.process()?.replica.raft();
-            Some((node_index, node.incarnation, raft.hard_state().term))
-        });
-        running.collect()
+    /// The running members outside the healthy majority, with their incarnations and terms.
+    pub(super) fn excluded_members(&self, healthy: &[usize]) -> Vec<(usize, u64, Term)> {
+        let excluded = self
+            .nodes
+            .iter()
+            .enumerate()
+            .filter(|(node_index, _)| !healthy.contains(node_index));
+        excluded
+            .filter_map(|(node_index, node)| {
+                let raft = node.process()?.replica.raft();
+                Some((node_index, node.incarnation, raft.hard_state().term))
+            })
+            .collect()
     }
 
     /// Finds a request that is pending at one of `node_indexes`, as seen by a client or by the
     /// member.
-    pub(super) fn still_waits(&self, node_indexes: &[usize]) -> Option<(usize, String)> {
+    pub(super) fn find_unanswered(&self, node_indexes: &[usize]) -> Option<(usize, String)> {
         let mut clients = self.clients.iter();
         let client = clients.find_map(|client| {
             let pending = client
                 .pending
                 .as_ref()
-                .filter(|p| node_indexes.contains(&p.seat))?;
+                .filter(|pending| node_indexes.contains(&pending.node_index()))?;
             let description = format!("client {} waits for {pending:?}", client.number);
-            Some((pending.seat, description))
+            Some((pending.node_index(), description))
         });
         client.or_else(|| {
             node_indexes.iter().find_map(|&node_index| {
@@ -104,33 +109,35 @@ impl World {
     }
 
     /// The time that a cluster with minimal limits needs for its outstanding work, one entry at a
-    /// time: entries that a member of `core` has not applied or persisted, and expiries.
-    pub(super) fn backlog(&self, core: &[usize]) -> Duration {
+    /// time: entries that a member of `healthy` has not applied or persisted, and expiries.
+    pub(super) fn backlog(&self, healthy: &[usize]) -> Duration {
         let replicas = || {
-            core.iter()
+            healthy
+                .iter()
                 .filter_map(|&node_index| self.nodes[node_index].process())
         };
         let last = replicas().map(|process| process.replica.raft().last().index.0);
-        let behind = replicas().map(|process| {
+        let done = replicas().map(|process| {
             let applied = process.replica.store().applied().index;
             applied.min(process.replica.raft().persisted_index()).0
         });
         let leases = replicas()
             .map(|process| process.replica.store())
             .map(|store| (store.lease_count() + store.v3_lease_count()) as u64);
-        let entries = last.max().unwrap_or(0) - behind.min().unwrap_or(0);
+        let entries = last.max().unwrap_or(0) - done.min().unwrap_or(0);
         let steps = entries + leases.max().unwrap_or(0);
-        Duration::from_millis(20) * u32::try_from(steps).unwrap_or(u32::MAX) + self.travel(core)
+        Duration::from_millis(20) * u32::try_from(steps).unwrap_or(u32::MAX)
+            + self.snapshot_allowance(healthy)
     }
 
     /// The time to allow for a snapshot, if one may be needed. A transfer in progress may have to
     /// time out first.
-    fn travel(&self, core: &[usize]) -> Duration {
+    fn snapshot_allowance(&self, healthy: &[usize]) -> Duration {
         let rafts = || {
-            let processes = core
+            healthy
                 .iter()
-                .map(|&node_index| self.nodes[node_index].process());
-            processes.map(|process| process.map(|process| process.replica.raft()))
+                .map(|&node_index| self.nodes[node_index].process())
+                .map(|process| process.map(|process| process.replica.raft()))
         };
         let starts = rafts().flatten().map(Raft::log_start);
         let start = starts.max_by_key(|start| start.index).unwrap_or_default();
@@ -141,21 +148,22 @@ impl World {
             first.index <= start.index && first != start && entry != Some(start)
         };
         if rafts().any(|raft| raft.is_none_or(is_behind)) {
-            Duration::from_secs(5) + self.options.unit() * 8
+            Duration::from_secs(5) + self.options.election_timeout_max() * 8
         } else {
             Duration::ZERO
         }
     }
 
-    pub(super) fn states(&self, node_indexes: &[usize]) -> String {
+    /// Describes these nodes for a failure report.
+    pub(super) fn describe_nodes(&self, node_indexes: &[usize]) -> String {
         let states: Vec<_> = node_indexes
             .iter()
-            .map(|&node_index| self.state(node_index))
+            .map(|&node_index| self.describe_node(node_index))
             .collect();
         format!("{states:?}")
     }
 
-    fn state(&self, node_index: usize) -> String {
+    fn describe_node(&self, node_index: usize) -> String {
         match self.nodes[node_index].process() {
             None => format!("n{node_index} down"),
             Some(process) => format!("n{node_index}: {}", process.replica.raft()),

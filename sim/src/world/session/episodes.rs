@@ -20,7 +20,7 @@ use crate::check::session::{Intent, Login, TicketUse};
 use crate::env::clock::nanos;
 use crate::rng::Draw;
 use crate::workload::session::{self as workload, ADMIN, LEASES, QUEUES};
-use crate::world::World;
+use crate::world::Simulation;
 
 /// The episodes of a run, and the actions of each.
 const EPISODES: u64 = 10;
@@ -73,7 +73,7 @@ const WEIGHTS: [(Action, [u64; 3]); 17] = [
     (Action::Observe, [0, 0, 7]),
 ];
 
-/// What clients remember.
+/// What restricted clients remember of earlier actions.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     lock_leases: Vec<i64>,
@@ -87,11 +87,11 @@ fn recent<T: Clone>(items: &[T], draw: &mut Draw) -> Option<T> {
     (!recent.is_empty()).then(|| draw.pick(recent).clone())
 }
 
-impl World {
+impl Simulation {
     pub(super) fn begin_episode(&mut self, number: u64) -> Verdict {
         let mut draw = self.session_draw();
         let node_index = self.session_member(&mut draw);
-        // An episode that finds no member that serves v3 is put off.
+        // An episode that finds no member that serves v3 is postponed.
         let next = number + u64::from(node_index.is_some());
         if next < EPISODES {
             let pause = Duration::from_millis(draw.between(500, 4_000));
@@ -100,7 +100,7 @@ impl World {
         let Some(node_index) = node_index else {
             return Ok(());
         };
-        let (theme, start) = (
+        let (topic, start) = (
             draw.weighted(&[4, 3, 3]),
             self.now + Duration::from_millis(30),
         );
@@ -108,15 +108,15 @@ impl World {
             5_000_000,
             40_000_000,
             200_000_000,
-            nanos(self.options.unit()),
+            nanos(self.options.election_timeout_max()),
         ]);
         for _ in 0..ACTIONS {
-            let action = WEIGHTS[draw.weighted(&WEIGHTS.map(|it| it.1[theme]))].0;
+            let action = WEIGHTS[draw.weighted(&WEIGHTS.map(|(_, weights)| weights[topic]))].0;
             let at = start + Duration::from_nanos(draw.below(window));
             self.schedule_session(at, SessionEvent::Act(action));
         }
         let auth = self.session_auth(node_index);
-        if theme < 2 {
+        if topic < 2 {
             self.act(Action::Grant)?;
         }
         if auth.is_enabled() && auth.users().contains_key(ADMIN)
@@ -134,6 +134,7 @@ impl World {
         self.submit_request(node_index, operation, Invocation::Write(setup.into()))
     }
 
+    /// Starts a task for `action` at a random member.
     pub(super) fn act(&mut self, action: Action) -> Verdict {
         let draw = &mut self.session_draw();
         let Some(node_index) = self.session_member(draw) else {
@@ -162,7 +163,7 @@ impl World {
         let is_lasting =
             |job: &Job| matches!(job, Job::Stream(_) | Job::V2Watch(_) | Job::Observe(_));
         let lasting =
-            self.tasks_where(|task| is_lasting(&task.job) && self.is_awake(task.node_index));
+            self.tasks_where(|task| is_lasting(&task.job) && self.is_unpaused(task.node_index));
         self.spawn(
             id,
             Task {
@@ -178,13 +179,14 @@ impl World {
         if is_stream {
             self.send_stream_requests(id, draw);
         }
-        match lasting.len() > STREAMS_MAX {
-            true => self.close_task(lasting[0]),
-            false => Ok(()),
+        if lasting.len() > STREAMS_MAX {
+            self.close_task(lasting[0])
+        } else {
+            Ok(())
         }
     }
 
-    /// A client that has acquired a lock mostly releases it soon.
+    /// Remembers an acquired lock, and usually schedules its release.
     pub(super) fn acquired(&mut self, ticket: Ticket, draw: &mut Draw) {
         self.sessions.memory.tickets.push(ticket.clone());
         if draw.percent(85) {
@@ -215,6 +217,8 @@ impl World {
         }
     }
 
+    /// The job for `action`. Returns `None` if the action only affects an existing task, or is not
+    /// possible yet.
     fn job_for(
         &mut self,
         action: Action,
@@ -243,9 +247,9 @@ impl World {
             Action::Read => workload::read(draw),
             Action::Watch => workload::watch(draw),
             Action::Write => {
-                let (spelled, operation) = workload::write(&value, draw);
+                let (raw_path, operation) = workload::write(&value, draw);
                 let id = draw.percent(35).then_some(ClientRequest::Opaque(value));
-                let intent = Intent::Write(spelled, operation, id.clone());
+                let intent = Intent::Write(raw_path, operation, id.clone());
                 memory
                     .writes
                     .extend(id.map(|_| (login.clone(), intent.clone())));

@@ -86,7 +86,7 @@ impl Link {
         if let (Some(watch), WatchUpdate::Events(batch)) =
             (notification.watch, &notification.update)
         {
-            self.check.reads(watch, batch.credit());
+            self.check.on_read(watch, batch.credit());
         }
         Some(notification)
     }

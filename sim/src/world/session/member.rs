@@ -1,7 +1,7 @@
 //! Carries requests and watch updates between tasks and their members.
 //!
 //! Requests take the path of all other clients, so the checkers of responses, queues and watches
-//! see them too. They use the probing client's number, whose requests no quota refuses.
+//! see them too. They use the probe client's number, whose requests no quota refuses.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use super::link::{Outgoing, V2_CREDIT, task_of};
 use super::{SessionEvent, task::Task};
 use crate::check::Verdict;
 use crate::check::linearizability::Invocation;
-use crate::check::session::{Answer, RequestCheck, lease_checked};
+use crate::check::session::{RequestCheck, Submission, lease_checked};
 use crate::env::clock::Time;
-use crate::workload::client::Attempt;
-use crate::world::World;
-use crate::world::event::Event;
-use crate::world::node::Caller;
+use crate::trace::event::Event;
+use crate::workload::client::{Attempt, Pending};
+use crate::world::Simulation;
+use crate::world::node::PendingRequest;
 
 /// Whether this is a task's write with an ID. Such a write may get the stored response of an
 /// earlier request, which was a different command if it was authorized under other permissions.
-pub(in crate::world) fn may_share_id(letter: &Attempt) -> bool {
-    task_of(letter.operation).is_some()
-        && matches!(&letter.asked, Invocation::Write(command) if command.client.is_some())
+pub(in crate::world) fn may_share_id(attempt: &Attempt) -> bool {
+    task_of(attempt.operation).is_some()
+        && matches!(attempt.request(), Invocation::Write(command) if command.client.is_some())
 }
 
 fn digest(notification: &Notification) -> u64 {
@@ -39,7 +39,7 @@ fn digest(notification: &Notification) -> u64 {
     notification.watch.unwrap_or_default().0 ^ (position.cast_unsigned() << 20)
 }
 
-impl World {
+impl Simulation {
     /// Passes a task's messages to its member.
     pub(super) fn flush(
         &mut self,
@@ -48,11 +48,11 @@ impl World {
         messages: Vec<Outgoing>,
     ) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
-        let mut needs_turn = false;
+        let mut needs_poll = false;
         for message in messages {
             let Some(process) = self.nodes[node_index]
                 .process()
-                .filter(|_| self.is(node_index, incarnation))
+                .filter(|_| self.is_current_process(node_index, incarnation))
             else {
                 return Ok(());
             };
@@ -63,7 +63,7 @@ impl World {
                     continue;
                 }
                 Outgoing::Open(watch, filter, credit) => {
-                    checks.v3_watch_opens(node_index, stream, watch, &filter, credit, replica);
+                    checks.on_v3_watch_open(node_index, stream, watch, &filter, credit, replica);
                     Input::WatchV3 {
                         stream,
                         watch,
@@ -73,7 +73,7 @@ impl World {
                 }
                 Outgoing::Control(control) => {
                     if control == WatchControl::StreamProgress {
-                        checks.v3_progress_requested(
+                        checks.on_v3_progress_request(
                             node_index,
                             stream,
                             replica.store().v3_revision(),
@@ -84,7 +84,7 @@ impl World {
                 Outgoing::OpenV2(watch, filter) => {
                     checks
                         .streams
-                        .opens(watch.0, watch, node_index, &filter, None, false);
+                        .on_open(watch.0, watch, node_index, &filter, None, false);
                     Input::Watch {
                         watch,
                         filter,
@@ -97,69 +97,56 @@ impl World {
                     Input::Unwatch { watch }
                 }
             };
-            self.absorb(node_index, input);
-            needs_turn = true;
+            self.feed_input(node_index, input);
+            needs_poll = true;
         }
-        if needs_turn {
-            self.take_turn(node_index)
+        if needs_poll {
+            self.request_poll(node_index)
         } else {
             Ok(())
         }
     }
 
     pub(super) fn forget_v2_watch(&mut self, watch: WatchId) {
-        self.checks.streams.drops(watch);
-        self.checks.streams.forgets(watch.0);
+        self.checks.streams.on_disconnect(watch);
+        self.checks.streams.remove_stream(watch.0);
     }
 
     pub(super) fn submit_request(
         &mut self,
         node_index: usize,
         operation: u64,
-        asked: Invocation,
+        invocation: Invocation,
     ) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
-        let process = self.nodes[node_index]
-            .process_mut()
-            .expect("the task's member runs");
-        let request = RequestId(process.taken + 1);
-        let timeout = Event::Cancel {
-            seat: node_index,
-            incarnation,
-            request,
-        };
-        self.queue.push(self.now + self.options.patience, timeout);
-        self.checks.witness.asks(operation, asked.clone());
-        let letter = Rc::new(Attempt {
-            client: self.options.clients,
-            operation,
-            attempt: 1,
-            seat: node_index,
-            asked,
-            is_needless: false,
-        });
+        let process = self.nodes[node_index].running_mut();
+        let request = RequestId(process.last_request_id().0 + 1);
+        let timeout = Event::cancel(node_index, incarnation, request);
+        self.queue
+            .push(self.now + self.options.client_timeout(), timeout);
+        self.checks.witness.on_invoke(operation, invocation.clone());
+        let pending = Pending::new(operation, invocation, node_index);
+        let attempt = Rc::new(pending.current_attempt(self.options.clients, false));
         let (Some(call), Invocation::Write(command)) =
-            (lease_checked(&letter.asked), &letter.asked)
+            (lease_checked(attempt.request()), attempt.request())
         else {
-            return self.arrive(&letter);
+            return self.on_request(&attempt);
         };
         // It counts as a read at first, so the limits of writes do not apply on arrival.
-        process.taken += 1;
-        let caller = Caller {
-            letter: Rc::clone(&letter),
-            handed: None,
-        };
-        process.requests.insert(request, caller);
-        self.checks.witness.hands_in(command);
+        process.next_request_id();
+        process
+            .requests
+            .insert(request, PendingRequest::new(Rc::clone(&attempt), None));
+        self.checks.witness.on_submit(command);
         self.checks.before_request(
             self.now,
             node_index,
             request,
-            &letter.asked,
+            attempt.request(),
             &process.replica,
         );
         let (call, admitted) = (call.clone(), command.admitted);
-        self.input(
+        self.step_replica(
             node_index,
             Input::Call {
                 request,
@@ -174,10 +161,10 @@ impl World {
     pub(in crate::world) fn refused_before_proposal(
         &mut self,
         request: RequestId,
-        letter: &Attempt,
+        attempt: &Attempt,
         result: &Result<Reply, RequestError>,
     ) -> Option<Verdict> {
-        let call = lease_checked(&letter.asked)?;
+        let call = lease_checked(attempt.request())?;
         let mut verdict = Ok(());
         let v3 = match result {
             Err(RequestError::Store { error, .. }) if error.reason == Refusal::AuthChanged => None,
@@ -190,32 +177,43 @@ impl World {
                 if reply != Err(Error::PermissionDenied) {
                     return None;
                 }
-                if let Some(truth) = self.truth(letter.seat) {
-                    verdict = RequestCheck::denies_transaction(truth, call, header.index());
+                if let Some(truth) = self.true_state(attempt.node_index()) {
+                    verdict = RequestCheck::check_transaction_denial(truth, call, header.index());
                 }
                 Some((outcome.revision(), reply))
             }
             Ok(_) | Err(_) => return None,
         };
-        self.checks.forgets_request(letter.seat, request);
+        self.checks
+            .on_session_response(attempt.node_index(), request);
         let result = result.clone().map(Reply::into_response);
-        self.hand_to_task(letter.operation, Answer { result, v3 });
+        self.hand_to_task(attempt.operation, Submission { result, v3 });
         Some(verdict)
     }
 
     /// Checks the real-time order of a response, and passes it to its task.
-    pub(in crate::world) fn answer_task(&mut self, letter: &Attempt, answer: Answer) -> Verdict {
-        if self.checks.are_on() && !may_share_id(letter) {
+    pub(in crate::world) fn answer_task(
+        &mut self,
+        attempt: &Attempt,
+        answer: Submission,
+    ) -> Verdict {
+        if self.checks.is_enabled() && !may_share_id(attempt) {
             let (ledger, model) = (&self.checks.ledger, &self.checks.model);
             let witness = &mut self.checks.witness;
-            witness.answers(letter.operation, letter.seat, &answer.result, ledger, model)?;
+            witness.on_response(
+                attempt.operation,
+                attempt.node_index(),
+                &answer.result,
+                ledger,
+                model,
+            )?;
         }
-        self.hand_to_task(letter.operation, answer);
+        self.hand_to_task(attempt.operation, answer);
         Ok(())
     }
 
-    fn hand_to_task(&mut self, operation: u64, answer: Answer) {
-        self.checks.witness.closes(operation);
+    fn hand_to_task(&mut self, operation: u64, answer: Submission) {
+        self.checks.witness.on_finish(operation);
         if let Some((id, task)) = self.sessions.owner(operation) {
             task.answer = Some(answer);
             self.wake(id);
@@ -238,9 +236,9 @@ impl World {
             (notification.watch, &notification.update)
         {
             link.check
-                .charges(node_index, watch, batch.credit(), link.limits.credit_bytes)?;
+                .on_charge(node_index, watch, batch.credit(), link.limits.credit_bytes)?;
         }
-        link.check.queues(self.now, digest(notification));
+        link.check.on_queued(self.now, digest(notification));
         let due =
             sessions
                 .pacer
@@ -260,8 +258,8 @@ impl World {
             return Ok(());
         };
         let (link, item) = (&mut task.link, (watch, Arc::clone(event)));
-        link.check.charges(task.node_index, watch, 1, V2_CREDIT)?;
-        link.check.queues(self.now, event.id.index().0);
+        link.check.on_charge(task.node_index, watch, 1, V2_CREDIT)?;
+        link.check.on_queued(self.now, event.id.index().0);
         let now = Instant(self.now.0);
         sessions.pacer.on_change(now, event.id.index().0, 1);
         let due = sessions
@@ -293,11 +291,9 @@ impl World {
             .collect();
         for stream in streams {
             if let Some((_, Task { link, .. })) = self.sessions.owner(stream) {
-                let due = (
-                    link.outbox.take_due().collect(),
-                    link.v2_outbox.take_due().collect(),
-                );
-                self.deliver_to_task(stream, due.0, due.1)?;
+                let notifications = link.outbox.take_due().collect();
+                let events = link.v2_outbox.take_due().collect();
+                self.deliver_to_task(stream, notifications, events)?;
             }
         }
         self.schedule_delivery();
@@ -325,10 +321,12 @@ impl World {
                 link, node_index, ..
             },
         ) = self.sessions.owner(id).expect("the task exists");
-        link.check.is_timely(*node_index, self.now)?;
-        let digests = notifications.iter().map(digest);
-        let mut digests = digests.chain(events.iter().map(|it| it.1.id.index().0));
-        digests.try_for_each(|digest| link.check.delivers(*node_index, digest))?;
+        link.check.check_delay(*node_index, self.now)?;
+        let mut digests = notifications
+            .iter()
+            .map(digest)
+            .chain(events.iter().map(|(_, event)| event.id.index().0));
+        digests.try_for_each(|digest| link.check.on_delivered(*node_index, digest))?;
         if !notifications.is_empty() || !events.is_empty() {
             link.inbox.extend(notifications);
             link.v2_inbox.extend(events);

@@ -1,5 +1,5 @@
-//! Runs core's [`session`](quorate_core::session) machines for restricted clients, in every run
-//! that has v3 clients.
+//! Runs core's [`session`](quorate_core::session) state machines for restricted clients, in every
+//! run that has v3 clients.
 //!
 //! A [`Task`] stands for one task of a member's server. It runs a little after whatever wakes it,
 //! so the member moves on in between. Tasks exist only during the fault phase. Their progress is
@@ -24,8 +24,8 @@ use quorate_core::store::Auth;
 pub(super) use link::task_of;
 pub(super) use member::may_share_id;
 
-use super::World;
-use super::agenda::Due;
+use super::Simulation;
+use super::agenda::Scheduled;
 use crate::check::Verdict;
 use crate::check::session::TrueState;
 use crate::env::clock::{Time, nanos};
@@ -85,15 +85,18 @@ impl Sessions {
     }
 }
 
-impl World {
+impl Simulation {
     pub(super) fn begin_sessions(&mut self) {
         if self.options.run.has_v3() {
-            self.schedule_session(Time(0) + self.options.unit(), SessionEvent::Episode(0));
+            self.schedule_session(
+                Time(0) + self.options.election_timeout_max(),
+                SessionEvent::Episode(0),
+            );
         }
     }
 
     pub(super) fn on_session_event(&mut self, event: SessionEvent) -> Verdict {
-        if self.chaos_ended.is_some() {
+        if !self.is_fault_phase() {
             return Ok(());
         }
         let draws = self.sessions.draws;
@@ -116,13 +119,14 @@ impl World {
         }
     }
 
-    /// All clients disconnect when the fault phase ends.
+    /// Disconnects all restricted clients when the fault phase ends.
     pub(super) fn end_sessions(&mut self) -> Verdict {
-        let mut tasks = self.tasks_where(|_| true).into_iter();
-        tasks.try_for_each(|id| self.close_task(id))
+        self.tasks_where(|_| true)
+            .into_iter()
+            .try_for_each(|id| self.close_task(id))
     }
 
-    /// The process at `node_index` has ended, and its tasks with it.
+    /// Drops the tasks of a process that has ended.
     pub(super) fn drop_tasks(&mut self, node_index: usize) {
         for id in self.tasks_where(|task| task.node_index == node_index) {
             if let Some(watch) = self.sessions.tasks.remove(&id).and_then(|it| it.v2_watch()) {
@@ -132,7 +136,7 @@ impl World {
     }
 
     fn schedule_session(&mut self, at: Time, event: SessionEvent) {
-        self.queue.push(at, Due::Session(event));
+        self.queue.push(at, Scheduled::Session(event));
     }
 
     fn session_draw(&mut self) -> Draw {
@@ -142,8 +146,9 @@ impl World {
     }
 
     fn tasks_where(&self, is_wanted: impl Fn(&Task) -> bool) -> Vec<u64> {
-        let tasks = self.sessions.tasks.iter();
-        tasks
+        self.sessions
+            .tasks
+            .iter()
             .filter(|(_, task)| is_wanted(task))
             .map(|(&id, _)| id)
             .collect()
@@ -151,7 +156,8 @@ impl World {
 
     fn serves_sessions(&self, node_index: usize) -> bool {
         let process = self.nodes[node_index].process();
-        self.is_awake(node_index) && process.is_some_and(|it| it.replica.store().v3_revision() > 0)
+        self.is_unpaused(node_index)
+            && process.is_some_and(|it| it.replica.store().v3_revision() > 0)
     }
 
     /// A random member that serves v3.
@@ -161,13 +167,11 @@ impl World {
     }
 
     fn session_auth(&self, node_index: usize) -> Arc<Auth> {
-        let process = self.nodes[node_index]
-            .process()
-            .expect("the task's member runs");
+        let process = self.nodes[node_index].running();
         Arc::clone(process.replica.store().auth())
     }
 
-    /// Numbers a new task, and lowers the limits of its stream.
+    /// Allocates the ID and the link of a new task, with randomly lowered stream limits.
     fn new_link(&mut self, node_index: usize, draw: &mut Draw) -> (u64, Link) {
         let mut limits = StreamLimits::default();
         limits.credit_bytes = *draw.pick(&[1, 600, 600, 2_000, limits.credit_bytes]);
@@ -191,15 +195,20 @@ impl World {
         self.wake(id);
     }
 
+    /// Schedules a task to run after a random delay, unless it is already scheduled.
     fn wake(&mut self, id: u64) {
         let task = self.sessions.tasks.get_mut(&id);
         if task.is_none_or(|task| std::mem::replace(&mut task.is_scheduled, true)) {
             return;
         }
         let mut draw = self.session_draw();
-        let longest = [100_000, 5_000_000, nanos(self.options.unit()) / 4];
-        let longest = longest[draw.weighted(&[75, 21, 4])];
-        let at = self.now + Duration::from_nanos(1 + draw.below(longest));
+        let delays_max = [
+            100_000,
+            5_000_000,
+            nanos(self.options.election_timeout_max()) / 4,
+        ];
+        let delay_max = delays_max[draw.weighted(&[75, 21, 4])];
+        let at = self.now + Duration::from_nanos(1 + draw.below(delay_max));
         self.schedule_session(at, SessionEvent::Run(id));
     }
 
@@ -208,7 +217,7 @@ impl World {
             return Ok(());
         };
         let (node_index, stream) = (task.node_index, task.link.stream);
-        if !self.is_awake(node_index) {
+        if !self.is_unpaused(node_index) {
             self.schedule_session(self.nodes[node_index].paused_until, SessionEvent::Run(id));
             self.sessions.tasks.insert(id, task);
             return Ok(());
@@ -219,7 +228,7 @@ impl World {
         task.link.is_full = draw.one_in(40);
         let flow = task.run(
             &mut draw,
-            self.truth(node_index),
+            self.true_state(node_index),
             self.is_idle(node_index),
             &mut marks,
         )?;
@@ -252,7 +261,7 @@ impl World {
         } else if matches!(task.job, Job::Start(..) | Job::Single(_)) {
             Ok(())
         } else {
-            self.input(node_index, Input::CloseStream { stream })
+            self.step_replica(node_index, Input::CloseStream { stream })
         }
     }
 
@@ -261,17 +270,14 @@ impl World {
         let mut tasks = std::mem::take(&mut self.sessions.tasks);
         let mut outdated = Vec::new();
         let verdict = tasks.iter_mut().try_for_each(|(&id, task)| {
-            task.link.check.is_timely(task.node_index, self.now)?;
-            let replica = &self.nodes[task.node_index]
-                .process()
-                .expect("its member runs")
-                .replica;
+            task.link.check.check_delay(task.node_index, self.now)?;
+            let replica = &self.nodes[task.node_index].running().replica;
             if task.link.auth.changed() != replica.store().auth().changed() {
                 outdated.push(id);
                 return Ok(());
             }
             let truth = self
-                .truth(task.node_index)
+                .true_state(task.node_index)
                 .filter(|_| task.is_idle() && self.is_idle(task.node_index));
             truth.map_or(Ok(()), |truth| {
                 task.rests(truth, |it| replica.watches().is_live(it))
@@ -293,10 +299,11 @@ impl World {
         })
     }
 
-    fn truth(&self, node_index: usize) -> Option<TrueState<'_>> {
+    /// The checkers' view of a member, or `None` if the checks are off.
+    fn true_state(&self, node_index: usize) -> Option<TrueState<'_>> {
         let process = self.nodes[node_index]
             .process()
-            .filter(|_| self.checks.are_on())?;
+            .filter(|_| self.checks.is_enabled())?;
         Some(TrueState {
             model: &self.checks.model,
             ledger: &self.checks.ledger,

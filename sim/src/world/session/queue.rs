@@ -8,7 +8,7 @@ use quorate_core::store::Value;
 use quorate_core::store::v3::{Notification, Reply, Request, WatchUpdate};
 
 use super::task::{Context, Flow};
-use crate::check::session::{Answer, ContenderCheck, Intent, ObserverCheck};
+use crate::check::session::{ContenderCheck, Intent, ObserverCheck, Submission};
 use crate::check::{Verdict, Violation};
 use crate::marks::CoverageMark;
 
@@ -33,7 +33,8 @@ pub(super) struct Observe {
     pub check: ObserverCheck,
 }
 
-fn success(answer: Option<Answer>) -> Option<(Index, i64, Reply)> {
+/// The log index, revision and reply of a successful v3 response.
+fn success(answer: Option<Submission>) -> Option<(Index, i64, Reply)> {
     let answer = answer?;
     let (revision, reply) = answer.v3?;
     Some((answer.result.ok()?.header.index(), revision, reply.ok()?))
@@ -80,7 +81,8 @@ impl Contend {
         }
         match self.machine.step() {
             ContenderStep::Call(request) => {
-                cx.truth.inspect(|&truth| self.check.calls(truth, &request));
+                cx.truth
+                    .inspect(|&truth| self.check.on_call(truth, &request));
                 Ok(cx.run(Intent::Call(request)))
             }
             ContenderStep::Wait => {
@@ -94,30 +96,34 @@ impl Contend {
             }
             ContenderStep::Acquired(ticket) => {
                 cx.mark_if(self.has_waited, CoverageMark::LockHandedOver);
-                cx.check(|truth| self.check.acquires(truth, &ticket))?;
+                cx.check(|truth| self.check.check_acquired(truth, &ticket))?;
                 self.acquired = Some(ticket);
                 Ok(Flow::Done)
             }
             ContenderStep::Failed(error) => {
                 cx.mark_if(self.has_waited, CoverageMark::WaiterLeft);
-                cx.check(|truth| self.check.fails(truth, &error))?;
+                cx.check(|truth| self.check.check_failure(truth, &error))?;
                 Ok(Flow::Done)
             }
         }
     }
 
-    pub(super) fn on_answer(&mut self, cx: &mut Context<'_>, answer: Option<Answer>) -> Verdict {
+    pub(super) fn on_answer(
+        &mut self,
+        cx: &mut Context<'_>,
+        answer: Option<Submission>,
+    ) -> Verdict {
         if std::mem::take(&mut self.is_granting) {
             return Ok(());
         }
         let Some((at, revision, reply)) = success(answer) else {
-            self.check.call_fails();
+            self.check.on_call_failed();
             self.machine.on_error();
             return Ok(());
         };
         // Some clients go away while a request is in flight.
         self.is_abandoned |= cx.draw.one_in(12);
-        cx.check(|truth| self.check.replies(truth, at, revision, &reply))?;
+        cx.check(|truth| self.check.on_reply(truth, at, revision, &reply))?;
         self.check.lost_watch |= cx.link.may_refuse();
         self.machine.on_reply(cx.link, revision, reply);
         Ok(())
@@ -143,24 +149,24 @@ impl Observe {
                 self.machine.on_notification(cx.link, notification);
             }
             ObserverStep::Send(revision, kv) => {
-                cx.check(|truth| self.check.sends(truth, cx.login, revision, kv))?;
+                cx.check(|truth| self.check.on_report(truth, cx.login, revision, kv))?;
                 if cx.draw.one_in(4) {
                     return Ok(Flow::Yield);
                 }
             }
             ObserverStep::Failed(error) => {
-                cx.check(|truth| self.check.fails(truth, cx.login, &error))?;
+                cx.check(|truth| self.check.check_failure(truth, cx.login, &error))?;
                 return Ok(Flow::Done);
             }
         }
         Ok(Flow::Continue)
     }
 
-    pub(super) fn on_answer(&mut self, cx: &mut Context<'_>, answer: Option<Answer>) -> Flow {
+    pub(super) fn on_answer(&mut self, cx: &mut Context<'_>, answer: Option<Submission>) -> Flow {
         let Some((_, revision, reply)) = success(answer) else {
             return Flow::Done;
         };
-        self.check.reads();
+        self.check.on_leader_read();
         self.check.lost_watch |= cx.link.may_refuse();
         self.machine.on_reply(cx.link, revision, reply);
         Flow::Continue

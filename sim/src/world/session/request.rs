@@ -12,7 +12,7 @@ use quorate_core::{Index, RequestError};
 use super::link::Outgoing;
 use super::task::{Context, Flow};
 use crate::check::linearizability::Invocation;
-use crate::check::session::{Answer, Intent, RequestCheck};
+use crate::check::session::{Intent, RequestCheck, Submission};
 use crate::check::{Verdict, Violation};
 use crate::marks::CoverageMark;
 
@@ -24,7 +24,7 @@ pub(super) struct Request {
     phase: Phase,
     check: RequestCheck,
     /// The result of the last submission.
-    pub answer: Option<Answer>,
+    pub answer: Option<Submission>,
     /// The v2 watch that the last submission opened.
     pub watch: Option<(WatchId, Permit)>,
     /// Set when the request is finished.
@@ -40,7 +40,7 @@ enum Phase {
     CatchingUp,
     Submitted,
     /// A v2 watch is being opened.
-    RecoveredState,
+    Opening,
 }
 
 pub(super) fn access(intent: &Intent) -> Access<'_> {
@@ -72,7 +72,7 @@ fn need(intent: &Intent) -> Need<'_> {
 impl Request {
     pub(super) fn new(cx: &Context<'_>, intent: Intent) -> Self {
         let mut check = RequestCheck::default();
-        cx.truth.inspect(|&truth| check.arrives(truth));
+        cx.truth.inspect(|&truth| check.on_arrival(truth));
         Self {
             intent,
             authorization: Authorization::default(),
@@ -94,20 +94,20 @@ impl Request {
                 self.authorization
                     .identified(Arc::clone(auth), identity, need);
             }
-            Phase::RecoveredState => self.authorization.completed(need, Completion::Done),
+            Phase::Opening => self.authorization.completed(need, Completion::Done),
             Phase::CatchingUp => {
                 let Some(answer) = cx.answer.take() else {
                     return Ok(Flow::Wait);
                 };
                 self.has_caught_up = true;
                 let succeeded = matches!(answer.result, Ok(_) | Err(RequestError::Store { .. }));
-                self.check.caught_up(succeeded);
+                self.check.on_catch_up(succeeded);
             }
             Phase::Submitted => {
                 let Some(answer) = cx.answer.take() else {
                     return Ok(Flow::Wait);
                 };
-                cx.check(|truth| self.check.completes(truth, cx.login, &self.intent, &answer))?;
+                cx.check(|truth| self.check.on_result(truth, cx.login, &self.intent, &answer))?;
                 let completion = match &answer.result {
                     Ok(Response {
                         body: Body::Found(tree),
@@ -154,15 +154,17 @@ impl Request {
             Step::Respond => {
                 cx.check(|truth| {
                     self.check
-                        .responds(truth, login, intent, self.answer.as_ref())
+                        .check_response(truth, login, intent, self.answer.as_ref())
                 })?;
                 self.verdict = Some(Ok(()));
             }
             Step::Deny(denial) => {
-                cx.check(|truth| self.check.denies(truth, login, intent, denial))?;
+                cx.check(|truth| self.check.check_denial(truth, login, intent, denial))?;
                 if !self.authorization.may_have_written() {
                     let answer = self.answer.as_ref();
-                    cx.check(|truth| RequestCheck::reports_denial(truth, intent, answer))?;
+                    cx.check(|truth| {
+                        RequestCheck::check_denial_has_no_effect(truth, intent, answer)
+                    })?;
                 }
                 self.verdict = Some(Err(denial));
             }
@@ -187,11 +189,11 @@ impl Request {
                 .expect("the permit allows the write"),
             Intent::Read(_, query) => {
                 cx.submit(Invocation::Read(query.clone()));
-                return self.count(cx, None);
+                return self.check_submission(cx, None);
             }
             Intent::Range(_) => {
-                self.phase = Phase::RecoveredState;
-                return self.count(cx, None);
+                self.phase = Phase::Opening;
+                return self.check_submission(cx, None);
             }
             Intent::Watch(_, filter) => {
                 let watch = WatchId(cx.link.next_id());
@@ -199,16 +201,16 @@ impl Request {
                     cx.link.post(Outgoing::CloseV2(replaced));
                 }
                 cx.link.post(Outgoing::OpenV2(watch, filter.clone()));
-                self.phase = Phase::RecoveredState;
-                return self.count(cx, None);
+                self.phase = Phase::Opening;
+                return self.check_submission(cx, None);
             }
         };
         let admitted = command.admitted;
         cx.submit(Invocation::Write(command.into()));
-        self.count(cx, admitted)
+        self.check_submission(cx, admitted)
     }
 
-    fn count(&mut self, cx: &Context<'_>, admitted: Option<Index>) -> Verdict {
-        cx.check(|truth| self.check.submits(truth, &self.intent, admitted))
+    fn check_submission(&mut self, cx: &Context<'_>, admitted: Option<Index>) -> Verdict {
+        cx.check(|truth| self.check.on_submit(truth, &self.intent, admitted))
     }
 }

@@ -45,7 +45,7 @@ impl Stream {
         if let Some(response) = self.machine.poll(cx.link) {
             return self.send(cx, &response);
         }
-        cx.check(|truth| self.check.has_no_response(truth))?;
+        cx.check(|truth| self.check.check_cancel_handled(truth))?;
         // Like `select!`, take any of the sources that are ready.
         let has_request = self.machine.accepts_requests() && !self.requests.is_empty();
         let has_signal = self.signaled != cx.link.auth_version();
@@ -56,7 +56,7 @@ impl Stream {
         match cx.draw.weighted(&ready.map(u64::from)) {
             0 => {
                 while let Some(notification) = cx.link.read() {
-                    self.check.reads(&notification.update);
+                    self.check.on_update(&notification.update);
                     self.machine
                         .on_notification(cx.link, cx.login, notification);
                     if !self.machine.can_combine() || cx.draw.one_in(8) {
@@ -78,13 +78,13 @@ impl Stream {
         if let Some(truth) = cx.truth {
             let request = (filter.clone(), options);
             self.check
-                .creates(truth, request, verdict, cx.link.may_refuse());
+                .on_create(truth, request, verdict, cx.link.may_refuse());
         }
         self.machine.create(cx.link, filter, options, verdict);
     }
 
     pub(super) fn rests(&mut self, truth: TrueState<'_>, login: &Login) -> Verdict {
-        self.check.rests(truth, login)?;
+        self.check.check_idle(truth, login)?;
         ensure(self.requests.is_empty(), "S4", &[truth.node_index], || {
             format!("{self:?} no longer reads requests")
         })
@@ -98,19 +98,19 @@ impl Stream {
                 return cx.run(Intent::Range(keys));
             }
             StreamRequest::Cancel(id) => {
-                self.check.cancels(id);
+                self.check.on_cancel(id);
                 self.machine.cancel(id);
             }
             StreamRequest::Progress => {
                 cx.truth
-                    .inspect(|&truth| self.check.requests_progress(truth, cx.login));
+                    .inspect(|&truth| self.check.on_progress_request(truth, cx.login));
                 self.machine.request_progress(cx.link, cx.login);
             }
             StreamRequest::Timer => {
                 let has_sent = !cx.link.outgoing.borrow().is_empty();
                 let is_quiet = cx.is_member_idle && cx.link.is_drained() && !has_sent;
                 cx.truth
-                    .inspect(|&truth| self.check.timer_fires(truth, is_quiet));
+                    .inspect(|&truth| self.check.on_timer(truth, is_quiet));
                 self.machine.on_progress_timer(cx.link);
             }
         }
@@ -118,7 +118,7 @@ impl Stream {
     }
 
     fn send(&mut self, cx: &mut Context<'_>, response: &WatchResponse) -> Result<Flow, Violation> {
-        cx.check(|truth| self.check.responds(truth, cx.login, response))?;
+        cx.check(|truth| self.check.on_response(truth, cx.login, response))?;
         let is_revoked = matches!(
             response,
             WatchResponse::Canceled {
@@ -127,9 +127,9 @@ impl Stream {
             }
         );
         cx.mark_if(is_revoked, CoverageMark::WatchRevoked);
-        let holds_up = matches!(response, WatchResponse::Created { .. });
+        let is_creation = matches!(response, WatchResponse::Created { .. });
         cx.mark_if(
-            holds_up && !self.machine.accepts_requests(),
+            is_creation && !self.machine.accepts_requests(),
             CoverageMark::ResponseDeferred,
         );
         Ok(if matches!(response, WatchResponse::Stopped) {
@@ -170,7 +170,7 @@ impl V2Watch {
             held: None,
             verifying: None,
             check: V2WatchCheck {
-                spelled,
+                raw_path: spelled,
                 filter,
                 allowed_at: permit.version(),
             },
@@ -182,13 +182,13 @@ impl V2Watch {
             && self.guard.check(&auth, cx.login.identify(&auth)).is_err()
         {
             cx.mark_if(true, CoverageMark::V2WatchRevoked);
-            cx.check(|truth| self.check.denies(truth, cx.login, None))?;
+            cx.check(|truth| self.check.check_denial(truth, cx.login, None))?;
             return Ok(Flow::Done);
         }
         if self.held.is_none()
             && let Some((watch, event)) = cx.link.v2_inbox.pop_front()
         {
-            cx.link.check.reads(watch, 1);
+            cx.link.check.on_read(watch, 1);
             if watch != self.watch {
                 return Ok(Flow::Continue);
             }
@@ -200,7 +200,7 @@ impl V2Watch {
                 .iter()
                 .any(|key| NodeKinds::reveals_key(&event, key))
             {
-                cx.check(|truth| self.check.denies(truth, cx.login, Some(&event)))?;
+                cx.check(|truth| self.check.check_denial(truth, cx.login, Some(&event)))?;
                 return Ok(Flow::Done);
             }
             self.held = Some(event);
@@ -216,7 +216,7 @@ impl V2Watch {
         let Some(event) = self.held.take() else {
             return Ok(Flow::Wait);
         };
-        cx.check(|truth| self.check.sends(truth, cx.login, &event))?;
+        cx.check(|truth| self.check.check_event(truth, cx.login, &event))?;
         Ok(Flow::Continue)
     }
 }

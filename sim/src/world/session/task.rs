@@ -7,7 +7,7 @@ use super::queue::{Contend, Observe};
 use super::request::Request;
 use super::streams::{Stream, V2Watch};
 use crate::check::linearizability::Invocation;
-use crate::check::session::{Answer, Intent, Login, TicketUse, TrueState};
+use crate::check::session::{Intent, Login, Submission, TicketUse, TrueState};
 use crate::check::{Verdict, Violation};
 use crate::marks::CoverageMark;
 use crate::rng::Draw;
@@ -24,7 +24,7 @@ pub(super) struct Task {
     /// The request for which the job waits.
     pub request: Option<Request>,
     /// The member's result for that request, until the task is woken.
-    pub answer: Option<Answer>,
+    pub answer: Option<Submission>,
     pub is_scheduled: bool,
 }
 
@@ -44,7 +44,7 @@ pub(super) enum Job {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flow {
     Continue,
-    /// It goes on a little later.
+    /// It continues a little later.
     Yield,
     /// It waits for its member or its client.
     Wait,
@@ -55,7 +55,7 @@ pub(super) enum Flow {
 pub(super) struct Context<'a> {
     pub login: &'a Login,
     pub link: &'a mut Link,
-    pub answer: &'a mut Option<Answer>,
+    pub answer: &'a mut Option<Submission>,
     pub draw: &'a mut Draw,
     /// `None` if the checks are off. A task's behavior must not depend on it (X5).
     pub truth: Option<TrueState<'a>>,
@@ -145,10 +145,10 @@ impl Task {
     ) -> Verdict {
         match &mut self.job {
             Job::Start(..) | Job::Single(_) => Ok(()),
-            Job::V2Watch(it) => it.check.rests(truth, &self.login, is_live(it.watch)),
+            Job::V2Watch(it) => it.check.check_idle(truth, &self.login, is_live(it.watch)),
             Job::Stream(it) => it.rests(truth, &self.login),
-            Job::Contend(it) => it.check.rests(truth),
-            Job::Observe(it) => it.check.rests(truth),
+            Job::Contend(it) => it.check.check_idle(truth),
+            Job::Observe(it) => it.check.check_idle(truth),
         }
     }
 }

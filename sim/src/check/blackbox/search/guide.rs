@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use quorate_core::store::{Action, Path};
 
 use super::super::intern::{PathId, ROOT};
-use super::super::prepare::{Prepared, pin};
-use super::super::spec::{Answer, Ask, Content};
-use super::Search;
+use super::super::prepare::{Prepared, order_key};
+use super::super::spec::{Content, Observed, Request};
+use super::{Candidate, Search};
 use crate::check::model::Change;
 use crate::env::clock::nanos;
 
@@ -21,24 +21,30 @@ pub(in super::super) struct Guide<'a> {
 
 impl<'a> Guide<'a> {
     /// Groups the ledger's `changes` by partition.
-    pub(in super::super) fn new(prepared: &Prepared, changes: &'a [Change], whole: bool) -> Self {
-        let mut parts: BTreeMap<PathId, Vec<&'a Change>> = BTreeMap::new();
+    pub(in super::super) fn new(
+        prepared: &Prepared,
+        changes: &'a [Change],
+        single_partition: bool,
+    ) -> Self {
+        let mut by_partition: BTreeMap<PathId, Vec<&'a Change>> = BTreeMap::new();
         for change in changes {
-            let top = if whole {
+            let top = if single_partition {
                 Some(ROOT)
             } else {
-                prepared.names.top(&change.path)
+                prepared.interner.find_top(&change.path)
             };
-            // No request or response mentions this partition.
+            // A change is skipped if no request or response mentions its partition.
             if let Some(top) = top {
-                parts.entry(top).or_default().push(change);
+                by_partition.entry(top).or_default().push(change);
             }
         }
-        Self { changes: parts }
+        Self {
+            changes: by_partition,
+        }
     }
 
     /// The changes in the partition of `top`.
-    pub(in super::super) fn of(&self, top: PathId) -> &[&'a Change] {
+    pub(in super::super) fn changes_in(&self, top: PathId) -> &[&'a Change] {
         self.changes.get(&top).map_or(&[], Vec::as_slice)
     }
 }
@@ -52,49 +58,57 @@ impl Search<'_> {
     pub(in super::super) fn follow(&mut self, changes: &[&Change]) -> bool {
         let mut aliases = Aliases::new();
         for change in changes {
-            let (_, end) = self.settle();
-            if self.left == 0 {
+            let (_, deadline) = self.place_reads();
+            if self.required_left == 0 {
                 return true;
             }
-            if !self.takes_place(change, end, &mut aliases) {
+            if !self.place_change(change, deadline, &mut aliases) {
                 return false;
             }
         }
-        self.settle();
-        self.left == 0
+        self.place_reads();
+        self.required_left == 0
     }
 
-    /// Places the operation that made `change`, before `end`.
-    fn takes_place<'c>(&mut self, change: &'c Change, end: u64, aliases: &mut Aliases<'c>) -> bool {
-        let head = self.head(pin(change.index, false));
+    /// Places the operation that made `change`. It must have been invoked by `deadline`.
+    fn place_change<'c>(
+        &mut self,
+        change: &'c Change,
+        deadline: u64,
+        aliases: &mut Aliases<'c>,
+    ) -> bool {
+        let head = self.next_ordered(order_key(change.index, false));
         if let Some(head) = head
-            && !matches!(self.ops[head].answer, Answer::Gap(..))
+            && !matches!(self.ops[head].observed, Observed::Gap(..))
         {
-            let fits = self.ops[head].invoked <= end && self.fits(head);
+            let fits = self.ops[head].invoked <= deadline && self.try_apply(head);
             if fits {
-                self.take(head);
+                self.mark_placed(head);
             }
             return fits;
         }
         if change.action == Action::Expire {
-            return self.expires(change, end, aliases);
+            return self.place_expiry(change, deadline, aliases);
         }
         // Among identical writes use the earliest, since later changes may need the others.
-        let unseen: Vec<usize> = self.open_hidden(end).collect();
-        for op in unseen {
-            let ask = self.ops[op].ask;
-            if !could_make(&ask, change, self.prepared) {
+        let unacknowledged: Vec<usize> = self.placeable(&self.unindexed, deadline).collect();
+        for op in unacknowledged {
+            let request = self.ops[op].request;
+            if !could_cause(&request, change, self.prepared) {
                 continue;
             }
-            let before = self.marks();
+            let before = self.savepoint();
             let fits = match head {
-                Some(gap) => self.must_fits((gap, Some(op))),
-                None => self.fits(op),
+                Some(gap) => self.try_candidate(Candidate {
+                    op: gap,
+                    filler: Some(op),
+                }),
+                None => self.try_apply(op),
             };
-            if fits && self.has_left(&ask, change) {
-                head.into_iter().for_each(|gap| self.take(gap));
-                self.take(op);
-                if let Ask::Append { child, .. } = ask {
+            if fits && self.produced_node(&request, change) {
+                head.into_iter().for_each(|gap| self.mark_placed(gap));
+                self.mark_placed(op);
+                if let Request::Append { child, .. } = request {
                     aliases.insert(&change.path, child);
                 }
                 return true;
@@ -104,27 +118,27 @@ impl Search<'_> {
         false
     }
 
-    fn expires(&mut self, change: &Change, end: u64, aliases: &Aliases<'_>) -> bool {
+    fn place_expiry(&mut self, change: &Change, deadline: u64, aliases: &Aliases<'_>) -> bool {
         let alias = aliases.get(&change.path).copied();
-        let Some(path) = alias.or_else(|| self.prepared.names.find(&change.path)) else {
+        let Some(path) = alias.or_else(|| self.prepared.interner.find(&change.path)) else {
             return false;
         };
         let lease = self.state.node(path).and_then(|node| node.lease);
-        let is_over = lease.is_some_and(|lease| lease.earliest <= end);
-        if is_over {
+        let is_due = lease.is_some_and(|lease| lease.earliest <= deadline);
+        if is_due {
             self.state.expire(path);
         }
-        is_over
+        is_due
     }
 
-    /// Whether applying `ask` left the same node as `change`.
-    fn has_left(&self, ask: &Ask, change: &Change) -> bool {
-        let node = self.state.node(ask.path());
+    /// Whether applying `request` left the same node as `change`.
+    fn produced_node(&self, request: &Request, change: &Change) -> bool {
+        let node = self.state.node(request.path());
         if change.removes() {
             return node.is_none();
         }
         let value = change.node.value.as_ref();
-        let value = value.map(|value| self.prepared.names.find_value(value));
+        let value = value.map(|value| self.prepared.interner.find_value(value));
         let granted = change.node.lease.map(|lease| nanos(lease.granted));
         node.is_some_and(|node| {
             // A value that is not interned belongs to no client, and matches nothing.
@@ -133,25 +147,24 @@ impl Search<'_> {
     }
 }
 
-/// Whether `ask` has the path and action of `change`.
-fn could_make(ask: &Ask, change: &Change, prepared: &Prepared) -> bool {
-    let path = &prepared.names.place(ask.path()).path;
-    if ask.action() != Some(change.action) {
+/// Whether `request` has the path and action of `change`.
+fn could_cause(request: &Request, change: &Change, prepared: &Prepared) -> bool {
+    let path = &prepared.interner.info(request.path()).path;
+    if request.action() != Some(change.action) {
         return false;
     }
-    match ask {
-        Ask::Get { .. } => false,
-        Ask::Put { content, .. } => {
-            let left = change.node.value.as_ref();
-            let is_left = match *content {
-                Content::Value(value) => {
-                    left.is_none_or(|left| prepared.names.find_value(left) == Some(value))
-                }
+    match request {
+        Request::Get { .. } => false,
+        Request::Put { content, .. } => {
+            let written = change.node.value.as_ref();
+            let has_value = match *content {
+                Content::Value(value) => written
+                    .is_none_or(|written| prepared.interner.find_value(written) == Some(value)),
                 Content::Directory | Content::Kept => true,
             };
-            is_left && *path == change.path
+            has_value && *path == change.path
         }
-        Ask::Append { .. } => path.parent() == change.path.parent(),
-        Ask::Delete { .. } => *path == change.path,
+        Request::Append { .. } => path.parent() == change.path.parent(),
+        Request::Delete { .. } => *path == change.path,
     }
 }

@@ -13,6 +13,7 @@ use crate::check::model::KeyEvent;
 use crate::check::{Verdict, Violation};
 use crate::env::clock::Time;
 
+/// What may have created a revision.
 enum Cause {
     /// The call at this position among those without a response.
     Unanswered(usize),
@@ -48,7 +49,7 @@ pub(super) fn check(
         if acknowledged.contains_key(&revision) {
             continue;
         }
-        let observed = order.observed(revision);
+        let observed = order.first_observed_at(revision);
         let mut causes = Vec::new();
         for (position, record) in unanswered.iter().enumerate() {
             if record.invoked <= observed && produces(record, log, revision, events) {
@@ -63,39 +64,35 @@ pub(super) fn check(
         }
         let expiry = match (ended_lease(log, revision, events), &events[..]) {
             (Some(id), _) => Some((Cause::LeaseEnded(id), leases.earliest_end(id))),
-            (
-                None,
-                [
-                    KeyEvent {
-                        is_delete: true,
-                        prev_kv: Some(kv),
-                        ..
-                    },
-                ],
-            ) => {
-                let deadline = v2_deadlines.get(&(&kv.key, &kv.value));
+            (None, [event]) if event.is_delete => {
+                let deleted = event.prev_kv.as_ref();
+                let deadline = deleted.and_then(|kv| v2_deadlines.get(&(&kv.key, &kv.value)));
                 deadline.map(|&deadline| (Cause::Other, deadline))
             }
             (None, _) => None,
         };
-        let deadline = expiry.as_ref().map(|it| it.1);
-        causes.extend(expiry.filter(|it| it.1 <= observed).map(|it| it.0));
+        let deadline = expiry.as_ref().map(|&(_, deadline)| deadline);
+        if let Some((cause, deadline)) = expiry
+            && deadline <= observed
+        {
+            causes.push(cause);
+        }
         // With several possible causes, drawing conclusions from one could raise a false alarm.
         match causes[..] {
-            [] => return Err(no_cause(events, observed, deadline)),
+            [] => return Err(unexplained_revision(events, observed, deadline)),
             [Cause::Unanswered(position)] => _ = unanswered.swap_remove(position),
-            [Cause::LeaseEnded(id)] => leases.ended(id, observed, Some(revision)),
+            [Cause::LeaseEnded(id)] => leases.on_ended(id, observed, Some(revision)),
             _ => {}
         }
     }
     Ok(())
 }
 
-fn no_cause(events: &[KeyEvent], observed: Time, deadline: Option<Time>) -> Violation {
-    let seen = format!("{events:?} had happened by {observed}");
+fn unexplained_revision(events: &[KeyEvent], observed: Time, deadline: Option<Time>) -> Violation {
+    let fact = format!("{events:?} had happened by {observed}");
     match deadline {
-        Some(deadline) => Violation::new("T1", &[], format!("{seen}, but is due at {deadline}")),
-        None => Violation::new("L5", &[], format!("{seen}, but no call accounts for it")),
+        Some(deadline) => Violation::new("T1", &[], format!("{fact}, but is due at {deadline}")),
+        None => Violation::new("L5", &[], format!("{fact}, but no call accounts for it")),
     }
 }
 
@@ -124,7 +121,7 @@ fn is_from_lock(record: &Record, events: &[KeyEvent]) -> bool {
     kv.lease == *lease && contenders(name).contains(&kv.key)
 }
 
-/// The lease whose keys, all of them and no others, the events delete.
+/// The ID of the lease, if `events` delete exactly the keys that are attached to one.
 fn ended_lease(log: &Log, revision: i64, events: &[KeyEvent]) -> Option<i64> {
     let id = events.first()?.prev_kv.as_ref()?.lease;
     let deleted = events

@@ -1,4 +1,4 @@
-//! Checks that a lease lasts as long as it was promised, and that its end is final.
+//! Checks that a lease lasts for its granted TTL, and is never found again once it has ended.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use super::responses::leases_of;
 use crate::check::{Verdict, ensure};
 use crate::env::clock::Time;
 
+/// What the clients observed of each lease, by ID.
 pub(super) struct Leases<'a>(BTreeMap<i64, Lease<'a>>);
 
 #[derive(Default)]
@@ -18,12 +19,12 @@ struct Lease<'a> {
     /// The latest time that an acknowledged grant or keepalive promised, counted from its start.
     deadline: Time,
     /// When the first revocation was sent.
-    revoked: Option<Time>,
-    /// The last call to be sent among those that found the lease.
+    revoked_at: Option<Time>,
+    /// The latest call, by invocation time, that found the lease.
     last_found: Option<&'a Record>,
     /// The earliest time and the lowest revision at which it is known to have ended.
     ended_at: Option<Time>,
-    ended_by: Option<i64>,
+    ended_by_revision: Option<i64>,
 }
 
 impl<'a> Leases<'a> {
@@ -31,26 +32,26 @@ impl<'a> Leases<'a> {
         let mut leases = Self(BTreeMap::new());
         for record in &history.records {
             if let [id] = leases_of(&record.call)[..] {
-                leases.learn(id, record);
+                leases.add_record(id, record);
             }
         }
         leases
     }
 
-    fn learn(&mut self, id: i64, record: &'a Record) {
+    fn add_record(&mut self, id: i64, record: &'a Record) {
         let lease = self.0.entry(id).or_default();
         if matches!(record.call, Call::V3(Request::Revoke(_))) {
-            lease.revoked = earliest(lease.revoked, Some(record.invoked));
+            lease.revoked_at = earliest(lease.revoked_at, Some(record.invoked));
         }
         let Some((at, response)) = &record.response else {
             return;
         };
         match *response {
             Response::V3(revision, Reply::Done | Reply::TimeToLive { granted: 0, .. }) => {
-                return self.ended(id, *at, Some(revision));
+                return self.on_ended(id, *at, Some(revision));
             }
             Response::V3(_, Reply::Lease { ttl: ..=0, .. })
-            | Response::Rejected(Error::LeaseNotFound) => return self.ended(id, *at, None),
+            | Response::Rejected(Error::LeaseNotFound) => return self.on_ended(id, *at, None),
             Response::V3(_, Reply::Lease { ttl, .. }) => {
                 let promised = record.invoked + Duration::from_secs(ttl.unsigned_abs());
                 lease.deadline = lease.deadline.max(promised);
@@ -70,15 +71,15 @@ impl<'a> Leases<'a> {
     }
 
     /// Notes that the lease had ended by the time `at`, and by `revision` if that is known.
-    pub(super) fn ended(&mut self, id: i64, at: Time, revision: Option<i64>) {
+    pub(super) fn on_ended(&mut self, id: i64, at: Time, revision: Option<i64>) {
         let lease = self.0.entry(id).or_default();
         lease.ended_at = earliest(lease.ended_at, Some(at));
-        lease.ended_by = earliest(lease.ended_by, revision);
+        lease.ended_by_revision = earliest(lease.ended_by_revision, revision);
     }
 
     /// The first moment at which the lease may end.
     pub(super) fn earliest_end(&self, id: i64) -> Time {
-        let end = |lease: &Lease<'_>| earliest(lease.revoked, Some(lease.deadline));
+        let end = |lease: &Lease<'_>| earliest(lease.revoked_at, Some(lease.deadline));
         self.0.get(&id).and_then(end).unwrap_or_default()
     }
 
@@ -96,10 +97,13 @@ impl<'a> Leases<'a> {
                     format!("{record}, but the lease had ended by {ended}")
                 })?;
             }
-            let Some(revision) = lease.ended_by else {
+            let Some(revision) = lease.ended_by_revision else {
                 continue;
             };
-            let later = log.revisions.range(revision + 1..).flat_map(|it| it.1);
+            let later = log
+                .revisions
+                .range(revision + 1..)
+                .flat_map(|(_, events)| events);
             let mut keys = log.attached(revision, id);
             keys.extend(
                 later

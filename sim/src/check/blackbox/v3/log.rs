@@ -1,4 +1,4 @@
-//! The store's past as the watches report it, and the checks of the watches against it.
+//! Rebuilds the store's history from watch events, and checks each watch against it.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,16 @@ use super::history::{History, Update, V2Event, WatchRecord};
 use crate::check::model::{KeyEvent, Mvcc};
 use crate::check::{Verdict, Violation, ensure};
 
+/// The store's history, as the unfiltered watches report it.
 pub(super) struct Log {
     /// A watch without filters on all keys of the history.
-    everything: Watch,
-    /// The last revision up to which the past is complete.
+    all_keys: Watch,
+    /// The last revision up to which the history is complete.
     pub(super) last: i64,
     /// The events of each revision that has any. Other revisions changed keys outside the history.
     pub(super) revisions: BTreeMap<i64, Vec<KeyEvent>>,
     /// The first revision that wrote each key and value.
-    written: BTreeMap<(Value, Value), i64>,
+    first_writes: BTreeMap<(Value, Value), i64>,
     model: Mvcc,
 }
 
@@ -26,13 +27,13 @@ impl Log {
     /// revision or previous state does not follow from the earlier events.
     pub(super) fn from_watches(history: &History) -> Result<Self, Violation> {
         let mut log = Self {
-            everything: Watch {
+            all_keys: Watch {
                 keys: history.keys.clone(),
                 ..Watch::default()
             },
             last: history.base,
             revisions: BTreeMap::new(),
-            written: BTreeMap::new(),
+            first_writes: BTreeMap::new(),
             model: Mvcc::default(),
         };
         let mut watches = Vec::from_iter(history.watches.iter().filter(|watch| {
@@ -52,16 +53,14 @@ impl Log {
                 } else {
                     log.model.put(&kv.key, kv.value.clone(), kv.lease);
                     let written = (kv.key.clone(), kv.value.clone());
-                    log.written.entry(written).or_insert(revision);
+                    log.first_writes.entry(written).or_insert(revision);
                 }
             }
-            let expected = Vec::from_iter(log.model.events(&log.everything, revision, revision));
-            ensure(
-                events.iter().eq(expected.iter().copied()),
-                "A4",
-                &[],
-                || format!("a watch delivered {events:?}; the earlier events imply {expected:?}"),
-            )?;
+            let expected = Vec::from_iter(log.model.events(&log.all_keys, revision, revision));
+            let is_consistent = events.iter().eq(expected.iter().copied());
+            ensure(is_consistent, "A4", &[], || {
+                format!("a watch delivered {events:?}; the earlier events imply {expected:?}")
+            })?;
         }
         Ok(log)
     }
@@ -128,12 +127,19 @@ impl Log {
     }
 
     /// The first revision that wrote `value` to `key`.
-    pub(super) fn written(&self, key: &Value, value: &Value) -> Option<i64> {
-        self.written.get(&(key.clone(), value.clone())).copied()
+    pub(super) fn revision_of(&self, key: &Value, value: &Value) -> Option<i64> {
+        self.first_writes
+            .get(&(key.clone(), value.clone()))
+            .copied()
     }
 
     /// The first revision from `from` on at which `key` has `value`, or is missing for `None`.
-    pub(super) fn first_with(&self, from: i64, key: &Value, value: Option<&Value>) -> Option<i64> {
+    pub(super) fn first_revision_with(
+        &self,
+        from: i64,
+        key: &Value,
+        value: Option<&Value>,
+    ) -> Option<i64> {
         let keys = KeyRange::new(key, b"");
         let later = self.revisions.range(from..).map(|(&revision, _)| revision);
         [from]
@@ -159,7 +165,7 @@ impl Log {
         }
         state.begin();
         let result = self.execute(&mut state, revision, op);
-        let events = state.events(&self.everything, revision + 1, revision + 1);
+        let events = state.events(&self.all_keys, revision + 1, revision + 1);
         (result, events.cloned().collect())
     }
 

@@ -5,6 +5,7 @@ use super::history::{Call, History, Record, Response};
 use super::log::Log;
 use crate::env::clock::Time;
 
+/// When each revision was first observed by a client.
 pub(super) struct Order {
     /// The times at which the highest observed revision rose, with that revision.
     observations: Vec<(Time, i64)>,
@@ -21,7 +22,8 @@ impl Order {
         for record in &history.records {
             if let (Call::V2Get(key), Some((at, Response::V2Found(None)))) =
                 (&record.call, &record.response)
-                && let Some(revision) = log.first_with(order.floor(record.invoked), key, None)
+                && let Some(revision) =
+                    log.first_revision_with(order.highest_before(record.invoked), key, None)
             {
                 observations.push((*at, revision));
             }
@@ -36,17 +38,17 @@ impl Order {
     }
 
     /// The highest revision that a client observed before `time`.
-    pub(super) fn floor(&self, time: Time) -> i64 {
+    pub(super) fn highest_before(&self, time: Time) -> i64 {
         let before = self.observations.partition_point(|&(at, _)| at < time);
         self.observations[before.saturating_sub(1)].1
     }
 
     /// When a client first observed `revision` or a later one.
-    pub(super) fn observed(&self, revision: i64) -> Time {
-        let below = self.observations.partition_point(|it| it.1 < revision);
+    pub(super) fn first_observed_at(&self, revision: i64) -> Time {
+        let below = self.observations.partition_point(|&(_, it)| it < revision);
         self.observations
             .get(below)
-            .map_or(Time(u64::MAX), |it| it.0)
+            .map_or(Time(u64::MAX), |&(at, _)| at)
     }
 }
 
@@ -55,7 +57,7 @@ fn observation(record: &Record, log: &Log) -> Option<(Time, i64)> {
     let revision = match (&record.call, response) {
         (_, Response::V3(revision, _) | Response::Locked(revision, _)) => *revision,
         (Call::V2Set { key, value, .. }, Response::V2Done)
-        | (Call::V2Get(key), Response::V2Found(Some(value))) => log.written(key, value)?,
+        | (Call::V2Get(key), Response::V2Found(Some(value))) => log.revision_of(key, value)?,
         _ => return None,
     };
     Some((*at, revision))

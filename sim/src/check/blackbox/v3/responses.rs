@@ -6,17 +6,19 @@ use quorate_core::store::v3::{Error, KeyRange, Op, OpResult, Reply, Request};
 use super::history::{Call, Record, Response};
 use super::log::Log;
 use super::order::Order;
-use crate::check::v3::request::Access;
+use crate::check::v3::request::{Access, leases_in};
 use crate::check::{Verdict, Violation, ensure};
 
 pub(super) fn check(record: &Record, log: &Log, order: &Order) -> Verdict {
     let Some((_, response)) = &record.response else {
         return Ok(());
     };
-    let floor = order.floor(record.invoked);
-    let is_current = |revision: i64| {
-        ensure(revision >= floor, "L3", &[], || {
-            format!("{record}, but a client had observed revision {floor} before it was sent")
+    let observed_before = order.highest_before(record.invoked);
+    let check_not_stale = |revision: i64| {
+        ensure(revision >= observed_before, "L3", &[], || {
+            format!(
+                "{record}, but a client had observed revision {observed_before} before it was sent"
+            )
         })
     };
     if let Response::V3(revision, _) | Response::Locked(revision, _) = *response {
@@ -28,7 +30,7 @@ pub(super) fn check(record: &Record, log: &Log, order: &Order) -> Verdict {
         (Call::V3(request @ Request::Kv(op)), Response::V3(revision, Reply::Kv(result))) => {
             let before = revision - i64::from(has_written(result));
             if Access::of_v3(request) != Access::LocalRead {
-                is_current(before)?;
+                check_not_stale(before)?;
             }
             let (expected, events) = log.evaluate(before, op);
             ensure(expected == *result, "A1", &[], || {
@@ -44,7 +46,7 @@ pub(super) fn check(record: &Record, log: &Log, order: &Order) -> Verdict {
             Call::V3(Request::TimeToLive { id, keys: true }),
             Response::V3(revision, Reply::TimeToLive { keys, .. }),
         ) => {
-            is_current(*revision)?;
+            check_not_stale(*revision)?;
             let expected = log.attached(*revision, *id);
             ensure(expected == *keys, "A1", &[], || {
                 format!("{record}; the lease's keys are {expected:?}")
@@ -52,34 +54,37 @@ pub(super) fn check(record: &Record, log: &Log, order: &Order) -> Verdict {
         }
         // A keepalive's header need not be current.
         (Call::V3(Request::KeepAlive(_)), Response::V3(..)) => Ok(()),
-        (Call::V3(_), Response::V3(revision, _)) => is_current(*revision),
+        (Call::V3(_), Response::V3(revision, _)) => check_not_stale(*revision),
         (Call::Lock { name, lease }, Response::Locked(revision, key)) => {
-            is_current(*revision)?;
+            check_not_stale(*revision)?;
             let contenders = log.scan(*revision, &contenders(name));
             let holder = contenders.iter().min_by_key(|kv| kv.create_revision);
-            let holds = holder.is_some_and(|kv| kv.key == *key && kv.lease == *lease);
-            ensure(holds, "lock", &[], || {
+            let is_holder = holder.is_some_and(|kv| kv.key == *key && kv.lease == *lease);
+            ensure(is_holder, "lock", &[], || {
                 format!("{record}, but the lock's holder is {holder:?}")
             })
         }
-        (Call::V2Set { key, value, .. }, Response::V2Done) => match log.written(key, value) {
-            Some(revision) => is_current(revision - 1),
+        (Call::V2Set { key, value, .. }, Response::V2Done) => match log.revision_of(key, value) {
+            Some(revision) => check_not_stale(revision - 1),
             None => fail("A4", format!("{record}, but no watch delivered it")),
         },
         (Call::V2Get(key), Response::V2Found(value)) => {
-            let revision = log.first_with(floor, key, value.as_ref());
+            let revision = log.first_revision_with(observed_before, key, value.as_ref());
             ensure(revision.is_some(), "L3", &[], || {
-                format!("{record}, which fits no revision from {floor} on")
+                format!("{record}, which fits no revision from {observed_before} on")
             })
         }
         (Call::V3(Request::Kv(Op::Range(range))), Response::Rejected(Error::FutureRevision))
-            if range.revision > floor =>
+            if range.revision > observed_before =>
         {
             Ok(())
         }
         // `Leases` checks whether the lease could have ended.
         (call, Response::Rejected(Error::LeaseNotFound)) if !leases_of(call).is_empty() => Ok(()),
-        _ => fail("A1", format!("{record}, which nothing justifies")),
+        _ => fail(
+            "A1",
+            format!("{record}, which is not a valid response to that call"),
+        ),
     }
 }
 
@@ -91,7 +96,7 @@ fn fail(id: &'static str, description: String) -> Verdict {
 pub(super) fn created_revision(record: &Record, log: &Log) -> Option<i64> {
     match (&record.call, &record.response.as_ref()?.1) {
         (_, Response::V3(revision, Reply::Kv(result))) => has_written(result).then_some(*revision),
-        (Call::V2Set { key, value, .. }, Response::V2Done) => log.written(key, value),
+        (Call::V2Set { key, value, .. }, Response::V2Done) => log.revision_of(key, value),
         _ => None,
     }
 }
@@ -112,15 +117,8 @@ pub(super) fn contenders(name: &Value) -> KeyRange {
 
 /// The leases that a call names, in any branch.
 pub(super) fn leases_of(call: &Call) -> Vec<i64> {
-    fn in_op(op: &Op) -> Vec<i64> {
-        match op {
-            Op::Put(put) if put.lease != 0 => vec![put.lease],
-            Op::Txn(txn) => Vec::from_iter(txn.success.iter().chain(&txn.failure).flat_map(in_op)),
-            Op::Put(_) | Op::Range(_) | Op::Delete(_) => Vec::new(),
-        }
-    }
     let mut leases = match call {
-        Call::V3(Request::Kv(op)) => in_op(op),
+        Call::V3(Request::Kv(op)) => leases_in(op),
         Call::V3(
             Request::Grant { id, .. }
             | Request::Revoke(id)

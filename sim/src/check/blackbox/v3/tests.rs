@@ -8,7 +8,7 @@ use quorate_core::store::v3::{
 };
 
 use super::{Call, Event, History, Response, check};
-use crate::check::id_of;
+use crate::check::testing::id_of;
 use crate::env::clock::Time;
 
 const LEASE: i64 = 7;

@@ -135,15 +135,17 @@ impl Script {
     }
 
     fn calls(&mut self, user: Option<&str>, requests: impl IntoIterator<Item = Request>) {
-        let calls = requests.into_iter().map(|request| Input::Call {
-            request: self.next_request(),
-            call: Call {
-                user: user.map(str::to_owned),
-                request,
-            },
-            admitted: None,
-        });
-        let calls = calls.collect();
+        let calls = requests
+            .into_iter()
+            .map(|request| Input::Call {
+                request: self.next_request(),
+                call: Call {
+                    user: user.map(str::to_owned),
+                    request,
+                },
+                admitted: None,
+            })
+            .collect();
         self.phases.push(calls);
     }
 

@@ -1,4 +1,4 @@
-//! A greedy client beside a well-behaved one.
+//! Runs a greedy client beside a well-behaved one.
 //!
 //! No step may exceed its bound of work (B8). The load may cause no election and no long wait for
 //! the other client, and must itself be served (B9).
@@ -55,7 +55,7 @@ impl Drill {
         Self {
             load,
             cluster: Cluster::new(draw, 2 * LATENCY),
-            member: draw.place(MEMBERS),
+            member: draw.index(MEMBERS),
             pending: 0,
             events: 0,
             refusals: 0,
@@ -163,8 +163,10 @@ impl Drill {
 
     fn term(&self) -> Term {
         let members = self.cluster.members.iter();
-        let terms = members.map(|it| it.replica.raft().hard_state().term);
-        terms.max().unwrap_or_default()
+        members
+            .map(|it| it.replica.raft().hard_state().term)
+            .max()
+            .unwrap_or_default()
     }
 
     fn check(&self, holds: bool, description: impl FnOnce() -> String) -> Verdict {

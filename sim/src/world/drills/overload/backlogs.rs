@@ -72,7 +72,7 @@ impl Backlogs {
             format!("throttling is {is_throttled} at {pending} and {unsaved} bytes of backlog")
         })?;
         let (limited, _) = queues::without_last_membership(raft, replica.queues());
-        queues::within(member, limited, (0, 0), MEMBERS - 1, config)?;
+        queues::check_limits(member, limited, (0, 0), MEMBERS - 1, config)?;
 
         self.keys_max = self.keys_max.max(store.key_count() as u64);
         let changes = store.revision().0 - self.complete_at[member].0;

@@ -2,7 +2,7 @@
 //!
 //! The seed chooses the writes, whether their clients wait or give up, the large operations beside
 //! them, and which members have a slow CPU, log or checkpoint. Backlogs must stay bounded, and no
-//! other request may starve (B10). Afterwards, the members must give everything back (B11).
+//! other request may starve (B10). Afterwards, the members must release all resources (B11).
 
 mod backlogs;
 mod workload;
@@ -26,12 +26,13 @@ const SEEDS_PER_RUN: u64 = 3;
 /// The log that a load adds.
 const LOAD_BYTES: usize = 3 * LOG_BOUND;
 const LARGE_OPERATIONS: usize = 2;
-/// A unit of work, so that the load lasts long enough for leases to expire and members to lag.
-const UNIT: Duration = Duration::from_micros(40);
+/// The duration of a unit of work. It is so long that the load lasts long enough for leases to
+/// expire and members to lag.
+const WORK_UNIT: Duration = Duration::from_micros(40);
 /// Applying one change takes about this many units.
 const UNITS_PER_ROW: u32 = 16;
 /// The changes that clients who wait have in flight together, which is below every limit.
-const PATIENT_ROWS: usize = 42;
+const WAITING_CLIENTS_ROWS: usize = 42;
 /// The pause after a refusal, and between the requests of the light clients.
 const PAUSE: Duration = Duration::from_millis(30);
 const PHASE_MAX: Duration = Duration::from_secs(120);
@@ -54,7 +55,7 @@ struct Load {
     /// After this long, a client cancels its write and sends another.
     timeout: Option<Duration>,
     large: [Large; LARGE_OPERATIONS],
-    /// The part that is slow, at the members that many places after the leader.
+    /// The part that is slow, and the slow members as offsets from the leader's index.
     slow: Option<(Part, &'static [usize])>,
 }
 
@@ -134,9 +135,9 @@ impl<'a> Drill<'a> {
             Write::DeepKeys | Write::ShortTtl => 1,
         };
         // Together, clients that give up offer about three times what a member can apply.
-        let timeout = UNIT * UNITS_PER_ROW * 2 * u32::try_from(rows).expect("few rows");
+        let timeout = WORK_UNIT * UNITS_PER_ROW * 2 * u32::try_from(rows).expect("few rows");
         let timeout = draw.percent(60).then_some(timeout);
-        let count = timeout.map_or(PATIENT_ROWS / rows, |_| 6);
+        let count = timeout.map_or(WAITING_CLIENTS_ROWS / rows, |_| 6);
         let is_spread = draw.percent(50);
         let writers = (0..count).map(|n| Writer {
             member: if is_spread { n % MEMBERS } else { leader },
@@ -144,13 +145,13 @@ impl<'a> Drill<'a> {
             due: Some(Instant::default()),
         });
         let part = *draw.pick(&[Part::Cpu, Part::Log, Part::Checkpoint]);
-        let places = *draw.pick::<&[usize]>(&[&[0], &[0], &[1], &[1], &[1, 2], &[0, 1, 2]]);
+        let offsets = *draw.pick::<&[usize]>(&[&[0], &[0], &[1], &[1], &[1, 2], &[0, 1, 2]]);
         let load = Load {
             write,
             rows,
             timeout,
             large: [(); LARGE_OPERATIONS].map(|()| *draw.pick(&Large::ALL)),
-            slow: draw.percent(60).then_some((part, places)),
+            slow: draw.percent(60).then_some((part, offsets)),
         };
         Ok(Self {
             draw,
@@ -167,13 +168,13 @@ impl<'a> Drill<'a> {
     }
 
     fn run(mut self) -> Verdict {
-        let verdict = (self.prepare())
+        (self.prepare())
             .and_then(|()| self.overload())
-            .and_then(|()| self.become_idle());
-        verdict.map_err(|mut violation| {
-            violation.what += &format!(", under {:?}", self.load);
-            violation
-        })
+            .and_then(|()| self.become_idle())
+            .map_err(|mut violation| {
+                violation.what += &format!(", under {:?}", self.load);
+                violation
+            })
     }
 
     fn prepare(&mut self) -> Verdict {
@@ -185,7 +186,7 @@ impl<'a> Drill<'a> {
         self.change_membership(MembershipChange::RaiseFormat { format });
         let mut commands = workload::setup();
         for (id, large) in (10..).zip(self.load.large) {
-            commands.extend(large.prepare(id, 4 + self.draw.place(5)));
+            commands.extend(large.prepare(id, 4 + self.draw.index(5)));
         }
         for command in commands {
             self.require(self.leader, command);
@@ -196,16 +197,16 @@ impl<'a> Drill<'a> {
         let needs_throttle = matches!(self.load.write, Write::Deletes)
             || matches!(self.load.slow, Some((Part::Checkpoint, _)));
         for member in 0..MEMBERS {
-            self.cluster.members[member].unit = UNIT;
+            self.cluster.members[member].work_unit = WORK_UNIT;
             let mut policy = self.cluster.members[member].replica.policy().clone();
             policy.checkpoint_backlog_max = needs_throttle.then_some(UNSAVED_MAX);
             self.cluster.send(member, Input::SetPolicy(policy));
         }
-        if let Some((part, places)) = self.load.slow {
-            for place in places {
-                let member = &mut self.cluster.members[(self.leader + place) % MEMBERS];
+        if let Some((part, offsets)) = self.load.slow {
+            for offset in offsets {
+                let member = &mut self.cluster.members[(self.leader + offset) % MEMBERS];
                 match part {
-                    Part::Cpu => member.unit *= 5,
+                    Part::Cpu => member.work_unit *= 5,
                     Part::Log => member.sync_time = Duration::from_millis(60),
                     Part::Checkpoint => member.checkpoint_time = Duration::from_millis(700),
                 }
@@ -226,7 +227,7 @@ impl<'a> Drill<'a> {
             })?;
             (0..self.writers.len()).for_each(|writer| self.maybe_write(writer));
             if let Some((id, large)) = large.next_if(|_| self.backlogs.total() >= next_large) {
-                next_large += self.draw.place(LOAD_BYTES / 3);
+                next_large += self.draw.index(LOAD_BYTES / 3);
                 let revision = self.leader().replica.store().v3_revision();
                 if let Some(command) = large.command(id, revision) {
                     self.require(self.leader, command);
@@ -336,7 +337,7 @@ impl<'a> Drill<'a> {
             result,
             Err(RequestError::Dropped | RequestError::NotLeader { .. })
         );
-        let (id, is_right) = match &pending {
+        let (id, is_expected) = match &pending {
             Pending::Write { writer } => {
                 let writer = &mut self.writers[*writer];
                 if writer.request.take_if(|it| *it == request).is_some() {
@@ -368,7 +369,7 @@ impl<'a> Drill<'a> {
                 ("A1", is_own || is_busy || *is_cancelled && is_withdrawn)
             }
         };
-        ensure(is_right, id, &[member], || {
+        ensure(is_expected, id, &[member], || {
             format!("n{member} responds to {pending:?} with {result:?}")
         })
     }
@@ -414,7 +415,7 @@ impl<'a> Drill<'a> {
 
     /// Sends keepalives, a read or a membership change.
     fn send_light_request(&mut self) {
-        let member = self.draw.place(MEMBERS);
+        let member = self.draw.index(MEMBERS);
         let mut page = v3::Range::from(KeyRange::all());
         page.limit = 1;
         let is_probing = |it: &(_, Pending)| matches!(it.1, Pending::Probe { .. });

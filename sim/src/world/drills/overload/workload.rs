@@ -131,14 +131,15 @@ impl Large {
                 txn(vec![Op::Range(range), nothing])
             }
             Self::Import => {
-                let kvs = (0..20).map(|n| v3::KeyValue {
-                    key: format!("{first}{n}").as_str().into(),
-                    create_revision: 1,
-                    mod_revision: 1,
-                    version: 1,
-                    ..v3::KeyValue::default()
-                });
-                let kvs = kvs.collect();
+                let kvs = (0..20)
+                    .map(|n| v3::KeyValue {
+                        key: format!("{first}{n}").as_str().into(),
+                        create_revision: 1,
+                        mod_revision: 1,
+                        version: 1,
+                        ..v3::KeyValue::default()
+                    })
+                    .collect();
                 call(Request::Import { revision, kvs })
             }
             Self::Purge => call(Request::Purge(revision)),
@@ -152,8 +153,11 @@ pub(super) fn setup() -> Vec<Command> {
         id,
         ttl: ttl_of(id),
     });
-    let requests = grants.chain([put("/private", PRIVATE_LEASE)]).map(call);
-    requests.chain([command(restrict_user())]).collect()
+    grants
+        .chain([put("/private", PRIVATE_LEASE)])
+        .map(call)
+        .chain([command(restrict_user())])
+        .collect()
 }
 
 const fn command(operation: Operation) -> Command {

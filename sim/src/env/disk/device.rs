@@ -9,16 +9,18 @@ use crate::faults::kind::Fault;
 use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;
 
+/// The files and the directory on the device.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Media {
+pub(super) struct Device {
     /// The durable directory entries, which survive any crash.
     pub(super) names: BTreeMap<String, Inode>,
     /// Unsynced directory changes, in order.
     pub(super) volatile_names: Vec<NameChange>,
-    pub(super) files: BTreeMap<Inode, Medium>,
+    pub(super) files: BTreeMap<Inode, StoredFile>,
     pub(super) writes: u64,
 }
 
+/// A change to the directory.
 #[derive(Clone, Debug)]
 pub(super) enum NameChange {
     Add(String, Inode),
@@ -26,8 +28,9 @@ pub(super) enum NameChange {
     Remove(String),
 }
 
+/// A file on the device.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Medium {
+pub(super) struct StoredFile {
     pub(super) bytes: Vec<u8>,
     /// The synced length. A file's length, like its data, is volatile until a sync.
     pub(super) synced_len: usize,
@@ -62,7 +65,7 @@ enum Loss {
     /// The most recently written are lost.
     Tail,
     /// A random subset is lost.
-    Some,
+    Subset,
 }
 
 /// The faults that apply to one power loss.
@@ -79,15 +82,16 @@ struct PowerLossFaults {
 }
 
 impl PowerLossFaults {
-    fn new(here: &mut FaultSite<'_>, draw: &mut Draw) -> Self {
+    fn new(site: &mut FaultSite<'_>, draw: &mut Draw) -> Self {
         Self {
-            unsynced: here.befalls(Fault::D3, draw),
-            torn: here.befalls(Fault::D4, draw),
-            unordered: here.befalls(Fault::D5, draw),
-            names: here.befalls(Fault::D13, draw),
+            unsynced: site.try_arm(Fault::UNSYNCED_LOSS, draw),
+            torn: site.try_arm(Fault::TORN_WRITE, draw),
+            unordered: site.try_arm(Fault::REORDERED_WRITES, draw),
+            names: site.try_arm(Fault::LOST_RENAME, draw),
         }
     }
 
+    /// Picks one of the kinds of loss that these faults allow.
     fn loss(self, draw: &mut Draw) -> Loss {
         let choices = [
             (true, Loss::Nothing),
@@ -95,21 +99,26 @@ impl PowerLossFaults {
             (self.unsynced, Loss::Tail),
             // Everything written after a torn sector is lost.
             (self.torn, Loss::Tail),
-            (self.unordered, Loss::Some),
-            (self.unordered, Loss::Some),
-            (self.unordered, Loss::Some),
+            (self.unordered, Loss::Subset),
+            (self.unordered, Loss::Subset),
+            (self.unordered, Loss::Subset),
         ];
-        let possible = choices.into_iter().filter(|(is_possible, _)| *is_possible);
-        let possible: Vec<Loss> = possible.map(|(_, loss)| loss).collect();
+        let possible: Vec<Loss> = choices
+            .into_iter()
+            .filter(|(is_possible, _)| *is_possible)
+            .map(|(_, loss)| loss)
+            .collect();
         *draw.pick(&possible)
     }
 }
 
-impl Media {
+impl Device {
     /// A copy without the record lists, which only corruption faults need.
     pub(super) fn without_records(&self) -> Self {
-        let files = self.files.iter();
-        let files = files.map(|(&inode, medium)| (inode, medium.without_records()));
+        let files = self
+            .files
+            .iter()
+            .map(|(&inode, file)| (inode, file.without_records()));
         Self {
             names: self.names.clone(),
             volatile_names: self.volatile_names.clone(),
@@ -118,36 +127,36 @@ impl Media {
         }
     }
 
-    /// Crashes the process in the middle of `jobs`, with a power loss if `power` is set.
-    pub(super) fn stop(
+    /// Crashes the process in the middle of `jobs`, with or without a power loss.
+    pub(super) fn interrupt(
         &mut self,
         jobs: Vec<Job>,
-        power: bool,
-        mut here: FaultSite<'_>,
+        loses_power: bool,
+        mut site: FaultSite<'_>,
         draw: &mut Draw,
     ) {
         for mut job in jobs {
             // A random prefix of the job's operations took effect.
-            let done = draw.place(job.len() + 1);
+            let done = draw.index(job.len() + 1);
             job.truncate(done);
-            job.into_iter().for_each(|operation| self.play(operation));
+            job.into_iter().for_each(|operation| self.apply(operation));
         }
-        if !power {
+        if !loses_power {
             // The page cache survives, so the next process sees unsynced writes too.
             return;
         }
-        let power_loss_faults = PowerLossFaults::new(&mut here, draw);
-        self.crash(power_loss_faults, &mut here, draw);
+        let faults = PowerLossFaults::new(&mut site, draw);
+        self.crash(faults, &mut site, draw);
     }
 
-    pub(super) fn play(&mut self, operation: Operation) {
+    pub(super) fn apply(&mut self, operation: Operation) {
         match operation {
             Operation::Allocate { inode, name, bytes } => {
-                let medium = Medium {
+                let file = StoredFile {
                     bytes: vec![0; bytes],
-                    ..Medium::default()
+                    ..StoredFile::default()
                 };
-                self.files.insert(inode, medium);
+                self.files.insert(inode, file);
                 self.volatile_names.push(NameChange::Add(name, inode));
             }
             Operation::Write {
@@ -156,26 +165,26 @@ impl Media {
                 bytes,
             } => {
                 // The file may have been removed meanwhile.
-                if let Some(medium) = self.files.get_mut(&inode) {
+                if let Some(file) = self.files.get_mut(&inode) {
                     self.writes += 1;
-                    let before = Rc::from(&medium.bytes[offset..offset + bytes.len()]);
-                    medium.write(offset, &bytes);
-                    medium.note(self.writes, offset, &bytes, before);
+                    let before = Rc::from(&file.bytes[offset..offset + bytes.len()]);
+                    file.write(offset, &bytes);
+                    file.track_record(self.writes, offset, &bytes, before);
                 }
             }
             Operation::Sync(inode) => {
-                if let Some(medium) = self.files.get_mut(&inode) {
-                    let dropped = &medium.dropped;
-                    medium.volatile.retain(|sector, _| dropped.contains(sector));
-                    medium.records.append(&mut medium.unsynced);
-                    medium.synced_len = medium.bytes.len();
+                if let Some(file) = self.files.get_mut(&inode) {
+                    let dropped = &file.dropped;
+                    file.volatile.retain(|sector, _| dropped.contains(sector));
+                    file.records.append(&mut file.unsynced);
+                    file.synced_len = file.bytes.len();
                 }
             }
             Operation::SyncNames => {
                 for change in std::mem::take(&mut self.volatile_names) {
-                    change.play(&mut self.names);
+                    change.apply(&mut self.names);
                 }
-                self.collect();
+                self.drop_unreferenced_files();
             }
             Operation::Rename(from, to) => {
                 if is_segment(&to) {
@@ -188,12 +197,12 @@ impl Media {
     }
 
     /// Evicts the sectors that a failed fsync dropped from the page cache.
-    pub(super) fn forget(&mut self) {
-        for medium in self.files.values_mut() {
-            for sector in std::mem::take(&mut medium.dropped) {
-                if let Some((_, before)) = medium.volatile.remove(&sector) {
+    pub(super) fn evict_dropped_sectors(&mut self) {
+        for file in self.files.values_mut() {
+            for sector in std::mem::take(&mut file.dropped) {
+                if let Some((_, before)) = file.volatile.remove(&sector) {
                     let start = sector * SECTOR;
-                    medium.bytes[start..start + before.len()].copy_from_slice(&before);
+                    file.bytes[start..start + before.len()].copy_from_slice(&before);
                 }
             }
         }
@@ -201,59 +210,54 @@ impl Media {
 
     /// Forgets the records of a recycled segment, which are no longer part of the log.
     fn forget_records(&mut self, name: &str) {
-        let inode = self.names_seen().get(name).copied();
-        if let Some(medium) = inode.and_then(|inode| self.files.get_mut(&inode)) {
-            medium.records.clear();
-            medium.unsynced.clear();
+        let inode = self.visible_names().get(name).copied();
+        if let Some(file) = inode.and_then(|inode| self.files.get_mut(&inode)) {
+            file.records.clear();
+            file.unsynced.clear();
         }
     }
 
     /// The directory as a process sees it, including unsynced changes.
-    pub(super) fn names_seen(&self) -> BTreeMap<String, Inode> {
+    pub(super) fn visible_names(&self) -> BTreeMap<String, Inode> {
         let mut names = self.names.clone();
         for change in &self.volatile_names {
-            change.clone().play(&mut names);
+            change.clone().apply(&mut names);
         }
         names
     }
 
     /// Drops files that no durable or pending directory entry refers to.
-    fn collect(&mut self) {
-        let named: Vec<_> = self.names.values().copied().collect();
-        if self.volatile_names.is_empty() && named.len() < self.files.len() {
-            self.files.retain(|inode, _| named.contains(inode));
+    fn drop_unreferenced_files(&mut self) {
+        let referenced: Vec<_> = self.names.values().copied().collect();
+        if self.volatile_names.is_empty() && referenced.len() < self.files.len() {
+            self.files.retain(|inode, _| referenced.contains(inode));
         }
     }
 
-    fn crash(
-        &mut self,
-        power_loss_faults: PowerLossFaults,
-        here: &mut FaultSite<'_>,
-        draw: &mut Draw,
-    ) {
-        let loss = power_loss_faults.loss(draw);
+    fn crash(&mut self, faults: PowerLossFaults, site: &mut FaultSite<'_>, draw: &mut Draw) {
+        let loss = faults.loss(draw);
         // A journaling file system preserves the order of directory changes.
         let changes = std::mem::take(&mut self.volatile_names);
         let kept = match loss {
-            _ if !power_loss_faults.names => changes.len(),
+            _ if !faults.names => changes.len(),
             Loss::All => 0,
-            Loss::Nothing | Loss::Tail | Loss::Some => draw.place(changes.len() + 1),
+            Loss::Nothing | Loss::Tail | Loss::Subset => draw.index(changes.len() + 1),
         };
         if kept < changes.len() {
-            here.count(Fault::D13);
+            site.count(Fault::LOST_RENAME);
         }
         for change in changes.into_iter().take(kept) {
-            change.play(&mut self.names);
+            change.apply(&mut self.names);
         }
-        self.collect();
-        for medium in self.files.values_mut() {
-            medium.crash(power_loss_faults, loss, here, draw);
+        self.drop_unreferenced_files();
+        for file in self.files.values_mut() {
+            file.crash(faults, loss, site, draw);
         }
     }
 }
 
 impl NameChange {
-    pub(super) fn play(self, names: &mut BTreeMap<String, Inode>) {
+    pub(super) fn apply(self, names: &mut BTreeMap<String, Inode>) {
         match self {
             Self::Add(name, inode) => {
                 names.insert(name, inode);
@@ -270,7 +274,7 @@ impl NameChange {
     }
 }
 
-impl Medium {
+impl StoredFile {
     pub(super) fn without_records(&self) -> Self {
         Self {
             bytes: self.bytes.clone(),
@@ -298,15 +302,16 @@ impl Medium {
     }
 
     /// Tracks a written record. A write of zeros only erases the records that it overlaps.
-    fn note(&mut self, number: u64, offset: usize, bytes: &[u8], before: Rc<[u8]>) {
+    fn track_record(&mut self, number: u64, offset: usize, bytes: &[u8], before: Rc<[u8]>) {
         let range = offset..offset + bytes.len();
-        let apart = |old: &Written| old.range.end <= range.start || range.end <= old.range.start;
-        if *before == *bytes && !self.records.iter().all(apart) {
+        let is_disjoint =
+            |old: &Written| old.range.end <= range.start || range.end <= old.range.start;
+        if *before == *bytes && !self.records.iter().all(is_disjoint) {
             // Rewriting durable data with the same bytes leaves it durable.
             return;
         }
-        self.records.retain(apart);
-        self.unsynced.retain(apart);
+        self.records.retain(is_disjoint);
+        self.unsynced.retain(is_disjoint);
         if bytes.iter().any(|&byte| byte != 0) {
             self.unsynced.push(Written {
                 number,
@@ -318,35 +323,33 @@ impl Medium {
 
     fn crash(
         &mut self,
-        power_loss_faults: PowerLossFaults,
+        faults: PowerLossFaults,
         loss: Loss,
-        here: &mut FaultSite<'_>,
+        site: &mut FaultSite<'_>,
         draw: &mut Draw,
     ) {
         self.unsynced.clear();
         let volatile = std::mem::take(&mut self.volatile);
         let dropped = std::mem::take(&mut self.dropped);
-        let orders: Vec<_> = volatile.values().map(|(order, _)| *order).collect();
         // `Loss::Tail` loses every write from a random one onward.
-        let mut sorted = orders.clone();
+        let mut sorted = Vec::from_iter(volatile.values().map(|(order, _)| *order));
         sorted.sort_unstable();
         let lost_from = match loss {
-            Loss::Tail if !sorted.is_empty() => sorted[draw.place(sorted.len())],
+            Loss::Tail if !sorted.is_empty() => sorted[draw.index(sorted.len())],
             Loss::All => 0,
-            Loss::Nothing | Loss::Tail | Loss::Some => u64::MAX,
+            Loss::Nothing | Loss::Tail | Loss::Subset => u64::MAX,
         };
-        let torn_at = lost_from;
         for (sector, (order, before)) in volatile {
             let start = sector * SECTOR;
-            let lost = order >= lost_from || (loss == Loss::Some && draw.percent(50));
+            let lost = order >= lost_from || (loss == Loss::Subset && draw.percent(50));
             let lost = lost || dropped.contains(&sector);
             // The sector being written when power failed may mix old and new bytes.
-            let torn = power_loss_faults.torn
+            let torn = faults.torn
                 && !dropped.contains(&sector)
-                && (order == torn_at || (loss == Loss::Some && draw.one_in(4)));
+                && (order == lost_from || (loss == Loss::Subset && draw.one_in(4)));
             if torn {
-                here.count(Fault::D4);
-                let at = draw.place(before.len());
+                site.count(Fault::TORN_WRITE);
+                let at = draw.index(before.len());
                 let old = if draw.percent(75) {
                     at..before.len()
                 } else {
@@ -354,16 +357,16 @@ impl Medium {
                 };
                 self.bytes[start + old.start..start + old.end].copy_from_slice(&before[old]);
             } else if lost {
-                here.count(match loss {
-                    _ if dropped.contains(&sector) => Fault::D11,
-                    Loss::Some => Fault::D5,
-                    _ if power_loss_faults.unsynced => Fault::D3,
-                    Loss::Nothing | Loss::All | Loss::Tail => Fault::D4,
+                site.count(match loss {
+                    _ if dropped.contains(&sector) => Fault::SYNC_ERROR,
+                    Loss::Subset => Fault::REORDERED_WRITES,
+                    _ if faults.unsynced => Fault::UNSYNCED_LOSS,
+                    Loss::Nothing | Loss::All | Loss::Tail => Fault::TORN_WRITE,
                 });
                 self.bytes[start..start + before.len()].copy_from_slice(&before);
             }
         }
-        let keeps_len = loss == Loss::Nothing || (loss == Loss::Some && draw.percent(50));
+        let keeps_len = loss == Loss::Nothing || (loss == Loss::Subset && draw.percent(50));
         if !keeps_len && self.synced_len < self.bytes.len() {
             self.bytes.truncate(self.synced_len);
         }

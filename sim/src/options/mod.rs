@@ -1,5 +1,8 @@
 //! Profiles, and the parameters of a run as derived from its profile and seed.
 
+pub(crate) mod mix;
+mod profiles;
+
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -8,12 +11,12 @@ use quorate_core::Config;
 use quorate_core::store::Settings;
 use serde::{Deserialize, Serialize};
 
+use self::mix::Mix;
 use crate::env::clock::nanos;
 use crate::faults::catalog::MEMBERSHIP;
 use crate::faults::id::ADDED;
-use crate::faults::kind::{Fault, Intensities, kinds};
+use crate::faults::kind::{Fault, Intensities};
 use crate::rng::{Draw, Purpose, Seed};
-use crate::workload::Mix;
 
 /// The machines that can join a cluster in the `churn` profile.
 const SPARES: usize = 6;
@@ -25,12 +28,11 @@ pub enum Profile {
     /// A random half of the fault kinds is disabled, and the rest have random intensities.
     #[default]
     Swarm,
-    /// Leaders that crash after they appended, before what they appended is everywhere (Raft
-    /// figure 8).
+    /// Leaders crash before their new entries are fully replicated (figure 8 of the Raft paper).
     Figure8,
     /// Many short TTLs, many of them equal.
     TtlStorm,
-    /// Many watches, opened and cut all the time, and short history.
+    /// Many watches open and close, and history is short.
     WatchChurn,
     /// All nodes lose power, again and again.
     Powercut,
@@ -42,9 +44,9 @@ pub enum Profile {
     LeaderKiller,
     /// Many reads, and leaders that are suspended without noticing.
     Lease,
-    /// Hardly any log is kept, and members lag behind it.
+    /// Little log is retained, so lagging members need snapshots.
     Snap,
-    /// Disks that hang for long, on a network without fault.
+    /// Disks stall for long periods, on a healthy network.
     Stall,
     /// Clock drift beyond the bound. TTL guarantees do not hold, but all others do.
     Drift,
@@ -112,14 +114,16 @@ impl FromStr for Profile {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::ALL.into_iter().find(|profile| profile.name() == text);
-        found.ok_or_else(|| {
-            let names = Self::ALL.map(Self::name);
-            format!(
-                "unknown profile `{text}`; expected one of {}, churn",
-                names.join(", ")
-            )
-        })
+        Self::ALL
+            .into_iter()
+            .find(|profile| profile.name() == text)
+            .ok_or_else(|| {
+                let names = Self::ALL.map(Self::name);
+                format!(
+                    "unknown profile `{text}`; expected one of {}, churn",
+                    names.join(", ")
+                )
+            })
     }
 }
 
@@ -217,7 +221,7 @@ impl TryFrom<String> for Run {
 impl FromStr for Run {
     type Err = String;
 
-    /// `<profile>:<seed>`, or a seed of the swarm.
+    /// `<profile>:<seed>`, or a bare seed of the `swarm` profile.
     fn from_str(text: &str) -> Result<Self, String> {
         if let Some(base) = text.strip_prefix("v3-") {
             return base.parse().map(Self::with_v3);
@@ -241,7 +245,7 @@ pub struct Options {
     pub run: Run,
     /// The number of initial members, all of them voters.
     pub members: usize,
-    /// How many clients.
+    /// The number of clients.
     pub clients: usize,
     /// The fault phase ends after this many client operations.
     pub operations: u64,
@@ -257,9 +261,9 @@ pub struct Options {
     pub settings: Settings,
     /// Bytes of a WAL segment.
     pub segment_bytes: u64,
-    /// The faults.
+    /// The intensity of each fault kind.
     pub dials: Intensities,
-    /// What clients ask for.
+    /// The mix of client operations.
     pub mix: Mix,
     /// How long a member takes between an input and its outputs.
     pub turn: Duration,
@@ -283,16 +287,16 @@ impl Options {
             run.profile as usize
         };
         // Each concern has its own stream, so that a new parameter does not change the others.
-        let draw = |concern| seed.draw(Purpose::Options, stream as u64, concern);
+        let draw = |topic| seed.draw(Purpose::Options, stream as u64, topic);
         let config = config(run.profile, &mut draw(1));
-        let unit = longest_election(&config);
+        let timeout_max = longest_election(&config);
         let mut size = draw(2);
         let members = *size.pick(&[1, 2, 3, 3, 3, 3, 4, 5, 5, 5]);
-        let clients = usize::try_from(size.between(1, 16)).expect("up to 16");
+        let clients = usize::try_from(size.between(1, 16)).expect("the count fits usize");
         let operations = 300 + size.skewed(400).min(2_700);
         // With client timeouts and the heal phase, this makes about 90 s, and at least about 25
         // election timeouts.
-        let length = Duration::from_secs(30).max(25 * unit);
+        let length = Duration::from_secs(30).max(25 * timeout_max);
         let think = nanos(length) * clients as u64 / operations;
         let mut options = Self {
             run,
@@ -300,12 +304,12 @@ impl Options {
             clients,
             operations,
             think: Duration::from_nanos(think),
-            patience: unit * u32::try_from(size.between(1, 4)).expect("up to 4"),
-            waits: waits(run.profile, &mut draw(8)),
+            patience: timeout_max * u32::try_from(size.between(1, 4)).expect("the factor fits u32"),
+            waits: timeout_factor(run.profile, &mut draw(8)),
             settings: settings(run.profile, &mut draw(3)),
             segment_bytes: *size.pick(&[4_096, 8_192, 16_384, 65_536]),
             dials: Intensities::swarm(&mut draw(4)),
-            mix: Mix::new(run.profile, unit, &mut draw(5)),
+            mix: Mix::new(run.profile, timeout_max, &mut draw(5)),
             turn: Duration::from_micros(*size.pick(&[0, 0, 20, 200])),
             fork_every: size.between(4, 14),
             births: true,
@@ -316,15 +320,15 @@ impl Options {
         if run.profile == Profile::Swarm && large.one_in(25) {
             options.members = *large.pick(&[6, 7, 7]);
         }
-        let log = log_bytes(run.profile, &mut draw(7));
+        let log = log_retention(run.profile, &mut draw(7));
         options.config.log_bytes_max = log.unwrap_or(options.config.log_bytes_max);
         // Drift beyond the bound (C4) has its own profile.
-        options.dials.set(Fault::C4, 0);
+        options.set_intensity(Fault::EXCESSIVE_DRIFT, 0);
         for kind in MEMBERSHIP {
-            options.dials.set(kind.fault, 0);
+            options.set_intensity(kind.fault, 0);
         }
-        options.direct(&mut draw(6));
-        options.dials.set(Fault::P9, upgrades(run, &mut draw(10)));
+        options.apply_profile(&mut draw(6));
+        options.set_intensity(Fault::UPGRADE, upgrade_intensity(run, &mut draw(10)));
         for kind in ADDED {
             let mut draw = draw(kind.id.stream());
             if draw.percent(kind.runs) {
@@ -334,11 +338,11 @@ impl Options {
         if run.has_v3() {
             options.clients = options.clients.max(2);
         }
-        if options.members == 1 && options.dials.on(Fault::D12) {
+        if options.members == 1 && options.enables(Fault::FULL_DISK) {
             // A single member cannot transfer leadership. It refuses writes once its WAL needs a
             // new segment, which small segments make happen while the disk is still full.
             options.segment_bytes = 4_096;
-            options.dials.set(Fault::D12, 100);
+            options.set_intensity(Fault::FULL_DISK, 100);
         }
         options
     }
@@ -355,7 +359,7 @@ impl Options {
     }
 
     /// Whether a client uses the v3 API. The extra client that probes the cluster never does.
-    pub(crate) fn speaks_v3(&self, client: usize) -> bool {
+    pub(crate) fn uses_v3(&self, client: usize) -> bool {
         self.run.has_v3() && client < self.clients && client.is_multiple_of(2)
     }
 
@@ -370,189 +374,80 @@ impl Options {
         self.run.has_v3() && !self.keeps_history() && draw.one_in(3)
     }
 
-    /// The longest election timeout, E.
+    /// The longest election timeout. Most durations in a run are multiples of it.
     #[must_use]
-    pub fn unit(&self) -> Duration {
+    pub fn election_timeout_max(&self) -> Duration {
         longest_election(&self.config)
+    }
+
+    /// The intensity of each fault kind.
+    pub(crate) const fn intensities(&self) -> &Intensities {
+        &self.dials
+    }
+
+    /// Whether `fault` is enabled during the fault phase.
+    pub(crate) const fn enables(&self, fault: Fault) -> bool {
+        self.dials.is_enabled(fault)
+    }
+
+    /// The clients' request timeout outside the fault phase.
+    pub(crate) const fn client_timeout(&self) -> Duration {
+        self.patience
+    }
+
+    /// The factor by which that timeout is longer in the fault phase.
+    pub(crate) const fn timeout_factor(&self) -> u32 {
+        self.waits
+    }
+
+    /// The time between an input to a replica and the poll for its outputs.
+    pub(crate) const fn poll_delay(&self) -> Duration {
+        self.turn
+    }
+
+    /// The mean interval between power-cut checks in longest election timeouts, or `None` to check
+    /// as often as possible.
+    pub(crate) fn power_cut_interval(&self) -> Option<u64> {
+        Some(self.fork_every).filter(|&interval| interval > 0)
+    }
+
+    pub(crate) const fn simulates_bootstrap(&self) -> bool {
+        self.births
+    }
+
+    /// The percentage of corruptions that hit where log entries were last overwritten.
+    pub(crate) const fn overwrite_percent(&self) -> u64 {
+        self.seams
+    }
+
+    const fn target_overwritten_entries(&mut self, percent: u64) {
+        self.seams = percent;
+    }
+
+    const fn set_intensity(&mut self, fault: Fault, percent: u64) {
+        self.dials.set(fault, percent);
+    }
+
+    /// Sets these intensities, and keeps those of the other faults.
+    fn add_faults(&mut self, faults: &[(Fault, u64)]) {
+        self.dials = self.dials.clone().with(faults);
+    }
+
+    /// Sets these intensities, and disables the other faults.
+    fn use_only_faults(&mut self, faults: &[(Fault, u64)]) {
+        self.dials = Intensities::off().with(faults);
     }
 
     /// Whether corruption may affect a majority.
     #[must_use]
-    pub fn goes_beyond(&self) -> bool {
+    pub fn exceeds_fault_model(&self) -> bool {
         self.run.profile == Profile::Beyond
-    }
-
-    /// Enables membership changes.
-    fn add_churn(&mut self, draw: &mut Draw) {
-        self.members = *draw.pick(&[1, 2, 3, 3, 3, 4, 5]);
-        // Changes need a responsive quorum, so other faults are rarer than in the swarm.
-        for kind in kinds().filter(|_| draw.percent(40)) {
-            self.dials.set(kind.fault, 0);
-        }
-        for kind in MEMBERSHIP {
-            let is_on = matches!(kind.fault, Fault::M1 | Fault::M6) || draw.percent(60);
-            self.dials
-                .set(kind.fault, u64::from(is_on) * draw.between(30, 100));
-        }
-        self.dials.set(Fault::D6, *draw.pick(&[0, 100, 100]));
-        let operations = draw.between(150, 400);
-        self.think =
-            Duration::from_nanos(nanos(self.unit()) * 50 * self.clients as u64 / operations);
-        self.operations = operations;
-    }
-
-    /// Adjusts the swarm's settings for a directed profile.
-    fn direct(&mut self, draw: &mut Draw) {
-        match self.run.profile {
-            Profile::Swarm if self.has_churn() => self.add_churn(draw),
-            Profile::Swarm | Profile::WatchChurn => {}
-            // Writes queued behind a slow disk then fill several segments at once.
-            Profile::Tiny => self.segment_bytes = *draw.pick(&[512, 1_024]),
-            // In half of the runs, responses are late and come from followers.
-            Profile::TtlStorm if draw.percent(50) => {
-                let intensities = self.dials.clone();
-                self.dials = intensities.with(&[
-                    (Fault::N9, draw.between(20, 100)),
-                    (Fault::K9, draw.between(20, 100)),
-                ]);
-            }
-            Profile::TtlStorm => {}
-            Profile::Figure8 => {
-                self.members = *draw.pick(&[3, 5, 5]);
-                self.dials = Intensities::off().with(&[
-                    (Fault::P2, 100),
-                    (Fault::P1, draw.between(10, 100)),
-                    (Fault::N1, draw.between(1, 30)),
-                    (Fault::N2, draw.between(1, 50)),
-                    (Fault::D3, 100),
-                ]);
-            }
-            Profile::Powercut => {
-                self.members = *draw.pick(&[1, 3, 5]);
-                self.segment_bytes = *draw.pick(&[512, 1_024, 4_096]);
-                let intensities = self.dials.clone();
-                self.dials = intensities.with(&[
-                    (Fault::P4, 100),
-                    (Fault::D12, 20),
-                    (Fault::D1, draw.between(10, 100)),
-                    (Fault::D3, 100),
-                    (Fault::D4, 100),
-                    (Fault::D5, 100),
-                ]);
-            }
-            Profile::LongQuiet => {
-                self.operations = 60;
-                self.clients = 2;
-                self.think *= 10;
-                self.dials = Intensities::off().with(&[(Fault::C3, 100), (Fault::P1, 5)]);
-            }
-            Profile::Lease => {
-                self.members = *draw.pick(&[3, 3, 5]);
-                self.dials = Intensities::off().with(&[
-                    (Fault::N1, draw.between(1, 100)),
-                    (Fault::C3, 100),
-                    (Fault::C5, 100),
-                    (Fault::P5, draw.between(1, 50)),
-                ]);
-            }
-            Profile::Snap => {
-                self.members = *draw.pick(&[3, 3, 4, 5]);
-                self.config.checkpoint_bytes = *draw.pick(&[300, 1_000, 3_000]);
-                let partition = *draw.pick(&[Fault::N6, Fault::N7, Fault::P1, Fault::P5]);
-                let intensities = self.dials.clone();
-                self.dials = intensities.with(&[
-                    (partition, 100),
-                    (Fault::P1, draw.between(10, 60)),
-                    (Fault::N11, draw.between(0, 60)),
-                    (Fault::D14, draw.between(0, 60)),
-                    (Fault::D3, 100),
-                ]);
-            }
-            Profile::Stall => {
-                self.members = *draw.pick(&[3, 3, 5]);
-                // In some runs the disks fill up too.
-                let full = *draw.pick(&[0, 0, 30]);
-                self.dials = Intensities::off().with(&[
-                    (Fault::D2, 100 - full),
-                    (Fault::D12, full),
-                    (Fault::C3, 100),
-                    (Fault::P1, draw.between(0, 5)),
-                    (Fault::K9, 100),
-                ]);
-            }
-            Profile::Drift => {
-                let drift = draw.between(10, 100);
-                let intensities = self.dials.clone();
-                self.dials = intensities.with(&[(Fault::C4, drift), (Fault::C6, 0)]);
-            }
-            Profile::Rot => {
-                self.members = *draw.pick(&[3, 3, 5]);
-                self.seams = draw.between(40, 95);
-                // Seal early so that even the last record may be corrupted, and keep log tails
-                // similar.
-                self.config.seal_after = Duration::from_millis(draw.between(5, 40));
-                self.clients = self.clients.min(4);
-                self.operations = draw.between(100, 300);
-                let mut damage = || draw.between(20, 60);
-                self.dials = Intensities::off().with(&[
-                    (Fault::D6, damage()),
-                    (Fault::D7, damage()),
-                    (Fault::D8, damage()),
-                    (Fault::D9, damage()),
-                    (Fault::D3, 100),
-                    (Fault::P1, draw.between(10, 60)),
-                    (Fault::P2, 100),
-                    (Fault::P3, draw.between(60, 100)),
-                    (Fault::N2, draw.between(1, 50)),
-                ]);
-            }
-            Profile::SyncError => {
-                self.members = *draw.pick(&[1, 3, 3, 5]);
-                let intensities = self.dials.clone();
-                self.dials = intensities.with(&[
-                    (Fault::D11, 100),
-                    (Fault::D3, 100),
-                    (Fault::D13, 100),
-                    (Fault::P1, draw.between(10, 60)),
-                ]);
-            }
-            Profile::Beyond => {
-                self.members = *draw.pick(&[1, 2, 3, 3, 5]);
-                self.operations = draw.between(100, 300);
-                let mut damage = || draw.between(20, 100);
-                self.dials = Intensities::off().with(&[
-                    (Fault::D6, damage()),
-                    (Fault::D7, damage()),
-                    (Fault::D8, damage()),
-                    (Fault::D9, damage()),
-                    (Fault::D10, damage()),
-                    (Fault::D3, 100),
-                    (Fault::P1, draw.between(10, 60)),
-                    (Fault::P3, draw.between(1, 100)),
-                    (Fault::P4, draw.between(1, 60)),
-                    (Fault::N2, draw.between(1, 50)),
-                ]);
-            }
-            Profile::Whole => {
-                self.clients = self.clients.min(8);
-                self.operations = draw.between(50, 200);
-            }
-            Profile::LeaderKiller => {
-                self.members = *draw.pick(&[3, 5]);
-                self.dials = Intensities::off().with(&[
-                    (Fault::C1, 50),
-                    (Fault::C2, 50),
-                    (Fault::C3, 100),
-                    (Fault::D3, 100),
-                ]);
-            }
-        }
     }
 }
 
 /// The intensity of P9. One run in four starts in an old format, and at the lowest intensity
 /// usually stays there. Mixed runs upgrade quickly, since their v3 clients must wait for that.
-fn upgrades(run: Run, draw: &mut Draw) -> u64 {
+fn upgrade_intensity(run: Run, draw: &mut Draw) -> u64 {
     // The bound of T4 leaves no time for additional restarts.
     if run.profile == Profile::LeaderKiller || !draw.one_in(4) {
         return 0;
@@ -573,58 +468,59 @@ fn config(profile: Profile, draw: &mut Draw) -> Config {
     let heartbeat = Duration::from_millis(draw.between(20, 150));
     let tiny = profile == Profile::Tiny;
     // Half of the limits keep their defaults. The others are so low that rare paths become common.
-    let mut low = |normal: usize, choices: &[usize]| {
+    let mut lowered = |normal: usize, choices: &[usize]| {
         if tiny || draw.percent(50) {
             *draw.pick(if tiny { &choices[..2] } else { choices })
         } else {
             normal
         }
     };
-    let shipped = Config::default();
+    let defaults = Config::default();
     let mut config = Config {
         heartbeat_interval: heartbeat,
-        batch_bytes_max: low(shipped.batch_bytes_max, &[1, 100, 1_000]),
-        batch_entries_max: low(shipped.batch_entries_max, &[1, 2, 10]),
-        uncommitted_bytes_max: low(shipped.uncommitted_bytes_max, &[400, 1_000, 10_000]),
-        proposals_max: low(shipped.proposals_max, &[1, 2, 10]),
-        reads_max: low(shipped.reads_max, &[1, 2, 10]),
-        watches_max: low(shipped.watches_max, &[4, 8, 100]),
-        watch_scan_max: low(shipped.watch_scan_max, &[1, 2, 10]),
-        history_hot_bytes: low(shipped.history_hot_bytes, &[0, 1, 2_000]),
-        checkpoint_bytes: low(20_000, &[500, 1_000, 5_000]),
-        ..shipped
+        batch_bytes_max: lowered(defaults.batch_bytes_max, &[1, 100, 1_000]),
+        batch_entries_max: lowered(defaults.batch_entries_max, &[1, 2, 10]),
+        uncommitted_bytes_max: lowered(defaults.uncommitted_bytes_max, &[400, 1_000, 10_000]),
+        proposals_max: lowered(defaults.proposals_max, &[1, 2, 10]),
+        reads_max: lowered(defaults.reads_max, &[1, 2, 10]),
+        watches_max: lowered(defaults.watches_max, &[4, 8, 100]),
+        watch_scan_max: lowered(defaults.watch_scan_max, &[1, 2, 10]),
+        history_hot_bytes: lowered(defaults.history_hot_bytes, &[0, 1, 2_000]),
+        checkpoint_bytes: lowered(20_000, &[500, 1_000, 5_000]),
+        ..defaults
     };
     config.cold_slices_max = match config.history_hot_bytes {
         0 => 1,
         1 => 2,
-        _ => shipped.cold_slices_max,
+        _ => defaults.cold_slices_max,
     };
     config.expiry_batch_max = *draw.pick(&[1, 2, 10, 256]);
     if tiny {
         config.expiry_batch_max = 1;
     }
-    config.election_timeout = heartbeat * u32::try_from(draw.between(5, 10)).expect("small");
+    config.election_timeout =
+        heartbeat * u32::try_from(draw.between(5, 10)).expect("the factor fits u32");
     config.seal_after = Duration::from_millis(draw.between(10, 300));
     config.checkpoint_interval = Duration::from_millis(draw.between(500, 60_000));
     config.check();
     config
 }
 
-/// The log retention for lagging members in bytes, or `None` for the default. An entry weighs about
+/// The log retention for lagging members in bytes, or `None` for the default. An entry takes about
 /// a hundred bytes.
-fn log_bytes(profile: Profile, draw: &mut Draw) -> Option<usize> {
+fn log_retention(profile: Profile, draw: &mut Draw) -> Option<usize> {
     let is_low = draw.percent(50);
-    let low = *draw.pick(&[1, 500, 2_000, 10_000]);
+    let lowered = *draw.pick(&[1, 500, 2_000, 10_000]);
     let entries = usize::try_from(draw.between(4, 20)).expect("the count is small");
     if profile == Profile::Snap {
         return Some(entries * 120);
     }
-    (is_low && profile != Profile::LongQuiet).then_some(low)
+    (is_low && profile != Profile::LongQuiet).then_some(lowered)
 }
 
 /// The factor for client timeouts in the fault phase. Some clients should wait until a snapshot
 /// hides the outcome of their request.
-fn waits(profile: Profile, draw: &mut Draw) -> u32 {
+fn timeout_factor(profile: Profile, draw: &mut Draw) -> u32 {
     if profile == Profile::Snap {
         *draw.pick(&[1, 1, 10])
     } else {
@@ -633,31 +529,32 @@ fn waits(profile: Profile, draw: &mut Draw) -> u32 {
 }
 
 fn settings(profile: Profile, draw: &mut Draw) -> Settings {
-    let shipped = Settings::default();
-    let short = profile == Profile::WatchChurn || draw.percent(40);
-    let history_events = match (short, draw.below(3)) {
+    let defaults = Settings::default();
+    let has_short_history = profile == Profile::WatchChurn || draw.percent(40);
+    let history_events = match (has_short_history, draw.below(3)) {
         (false, _) | (true, 0) => 0,
         (true, _) => draw.between(1, 200),
     };
     Settings {
         history_events,
-        history_bytes: if short {
+        history_bytes: if has_short_history {
             draw.between(1_000, 100_000)
         } else {
-            shipped.history_bytes
+            defaults.history_bytes
         },
-        history_age: if short && draw.percent(50) {
+        history_age: if has_short_history && draw.percent(50) {
             Duration::from_secs(draw.between(1, 60))
         } else {
-            shipped.history_age
+            defaults.history_age
         },
-        slice_bytes: *draw.pick(&[200, 1_000, 10_000, shipped.slice_bytes]),
+        slice_bytes: *draw.pick(&[200, 1_000, 10_000, defaults.slice_bytes]),
         request_age: Duration::from_secs(draw.between(1, 600)),
-        requests_max: *draw.pick(&[1, 5, 50, shipped.requests_max]),
-        // An answer weighs some hundred bytes, with a large value some thousand.
-        request_bytes_max: match draw.one_in(3) {
-            true => *draw.pick(&[100, 1_000, 10_000]),
-            false => shipped.request_bytes_max,
+        requests_max: *draw.pick(&[1, 5, 50, defaults.requests_max]),
+        // A cached response takes a few hundred bytes, or a few thousand with a large value.
+        request_bytes_max: if draw.one_in(3) {
+            *draw.pick(&[100, 1_000, 10_000])
+        } else {
+            defaults.request_bytes_max
         },
     }
 }
@@ -691,9 +588,10 @@ impl fmt::Display for Options {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::faults::kind::kinds;
 
     #[test]
-    fn names_of_runs_are_read_back() {
+    fn run_names_round_trip() {
         for profile in Profile::ALL {
             let run = Run { profile, seed: 7 };
             assert_eq!(run.to_string().parse(), Ok(run));
@@ -723,11 +621,11 @@ mod tests {
         for members in 1..=7 {
             assert!(all.iter().any(|options| options.members == members));
         }
-        let on = |fault| all.iter().filter(|options| options.dials.on(fault)).count();
-        assert!((25..75).contains(&on(Fault::P9)));
-        let mut directed = vec![Fault::C4, Fault::P9];
-        directed.extend(MEMBERSHIP.iter().map(|kind| kind.fault));
-        for kind in kinds().filter(|kind| !directed.contains(&kind.fault)) {
+        let on = |fault| all.iter().filter(|options| options.enables(fault)).count();
+        assert!((25..75).contains(&on(Fault::UPGRADE)));
+        let mut disabled_in_swarm = vec![Fault::EXCESSIVE_DRIFT, Fault::UPGRADE];
+        disabled_in_swarm.extend(MEMBERSHIP.iter().map(|kind| kind.fault));
+        for kind in kinds().filter(|kind| !disabled_in_swarm.contains(&kind.fault)) {
             assert!((60..140).contains(&on(kind.fault)), "{}", kind.fault);
         }
     }

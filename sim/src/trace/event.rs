@@ -10,13 +10,13 @@ use crate::env::clock::Time;
 use crate::env::network::Packet;
 use crate::faults::kind::Fault;
 use crate::workload::client::{Attempt, digest};
-use crate::world::queue::Ranked;
 
 /// A scheduled event.
-#[expect(
-    missing_docs,
-    reason = "the variants say what happens, the fields to whom"
-)]
+///
+/// `seat` is a node's index, `incarnation` the number of its process, `letter` a request attempt
+/// and `parcel` the index of a stored snapshot. These names are released, so the simulator creates
+/// events with the constructors below.
+#[expect(missing_docs, reason = "the enum's documentation explains the fields")]
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A packet arrives.
@@ -27,7 +27,7 @@ pub enum Event {
         packet: Packet,
         sent: Time,
     },
-    /// A deadline is reached.
+    /// A replica's timer fires.
     Alarm { seat: usize, number: u64 },
     /// A node polls its replica.
     Turn { seat: usize, incarnation: u64 },
@@ -85,7 +85,7 @@ pub enum Event {
     GaveUp { seat: usize, peer: usize },
     /// A fault is injected.
     Strike { fault: Fault, count: u64 },
-    /// The leader is killed, or cut off.
+    /// The leader is killed or partitioned.
     KillLeader { count: u64 },
     /// A full disk has free space again.
     Unfull { seat: usize },
@@ -130,7 +130,7 @@ pub enum Event {
         stream: u64,
         watch: WatchId,
     },
-    /// Recovery is checked on copies of the disks.
+    /// A power cut is simulated on copies of the disks (R11).
     Fork { count: u64 },
     /// Random faults end and the heal phase begins.
     Heal,
@@ -140,149 +140,131 @@ pub enum Event {
     Tick,
 }
 
+/// Defines a constructor for each row.
+macro_rules! constructors {
+    ($($name:ident($($argument:ident: $type:ty),*) => $variant:ident $fields:tt,)*) => {
+        impl Event {$(
+            pub(crate) const fn $name($($argument: $type),*) -> Self {
+                Self::$variant $fields
+            }
+        )*}
+    };
+}
+
+constructors! {
+    timer(node: usize, number: u64) => Alarm { seat: node, number },
+    poll(node: usize, incarnation: u64) => Turn { seat: node, incarnation },
+    wal_done(node: usize, incarnation: u64, job: u64) => LogDone { seat: node, incarnation, job },
+    wal_retry(node: usize, incarnation: u64) => LogRetry { seat: node, incarnation },
+    checkpoint_done(node: usize, incarnation: u64) => CheckpointDone { seat: node, incarnation },
+    slice_read(node: usize, incarnation: u64, slice: SliceId)
+        => SliceRead { seat: node, incarnation, slice },
+    snapshot_frame(transfer: u64) => Piece { transfer },
+    snapshot_stored(node: usize, incarnation: u64, number: u64)
+        => SnapshotStored { seat: node, incarnation, number },
+    snapshot_result(node: usize, incarnation: u64, peer: usize, last: LogId, delivered: bool)
+        => SnapshotTold { seat: node, incarnation, peer, last, delivered },
+    snapshot_replay(node: usize, snapshot: usize) => SnapshotAgain { seat: node, parcel: snapshot },
+    tables_switched(node: usize, incarnation: u64) => Switched { seat: node, incarnation },
+    resume(node: usize) => Resume { seat: node },
+    start(node: usize) => Start { seat: node },
+    recovery_done(node: usize, incarnation: u64) => Started { seat: node, incarnation },
+    crash_in_recovery(node: usize, incarnation: u64) => FailStart { seat: node, incarnation },
+    crash(node: usize, incarnation: u64) => Burn { seat: node, incarnation },
+    shutdown_timeout(node: usize, incarnation: u64) => Stopped { seat: node, incarnation },
+    peer_unreachable(node: usize, peer: usize) => GaveUp { seat: node, peer },
+    inject(fault: Fault, count: u64) => Strike { fault, count },
+    disk_freed(node: usize) => Unfull { seat: node },
+    next_operation(client: usize) => Begin { client },
+    request(attempt: Rc<Attempt>) => Arrive { letter: attempt },
+    response(attempt: Rc<Attempt>, result: Box<Result<Response, RequestError>>)
+        => Answer { letter: attempt, result },
+    connection_lost(client: usize, operation: u64, attempt: u64)
+        => Lose { client, operation, attempt },
+    request_timeout(client: usize, operation: u64, attempt: u64)
+        => Timeout { client, operation, attempt },
+    cancel(node: usize, incarnation: u64, request: RequestId)
+        => Cancel { seat: node, incarnation, request },
+    open_watch(client: usize, stream: u64) => Open { client, stream },
+    watch_credit(client: usize, stream: u64, watch: WatchId) => Credit { client, stream, watch },
+    progress_request(client: usize, stream: u64, watch: WatchId) => Mark { client, stream, watch },
+    power_cut_check(count: u64) => Fork { count },
+}
+
 impl Event {
     /// The node that handles the event. The event is deferred while that node is paused.
     #[must_use]
-    pub fn seat(&self) -> Option<usize> {
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "a pause does not defer the others"
+    )]
+    pub fn node_index(&self) -> Option<usize> {
         match *self {
-            Self::Deliver { to: node_index, .. }
-            | Self::Alarm {
-                seat: node_index, ..
-            }
-            | Self::Turn {
-                seat: node_index, ..
-            }
-            | Self::LogDone {
-                seat: node_index, ..
-            }
-            | Self::LogRetry {
-                seat: node_index, ..
-            }
-            | Self::CheckpointDone {
-                seat: node_index, ..
-            }
-            | Self::SliceRead {
-                seat: node_index, ..
-            }
-            | Self::SnapshotStored {
-                seat: node_index, ..
-            }
-            | Self::SnapshotTold {
-                seat: node_index, ..
-            }
-            | Self::SnapshotAgain {
-                seat: node_index, ..
-            }
-            | Self::Switched {
-                seat: node_index, ..
-            }
-            | Self::Cancel {
-                seat: node_index, ..
-            }
-            | Self::GaveUp {
-                seat: node_index, ..
-            } => Some(node_index),
-            Self::Piece { .. }
-            | Self::Resume { .. }
-            | Self::Watchdog
-            | Self::Start { .. }
-            | Self::Started { .. }
-            | Self::FailStart { .. }
-            | Self::Burn { .. }
-            | Self::Stopped { .. }
-            | Self::Strike { .. }
-            | Self::KillLeader { .. }
-            | Self::Unfull { .. }
-            | Self::Begin { .. }
-            | Self::Arrive { .. }
-            | Self::Answer { .. }
-            | Self::Lose { .. }
-            | Self::Timeout { .. }
-            | Self::Open { .. }
-            | Self::Credit { .. }
-            | Self::Mark { .. }
-            | Self::Fork { .. }
-            | Self::Heal
-            | Self::Cut
-            | Self::Tick => None,
+            Self::Deliver { to: node, .. }
+            | Self::Alarm { seat: node, .. }
+            | Self::Turn { seat: node, .. }
+            | Self::LogDone { seat: node, .. }
+            | Self::LogRetry { seat: node, .. }
+            | Self::CheckpointDone { seat: node, .. }
+            | Self::SliceRead { seat: node, .. }
+            | Self::SnapshotStored { seat: node, .. }
+            | Self::SnapshotTold { seat: node, .. }
+            | Self::SnapshotAgain { seat: node, .. }
+            | Self::Switched { seat: node, .. }
+            | Self::Cancel { seat: node, .. }
+            | Self::GaveUp { seat: node, .. } => Some(node),
+            _ => None,
         }
     }
 
     /// Whether the event occurs only before the heal phase.
     #[must_use]
-    pub const fn is_of_chaos(&self) -> bool {
-        self.is_strike() || matches!(self, Self::Begin { .. } | Self::Fork { .. })
+    pub const fn is_fault_phase_only(&self) -> bool {
+        self.is_injection() || matches!(self, Self::Begin { .. } | Self::Fork { .. })
     }
 
     /// Whether the event injects a fault.
     #[must_use]
-    pub const fn is_strike(&self) -> bool {
+    pub const fn is_injection(&self) -> bool {
         matches!(self, Self::Strike { .. } | Self::KillLeader { .. })
     }
 
     /// The event's kind and subject, for the trace hash and for ordering simultaneous events.
     #[must_use]
-    pub fn place(&self) -> (u8, u64) {
+    pub fn kind_and_subject(&self) -> (u8, u64) {
         match *self {
             // Deferred events go before new ones.
-            Self::Resume { seat: node_index } => (0, node_index as u64),
-            Self::Arrive { ref letter } => (16, letter.client as u64),
-            Self::Answer { ref letter, .. } => (17, letter.client as u64),
+            Self::Resume { seat: node } => (0, node as u64),
+            Self::Arrive {
+                letter: ref attempt,
+            } => (16, attempt.client as u64),
+            Self::Answer {
+                letter: ref attempt,
+                ..
+            } => (17, attempt.client as u64),
             Self::Deliver { to, .. } => (1, to as u64),
-            Self::Alarm {
-                seat: node_index, ..
-            } => (2, node_index as u64),
-            Self::Turn {
-                seat: node_index, ..
-            } => (3, node_index as u64),
-            Self::LogDone {
-                seat: node_index, ..
-            } => (4, node_index as u64),
-            Self::LogRetry {
-                seat: node_index, ..
-            } => (5, node_index as u64),
-            Self::CheckpointDone {
-                seat: node_index, ..
-            } => (6, node_index as u64),
-            Self::SliceRead {
-                seat: node_index, ..
-            } => (7, node_index as u64),
-            Self::Start { seat: node_index } => (8, node_index as u64),
-            Self::Started {
-                seat: node_index, ..
-            } => (9, node_index as u64),
-            Self::FailStart {
-                seat: node_index, ..
-            } => (10, node_index as u64),
-            Self::GaveUp {
-                seat: node_index, ..
-            } => (11, node_index as u64),
-            Self::Burn {
-                seat: node_index, ..
-            } => (25, node_index as u64),
-            Self::Stopped {
-                seat: node_index, ..
-            } => (26, node_index as u64),
+            Self::Alarm { seat: node, .. } => (2, node as u64),
+            Self::Turn { seat: node, .. } => (3, node as u64),
+            Self::LogDone { seat: node, .. } => (4, node as u64),
+            Self::LogRetry { seat: node, .. } => (5, node as u64),
+            Self::CheckpointDone { seat: node, .. } => (6, node as u64),
+            Self::SliceRead { seat: node, .. } => (7, node as u64),
+            Self::Start { seat: node } => (8, node as u64),
+            Self::Started { seat: node, .. } => (9, node as u64),
+            Self::FailStart { seat: node, .. } => (10, node as u64),
+            Self::GaveUp { seat: node, .. } => (11, node as u64),
+            Self::Burn { seat: node, .. } => (25, node as u64),
+            Self::Stopped { seat: node, .. } => (26, node as u64),
             Self::Piece { transfer } => (27, transfer),
-            Self::SnapshotStored {
-                seat: node_index, ..
-            } => (28, node_index as u64),
-            Self::SnapshotTold {
-                seat: node_index, ..
-            } => (29, node_index as u64),
-            Self::SnapshotAgain {
-                seat: node_index, ..
-            } => (30, node_index as u64),
-            Self::Switched {
-                seat: node_index, ..
-            } => (31, node_index as u64),
+            Self::SnapshotStored { seat: node, .. } => (28, node as u64),
+            Self::SnapshotTold { seat: node, .. } => (29, node as u64),
+            Self::SnapshotAgain { seat: node, .. } => (30, node as u64),
+            Self::Switched { seat: node, .. } => (31, node as u64),
             Self::Watchdog => (32, 0),
-            Self::Cancel {
-                seat: node_index, ..
-            } => (33, node_index as u64),
+            Self::Cancel { seat: node, .. } => (33, node as u64),
             Self::Strike { fault, .. } => (12, fault as u64),
             Self::KillLeader { .. } => (13, 0),
-            Self::Unfull { seat: node_index } => (14, node_index as u64),
+            Self::Unfull { seat: node } => (14, node as u64),
             Self::Begin { client } => (15, client as u64),
             Self::Lose { client, .. } => (18, client as u64),
             Self::Timeout { client, .. } => (19, client as u64),
@@ -323,7 +305,7 @@ impl Event {
             Self::Strike { count, .. } | Self::KillLeader { count } | Self::Fork { count } => {
                 *count
             }
-            Self::Arrive { letter } => letter.operation ^ (letter.attempt << 48),
+            Self::Arrive { letter: attempt } => attempt.operation ^ (attempt.attempt << 48),
             Self::Lose {
                 operation, attempt, ..
             }
@@ -343,13 +325,5 @@ impl Event {
             | Self::Watchdog
             | Self::Tick => 0,
         }
-    }
-}
-
-impl Ranked for Event {
-    fn rank(&self) -> (u8, u8) {
-        let (kind, place) = self.place();
-        // Remaining ties are broken by insertion order.
-        (kind, u8::try_from(place).unwrap_or(u8::MAX))
     }
 }

@@ -1,0 +1,80 @@
+//! Helpers for the checkers' tests.
+
+use std::time::Duration;
+
+use quorate_core::raft::{Entry, Payload};
+use quorate_core::store::{Command, Content, Operation, Path, Put, When};
+use quorate_core::{ChangeId, ClusterTime, Index, LogId, Term, V2Index};
+
+use super::Verdict;
+use super::ledger::{Committed, Ledger};
+use crate::env::clock::Time;
+
+/// The ID of the violated property, or "holds".
+pub(crate) fn id_of(verdict: &Verdict) -> &'static str {
+    verdict.as_ref().err().map_or("holds", |it| it.id)
+}
+
+pub(super) const fn log_id(term: u64, index: u64) -> LogId {
+    LogId {
+        term: Term(term),
+        index: Index(index),
+    }
+}
+
+pub(super) const fn change_id(index: u64) -> ChangeId {
+    ChangeId {
+        revision: V2Index(index),
+        sub: 0,
+    }
+}
+
+pub(super) fn path_of(text: &str) -> Path {
+    Path::new(text.as_bytes()).expect("a valid path")
+}
+
+/// A command without a request ID.
+pub(super) const fn command(operation: Operation) -> Command {
+    Command {
+        client: None,
+        admitted: None,
+        operation,
+    }
+}
+
+pub(super) fn command_payload(operation: Operation) -> Payload {
+    Payload::Command(command(operation).into())
+}
+
+/// Empty entries of the first term.
+pub(super) fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
+    let entry = |index| Entry {
+        id: log_id(1, index),
+        stamp: ClusterTime::ZERO,
+        payload: Payload::Empty,
+    };
+    indexes.map(entry).collect()
+}
+
+/// An unconditional write of the value "v".
+pub(super) fn set(path: &str, ttl: Option<Duration>) -> Operation {
+    Operation::Put(Put {
+        path: path_of(path),
+        content: Content::Value("v".into()),
+        when: When::Always,
+        ttl,
+    })
+}
+
+/// Commits an entry of the first term.
+pub(super) fn append_to(ledger: &mut Ledger, stamp: ClusterTime, payload: Payload) {
+    ledger.push(Committed {
+        id: log_id(1, ledger.last().0 + 1),
+        chain: 0,
+        stamp,
+        payload,
+        stamped: Time(0),
+        committed_in: Term(1),
+        committed: Time(0),
+    });
+}

@@ -1,0 +1,38 @@
+//! High bits that separate random streams and fault occasions of the same purpose.
+//!
+//! Each is combined with a node index or a counter. Saved seeds and plans depend on the values.
+
+// With `Purpose::Fault`.
+pub(super) const CRASH_DOWNTIME: u64 = 1 << 32;
+pub(super) const LEADER_KILL: u64 = 1 << 33;
+pub(super) const CRASH_IN_WAL_WRITE: u64 = 1 << 34;
+pub(super) const CRASH_AFTER_SWITCH: u64 = 1 << 35;
+pub(super) const LONG_FULL_DISK: u64 = 1 << 36;
+pub(super) const CRASH_AFTER_OVERWRITE: u64 = 1 << 37;
+pub(super) const CRASH_IN_SWITCH: u64 = 1 << 38;
+pub(super) const SYNC_ERROR_DOWNTIME: u64 = 1 << 39;
+pub(super) const FULL_DISK_DOWNTIME: u64 = 1 << 40;
+pub(super) const CRASH_IN_SNAPSHOT_WRITE: u64 = 1 << 41;
+pub(super) const CRASH_IN_REPAIR: u64 = 1 << 42;
+pub(super) const KILL_DOWNTIME: u64 = 1 << 43;
+
+// With `Purpose::DiskLatency`.
+pub(super) const SYNC_ERROR: u64 = 1 << 32;
+pub(super) const DROPPED_DATA: u64 = 1 << 33;
+
+// With `Purpose::Request`.
+pub(super) const EARLY_TIMEOUT: u64 = 1 << 32;
+pub(super) const REROUTE: u64 = 1 << 33;
+pub(super) const DEFERRED_REPLY: u64 = 1 << 34;
+pub(super) const QUICK_CANCEL: u64 = 1 << 63;
+
+// With `Purpose::ClientLink`.
+pub(super) const AFTER_RESPONSE: u64 = 1 << 32;
+pub(super) const AFTER_FAILURE: u64 = 1 << 33;
+pub(super) const THINK_TIME: u64 = 1 << 40;
+
+// With `Purpose::TIMER`.
+pub(super) const SLOW_STEP: u64 = 1 << 32;
+
+// In the occasions of a full disk.
+pub(super) const FAILED_CHECKPOINT: u64 = 1 << 36;
