@@ -38,7 +38,8 @@
 //! | `storage`, `status` | The data directory; status reports |
 //! | `config` | Options |
 //! | `transport` | QUIC connections to peers |
-//! | `tls`, `metrics`, `identity`, `error`, `util` | Shared building blocks |
+//! | `metrics`, `identity`, `error`, `util` | Shared building blocks |
+//! | `tls` | Re-exports from the inner crate `quorate-tls` |
 #![forbid(unsafe_code)]
 
 mod cluster;
@@ -78,6 +79,7 @@ pub use node::history::{History, UnknownRevision};
 pub use node::v3::{V3Error, V3Response};
 pub use node::watch_stream::{WatchChannel, WatchStream};
 pub use node::{Node, WatchError};
+pub use quorate_util::{DnsCache, LogThrottle};
 pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
@@ -93,11 +95,9 @@ pub use storage::log_batch::{LogBatch, LogPosition};
 pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
 #[doc(hidden)]
 pub use transport::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};
-pub use util::dns_cache::DnsCache;
 pub use util::fair_semaphore::Owner;
 #[doc(hidden)]
 pub use util::fair_semaphore::{FairPermit, FairSemaphore};
-pub use util::log_throttle::LogThrottle;
 #[doc(hidden)]
 pub use util::runtime_thread::RuntimeThread;
 pub use util::time_map::{Located, TimeMap};

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
+use quorate_util::LogThrottle;
 use tracing::{info, warn};
 
 use super::{Peers, StartContext};
 use crate::config::Options;
 use crate::error::StartError;
 use crate::transport::{Arrival, JoinReply};
-use crate::util::log_throttle::LogThrottle;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 

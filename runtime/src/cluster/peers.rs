@@ -8,6 +8,7 @@ use quorate_core::{
     Bootstrap, BootstrapOutput, BootstrapRecord, BootstrapState, Confirmation, Duration, Instant,
     MemberIdentity, Replica,
 };
+use quorate_util::LogThrottle;
 use tokio::runtime::Handle;
 use tracing::{error, info};
 
@@ -18,7 +19,6 @@ use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::PeerMetrics;
 use crate::transport::{Arrival, Transport, TransportOptions};
-use crate::util::log_throttle::LogThrottle;
 
 /// How often a running member retries opening its peer port.
 const LISTEN_RETRY: Duration = Duration::from_secs(1);

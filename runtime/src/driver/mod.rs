@@ -20,6 +20,7 @@ use std::sync::atomic::Ordering;
 use quorate_core::protocol::PeerMessage;
 use quorate_core::replica::{Input, Output};
 use quorate_core::{Duration, Index, Instant, LogId, NodeId, PeerFault, Replica, RequestError};
+use quorate_util::LogThrottle;
 use tokio::sync::{oneshot, watch};
 use tracing::{error, info, warn};
 
@@ -35,7 +36,6 @@ use crate::status::view::View;
 use crate::storage::snapshot_source::SnapshotSource;
 use crate::transport::Arrival;
 use crate::util::clock::Clock;
-use crate::util::log_throttle::LogThrottle;
 use crate::workers::Workers;
 use crate::workers::wal::LogMail;
 use membership::MembershipState;

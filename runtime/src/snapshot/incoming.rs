@@ -5,6 +5,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::thread;
 
 use quorate_core::replica::Input;
 use quorate_core::snapshot::{
@@ -27,7 +28,6 @@ use crate::storage::directory::Layout;
 use crate::storage::files::sync_directory;
 use crate::storage::snapshot_source::Summary;
 use crate::storage::tables::Tables;
-use crate::util::background;
 use crate::util::clock::Clock;
 
 /// The most parts queued for the builder thread.
@@ -208,7 +208,9 @@ impl Incoming {
         let (parts, receiver) = mpsc::channel(PARTS_AHEAD);
         let (done, built) = oneshot::channel();
         let building = Arc::clone(&self.building);
-        background::spawn("quorate-build", move || {
+        // At normal priority: on a busy machine, a slower builder would never catch up.
+        let builder = thread::Builder::new().name("quorate-build".to_owned());
+        builder.spawn(move || {
             let _turn = building.lock().unwrap_or_else(PoisonError::into_inner);
             // A later builder may have run first, and its files must stay.
             if done.is_closed() {

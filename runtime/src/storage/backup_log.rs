@@ -20,13 +20,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use quorate_util::LogThrottle;
 use tracing::{info, warn};
 
 use super::backup_ages::BackupAges;
 use super::files::{DiskSpace, OWNER_ONLY, make_directory, sync_directory};
 use super::log_batch::{Frame, LogBatch, LogPosition};
 use crate::metrics::gauge;
-use crate::util::log_throttle::LogThrottle;
 
 /// How long one request keeps the retention on, and the greatest age of a segment.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);

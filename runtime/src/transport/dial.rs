@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quinn::ClientConfig;
+use quorate_util::DnsCache;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -17,7 +18,6 @@ use super::options::Limits;
 use super::peer::Peer;
 use super::refusal::{CODE_DUPLICATE, Failure, Reason, RemoteName};
 use crate::identity;
-use crate::util::dns_cache::DnsCache;
 
 /// Keeps `peer` connected for as long as it is in the roster.
 pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {

@@ -9,6 +9,7 @@ use quinn::{Connection, Endpoint};
 use quorate_core::membership::{self, ClusterFormat, PeerId};
 use quorate_core::protocol::PeerMessage;
 use quorate_core::{BootstrapRecord, Confirmation, MemberIdentity, NodeId};
+use quorate_util::DnsCache;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tracing::{debug, info};
@@ -27,7 +28,6 @@ use super::unproved::Unproved;
 use super::{Arrival, Receiver};
 use crate::identity::{self, Identity};
 use crate::metrics::{DropLabel, PeerMetrics};
-use crate::util::dns_cache::DnsCache;
 
 /// The state that all tasks of one transport share.
 pub(super) struct Network {

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use quinn::{ConnectionError, ReadError, ReadExactError, TransportErrorCode, VarInt, WriteError};
+use quorate_tls::explain;
+use quorate_util::LogThrottle;
 use tracing::warn;
 
 use crate::metrics::{PeerMetrics, RefusalLabel};
-use crate::tls::explain;
-use crate::util::log_throttle::LogThrottle;
 
 /// Close code: the member is stopping.
 pub(super) const CODE_SHUTDOWN: VarInt = VarInt::from_u32(0);

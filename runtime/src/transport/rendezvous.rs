@@ -16,6 +16,7 @@ use quinn::{
     ClientConfig, Connection, Endpoint, EndpointConfig, Incoming, RecvStream, TokioRuntime, VarInt,
 };
 use quorate_core::MemberIdentity;
+use quorate_util::DnsCache;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -30,7 +31,6 @@ use super::tls::Credentials;
 use super::{dial, endpoint, socket};
 use crate::error::StartError;
 use crate::identity::Identity;
-use crate::util::dns_cache::DnsCache;
 
 /// Precedes the status in a hello's token. No flag can produce it.
 const STATUS_PREFIX: &str = "\0status:";

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quorate_tls::{NameRule, PemFile, Reloader, Source, Verifier, provider};
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -15,7 +16,6 @@ use rustls::version::TLS13;
 use rustls::{DigitallySignedStruct, SignatureScheme};
 
 use super::options::{PeerTls, PeerTlsOptions};
-use crate::tls::{NameRule, PemFile, Reloader, Source, Verifier, provider};
 
 /// The ALPN protocol name that both sides must offer.
 pub(super) const ALPN: &[u8] = b"quorate/1";

@@ -2,9 +2,7 @@
 
 pub(crate) mod background;
 pub(crate) mod clock;
-pub(crate) mod dns_cache;
 pub(crate) mod fair_semaphore;
-pub(crate) mod log_throttle;
 pub(crate) mod runtime_thread;
 pub(crate) mod time_map;
 pub(crate) mod timeline;

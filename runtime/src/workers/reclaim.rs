@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use quorate_core::replica::Input;
 use quorate_core::space::{Eviction, MergePolicy, Reclaimer, SpaceLimits, Usage};
 use quorate_core::store::{Changes, SliceInfo};
+use quorate_util::LogThrottle;
 use tracing::warn;
 
 use crate::config::Options;
 use crate::mailbox::{Mail, Shared};
 use crate::storage::files::{Directory, DiskSpace, disk_usage};
 use crate::storage::history;
-use crate::util::log_throttle::LogThrottle;
 
 /// How often free space is checked between checkpoints.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);

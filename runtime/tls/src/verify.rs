@@ -95,7 +95,9 @@ impl Verifier {
     }
 
     /// A copy for connecting to `host`, which need not be a valid TLS server name.
-    pub(crate) fn for_host(&self, host: &str) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_host(&self, host: &str) -> Self {
         Self {
             host: Some(host.to_owned()),
             ..self.clone()

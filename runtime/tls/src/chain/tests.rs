@@ -7,7 +7,7 @@ use rcgen::{
 use rustls::pki_types::CertificateDer;
 
 use super::*;
-use crate::tls::x509::{KEYS_USED, parse};
+use crate::x509::{KEYS_USED, parse};
 
 /// The positions of a name and of a key.
 type Entity = (usize, usize);

@@ -1,4 +1,9 @@
 //! TLS code shared by peer and client connections: PEM files, reloading and verification.
+//!
+//! This crate is internal to quorate, and promises nothing: any release may change its API.
+//! Programs use `quorate_runtime::tls`, which re-exports the stable items.
+
+#![forbid(unsafe_code)]
 
 mod chain;
 mod compat;

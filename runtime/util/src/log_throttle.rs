@@ -84,6 +84,14 @@ impl<K> Default for LogThrottle<K> {
     }
 }
 
+impl<K: Ord> LogThrottle<K> {
+    /// The released name of [`Self::allow`].
+    #[doc(hidden)]
+    pub fn is_news(&self, what: K) -> bool {
+        self.allow(what)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

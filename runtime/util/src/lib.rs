@@ -1,0 +1,16 @@
+//! Small helpers that several of quorate's crates need. They are apart from the runtime, so that
+//! the client compiles no storage.
+//!
+//! This crate is internal to quorate, and promises nothing: any release may change its API.
+
+#![forbid(unsafe_code)]
+
+pub mod dates;
+mod dns_cache;
+pub mod files;
+mod log_throttle;
+pub mod random;
+pub mod values;
+
+pub use dns_cache::DnsCache;
+pub use log_throttle::LogThrottle;
