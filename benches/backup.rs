@@ -6,13 +6,14 @@
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
 use std::path::{Path, PathBuf};
-use std::process::{self, Command};
+use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, fs, io, thread};
 
 use quorate_benches::compare::number;
 use quorate_benches::load::{self, Kind, Load};
 use quorate_benches::server::Server;
+use tempfile::TempDir;
 
 const TIME_MAX: Duration = Duration::from_secs(15);
 const EXTRA_MIB_MAX: u64 = 128;
@@ -32,15 +33,9 @@ fn main() -> io::Result<()> {
         None => env::current_exe()?.with_file_name(".."),
     };
     let binaries = binaries.canonicalize()?;
-    let scratch = env::temp_dir().join(format!("quorate-bench-{}-files", process::id()));
-    fs::create_dir(&scratch)?;
-    let result = run(
-        &binaries,
-        &scratch,
-        number(&arguments, "--keys").unwrap_or(1_000_000),
-    );
-    fs::remove_dir_all(&scratch)?;
-    result
+    let scratch = TempDir::with_prefix("quorate-bench-files-")?;
+    let keys = number(&arguments, "--keys").unwrap_or(1_000_000);
+    run(&binaries, scratch.path(), keys)
 }
 
 fn run(binaries: &Path, scratch: &Path, keys: usize) -> io::Result<()> {

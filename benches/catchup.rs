@@ -16,6 +16,7 @@ use quorate_benches::cluster::Cluster;
 use quorate_benches::compare::number;
 use quorate_benches::load::{self, Kind, Load, Report};
 use quorate_benches::server::memory;
+use quorate_harness::Wait;
 
 const VALUE_BYTES: usize = 100;
 const CONNECTIONS: usize = 64;
@@ -164,14 +165,18 @@ fn caught_up(
     lagging_follower: usize,
     began: Instant,
 ) -> io::Result<Duration> {
-    while began.elapsed() < CATCHUP_MAX {
+    let is_near = || {
+        // The follower does not respond while it starts.
         let reached = cluster.members[lagging_follower].applied().unwrap_or(0);
-        if reached + NEAR >= cluster.members[leader].applied()? {
-            return Ok(began.elapsed());
+        match cluster.members[leader].applied() {
+            Ok(applied) if reached + NEAR < applied => None,
+            result => Some(result),
         }
-        thread::sleep(Duration::from_millis(100));
-    }
-    Err(io::Error::other("it does not catch up"))
+    };
+    let wait = Wait::up_to(CATCHUP_MAX.saturating_sub(began.elapsed()));
+    let wait = wait.every(Duration::from_millis(100));
+    wait.blocking("the follower catches up", is_near)??;
+    Ok(began.elapsed())
 }
 
 /// Samples the peak resident memory of a process.

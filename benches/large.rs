@@ -7,8 +7,8 @@
 //! second, or if 100 stalled readers add 256 MiB or need more memory at ten times the keys.
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 use quorate_benches::cluster::Cluster;
 use quorate_benches::load::{self, Kind, Load};
 use quorate_benches::server::Server;
+use quorate_harness::http::Response;
+use quorate_harness::{Wait, blocking};
 
 const PUT_LATENCY_MAX: Duration = Duration::from_secs(1);
 const READERS: usize = 100;
@@ -212,14 +214,13 @@ fn measure(
 
 /// Waits until every member has removed the keys, and its watches have caught up.
 fn wait_until_removed(cluster: &Cluster) -> io::Result<()> {
-    let began = Instant::now();
+    let wait = Wait::up_to(TIMEOUT).every(Duration::from_millis(50));
     for member in &cluster.members {
-        while member.metric("etcd_debugging_mvcc_keys_total")? > 1.0 {
-            if began.elapsed() > TIMEOUT {
-                return Err(io::Error::other("the keys were not removed"));
-            }
-            thread::sleep(Duration::from_millis(50));
-        }
+        let is_removed = || match member.metric("etcd_debugging_mvcc_keys_total") {
+            Ok(keys) if keys > 1.0 => None,
+            result => Some(result),
+        };
+        wait.blocking("the keys are removed", is_removed)??;
         Client::connect(member.address)?.call("GET", "/v2/keys/probe?wait=true")?;
     }
     Ok(())
@@ -235,56 +236,25 @@ fn in_parallel(count: usize, work: impl Fn(usize) -> io::Result<()> + Sync) -> i
     })
 }
 
-/// A blocking HTTP/1.1 client that discards bodies. Any status but 2xx is an error.
-struct Client(BufReader<TcpStream>);
+/// A connection that discards bodies. Any status but 2xx is an error.
+struct Client(blocking::Client);
 
 impl Client {
     fn connect(address: SocketAddr) -> io::Result<Self> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        Ok(Self(BufReader::with_capacity(64 << 10, stream)))
+        blocking::Client::connect(address, TIMEOUT).map(Self)
     }
 
-    /// Sends a request and reads the response head. Returns the content length, if there is one.
-    fn start(&mut self, method: &str, target: &str) -> io::Result<Option<u64>> {
-        let request = format!("{method} {target} HTTP/1.1\r\nHost: bench\r\n\r\n");
-        self.0.get_mut().write_all(request.as_bytes())?;
-        let status = self.line()?;
-        if !status.starts_with("HTTP/1.1 2") {
-            return Err(io::Error::other(format!("{method} {target}: {status}")));
+    /// Sends a request and reads the response head.
+    fn start(&mut self, method: &str, target: &str) -> io::Result<Response> {
+        let head = self.0.open(method, target, &[], "")?;
+        if !head.is_done() {
+            return Err(io::Error::other(format!("{method} {target}: {head:?}")));
         }
-        let mut length = None;
-        while let Some((name, value)) = self.line()?.split_once(": ") {
-            if name.eq_ignore_ascii_case("content-length") {
-                length = value.parse().ok();
-            }
-        }
-        Ok(length)
+        Ok(head)
     }
 
     fn call(&mut self, method: &str, target: &str) -> io::Result<()> {
-        if let Some(length) = self.start(method, target)? {
-            return self.skip(length);
-        }
-        loop {
-            let chunk = u64::from_str_radix(&self.line()?, 16).map_err(io::Error::other)?;
-            self.skip(chunk + 2)?;
-            if chunk == 0 {
-                return Ok(());
-            }
-        }
-    }
-
-    fn line(&mut self) -> io::Result<String> {
-        let mut line = String::new();
-        self.0.read_line(&mut line)?;
-        Ok(line.trim_end().to_owned())
-    }
-
-    fn skip(&mut self, bytes: u64) -> io::Result<()> {
-        if io::copy(&mut self.0.by_ref().take(bytes), &mut io::sink())? < bytes {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        Ok(())
+        let head = self.start(method, target)?;
+        self.0.body(&head, |_| {})
     }
 }

@@ -12,7 +12,7 @@ use std::error::Error;
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::{self, Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
@@ -22,6 +22,8 @@ use quorate::proto as pb;
 use quorate_benches::cluster::Cluster;
 use quorate_benches::compare::number;
 use quorate_benches::server::quorate_binary;
+use quorate_harness::{Process, Signal};
+use tempfile::TempDir;
 
 const FILE_TIME_MAX: Duration = Duration::from_secs(30);
 const EXTRA_MIB_MAX: u64 = 256;
@@ -39,32 +41,19 @@ fn main() -> Result<()> {
     let bench = Bench {
         quorate: quorate_binary()?.canonicalize()?,
         etcd: env::var_os("BENCH_ETCD").map_or("etcd".into(), PathBuf::from),
-        scratch: env::temp_dir().join(format!("quorate-bench-{}-files", process::id())),
+        scratch: TempDir::with_prefix("quorate-bench-files-")?,
         keys: (number(&arguments, "--mib").unwrap_or(1024) << 20) / value_bytes,
         value_bytes,
     };
-    fs::create_dir(&bench.scratch)?;
-    let result = bench.run();
-    fs::remove_dir_all(&bench.scratch)?;
-    result
+    bench.run()
 }
 
 struct Bench {
     quorate: PathBuf,
     etcd: PathBuf,
-    scratch: PathBuf,
+    scratch: TempDir,
     keys: usize,
     value_bytes: usize,
-}
-
-/// Kills a process that an error leaves behind.
-struct Guard(Child);
-
-impl Drop for Guard {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 impl Bench {
@@ -90,7 +79,7 @@ impl Bench {
         let before = quorate.resident()?;
         let save = self.save(quorate.address, "from-quorate")?;
         let extra = quorate.peak()?.saturating_sub(before) >> 20;
-        let size = self.scratch.join("from-quorate").metadata()?.len() >> 20;
+        let size = self.scratch.path().join("from-quorate").metadata()?.len() >> 20;
         println!("save     {save:.2?} for {size} MiB, {extra} MiB of extra server memory");
         drop(target);
 
@@ -117,13 +106,8 @@ impl Bench {
         let mut command = self.ctl();
         command.arg(format!("--endpoints=http://{target}"));
         command.args(["import", "--follow", &format!("--from-v3=http://{source}")]);
-        let mut import = Guard(
-            command
-                .stdout(Stdio::null())
-                .stderr(Stdio::piped())
-                .spawn()?,
-        );
-        let lines = BufReader::new(import.0.stderr.take().ok_or("no output")?).lines();
+        let mut import = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()))?;
+        let lines = BufReader::new(import.stderr.take().ok_or("no output")?).lines();
         let (mut lines, mut said) = (lines.map_while(std::result::Result::ok), Vec::new());
         let mut read = lines.by_ref().inspect(|line| said.push(line.clone()));
         if !read.any(|line| line.contains("lag 0")) {
@@ -132,9 +116,9 @@ impl Bench {
         println!("copy     {:.2?}", started.elapsed());
         self.write(source, self.keys.min(1000))?;
         let stopped = Instant::now();
-        self.time(Command::new("kill").args(["-INT", &import.0.id().to_string()]))?;
+        import.signal(Signal::INT)?;
         said.extend(lines);
-        if !import.0.wait()?.success() {
+        if !import.wait()?.success() {
             return Err(format!("the cutover failed: {said:?}").into());
         }
         let cutover = stopped.elapsed();

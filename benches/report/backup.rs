@@ -1,18 +1,19 @@
 //! The lag of a continuous backup, and what it costs three members, at a fixed rate of writes.
 
-use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate::load::{Api, Workload};
 use quorate_benches::files::TempDirectory;
-use quorate_benches::server::quorate_binary;
+use quorate_benches::server::{metric, quorate_binary};
+use quorate_harness::{Process, Wait, free_address};
 
-use crate::contender::{Contender, about};
+use crate::contender::Contender;
 use crate::page::{count, number, table};
 use crate::sample::{Metric, interleave};
 use crate::settings::Settings;
@@ -72,7 +73,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
 
 /// `quoratectl backup run` with its default settings. It is killed on drop.
 struct Backup {
-    child: Child,
+    _process: Process,
     metrics: SocketAddr,
     directory: TempDirectory,
 }
@@ -81,18 +82,17 @@ impl Backup {
     /// Returns once the first full backup is stored.
     fn start(ctl: &Path, member: SocketAddr) -> io::Result<Self> {
         let directory = TempDirectory::new()?;
-        let metrics = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-        let child = Command::new(ctl)
+        let metrics = free_address()?;
+        let mut command = Command::new(ctl);
+        command
             .env_clear()
             .arg(format!("--endpoints={member}"))
             .args(["backup", "run", "--to"])
             .arg(directory.path())
             .arg(format!("--listen-metrics={metrics}"))
-            .stderr(Stdio::null())
-            .spawn()
-            .map_err(about(ctl.display()))?;
+            .stderr(Stdio::null());
         let backup = Self {
-            child,
+            _process: Process::spawn(&mut command)?,
             metrics,
             directory,
         };
@@ -122,31 +122,13 @@ impl Backup {
     }
 
     fn wait_for(&self, name: &str, least: f64) -> io::Result<()> {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !self.metric(name).is_ok_and(|value| value >= least) {
-            if Instant::now() > deadline {
-                return Err(io::Error::other(format!("{name} stays below {least}")));
-            }
-            thread::sleep(SCRAPE_INTERVAL);
-        }
+        let is_reached = || self.metric(name).ok().filter(|&value| value >= least);
+        let wait = Wait::up_to(Duration::from_secs(60)).every(SCRAPE_INTERVAL);
+        wait.blocking(&format!("{name} reaches {least}"), is_reached)?;
         Ok(())
     }
 
     fn metric(&self, name: &str) -> io::Result<f64> {
-        let mut stream = TcpStream::connect(self.metrics)?;
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: bench\r\n\r\n")?;
-        let (mut text, prefix) = (String::new(), format!("quorate_backup_{name} "));
-        stream.read_to_string(&mut text)?;
-        let mut values = text.lines().filter_map(|line| line.strip_prefix(&prefix));
-        let value = values.find_map(|value| value.parse().ok());
-        value.ok_or_else(|| io::Error::other(format!("there is no metric {prefix}")))
-    }
-}
-
-impl Drop for Backup {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        metric(self.metrics, &format!("quorate_backup_{name}"))
     }
 }

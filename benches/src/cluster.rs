@@ -2,10 +2,12 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use crate::server::{Server, etcd_binary, free_address, quorate_binary};
+use quorate_harness::{Member, Wait};
+
+use crate::server::{ETCD_FLAGS, Server, etcd_binary, quorate_binary};
 
 /// A cluster of processes on loopback, killed on drop.
 #[derive(Debug)]
@@ -34,19 +36,17 @@ impl Site {
         sync_delay: Duration::ZERO,
     };
 
-    /// Returns the program to start. With `-D`, strace leaves the member its process ID.
-    fn wrap(&self, program: &Path, arguments: &mut Vec<String>) -> PathBuf {
+    /// The command that runs each member. With `-D`, strace leaves the member its process ID.
+    fn wrapper(&self) -> Vec<String> {
         if self.sync_delay.is_zero() {
-            return program.to_owned();
+            return Vec::new();
         }
         let (calls, delay) = ("fdatasync,fsync", self.sync_delay.as_micros());
-        let flags = format!(
-            "-Dfqq --seccomp-bpf --output=/dev/null --trace={calls} \
+        let command = format!(
+            "strace -Dfqq --seccomp-bpf --output=/dev/null --trace={calls} \
              --inject={calls}:delay_exit={delay}"
         );
-        let flags = flags.split(' ').map(str::to_owned);
-        arguments.splice(..0, flags.chain([program.display().to_string()]));
-        "strace".into()
+        command.split(' ').map(str::to_owned).collect()
     }
 }
 
@@ -74,8 +74,7 @@ impl Cluster {
     /// # Errors
     /// If the members do not respond within 30 seconds.
     pub fn etcd() -> io::Result<Option<Self>> {
-        let flags = ["--enable-v2=true", "--log-level=error"];
-        let cluster = etcd_binary().map(|program| Self::start(&program, "etcd", &flags));
+        let cluster = etcd_binary().map(|program| Self::start(&program, "etcd", &ETCD_FLAGS));
         cluster.transpose()
     }
 
@@ -98,15 +97,17 @@ impl Cluster {
     /// # Errors
     /// If none is elected within 10 seconds.
     pub fn leader(&self) -> io::Result<&Server> {
-        for _ in 0..100 {
-            for member in &self.members {
-                if self.members.len() == 1 || member.leads()? {
-                    return Ok(member);
-                }
-            }
-            std::thread::sleep(Duration::from_millis(100));
-        }
-        Err(io::Error::other("the cluster has no leader"))
+        let find = || {
+            self.members.iter().find_map(|member| {
+                let leads = match self.members.len() {
+                    1 => Ok(true),
+                    _ => member.leads(),
+                };
+                leads.map(|leads| leads.then_some(member)).transpose()
+            })
+        };
+        let wait = Wait::up_to(Duration::from_secs(10)).every(Duration::from_millis(100));
+        wait.blocking("the cluster has a leader", find)?
     }
 
     fn start(program: &Path, name: &str, flags: &[&str]) -> io::Result<Self> {
@@ -146,28 +147,19 @@ impl Cluster {
         name: &str,
         flags: Vec<Vec<String>>,
     ) -> io::Result<Self> {
-        let mut peers = Vec::new();
-        for name in NAMES.into_iter().take(flags.len()) {
-            peers.push((name, free_address()?.port()));
-        }
-        let url = |port| format!("http://{}:{port}", site.advertised);
-        let all: Vec<_> = peers
-            .iter()
-            .map(|&(n, port)| format!("{n}={}", url(port)))
-            .collect();
-        let all = all.join(",");
         let mut members = Vec::new();
-        for ((member, port), flags) in peers.into_iter().zip(flags) {
-            let mut arguments = vec![
-                format!("--name={member}"),
-                format!("--listen-peer-urls=http://{}:{port}", site.listening),
-                format!("--initial-advertise-peer-urls={}", url(port)),
-                format!("--initial-cluster={all}"),
-            ];
-            arguments.extend(flags);
-            let name = format!("{name}-{member}");
-            let program = site.wrap(program, &mut arguments);
-            members.push(Server::begin(program, &name, arguments)?);
+        for (member_name, flags) in NAMES.into_iter().zip(flags) {
+            let mut server = Server::prepare(program, name, member_name, flags)?;
+            let member = &mut server.member;
+            member.peers.set_ip(site.listening.into());
+            member.advertised_peers = Some((site.advertised, member.peers.port()).into());
+            member.wrapper = site.wrapper();
+            members.push(server);
+        }
+        let cluster = Member::initial_cluster(members.iter().map(|it| &it.member));
+        for server in &mut members {
+            server.member.flags.insert(0, cluster.clone());
+            server.revive()?;
         }
         for member in &members {
             member.wait_until_healthy()?;

@@ -2,13 +2,15 @@
 
 use std::collections::VecDeque;
 
-use quorate_core::raft::{Message, Status};
+use quorate_core::protocol::PeerMessage;
+use quorate_core::raft::Status;
+use quorate_core::replica::{Input, Output};
 use quorate_core::store::{
     Command, Content, Delete, Operation, Path, Put, Scope, Settings, Store, When,
 };
 use quorate_core::{
-    BootstrapRecord, ClusterTime, Config, DiskId, Duration, HardState, Index, Input, Instant,
-    LogId, MemberIdentity, NodeId, Output, RecoveredState, Replica, RequestId, Term, WriteSeq,
+    BootstrapRecord, ClusterTime, Config, DiskId, Duration, HardState, Index, Instant, LogId,
+    MemberIdentity, NodeId, RecoveredState, Replica, RequestId, Term, WriteSeq,
 };
 
 /// Keys in one directory.
@@ -42,7 +44,7 @@ pub fn put(path: Path, bytes: usize, ttl: Option<Duration>) -> Command {
     }
 }
 
-/// A command that removes a directory and all in it.
+/// A command that removes a directory and its contents.
 #[must_use]
 pub fn remove(path: Path) -> Command {
     let delete = Delete {
@@ -108,7 +110,7 @@ impl Applier {
     pub fn apply(&mut self, command: &Command) {
         let id = self.next();
         let applied = self.store.apply(id, self.now, command);
-        applied.expect("a command that is not refused");
+        applied.expect("the store accepts the command");
     }
 
     /// Expires at most `limit` due keys.
@@ -129,11 +131,19 @@ impl Applier {
     }
 }
 
+/// A message between two replicas.
+#[derive(Debug)]
+struct Packet {
+    from: NodeId,
+    to: NodeId,
+    message: PeerMessage,
+}
+
 /// Replicas whose disks and messages take no time.
 #[derive(Debug)]
 pub struct Cluster {
     replicas: Vec<Replica>,
-    packets: VecDeque<(NodeId, NodeId, Message)>,
+    packets: VecDeque<Packet>,
     now: Instant,
     leader: usize,
     requests: u64,
@@ -153,7 +163,7 @@ impl Cluster {
         let bootstrap = BootstrapRecord::new("bench".into(), initial_members.collect());
         let nodes: Vec<NodeId> = bootstrap.nodes().map(|(node, _)| node).collect();
         let replicas = nodes.iter().zip(1..).map(|(&node, seed)| {
-            let opening = RecoveredState {
+            let recovered = RecoveredState {
                 birth: bootstrap.clone(),
                 node,
                 hard_state: HardState::default(),
@@ -164,7 +174,7 @@ impl Cluster {
                 held: None,
                 seed,
             };
-            Replica::new(Config::default(), opening, Instant(1))
+            Replica::new(Config::default(), recovered, Instant(1))
         });
         let mut cluster = Self {
             replicas: replicas.collect(),
@@ -189,10 +199,10 @@ impl Cluster {
             self.requests += 1;
             let request = RequestId(self.requests);
             let input = Input::Propose { request, command };
-            self.replicas[self.leader].step(self.now, input);
+            self.replicas[self.leader].handle_input(self.now, input);
         }
         self.settle();
-        assert_eq!(self.replies, expected, "an answer is missing");
+        assert_eq!(self.replies, expected, "every proposal gets a reply");
         // Advance time, or check-quorum would never see contact with a peer.
         self.now = self.now + Duration::from_micros(10);
     }
@@ -206,8 +216,8 @@ impl Cluster {
     fn elect(&mut self) {
         loop {
             self.settle();
-            let leads = |replica: &Replica| replica.raft().is_leader();
-            if let Some(leader) = self.replicas.iter().position(leads) {
+            let is_leader = |replica: &Replica| replica.raft().is_leader();
+            if let Some(leader) = self.replicas.iter().position(is_leader) {
                 self.leader = leader;
                 return;
             }
@@ -219,47 +229,43 @@ impl Cluster {
     fn settle(&mut self) {
         loop {
             for member in 0..self.replicas.len() {
-                while let Some(output) = self.replicas[member].poll(self.now) {
+                while let Some(output) = self.replicas[member].poll_output(self.now) {
                     self.handle(member, output);
                 }
             }
-            let Some((from, to, message)) = self.packets.pop_front() else {
+            let Some(Packet { from, to, message }) = self.packets.pop_front() else {
                 return;
             };
             let receiver = self.replicas.iter_mut().find(|r| r.raft().id() == to);
             let receiver = receiver.expect("messages go to members");
-            receiver.step(self.now, Input::Receive { from, message });
+            receiver.handle_input(self.now, Input::Receive { from, message });
         }
     }
 
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other outputs need no action"
+    )]
     fn handle(&mut self, member: usize, output: Output) {
         let replica = &mut self.replicas[member];
         match output {
             Output::Persist(write) => {
                 let through = write.seq;
-                replica.step(self.now, Input::Persisted { through });
+                replica.handle_input(self.now, Input::Persisted { through });
             }
             Output::Send { to, message } => {
                 let from = replica.raft().id();
-                self.packets.push_back((from, to, message));
+                self.packets.push_back(Packet { from, to, message });
             }
             Output::Checkpoint(changes) => {
                 let applied = changes.applied;
-                replica.step(self.now, Input::Checkpointed { applied });
+                replica.handle_input(self.now, Input::Checkpointed { applied });
             }
             Output::Reply { result, .. } => {
-                result.expect("a leader takes proposals");
+                result.expect("the leader accepts proposals");
                 self.replies += 1;
             }
-            Output::TrimLog { .. }
-            | Output::SendSnapshot { .. }
-            | Output::DropSnapshot { .. }
-            | Output::ReadHistory { .. }
-            | Output::Watching { .. }
-            | Output::Progress { .. }
-            | Output::Notify { .. }
-            | Output::WatchEnd { .. }
-            | Output::Fault { .. } => {}
+            _ => {}
         }
     }
 }

@@ -1,20 +1,24 @@
 //! Server processes for load tests, stopped on drop.
 
-use std::fs;
-use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::process::Command;
 use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use quorate_harness::http::Response;
+use quorate_harness::{Member, Wait, blocking};
+pub use quorate_harness::{free_address, memory};
+use tempfile::TempDir;
+
+pub(crate) const ETCD_FLAGS: [&str; 2] = ["--enable-v2=true", "--log-level=error"];
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A server process with its own data directory, which is removed on drop.
 #[derive(Debug)]
 pub struct Server {
-    child: Child,
-    directory: PathBuf,
-    program: PathBuf,
-    arguments: Vec<String>,
+    pub(crate) member: Member,
+    _directory: TempDir,
     /// The client address.
     pub address: SocketAddr,
 }
@@ -25,9 +29,7 @@ impl Server {
     /// # Errors
     /// If the server cannot be built, or does not respond within 30 seconds.
     pub fn quorate(name: &str, flags: &[&str]) -> io::Result<Self> {
-        let mut arguments = vec!["--name".to_owned(), "bench".to_owned()];
-        arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
-        Self::start(quorate_binary()?, name, arguments)
+        Self::start(&quorate_binary()?, name, flags)
     }
 
     /// Starts another build of this project's server.
@@ -35,8 +37,7 @@ impl Server {
     /// # Errors
     /// If the server does not respond within 30 seconds.
     pub fn build(program: &Path, name: &str) -> io::Result<Self> {
-        let arguments = vec!["--name=bench".to_owned()];
-        Self::start(program.to_owned(), name, arguments)
+        Self::start(program, name, &[])
     }
 
     /// Starts the `etcd` on `PATH`, if there is one.
@@ -44,50 +45,39 @@ impl Server {
     /// # Errors
     /// If etcd is installed but does not respond within 30 seconds.
     pub fn etcd(name: &str) -> io::Result<Option<Self>> {
-        let Some(program) = etcd_binary() else {
-            return Ok(None);
-        };
-        let peer = format!("http://{}", free_address()?);
-        let arguments = [
-            "--enable-v2=true",
-            "--name=bench",
-            &format!("--listen-peer-urls={peer}"),
-            &format!("--initial-advertise-peer-urls={peer}"),
-            &format!("--initial-cluster=bench={peer}"),
-            "--log-level=error",
-        ];
-        Self::start(program, name, arguments.map(str::to_owned).to_vec()).map(Some)
+        let server = etcd_binary().map(|program| Self::start(&program, name, &ETCD_FLAGS));
+        server.transpose()
     }
 
-    fn start(program: PathBuf, name: &str, arguments: Vec<String>) -> io::Result<Self> {
-        let server = Self::begin(program, name, arguments)?;
+    fn start(program: &Path, name: &str, flags: &[&str]) -> io::Result<Self> {
+        let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
+        let mut server = Self::prepare(program, name, "bench", flags)?;
+        let cluster = Member::initial_cluster([&server.member]);
+        server.member.flags.insert(0, cluster);
+        server.revive()?;
         server.wait_until_healthy()?;
         Ok(server)
     }
 
-    /// Starts a server without waiting for it to become healthy.
-    pub(crate) fn begin(
-        program: PathBuf,
+    /// Reserves a directory, whose name contains `label`, and ports. Client URLs in `flags` are
+    /// added to the server's own.
+    pub(crate) fn prepare(
+        program: &Path,
+        label: &str,
         name: &str,
-        mut arguments: Vec<String>,
+        mut flags: Vec<String>,
     ) -> io::Result<Self> {
-        let address = free_address()?;
-        let directory =
-            std::env::temp_dir().join(format!("quorate-bench-{}-{name}", std::process::id()));
-        fs::create_dir_all(&directory)?;
-        arguments.push(format!("--data-dir={}", directory.join("data").display()));
-        let (flag, url) = ("--listen-client-urls=", format!("http://{address}"));
-        match arguments.iter_mut().find(|it| it.starts_with(flag)) {
-            Some(urls) => *urls += &format!(",{url}"),
-            None => arguments.push(format!("{flag}{url}")),
+        let directory = TempDir::with_prefix(format!("quorate-bench-{label}-"))?;
+        let mut member = Member::new(program, name, directory.path())?;
+        let address = member.clients;
+        if let Some(urls) = (flags.iter_mut()).find(|it| it.starts_with("--listen-client-urls=")) {
+            *urls += &format!(",http://{address}");
         }
-        arguments.push(format!("--advertise-client-urls=http://{address}"));
-        let child = spawn(&program, &arguments, &directory)?;
+        member.flags = flags;
+        member.variables = std::env::vars_os().collect();
         Ok(Self {
-            child,
-            directory,
-            program,
-            arguments,
+            member,
+            _directory: directory,
             address,
         })
     }
@@ -111,13 +101,11 @@ impl Server {
     /// # Errors
     /// If it is not healthy within five minutes.
     pub fn replace(&mut self, program: &Path, flag: &str) -> io::Result<Duration> {
-        self.program = program.to_owned();
-        self.arguments.push(flag.to_owned());
+        self.member.program = program.to_owned();
+        self.member.flags.push(flag.to_owned());
         let began = Instant::now();
         self.revive()?;
-        (1..10).fold(self.wait_until_healthy(), |last, _| {
-            last.or_else(|_| self.wait_until_healthy())
-        })?;
+        self.wait_for_health(10 * START_TIMEOUT)?;
         Ok(began.elapsed())
     }
 
@@ -126,8 +114,8 @@ impl Server {
     /// # Errors
     /// Fails if the process cannot be killed.
     pub fn kill(&mut self) -> io::Result<()> {
-        self.child.kill()?;
-        self.child.wait().map(drop)
+        let process = self.member.process.take();
+        process.map_or(Ok(()), |mut process| process.kill())
     }
 
     /// Restarts the server after [`Server::kill`], without waiting until it is healthy.
@@ -135,8 +123,7 @@ impl Server {
     /// # Errors
     /// If the server cannot be started.
     pub fn revive(&mut self) -> io::Result<()> {
-        self.child = spawn(&self.program, &self.arguments, &self.directory)?;
-        Ok(())
+        self.member.start(&[])
     }
 
     /// Resident memory, in bytes.
@@ -144,7 +131,7 @@ impl Server {
     /// # Errors
     /// If the process is gone.
     pub fn resident(&self) -> io::Result<u64> {
-        memory(self.child.id(), "VmRSS:")
+        memory(self.process(), "VmRSS:")
     }
 
     /// Peak resident memory since the start, in bytes.
@@ -152,7 +139,7 @@ impl Server {
     /// # Errors
     /// If the process is gone.
     pub fn peak(&self) -> io::Result<u64> {
-        memory(self.child.id(), "VmHWM:")
+        memory(self.process(), "VmHWM:")
     }
 
     /// The bytes that the process has written to files.
@@ -160,16 +147,16 @@ impl Server {
     /// # Errors
     /// If the process is gone.
     pub fn written(&self) -> io::Result<u64> {
-        let counters = fs::read_to_string(format!("/proc/{}/io", self.child.id()))?;
+        let counters = fs::read_to_string(format!("/proc/{}/io", self.process()))?;
         let mut lines = counters.lines();
         let bytes = lines.find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
         bytes.ok_or_else(|| io::Error::other("the kernel does not count written bytes"))
     }
 
-    /// The process ID.
+    /// The process ID, or 0 after [`Server::kill`].
     #[must_use]
     pub fn process(&self) -> u32 {
-        self.child.id()
+        self.member.process.as_ref().map_or(0, |it| it.id())
     }
 
     /// Whether this member is the leader.
@@ -177,7 +164,7 @@ impl Server {
     /// # Errors
     /// If the server does not respond.
     pub fn leads(&self) -> io::Result<bool> {
-        Ok(self.get("/v2/stats/self")?.contains("StateLeader"))
+        Ok(self.get("/v2/stats/self")?.body.contains("StateLeader"))
     }
 
     /// The last entry it has applied.
@@ -185,7 +172,7 @@ impl Server {
     /// # Errors
     /// If the server does not respond.
     pub fn applied(&self) -> io::Result<u64> {
-        let text = self.get("/debug/vars")?;
+        let text = self.get("/debug/vars")?.body;
         let after = text.split("\"applied\":").nth(1).unwrap_or_default();
         let digits = after.split(',').next().unwrap_or_default().trim();
         digits.parse().map_err(io::Error::other)
@@ -196,7 +183,7 @@ impl Server {
     /// # Errors
     /// If the process is gone.
     pub fn processor_time(&self) -> io::Result<Duration> {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.process()))?;
         let after = stat.rsplit(')').next().unwrap_or_default();
         let fields: Vec<u64> = after
             .split_whitespace()
@@ -211,73 +198,34 @@ impl Server {
     /// # Errors
     /// Fails if the server does not respond or lacks the metric, which must not be taken for zero.
     pub fn metric(&self, name: &str) -> io::Result<f64> {
-        let text = self.get("/metrics")?;
-        let found = text.lines().find_map(|line| {
-            let (metric, value) = line.split_once(' ')?;
-            (metric == name).then(|| value.parse().ok())?
-        });
-        found.ok_or_else(|| io::Error::other(format!("there is no metric {name}")))
+        metric(self.address, name)
     }
 
     pub(crate) fn wait_until_healthy(&self) -> io::Result<()> {
-        let end = Instant::now() + Duration::from_secs(30);
-        while !self
-            .get("/health")
-            .is_ok_and(|answer| answer.contains("true"))
-        {
-            if Instant::now() > end {
-                return Err(io::Error::other(format!(
-                    "{} is not up",
-                    self.program.display()
-                )));
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        Ok(())
+        self.wait_for_health(START_TIMEOUT)
     }
 
-    fn get(&self, path: &str) -> io::Result<String> {
-        let mut stream = TcpStream::connect(self.address)?;
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        write!(
-            stream,
-            "GET {path} HTTP/1.1\r\nHost: bench\r\nConnection: close\r\n\r\n"
-        )?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+    fn wait_for_health(&self, timeout: Duration) -> io::Result<()> {
+        let description = format!("{} is healthy", self.member.program.display());
+        let is_healthy = || Some(self.get("/health").ok()?).filter(|it| it.body.contains("true"));
+        // Restarts are timed with this.
+        let wait = Wait::up_to(timeout).every(Duration::from_millis(2));
+        Ok(wait.blocking(&description, is_healthy).map(drop)?)
+    }
+
+    fn get(&self, path: &str) -> io::Result<Response> {
+        Ok(blocking::ask(self.address, "GET", path, "")?)
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        let _ = fs::remove_dir_all(&self.directory);
-    }
-}
-
-/// The memory field `name` of a process's status in `/proc`, in bytes.
+/// The metric of this name, from `/metrics` at `address`.
 ///
 /// # Errors
-/// If the process is gone.
-pub fn memory(process: u32, name: &str) -> io::Result<u64> {
-    let status = fs::read_to_string(format!("/proc/{process}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(name));
-    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    Ok(kib.ok_or_else(|| io::Error::other(format!("no {name}")))? * 1024)
-}
-
-fn spawn(program: &Path, arguments: &[String], directory: &Path) -> io::Result<Child> {
-    let log = fs::OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(directory.join("log"))?;
-    Command::new(program)
-        .args(arguments)
-        .stdout(Stdio::null())
-        .stderr(log)
-        .spawn()
+/// If there is no response, or no such metric.
+pub fn metric(address: SocketAddr, name: &str) -> io::Result<f64> {
+    let metrics = blocking::ask(address, "GET", "/metrics", "")?;
+    let value = metrics.metric(name).and_then(|value| value.parse().ok());
+    value.ok_or_else(|| io::Error::other(format!("there is no metric {name}")))
 }
 
 /// The `etcd` on `PATH`, if any.
@@ -286,23 +234,6 @@ pub(crate) fn etcd_binary() -> Option<PathBuf> {
     std::env::split_paths(&paths)
         .map(|dir| dir.join("etcd"))
         .find(|p| p.exists())
-}
-
-/// A loopback address that is free for TCP and UDP. Ports are used in turn and lie below the
-/// ephemeral range, so that neither another member nor a client takes one before its server starts.
-///
-/// # Errors
-/// If all ports are taken.
-pub fn free_address() -> io::Result<SocketAddr> {
-    const PORTS: u32 = 16_000;
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let found = (0..PORTS).find_map(|_| {
-        let offset = std::process::id() % PORTS * 100 + NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = u16::try_from(PORTS + offset % PORTS).ok()?;
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        (TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()).then_some(address)
-    });
-    found.ok_or_else(|| io::Error::other("no free port on loopback"))
 }
 
 /// The server named by `BENCH_QUORATE`, or else a release build, which this function runs.

@@ -1,5 +1,7 @@
 //! Tests of bootstrap through a discovery service.
 
+use quorate_harness::Signal;
+
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, has, write};
 use crate::support::harness::{Scratch, TestServer};
@@ -142,7 +144,7 @@ async fn a_service_that_is_not_there_is_waited_for() {
         .await;
     let path = made.body.strip_prefix("http://test").expect("a URL");
     let token = format!("http://{address}{path}");
-    service.end("-TERM");
+    service.end(Signal::TERM);
     let mut cluster = Cluster::new(1, &[]).found_by(format!("--discovery={token}"));
     cluster.run(0);
     cluster.says(0, &format!("http://{address}")).await;

@@ -1,5 +1,6 @@
 //! Large listings, the quota, and a new cluster's first index.
 
+use quorate_harness::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -89,7 +90,7 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
             .status,
         201
     );
-    server.end("-KILL");
+    server.end(Signal::KILL);
 
     let server = Process::start(&data, &["--quota-backend-bytes=10000"]);
     let mut client = Client::connect(server.address).await;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quorate_harness::Signal;
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, KeyIdMethod, RevokedCertParams,
     SerialNumber, date_time_ymd,
@@ -377,7 +378,7 @@ async fn broken_files_change_nothing_and_are_named_once() {
     let pair = files.authority.sign("server", |_| {});
     let half = &pair.0[..pair.0.len() / 2];
     files.replace("cert", half);
-    server.signal("-HUP");
+    server.signal(Signal::HUP);
     let logged = server.says("are not usable");
     assert!(
         logged.contains(&files.path("cert").display().to_string()),
@@ -386,7 +387,7 @@ async fn broken_files_change_nothing_and_are_named_once() {
     assert_eq!(shows().await, old);
     // The new certificate is complete, but its key is not in place yet.
     files.replace("cert", &pair.0);
-    server.signal("-HUP");
+    server.signal(Signal::HUP);
     let logged = server.says("are not usable");
     assert!(
         logged.contains("not the key of the certificate"),
@@ -394,10 +395,10 @@ async fn broken_files_change_nothing_and_are_named_once() {
     );
     assert_eq!(shows().await, old);
     files.replace("key", &pair.1);
-    server.signal("-HUP");
+    server.signal(Signal::HUP);
     server.says("new connections use them");
     assert_eq!(shows().await, certificates(&pair.0)[0].to_vec());
-    let (status, rest) = server.end("-TERM");
+    let (status, rest) = server.end(Signal::TERM);
     assert_eq!(status, Some(0));
     assert!(!rest.contains("are not usable"), "{rest}");
 }
@@ -422,7 +423,7 @@ async fn a_refused_client_is_logged_once_with_the_reason() {
         logged.contains("etcd.example") && logged.contains("localhost"),
         "{logged}"
     );
-    let (_, rest) = server.end("-TERM");
+    let (_, rest) = server.end(Signal::TERM);
     assert!(!rest.contains("sent no certificate"), "{rest}");
 }
 
@@ -440,7 +441,7 @@ async fn a_certificate_of_its_own_is_kept_between_starts() {
             .await
             .expect("TLS");
         assert_eq!(*kept.get_or_insert_with(|| shown(&stream)), shown(&stream));
-        assert_eq!(server.end("-TERM").0, Some(0));
+        assert_eq!(server.end(Signal::TERM).0, Some(0));
     }
 }
 

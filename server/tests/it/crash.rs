@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_harness::Signal;
+
 use crate::support::blocking::{Response, ask};
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
@@ -52,7 +54,7 @@ fn acknowledged_writes_survive_sigkill() {
     let mut kills = 0;
     while Instant::now() < end || kills < 3 {
         std::thread::park_timeout(pause); // the load runs on; this is its length, not a wait
-        server.end("-KILL");
+        server.end(Signal::KILL);
         server = Process::start(&data, &[]);
         *client.address.lock().expect("the lock is not poisoned") = server.address;
         kills += 1;
@@ -62,7 +64,7 @@ fn acknowledged_writes_survive_sigkill() {
         .into_iter()
         .map(|writer| writer.join().expect("a writer panicked"))
         .collect();
-    server.end("-KILL");
+    server.end(Signal::KILL);
     let server = Process::start(&data, &[]);
     *client.address.lock().expect("the lock is not poisoned") = server.address;
 

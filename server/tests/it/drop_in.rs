@@ -12,6 +12,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use quorate_harness::Signal;
 use tokio::net::TcpListener;
 
 use crate::backup::etcd::copy;
@@ -19,7 +20,7 @@ use crate::backup::testdata;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::harness::{SMALL, Scratch, TestServer};
-use crate::support::process::{Process, check_refused};
+use crate::support::process::{Process, check_refused, spawn};
 
 /// Runs a member in `directory` until it serves, or returns its output if it exits first.
 fn try_start(
@@ -27,15 +28,15 @@ fn try_start(
     flags: &[&str],
     variables: &[(&str, &str)],
 ) -> Result<(), String> {
-    let mut child = Command::new(env!("CARGO_BIN_EXE_quorate"))
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command
         .args(SMALL)
         .args(flags)
         .env_clear()
         .envs(variables.iter().copied())
         .current_dir(directory.join("."))
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("the program runs");
+        .stderr(Stdio::piped());
+    let mut child = spawn(&mut command);
     let mut output = String::new();
     let mut lines = BufReader::new(child.stderr.take().expect("a pipe"))
         .lines()
@@ -44,8 +45,6 @@ fn try_start(
         output += &line;
         line.contains("serving clients")
     });
-    child.kill().expect("our child");
-    child.wait().expect("it exits");
     serves.then_some(()).ok_or(output)
 }
 
@@ -161,7 +160,7 @@ fn a_unix_socket_serves_clients_and_replaces_only_a_stale_socket() {
         "--listen-client-urls=http://127.0.0.1:0,unix://{}",
         socket.display()
     );
-    for (signal, status) in [("-KILL", "201 Created"), ("-TERM", "200 OK")] {
+    for (signal, status) in [(Signal::KILL, "201 Created"), (Signal::TERM, "200 OK")] {
         let server = Process::start(&scratch.join("data"), &[&flag]);
         check_refused(&scratch.join("other"), &[&flag], &["store:0", "in use"]);
         let mut stream = UnixStream::connect(&socket).expect("a listener");
@@ -172,7 +171,7 @@ fn a_unix_socket_serves_clients_and_replaces_only_a_stale_socket() {
         stream.read_to_string(&mut response).expect("a response");
         assert!(response.contains(status), "{response}");
         server.end(signal);
-        assert_eq!(socket.exists(), signal == "-KILL");
+        assert_eq!(socket.exists(), signal == Signal::KILL);
     }
     fs::write(&socket, "precious").expect("written");
     check_refused(&scratch.join("data"), &[&flag], &["store:0"]);

@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use quorate_harness::Signal;
+
 use crate::support::client::{Client, Response};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
@@ -88,7 +90,7 @@ async fn each_event_is_a_block_with_its_index_as_id() {
 
 #[tokio::test]
 async fn nothing_is_lost_or_repeated_while_a_member_restarts() {
-    for signal in ["-TERM", "-KILL"] {
+    for signal in [Signal::TERM, Signal::KILL] {
         let scratch = Scratch::new();
         let data = scratch.join("data");
         let server = Process::start(&data, &[]);

@@ -8,9 +8,10 @@ use quorate::gateway::{self, Gateway, GatewayError, Invocation};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::support::client::Client;
+use crate::support::cluster::{TIMEOUT, free_port};
 use crate::support::harness::TestServer;
 
 /// A gateway that serves until it is dropped.
@@ -52,9 +53,8 @@ struct Echo {
 }
 
 impl Echo {
-    async fn start(number: u8, address: &str) -> Self {
+    async fn start(number: u8, address: SocketAddr) -> Self {
         let listener = TcpListener::bind(address).await.expect("a free port");
-        let address = listener.local_addr().expect("an address");
         let task = tokio::spawn(async move {
             let mut clients = JoinSet::new();
             while let Ok((mut client, _)) = listener.accept().await {
@@ -72,6 +72,13 @@ impl Echo {
     async fn stop(self) -> SocketAddr {
         self.task.abort();
         let _ = self.task.await;
+        // A child that another test is starting holds a copy of the listener until its `exec`.
+        let closed = async {
+            while TcpStream::connect(self.address).await.is_ok() {
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        timeout(TIMEOUT, closed).await.expect("the listener closes");
         self.address
     }
 }
@@ -87,9 +94,9 @@ async fn who(gateway: &Running) -> Option<u8> {
 #[tokio::test]
 async fn it_stays_with_an_endpoint_until_that_fails() {
     let echoes = [
-        Echo::start(0, "127.0.0.1:0").await,
-        Echo::start(1, "127.0.0.1:0").await,
-        Echo::start(2, "127.0.0.1:0").await,
+        Echo::start(0, free_port()).await,
+        Echo::start(1, free_port()).await,
+        Echo::start(2, free_port()).await,
     ];
     let gateway = run(&[0, 1, 2].map(|n: usize| echoes[n].address), &[]).await;
     let mut echoes = echoes.map(Some);
@@ -106,18 +113,18 @@ async fn it_stays_with_an_endpoint_until_that_fails() {
 
 #[tokio::test]
 async fn an_endpoint_that_is_back_serves_at_once() {
-    let only = Echo::start(1, "127.0.0.1:0").await;
+    let only = Echo::start(1, free_port()).await;
     let gateway = run(&[only.address], &[]).await;
     assert_eq!(who(&gateway).await, Some(1));
     let address = only.stop().await;
     assert_eq!(who(&gateway).await, None);
-    let _again = Echo::start(2, &address.to_string()).await;
+    let _again = Echo::start(2, address).await;
     assert_eq!(who(&gateway).await, Some(2));
 }
 
 #[tokio::test]
 async fn data_and_end_of_stream_are_relayed_unchanged() {
-    let echo = Echo::start(7, "127.0.0.1:0").await;
+    let echo = Echo::start(7, free_port()).await;
     let gateway = run(&[echo.address], &[]).await;
     let mut stream = TcpStream::connect(gateway.address)
         .await
@@ -168,7 +175,7 @@ async fn a_silent_endpoint_is_abandoned() {
             clients.push(client);
         }
     });
-    let echo = Echo::start(1, "127.0.0.1:0").await;
+    let echo = Echo::start(1, free_port()).await;
     // The first endpoint is random, so retry until it is the silent one.
     let gateway = loop {
         let gateway = run(&[address, echo.address], &[]).await;
@@ -197,15 +204,13 @@ async fn a_silent_endpoint_is_abandoned() {
 
 #[tokio::test]
 async fn a_gateway_does_not_serve_itself() {
-    let port = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let own = port.local_addr().expect("an address");
-    drop(port);
+    let own = free_port();
     let listen = format!("--listen-addr={own}");
     let only = format!("--endpoints={own}");
     let error = start(&[listen.clone(), only]).await.err();
     let error = error.expect("no gateway").to_string();
     assert!(error.contains("--listen-addr"), "{error}");
-    let echo = Echo::start(1, "127.0.0.1:0").await;
+    let echo = Echo::start(1, free_port()).await;
     let both = format!("--endpoints={own},{}", echo.address);
     let gateway = start(&[listen, both]).await.expect("a free port");
     for _ in 0..5 {
@@ -228,7 +233,7 @@ async fn name(client: SocketAddr, listener: TcpListener) {
 
 #[tokio::test]
 async fn the_gateway_follows_the_member_list_if_configured() {
-    let echo = Echo::start(3, "127.0.0.1:0").await;
+    let echo = Echo::start(3, free_port()).await;
     let member = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = member.local_addr().expect("an address");
     let _member = tokio::spawn(name(echo.address, member));

@@ -1,8 +1,7 @@
 //! HTTP/3 on server processes. `tests/http3.py` adds an independent client.
 
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::UdpSocket;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
@@ -10,45 +9,27 @@ use h3::client::{RequestStream, SendRequest};
 use h3::error::StreamError;
 use http::{Request, request};
 use quinn::crypto::rustls::QuicClientConfig;
+use quorate_harness::Signal;
 use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, date_time_ymd};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
-use tokio::time::{sleep, timeout};
 
 use crate::auth::{as_root, people};
 use crate::support::authority::{Authority, replace};
 use crate::support::caller::{Caller, Requests, certificates};
 use crate::support::client::Client;
+use crate::support::cluster::free_port;
 use crate::support::harness::Scratch;
 use crate::support::process::{Process, check_refused};
+use crate::support::wait::eventually_within;
 
 type Stream = RequestStream<h3_quinn::BidiStream<Bytes>, Bytes>;
 
-/// An address that is free for TCP and UDP, below the range from which other tests get theirs.
-fn free_address() -> SocketAddr {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let offset = (std::process::id() * 32 + NEXT.fetch_add(1, Ordering::Relaxed)) % 4000;
-        let port = u16::try_from(10_000 + offset).expect("a port");
-        let address = SocketAddr::from(([127, 0, 0, 1], port));
-        if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
-            return address;
-        }
-    }
-}
-
 async fn until(description: &str, condition: impl AsyncFn() -> bool) {
-    let poll = async {
-        while !condition().await {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(Duration::from_secs(60), poll)
-        .await
-        .expect(description);
+    eventually_within(Duration::from_secs(60), description, condition).await;
 }
 
 /// A CA and its files. In flags, `@` stands for their directory.
@@ -101,7 +82,7 @@ impl Site {
 
     /// Starts a server with http and https on one port.
     fn start(&self, flags: &str) -> Process {
-        let (address, peer) = (free_address(), free_address());
+        let (address, peer) = (free_port(), free_port());
         let flags = self.expand(&format!(
             "--listen-client-urls=https://{address},http://{address} --cert-file=@server \
              --key-file=@server --advertise-client-urls=https://{address} \
@@ -308,7 +289,7 @@ async fn watches_end_with_their_request_their_connection_or_the_server() {
     assert!(read(kept).await.expect("an event").contains("news"));
 
     let _open = client.watch().await;
-    let (status, log) = server.end("-TERM");
+    let (status, log) = server.end(Signal::TERM);
     assert_eq!(status, Some(0), "{log}");
     assert!(!log.contains("grace period expired"), "{log}");
     let reason = client.quic.closed().await;
@@ -327,7 +308,7 @@ async fn quoratectl_closes_its_connection_before_it_exits() {
             .await
             .expect("a write");
     }
-    let (status, log) = server.end("-TERM");
+    let (status, log) = server.end(Signal::TERM);
     assert_eq!(status, Some(0), "{log}");
     assert!(!log.contains("grace period expired"), "{log}");
 }
@@ -411,7 +392,7 @@ async fn certificates_identify_users_until_they_are_revoked() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_and_proxies_advertise_only_their_own_port() {
-    let (site, peer) = (Site::new(), format!("http://{}", free_address()));
+    let (site, peer) = (Site::new(), format!("http://{}", free_port()));
     let member = site.start(&format!(
         "--http3 --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
     ));
@@ -434,7 +415,7 @@ async fn members_and_proxies_advertise_only_their_own_port() {
 
     let client = site.connect(&proxy).await.expect("QUIC");
     let _open = client.watch().await;
-    assert_eq!(proxy.end("-TERM").0, Some(0));
+    assert_eq!(proxy.end(Signal::TERM).0, Some(0));
     let reason = client.quic.closed().await;
     assert!(
         matches!(reason, quinn::ConnectionError::ApplicationClosed(_)),
@@ -458,7 +439,7 @@ async fn the_connection_limit_applies() {
 
 #[test]
 fn unusable_settings_are_explained() {
-    let (scratch, address) = (Scratch::new(), free_address());
+    let (scratch, address) = (Scratch::new(), free_port());
     let data = scratch.join("data");
     check_refused(&data, &["--http3"], &["--http3", "https URL"]);
     let listen = format!("--listen-client-urls=https://{address}");

@@ -6,11 +6,12 @@ use std::thread;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_harness::Wait;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, TIMEOUT, free_port};
@@ -93,19 +94,14 @@ fn block_the_leader(workers: usize) {
         [0, 1, 2].map(|position| thread::spawn(move || Member::start(position, &peers, workers)));
     let members = starting.map(|it| it.join().expect("the member starts"));
     let roles = || join_all(members.iter().map(Member::role));
-    let (before, leader) = test.block_on(async {
-        let end = Instant::now() + TIMEOUT;
-        loop {
-            let roles = roles().await;
-            if let Some(leader) = roles.iter().position(|it| it.1)
-                && roles.iter().all(|it| it.0 == roles[leader].0)
-            {
-                return (roles, leader);
-            }
-            assert!(Instant::now() < end, "no leader");
-            sleep(Duration::from_millis(20)).await;
-        }
-    });
+    let elected = || async {
+        let roles = roles().await;
+        let leader = roles.iter().position(|it| it.1)?;
+        let is_known = roles.iter().all(|it| it.0 == roles[leader].0);
+        is_known.then_some((roles, leader))
+    };
+    let elected = test.block_on(Wait::up_to(TIMEOUT).until("a leader", elected));
+    let (before, leader) = elected.expect("an election");
     let (leader, follower) = (&members[leader], &members[(leader + 1) % 3]);
     let metrics = leader.server.metrics.expect("an address");
 

@@ -4,11 +4,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::v3::post;
 
@@ -48,15 +47,11 @@ async fn exist(cluster: &Cluster, member: usize, id: u64) -> Option<(bool, bool)
 /// Renews a lease and a key at one member. A request that hangs would be served first after the
 /// outage, so each is given up soon, and the holder then pauses.
 fn hold(address: SocketAddr, id: u64) -> JoinHandle<()> {
-    let send = move |method: &str, target: String, body: String| {
-        let length = body.len();
-        let head = format!("{method} {target} HTTP/1.1\r\nHost: test\r\nContent-Length: {length}");
+    let send = move |method: &'static str, target: String, body: String| {
         timeout(RETRY, async move {
-            let mut stream = TcpStream::connect(address).await?;
-            stream
-                .write_all(format!("{head}\r\n\r\n{body}").as_bytes())
-                .await?;
-            stream.read(&mut [0]).await
+            let mut client = Client::try_connect(address).await?;
+            let json = [("Content-Type", "application/json")];
+            client.try_ask_with(method, &target, &json, &body).await
         })
     };
     tokio::spawn(async move {

@@ -6,18 +6,19 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use quorate_harness::Signal;
 use serde_json::{Map, Value};
 
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::Scratch;
-use crate::support::process::{Process, command};
+use crate::support::process::{Process, command, spawn};
 
 type Line = Map<String, Value>;
 
 /// Stops a server and returns the JSON lines that it logged since it began to serve.
 fn log_of(server: Process) -> Vec<Line> {
-    let (status, log) = server.end("-TERM");
+    let (status, log) = server.end(Signal::TERM);
     assert_eq!(status, Some(0), "{log}");
     let lines = log.lines().map(|line| {
         let fields: Line = serde_json::from_str(line).expect(line);
@@ -104,11 +105,9 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
     };
     let mut command = command(&scratch.join("data"), &[]);
     command.env("NOTIFY_SOCKET", &path).stderr(Stdio::null());
-    let mut server = command.spawn().expect("the process runs");
+    let mut server = spawn(&mut command);
     assert!(logged().starts_with("READY=1\n"));
-    let id = server.id().to_string();
-    let sent = Command::new("kill").args(["-TERM", &id]).status();
-    assert!(sent.expect("kill").success());
+    server.signal(Signal::TERM).expect("the process runs");
     assert!(logged().starts_with("STOPPING=1\n"));
     assert!(server.wait().expect("it ends").success());
 }

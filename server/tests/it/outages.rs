@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use quorate::calendar::{parse_time, unix_nanos};
+use quorate::calendar::unix_nanos;
+use quorate_util::dates::parse_time;
 
 use crate::support::blocking::ask;
 use crate::support::cluster::{Cluster, write_through};
@@ -63,7 +64,7 @@ async fn a_minority_refuses_quorum_requests_and_reports_the_age_of_local_reads()
                     (answer.status, answer.field("value")),
                     (200, "1".to_owned())
                 );
-                answer.age.expect("an age")
+                answer.age().expect("an age")
             })
         };
         let (before, first) = (Instant::now(), age().await);

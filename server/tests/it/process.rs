@@ -6,6 +6,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
+use quorate_harness::Signal;
+
 use crate::support::client::Client;
 use crate::support::harness::Scratch;
 use crate::support::process::{Process, check_refused};
@@ -31,10 +33,10 @@ async fn writes_survive_a_shutdown_and_a_kill() {
             .await;
         assert_eq!(written.index(), round + 2);
         if round % 2 == 1 {
-            let (status, log) = server.end("-TERM");
+            let (status, log) = server.end(Signal::TERM);
             assert_eq!(status, Some(0), "{log}");
         } else {
-            let (status, _) = server.end("-KILL");
+            let (status, _) = server.end(Signal::KILL);
             assert_eq!(status, None);
         }
     }
@@ -44,7 +46,7 @@ async fn writes_survive_a_shutdown_and_a_kill() {
 fn an_interrupt_causes_a_clean_shutdown() {
     let scratch = Scratch::new();
     let server = Process::start(&scratch.join("data"), &[]);
-    assert_eq!(server.end("-INT").0, Some(0));
+    assert_eq!(server.end(Signal::INT).0, Some(0));
 }
 
 /// Simulates a suspended terminal or a hung log collector.
@@ -61,7 +63,7 @@ async fn a_stalled_log_reader_blocks_nothing() {
         let answer = client.ask("GET", &path, "").await;
         assert!(answer.body.contains("\"errorCode\":100"), "{}", answer.body);
     }
-    server.signal("-TERM");
+    server.signal(Signal::TERM);
     let status = server.child.wait().expect("it ends");
     assert_eq!(status.code(), Some(0));
     let mut log = String::new();
@@ -145,14 +147,14 @@ fn only_a_new_cluster_formats_a_directory() {
     );
     fs::create_dir_all(&data).expect("an empty directory is fine");
     let server = Process::start(&data, &[]);
-    assert_eq!(server.end("-TERM").0, Some(0));
+    assert_eq!(server.end(Signal::TERM).0, Some(0));
     // The bootstrap flags are ignored once the member is initialized.
     let flags = [
         "--initial-cluster-state=existing",
         "--initial-cluster=x=http://h:1",
     ];
     let server = Process::start(&data, &flags);
-    assert_eq!(server.end("-TERM").0, Some(0));
+    assert_eq!(server.end(Signal::TERM).0, Some(0));
 }
 
 #[test]

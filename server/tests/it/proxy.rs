@@ -9,13 +9,14 @@ use http::Request;
 use http_body_util::{BodyExt as _, Empty};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use quorate_harness::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::support::client::Client;
-use crate::support::cluster::{Cluster, write};
+use crate::support::cluster::{Cluster, free_port, write};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
 
@@ -207,7 +208,7 @@ async fn saved_members_are_used_when_the_flags_name_none() {
     let scratch = Scratch::new();
     let data = scratch.join("data");
     let first = Process::start(&data, &["--proxy=on", &named(&cluster, 1)]);
-    assert_eq!(first.end("-TERM").0, Some(0));
+    assert_eq!(first.end(Signal::TERM).0, Some(0));
     let memory = std::fs::read_to_string(data.join("proxy/cluster")).expect("what it knew");
     let peers = format!("{{\"PeerURLs\":[\"http://{}\"]", cluster.peers(0));
     assert!(memory.starts_with(&peers), "etcd's form: {memory}");
@@ -553,9 +554,7 @@ async fn unfinished_requests_count_against_the_budget_of_a_proxy() {
 async fn the_proxy_never_forwards_to_itself() {
     let scratch = Scratch::new();
     // The member advertises the proxy's address, as happens when it advertises localhost.
-    let port = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = port.local_addr().expect("an address");
-    drop(port);
+    let address = free_port();
     let chunk = format!("--advertise-client-urls=http://{address}");
     let peers = "--listen-peer-urls=http://127.0.0.1:0";
     let member = Process::start(&scratch.join("member"), &[&chunk, peers]);
@@ -576,7 +575,7 @@ async fn it_stops_at_once_whatever_its_clients_wait_for() {
     let proxy = Process::start(&scratch.join("data"), &["--proxy=on", &named(&cluster, 1)]);
     let mut poll = Client::connect(proxy.address).await;
     poll.open("/v2/keys/k?wait=true").await;
-    let ended = tokio::task::spawn_blocking(move || proxy.end("-TERM").0);
+    let ended = tokio::task::spawn_blocking(move || proxy.end(Signal::TERM).0);
     let ended = tokio::time::timeout(Duration::from_secs(5), ended).await;
     assert_eq!(ended.expect("in time").expect("a status"), Some(0));
 }

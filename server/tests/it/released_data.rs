@@ -6,15 +6,14 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
+use quorate_harness::Signal;
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
 
 use crate::support::client::Client;
-use crate::support::cluster::TIMEOUT;
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
+use crate::support::wait::eventually;
 use crate::v3;
 
 /// `root:secret`.
@@ -53,7 +52,7 @@ async fn check(archive: &str, cluster_format: &str) {
     assert!(!recorded.is_empty());
 
     // The later starts read this version's log, and then its checkpoint.
-    for signal in ["-KILL", "-TERM", "-TERM"] {
+    for signal in [Signal::KILL, Signal::TERM, Signal::TERM] {
         let server = Process::start(&scratch.join("data"), &[]);
         let mut client = Client::connect(server.address).await;
         for exchange in &recorded {
@@ -63,19 +62,12 @@ async fn check(archive: &str, cluster_format: &str) {
             .ask_with("POST", "/v2/keys/_new", &ROOT, "value=1")
             .await;
         assert_eq!(written.status, 201, "{}", written.body);
-        let expiry = async {
-            while client
-                .ask_with("GET", "/v2/keys/_expiring", &ROOT, "")
-                .await
-                .status
-                != 404
-            {
-                sleep(Duration::from_millis(50)).await;
-            }
+        let is_expired = async || {
+            let mut client = Client::connect(server.address).await;
+            let read = client.ask_with("GET", "/v2/keys/_expiring", &ROOT, "");
+            read.await.status == 404
         };
-        timeout(TIMEOUT, expiry)
-            .await
-            .expect("a stored TTL expires");
+        eventually("a stored TTL expires", is_expired).await;
         let members = client.ask("GET", "/v2/members", "").await;
         assert_eq!(
             members.header("X-Quorate-Cluster-Format"),

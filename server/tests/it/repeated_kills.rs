@@ -314,7 +314,7 @@ impl Writer {
         let form = format!("value={value}");
         let end = Instant::now() + TIMEOUT;
         while Instant::now() < end {
-            match ask_as(self.somebody(), method, target, Some(&name), &form) {
+            match ask_as(self.somebody(), method, target, &name, &form) {
                 Ok(answer) if answer.is_done() => return self.learn(value, Ok(answer)),
                 Ok(answer) => assert!(answer.status >= 500, "{answer:?}"),
                 Err(NoResponse::NotSent | NoResponse::Cut) => {
@@ -354,7 +354,7 @@ impl Writer {
                 self.known.times.push(Instant::now());
                 self.known.done.insert(value.to_owned(), (key, at));
             }
-            Ok(answer) if !answer.is_refusal() => {
+            Ok(answer) if !is_refusal(&answer) => {
                 assert_eq!(answer.status, 500, "{answer:?}");
                 assert_eq!(answer.document()["errorCode"], 300, "{answer:?}");
             }
@@ -386,4 +386,10 @@ impl Xorshift {
         self.0 ^= self.0 << 17;
         usize::try_from(self.0 % limit as u64).expect("the value fits usize")
     }
+}
+
+/// Whether the response guarantees that the request had no effect, and never will.
+fn is_refusal(response: &Response) -> bool {
+    let body = &response.body;
+    response.status < 500 || body.contains("too busy") || body.contains("server stopped")
 }

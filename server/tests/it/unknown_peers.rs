@@ -13,13 +13,14 @@ use rustls::{DigitallySignedStruct, SignatureScheme};
 use tokio::time::timeout;
 
 use crate::support::cluster::{Cluster, TIMEOUT, write};
+use crate::support::process::{command, spawn};
 
 #[tokio::test]
 async fn members_of_another_token_are_refused_and_counted() {
     let cluster = Cluster::start(3, &[]).await;
     let scratch = crate::support::harness::Scratch::new();
     let peers = format!("m0=http://{},m9=http://127.0.0.1:1", cluster.peers(0));
-    let mut unknown_peer = crate::support::process::command(
+    let mut unknown_peer = command(
         &scratch.join("data"),
         &[
             "--name=m9",
@@ -29,13 +30,11 @@ async fn members_of_another_token_are_refused_and_counted() {
             &format!("--initial-cluster={peers}"),
         ],
     );
-    let unknown_peer = unknown_peer.stderr(std::process::Stdio::null()).spawn();
-    let mut unknown_peer = unknown_peer.expect("the program runs");
+    let unknown_peer = spawn(unknown_peer.stderr(std::process::Stdio::null()));
     let name = "quorate_peer_refused_total{reason=\"token\",by=\"this\"}";
     let counted = || async { cluster.counts(0, name).await.then_some(()) };
     cluster.until(name, counted).await;
-    unknown_peer.kill().expect("killed");
-    unknown_peer.wait().expect("dead");
+    drop(unknown_peer);
     write(&cluster, "k").await;
 }
 

@@ -3,10 +3,13 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
+use quorate_harness::Wait;
 use serde_json::json;
 
 use super::{Ctl, keys, on, put, status_as, testdata};
 use crate::support::process::Process;
+use crate::support::process::spawn;
+use crate::support::wait::TIMEOUT;
 use crate::v3::{self, b64, connect, post};
 
 const ROOT: &str = "--username=root:secret";
@@ -128,16 +131,16 @@ fn follow_stops_before_the_first_key_that_it_would_expose() {
     protect_v2(&ctl, &source);
     let from = format!("--from={} --from-username=root:secret", source.address);
     let mut command = ctl.command(&on(&target, &format!("import {from} --follow")));
-    let mut import = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut import = spawn(command.stderr(Stdio::piped()));
     let mut log = BufReader::new(import.stderr.take().unwrap())
         .lines()
         .map_while(Result::ok);
     assert!(log.any(|line| line.starts_with("Following")));
     ctl.run(&on(&source, &format!("{ROOT} set /secret 1")));
     let is_copied = || keys(target.address, "GET", "/secret").status == 200;
-    while import.try_wait().unwrap().is_none() && !is_copied() {
-        std::thread::sleep(std::time::Duration::from_millis(20));
-    }
+    let is_decided = || (import.try_wait().unwrap().is_some() || is_copied()).then_some(());
+    let decided = Wait::up_to(2 * TIMEOUT).blocking("the import ends", is_decided);
+    decided.unwrap();
     import.kill().unwrap();
     assert_eq!(import.wait().unwrap().code(), Some(1));
     assert!(log.any(|line| line.contains("could read /secret")));

@@ -2,20 +2,20 @@
 
 use std::io::{BufRead as _, BufReader, Lines};
 use std::path::Path;
-use std::process::{Child, ChildStderr, Command, Stdio};
+use std::process::{ChildStderr, Command, Stdio};
 
 use quorate::client::GrpcClient;
 use quorate::proto as pb;
-use rustix::process::{Pid, Signal, kill_process};
+use quorate_harness::Signal;
 use serde_json::json;
 
 use super::import_v3::{contents, grant};
 use super::{Ctl, on};
 use crate::support::cluster::Cluster;
-use crate::support::process::Process;
+use crate::support::process::{Process, spawn};
 use crate::v3::{b64, bytes, connect, get, post, put, put_request};
 
-struct Follower(Child, Lines<BufReader<ChildStderr>>);
+struct Follower(quorate_harness::Process, Lines<BufReader<ChildStderr>>);
 
 fn line(source: &Process, target: &Process, flags: &str) -> String {
     let line = format!("import --from-v3={} --follow {flags}", source.address);
@@ -25,8 +25,7 @@ fn line(source: &Process, target: &Process, flags: &str) -> String {
 impl Follower {
     fn start(ctl: &Ctl, line: &str) -> Self {
         let mut command = ctl.command(line);
-        let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
-        let mut child = child.expect("it runs");
+        let mut child = spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
         let lines = BufReader::new(child.stderr.take().expect("its output")).lines();
         let mut follower = Self(child, lines);
         follower.says("Following changes");
@@ -46,16 +45,9 @@ impl Follower {
     }
 
     fn cut_over(mut self) {
-        kill_process(Pid::from_child(&self.0), Signal::INT).expect("a signal");
+        self.0.signal(Signal::INT).expect("a signal");
         let said: Vec<_> = self.1.by_ref().map_while(Result::ok).collect();
         assert!(self.0.wait().expect("it ends").success(), "{said:?}");
-    }
-}
-
-impl Drop for Follower {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 
@@ -137,7 +129,7 @@ async fn a_source_that_went_back_to_an_older_copy_is_compared_again() {
     let revision = put(&connect(address), "a", "lost").await;
     follower.says(&format!("Copied revision {revision}; lag 0"));
 
-    let signal = |signal| kill_process(Pid::from_child(&follower.0), signal).expect("a signal");
+    let signal = |signal| follower.0.signal(signal).expect("a signal");
     signal(Signal::STOP);
     replace_data(&mut source, &older).await;
     assert_eq!(put(&connect(address), "a", "new").await, revision);
@@ -170,7 +162,7 @@ async fn a_v2_source_that_went_back_to_an_empty_copy_does_not_empty_ours() {
     let line = on(&target, &format!("import --from={address} --follow"));
     let mut follower = Follower::start(&ctl, &line);
     replace_data(&mut source, &older).await;
-    kill_process(Pid::from_child(&follower.0), Signal::INT).expect("a signal");
+    follower.0.signal(Signal::INT).expect("a signal");
     follower.says("emptied or restored");
     assert!(!follower.0.wait().expect("it ends").success());
     assert!(get(&connect(target.address), "/a").await.is_some());

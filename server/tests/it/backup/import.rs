@@ -1,17 +1,18 @@
 //! `export`, and `import` into a running cluster.
 
+use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
-use std::time::{Duration, Instant};
-use std::{fs, thread};
+use std::time::Duration;
 
 use quorate::backup::tree;
-use rustix::process::{Pid, Signal, kill_process};
+use quorate_harness::{Signal, Wait};
 use serde_json::json;
 
 use super::{Ctl, keys, on, put};
 use crate::support::blocking::ask;
 use crate::support::process::Process;
+use crate::support::process::spawn;
 
 fn value(server: &Process, key: &str) -> String {
     keys(server.address, "GET", key).field("value")
@@ -193,22 +194,16 @@ fn follow_copies_changes_until_it_is_interrupted() {
     let prune = format!("import --from={} --prefix=/own --prune", source.address);
     ctl.fails(&on(&target, &prune), "no keys at /own");
     let mut command = ctl.command(&on(&target, &line));
-    let mut import = command
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("the process runs");
+    let mut import = spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
     let mut log = BufReader::new(import.stderr.take().expect("piped"))
         .lines()
         .map_while(Result::ok);
     let has_started = log.any(|line| line.starts_with("Following"));
     let is_copied = |key: &str| {
         put(&source, &[&format!("{key}?value=1")]);
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while has_started && value(&target, key).is_empty() && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(20));
-        }
-        value(&target, key) == "1"
+        let copy = || Some(value(&target, key)).filter(|it| !has_started || !it.is_empty());
+        let copy = Wait::up_to(Duration::from_secs(60)).blocking("a copy", copy);
+        copy.is_ok_and(|value| value == "1")
     };
     let mut copied = vec![is_copied("/a/_h/live")];
     for directory in ["/gone?recursive=true", "/a?recursive=true"] {
@@ -226,7 +221,7 @@ fn follow_copies_changes_until_it_is_interrupted() {
     copied.push(is_copied("/after-gap"));
     // No watch reports a refresh.
     put(&source, &["/lock?ttl=9000&refresh=true"]);
-    kill_process(Pid::from_child(&import), Signal::INT).expect("signalled");
+    import.signal(Signal::INT).expect("signalled");
     assert!(
         import.wait().expect("it ends").success(),
         "{:?}",
@@ -256,7 +251,7 @@ fn the_index_only_rises_and_only_in_cluster_format_2() {
     let server = ctl.serve("data");
     put(&server, &["/a", "/b?ttl=600"]);
     keys(server.address, "DELETE", "/a");
-    server.end("-TERM");
+    server.end(Signal::TERM);
     let server = ctl.serve("data");
     assert_eq!(raise(&server, u64::MAX).status, 400);
     assert_eq!(raise(&server, 500).document()["index"], 500);
@@ -264,7 +259,7 @@ fn the_index_only_rises_and_only_in_cluster_format_2() {
     assert_eq!(raise(&server, 20).document()["index"], 501);
     let quoted = ask(server.address, "PUT", "/admin/index", r#"{"index":"20.0"}"#);
     assert_eq!(quoted.expect("a response").status, 200);
-    server.end("-TERM");
+    server.end(Signal::TERM);
     let server = ctl.serve("data");
     let watch = |index| {
         keys(

@@ -5,6 +5,7 @@ use std::fs;
 use futures_util::{TryStreamExt as _, stream};
 use quorate::client::GrpcClient;
 use quorate::proto as pb;
+use quorate_harness::Signal;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
@@ -13,6 +14,7 @@ use super::format::{encode, sample};
 use super::{Ctl, files, keys, on, put};
 use crate::support::cluster::{Cluster, TIMEOUT};
 use crate::support::process::Process;
+use crate::support::wait::ok_unless_unavailable;
 use crate::v3::{self, Watches, connect, watch_request};
 
 /// What `etcdctl snapshot save` does.
@@ -102,7 +104,7 @@ fn a_stopped_members_directory_is_read_without_a_change() {
     ctl.fails(save, "a member is running");
     let confirmed = ctl.json(&on(&server, "snapshot save --allow-stale backup"));
     assert_eq!(confirmed.get("ageSeconds"), None);
-    server.end("-TERM");
+    server.end(Signal::TERM);
     let server = ctl.serve("data");
     put(&server, &["/b?value=logged"]);
     drop(server);
@@ -130,7 +132,7 @@ async fn watches_that_saw_lost_writes_are_notified_after_a_forced_recovery() {
     keys(addresses[0], "DELETE", "/deleted");
     v3::put(&survivor, "/kept", "1").await;
     cluster.stop(0).await;
-    let write = || async { other.put(v3::put_request("/lost", "1")).await.ok() };
+    let write = || async { ok_unless_unavailable(other.put(v3::put_request("/lost", "1")).await) };
     let lost = cluster.until("a write without member 0", write).await;
     let lost_revision = lost.header.unwrap().revision;
     let lost_index = keys(addresses[1], "GET", "/lost").number("modifiedIndex");
@@ -168,7 +170,7 @@ fn forcing_the_only_member_moves_its_index_ahead_too() {
         let index = keys(server.address, "DELETE", "/b").index();
         drop(server);
         let flags = [format, "--force-new-cluster"];
-        Process::start(&ctl.path(format), &flags).end("-TERM");
+        Process::start(&ctl.path(format), &flags).end(Signal::TERM);
         let server = Process::start(&ctl.path(format), &[format]);
         let response = keys(server.address, "GET", "/a");
         assert_eq!(response.field("value"), "1");

@@ -12,6 +12,7 @@ use serde_json::Value as Json;
 use super::format::{decode, encode, sample};
 use super::{Ctl, files, keys, on, put, status_as};
 use crate::support::cluster::Cluster;
+use crate::support::wait::unless_unavailable;
 
 /// Restores `file` for one member, leaving the list of members to the server's flags.
 fn restore_member(ctl: &Ctl, cluster: &Cluster, member: usize, file: &str) {
@@ -331,7 +332,7 @@ async fn a_member_that_joins_a_restored_cluster_gets_the_data() {
     cluster.run(1);
     cluster.leader().await;
     // The new member refuses reads while it lags behind the leader.
-    let read = || async { Some(keys(addresses[1], "GET", "/c")).filter(|it| it.status < 500) };
+    let read = || async { unless_unavailable(keys(addresses[1], "GET", "/c")) };
     let response = cluster.until("the new member serves a read", read).await;
     assert_eq!(response.field("value"), "text");
     cluster.agreement().await;

@@ -85,10 +85,10 @@ async fn a_stall_counts_for_every_delayed_request_and_an_interrupt_cleans_up() {
     let mut bench = ctl.spawn("--json bench put --clients=1 --rate=100 --duration=1m");
     let started = async { while ctl.ok("ls --recursive /").await.lines().count() < 4 {} };
     timeout(TIMEOUT, started).await.expect("the run starts");
-    server.signal("-STOP");
+    server.signal(Signal::STOP);
     sleep(Duration::from_secs(3)).await;
     bench.signal(Signal::INT);
-    server.signal("-CONT");
+    server.signal(Signal::CONT);
     let report: Value = serde_json::from_str(&bench.exits(130).await.stdout).expect("JSON");
     // One request was in flight during the stall, but 300 were due.
     assert!(

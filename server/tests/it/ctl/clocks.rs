@@ -141,7 +141,7 @@ async fn a_time_that_occurred_twice_is_refused() {
     let runner = Runner::start(&cluster, "--to archive");
     runner.says("stored a full backup");
     let (_, time) = change(&ctl, "put /a good").await;
-    let (since, elapsed) = (now_ms(), quorate::calendar::parse_time(&time));
+    let (since, elapsed) = (now_ms(), quorate_util::dates::parse_time(&time));
     change(&ctl, "del /a").await;
     // Back to just before the first write, and then past it again.
     let step = (now_ms().cast_signed() - elapsed.expect("a time")) / 1000 + 1;

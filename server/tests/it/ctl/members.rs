@@ -73,8 +73,16 @@ async fn a_learner_is_added_promoted_and_removed() {
         .await;
     cluster.run(1);
     cluster.serves(1).await;
-    let promote =
-        || async { (ctl.spawn("member promote m1").finish().await.code == Some(0)).then_some(()) };
+    let is_named = || async { ctl.ok("member list").await.contains("m1").then_some(()) };
+    cluster.until("the learner has a name", is_named).await;
+    let promote = || async {
+        let finished = ctl.spawn("member promote m1").finish().await;
+        // The leader refuses until the learner has caught up and responds.
+        let is_early = ["caught up", "quorum"].map(|text| finished.stderr.contains(text));
+        let is_promoted = finished.code == Some(0);
+        assert!(is_promoted || is_early.contains(&true), "{finished:?}");
+        is_promoted.then_some(())
+    };
     cluster.until("the promotion", promote).await;
     voters(&cluster, &ctl, 2).await;
     assert_eq!(ctl.json("member remove m1").await["removed"], id);

@@ -8,7 +8,7 @@ mod failover;
 mod history;
 mod locks;
 mod members;
-mod purge;
+pub(crate) mod purge;
 mod selection;
 mod undo;
 mod undo_model;

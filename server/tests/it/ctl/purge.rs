@@ -9,12 +9,14 @@ use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
 use super::Ctl;
-use crate::support::client::Client;
+use crate::support::client::{Client, Response};
 use crate::support::cluster::Cluster;
+use crate::support::wait::unless_unavailable;
 
 const SECRET: &str = "hunter2-correct-horse";
 /// History slices of 128 KiB, and frequent checkpoints.
 const SMALL: &[&str] = &["--history-bytes=1MiB", "--checkpoint-bytes=64KiB"];
+const NOW: &str = r#"{"revision": "now"}"#;
 
 fn contains_secret(path: &Path) -> bool {
     if path.is_dir() {
@@ -46,7 +48,9 @@ async fn set(cluster: &Cluster, member: usize, key: &str, value: &str) -> u64 {
     let (target, form) = (format!("/v2/keys/{key}"), format!("value={value}"));
     let write = || async {
         let response = cluster.ask(member, "PUT", &target, &form).await;
-        matches!(response.status, 200 | 201).then(|| response.index())
+        let response = unless_unavailable(response)?;
+        assert!(matches!(response.status, 200 | 201), "{response:?}");
+        Some(response.index())
     };
     cluster.until("a write succeeds", write).await
 }
@@ -61,6 +65,23 @@ async fn fill(cluster: &Cluster, member: usize, kibibytes: usize) {
         )
         .await;
     }
+}
+
+/// Whether a purge failed because the member found no leader in time. With one of three members
+/// down, that happens whenever a busy machine stalls either of the others.
+fn lacks_leader(response: &Response) -> bool {
+    let causes = ["the outcome is unknown", "repeat it", "no leader is known"];
+    response.status == 503 && causes.iter().any(|text| response.body.contains(text))
+}
+
+/// Purges through the current revision. As the manual advises, it repeats the request if the member
+/// found no leader in time.
+pub(crate) async fn purge_now(cluster: &Cluster, member: usize) -> Response {
+    let purge = || async {
+        let response = cluster.ask(member, "POST", "/admin/purge", NOW).await;
+        (!lacks_leader(&response)).then_some(response)
+    };
+    cluster.until("the purge is decided", purge).await
 }
 
 async fn revision(ctl: &Ctl) -> i64 {
@@ -185,13 +206,7 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
     fs::create_dir(&damaged).unwrap();
     fs::write(damaged.join("table"), SECRET).unwrap();
 
-    let body = r#"{"revision": "now"}"#;
-    // The leader refuses to raise the format if a follower responds late to its health check.
-    let purge = || async {
-        let response = cluster.ask(crashing, "POST", "/admin/purge", body).await;
-        (response.status != 503).then_some(response)
-    };
-    let response = cluster.until("the purge is decided", purge).await;
+    let response = purge_now(&cluster, crashing).await;
     assert_eq!(response.status, 200, "{response:?}");
     cluster.kill(crashing);
     cluster.run(crashing);
@@ -217,6 +232,22 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
     cluster.until("all members finish", is_done).await;
     assert_erased(&cluster, 0..3);
     cluster.agreement().await;
+}
+
+#[tokio::test]
+async fn a_purge_fails_while_a_stalled_member_breaks_the_quorum_and_can_be_repeated() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    set(&cluster, 0, "password", SECRET).await;
+    set(&cluster, 0, "password", "new").await;
+    cluster.agreement().await;
+    cluster.kill(2);
+    cluster.put_to_sleep(1).await;
+    let response = cluster.ask(0, "POST", "/admin/purge", NOW).await;
+    assert!(lacks_leader(&response), "{response:?}");
+
+    cluster.wake(1);
+    let response = purge_now(&cluster, 0).await;
+    assert_eq!(response.status, 200, "{response:?}");
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ use super::{Ctl, Finished, Running};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::harness::{Scratch, TestServer};
+use crate::support::wait::{eventually, ok_unless_unavailable};
 use crate::v3::{connect, get, put, put_op, range_request, txn_request};
 
 type Contents = BTreeMap<Bytes, (Bytes, i64)>;
@@ -180,9 +181,8 @@ async fn leases_and_ttls_that_have_ended_are_not_made_permanent_unasked() {
     ctl.ok("set /d/long 1 --ttl 1000").await;
     ctl.set("/d/sub/_hidden").await;
     ctl.ok("set /d/short 1 --ttl 1").await;
-    while get(&client, "/d/short").await.is_some() {
-        sleep(Duration::from_millis(50)).await;
-    }
+    let is_expired = async || get(&client, "/d/short").await.is_none();
+    eventually("the key expires", is_expired).await;
     assert_eq!(ctl.json("history /d/").await["type"], "expire");
     ctl.ok("lease revoke 7").await;
     ctl.ok("rm --recursive /d").await;
@@ -254,9 +254,8 @@ async fn keys_end_with_their_directories_from_history_and_from_a_backup() {
         ctl.ok("rm --recursive /long").await;
         // This TTL is one of the mistakes.
         ctl.ok("updatedir /plain --ttl 1").await;
-        while !contents(&client).await.1.is_empty() {
-            sleep(Duration::from_millis(50)).await;
-        }
+        let is_expired = async || contents(&client).await.1.is_empty();
+        eventually("the directories expire", is_expired).await;
         let undo = |prefix: &str| format!("undo {prefix} {source} -y --settle 0");
         assert_eq!(ctl.json(&undo("/short/sub/")).await["expired"], 2);
         for restored in [2, 0] {
@@ -284,9 +283,8 @@ async fn a_mistaken_ttl_is_removed_from_a_key_and_reported_for_a_directory() {
         assert_eq!(server.ask("PUT", &target, "").await.status, 200);
     }
     ctl.ok("updatedir /directory --ttl 1000").await;
-    while get(&client, "/keys/lost").await.is_some() {
-        sleep(Duration::from_millis(50)).await;
-    }
+    let is_expired = async || get(&client, "/keys/lost").await.is_none();
+    eventually("the key expires", is_expired).await;
     let undo = |prefix: &str| format!("undo {prefix} --to {time} -y --settle 0");
     assert_eq!(ctl.json(&undo("/keys/")).await["restored"], 2);
     for key in ["kept", "lost"] {
@@ -487,13 +485,13 @@ async fn an_undo_outlasts_its_leader_and_is_finished_after_a_lost_quorum() {
     let ctl = Ctl::new(&addresses);
     for batch in 0..KEYS / 100 {
         let puts = || (0..100).map(|n| put_op(&format!("/k/{batch}/{n}"), "v"));
-        let write = || async { client.txn(txn_request(puts())).await.ok() };
+        let write = || async { ok_unless_unavailable(client.txn(txn_request(puts())).await) };
         cluster.until("a write", write).await;
     }
     let read = || async {
         let mut request = range_request("/k/", "/k0");
         request.count_only = true;
-        client.range(request).await.ok()
+        ok_unless_unavailable(client.range(request).await)
     };
     let before = cluster
         .until("a read", read)

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use super::Ctl;
 use super::undo::{contents, grant, preview, respond};
 use crate::support::harness::TestServer;
+use crate::support::wait::eventually;
 use crate::v3::{bytes, connect, get, put, put_request};
 
 /// `/app/short` gets a TTL that ends, and `/app/long` one that does not.
@@ -69,15 +70,8 @@ async fn run(seed: u64) {
     for _ in 0..world.below(12) {
         world.change(true).await;
     }
-    while world
-        .server
-        .ask("GET", "/v2/keys/app/short", "")
-        .await
-        .status
-        != 404
-    {
-        sleep(Duration::from_millis(50)).await;
-    }
+    let read = || world.server.ask("GET", "/v2/keys/app/short", "");
+    eventually("the TTL expires", async || read().await.status == 404).await;
     world.keys.retain(|key, _| !key.starts_with("/app/short/"));
     // The plan is never empty.
     world.write("/app/added", "mistake", Expiry::Never).await;

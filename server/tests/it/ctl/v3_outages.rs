@@ -1,12 +1,11 @@
 //! The v3 commands while members fail and tokens expire.
 
-use std::time::Duration;
-
 use rustix::process::Signal;
 
 use super::Ctl;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
+use crate::support::wait::eventually;
 
 #[tokio::test]
 async fn a_write_gets_past_a_dead_or_frozen_first_endpoint() {
@@ -101,9 +100,8 @@ async fn v3_holders_take_turns_and_stop_when_their_key_is_deleted() {
     let line = first.line().await;
     let (token, key) = line.split_once(' ').expect("two words");
     let mut second = ctl.spawn_script("lock job", "echo $QUORATE_FENCING_TOKEN");
-    while ctl.json("get --prefix job/").await["count"] != 2 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let is_queued = async || ctl.json("get --prefix job/").await["count"] == 2;
+    eventually("the second holder waits", is_queued).await;
     assert!(second.child.try_wait().expect("a child").is_none());
     ctl.ok(&format!("del {key}")).await;
     assert!(first.exits(6).await.stderr.contains("lost the lock"));

@@ -63,6 +63,11 @@ async fn a_permanent_learner_votes_only_after_promotion() {
         let response = cluster
             .members_api(cluster.leader().await, "PUT", "/leader", &target)
             .await;
+        // The leader may have changed, or the target may be slow to respond or to win.
+        let reason = response.header("X-Quorate-Reason").unwrap_or_default();
+        let is_late = ["unreachable", "timed out", "quorum"].map(|text| reason.contains(text));
+        let is_expected = matches!(response.status, 204 | 403) || is_late.contains(&true);
+        assert!(is_expected, "{response:?}");
         (response.status == 204 && cluster.leader().await == learner).then_some(())
     };
     cluster.until("the promoted member leads", transfer).await;

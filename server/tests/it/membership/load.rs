@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::support::blocking;
 use crate::support::cluster::{Cluster, TIMEOUT};
+use crate::support::wait::unless_unavailable;
 
 pub(super) const QUEUE: &str = "/v2/keys/queue";
 
@@ -112,7 +113,7 @@ fn append(target: &Target, number: usize) -> String {
             Target::Proxy(proxy) => blocking::ask(*proxy, "POST", QUEUE, &form),
             Target::Members(members) => {
                 let member = members[attempt % members.len()];
-                blocking::ask_as(member, "POST", QUEUE, Some(&form), &form)
+                blocking::ask_as(member, "POST", QUEUE, &form, &form)
             }
         };
         if let Ok(response) = &response
@@ -120,7 +121,9 @@ fn append(target: &Target, number: usize) -> String {
         {
             return response.field("key");
         }
-        let may_retry = matches!(target, Target::Members(_)) && Instant::now() < deadline;
+        let is_unavailable = response.clone().ok().and_then(unless_unavailable).is_none();
+        let may_retry =
+            is_unavailable && matches!(target, Target::Members(_)) && Instant::now() < deadline;
         assert!(may_retry, "write {number} failed: {response:?}");
         attempt += 1;
         thread::sleep(Duration::from_millis(10));

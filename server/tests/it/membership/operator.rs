@@ -134,11 +134,9 @@ impl Cluster {
     }
 
     pub(super) async fn metric_value(&self, member: usize, name: &str) -> String {
-        let metrics = self.ask(member, "GET", "/metrics", "").await.body;
-        let value = metrics
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        value
+        let metrics = self.ask(member, "GET", "/metrics", "").await;
+        metrics
+            .metric(name)
             .unwrap_or_else(|| panic!("no metric {name}"))
             .to_owned()
     }

@@ -13,6 +13,7 @@ use quorate_core::membership::ClusterFormat;
 use super::SHORT_LOG;
 use super::divergence::PERIODIC;
 use super::load::{Load, Target};
+use crate::ctl::purge::purge_now;
 use crate::support::cluster::Cluster;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -132,24 +133,17 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
 #[ignore = "needs a QUORATE_OLD_BINARY from before b0e18c17"]
 async fn a_purge_is_refused_until_all_members_are_upgraded() {
     let (mut cluster, load) = old_cluster_under_load().await;
-    let body = r#"{"revision": "now"}"#;
     for member in 0..2 {
         restart(&mut cluster, &load, member, Version::New).await;
-        // The leader refuses to raise the format if a follower responds late to its health check.
-        let purge = || async {
-            let response = cluster.ask(member, "POST", "/admin/purge", body).await;
-            (response.status != 503).then_some(response)
-        };
-        let response = cluster.until("the purge is decided", purge).await;
+        let response = purge_now(&cluster, member).await;
         assert_eq!(response.status, 409, "{response:?}");
     }
     restart(&mut cluster, &load, 2, Version::New).await;
     load.verify(&cluster, &[0, 1, 2]).await;
-    let purge = || async {
-        let response = cluster.ask(0, "POST", "/admin/purge", body).await;
-        (response.status == 200).then_some(())
-    };
-    cluster.until("the purge is accepted", purge).await;
+    // The leader must first learn the format of the restarted member.
+    let purge = || async { Some(purge_now(&cluster, 0).await).filter(|it| it.status != 409) };
+    let response = cluster.until("the purge is accepted", purge).await;
+    assert_eq!(response.status, 200, "{response:?}");
     cluster.says(1, "finished the purge").await;
 
     cluster.kill(1);

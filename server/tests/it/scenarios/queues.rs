@@ -16,8 +16,9 @@ async fn take_all(store: &Store, queue: &str) -> Vec<String> {
         let Some(first) = tasks.into_iter().next() else {
             return taken;
         };
-        if store.try_ask("DELETE", &first.key, "").await.is_ok() {
-            taken.push(first.value);
+        match store.try_ask("DELETE", &first.key, "").await {
+            Ok(_) => taken.push(first.value),
+            Err(refusal) => assert_eq!(refusal.error_code, 100, "{refusal:?}"),
         }
     }
 }

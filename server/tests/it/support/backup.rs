@@ -3,12 +3,15 @@
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::{Child, Command};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
+
+use quorate_harness::{Process, Signal, Wait};
 
 use crate::support::blocking;
 use crate::support::cluster::{Cluster, free_port};
 use crate::support::exposition::Exposition;
+use crate::support::process::spawn;
 
 /// Long enough for an S3 store to restart on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -21,7 +24,7 @@ pub(crate) const CREDENTIALS: [(&str, &str); 2] = [
 
 /// It is killed on drop.
 pub(crate) struct Runner {
-    child: Child,
+    child: Process,
     log: PathBuf,
     metrics: SocketAddr,
 }
@@ -40,7 +43,7 @@ impl Runner {
     pub(crate) fn start_with(mut command: Command, cluster: &Cluster, flags: &str) -> Self {
         let metrics = free_port();
         let log = cluster.path(&format!("backup-{}.log", metrics.port()));
-        let child = command
+        command
             .env_clear()
             .envs(CREDENTIALS)
             .current_dir(cluster.path(""))
@@ -48,11 +51,9 @@ impl Runner {
             .args(["backup", "run", "--interval=50ms"])
             .arg(format!("--listen-metrics={metrics}"))
             .args(flags.split(' '))
-            .stderr(File::create(&log).expect("a log"))
-            .spawn()
-            .expect("quoratectl runs");
+            .stderr(File::create(&log).expect("a log"));
         Self {
-            child,
+            child: spawn(&mut command),
             log,
             metrics,
         }
@@ -64,15 +65,11 @@ impl Runner {
 
     /// Polls `probe` until it returns a value.
     #[track_caller]
-    pub(crate) fn until<T>(&self, description: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            if let Some(value) = probe() {
-                return value;
-            }
-            let is_early = Instant::now() < deadline;
-            assert!(is_early, "not in time: {description}\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(20));
+    pub(crate) fn until<T>(&self, description: &str, probe: impl FnMut() -> Option<T>) -> T {
+        let wait = Wait::up_to(TIMEOUT).every(Duration::from_millis(20));
+        match wait.blocking(description, probe) {
+            Ok(value) => value,
+            Err(error) => panic!("{error}\n{}", self.log()),
         }
     }
 
@@ -101,17 +98,10 @@ impl Runner {
 
     /// Waits until it exits by itself, and returns the exit code.
     pub(crate) fn ended(&mut self) -> Option<i32> {
-        let deadline = Instant::now() + crate::support::cluster::TIMEOUT;
-        loop {
-            if let Some(status) = self.child.try_wait().expect("a status") {
-                return status.code();
-            }
-            assert!(
-                Instant::now() < deadline,
-                "it keeps running\n{}",
-                self.log()
-            );
-            std::thread::sleep(Duration::from_millis(20));
+        let exits = || self.child.try_wait().expect("a status");
+        match Wait::up_to(crate::support::wait::TIMEOUT).blocking("an exit", exits) {
+            Ok(status) => status.code(),
+            Err(error) => panic!("{error}\n{}", self.log()),
         }
     }
 
@@ -122,16 +112,7 @@ impl Runner {
 
     /// Like [`Self::stop`], but keeps the log readable.
     pub(crate) fn terminate(&mut self) -> Option<i32> {
-        let id = self.child.id().to_string();
-        let sent = Command::new("kill").args(["-TERM", &id]).status();
-        assert!(sent.expect("kill").success());
+        self.child.signal(Signal::TERM).expect("it runs");
         self.child.wait().expect("it ends").code()
-    }
-}
-
-impl Drop for Runner {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

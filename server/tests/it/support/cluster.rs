@@ -2,19 +2,25 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::future::Future;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+
+use quorate_harness::{Member, Process, Signal, TimedOut, Wait};
 
 use crate::support::client::{Client, Response};
 use crate::support::harness::Scratch;
-use crate::support::process::command;
+pub(crate) use crate::support::wait::TIMEOUT;
+use crate::support::wait::unless_unavailable;
 
-/// The timeout for every wait.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
+
+/// Flags for fast elections and little disk usage.
+const FLAGS: [&str; 4] = [
+    "--heartbeat-interval=50",
+    "--election-timeout=300",
+    "--wal-segment-bytes=4MiB",
+    "--disk-reserve-bytes=0",
+];
 
 /// Processes that form a cluster. They are killed when it is dropped.
 pub(crate) struct Cluster {
@@ -27,26 +33,12 @@ pub(crate) struct Cluster {
     scratch: Scratch,
 }
 
-/// A member, running or stopped.
-struct Member {
-    name: String,
-    clients: SocketAddr,
-    peers: SocketAddr,
-    data_dir: PathBuf,
-    log: PathBuf,
-    /// Flags in addition to the cluster's.
-    flags: Vec<String>,
-    program: Option<PathBuf>,
-    variables: Vec<(&'static str, PathBuf)>,
-    process: Option<Child>,
-}
-
 impl Cluster {
     /// Prepares `size` members with the additional `flags`, without starting them.
     pub(crate) fn new(size: usize, flags: &[&str]) -> Self {
         let mut cluster = Self {
             members: Vec::new(),
-            flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
+            flags: FLAGS.iter().chain(flags).map(|&it| it.to_owned()).collect(),
             scheme: "http",
             way: None,
             scratch: Scratch::new(),
@@ -60,19 +52,11 @@ impl Cluster {
     /// Reserves a name, ports and a directory for one more member, and returns its number.
     pub(crate) fn allocate(&mut self) -> usize {
         let name = format!("m{}", self.members.len());
-        let log = self.scratch.join(&format!("{name}.log"));
-        File::create(&log).expect("a log");
-        self.members.push(Member {
-            clients: free_port(),
-            peers: free_port(),
-            data_dir: self.scratch.join(&name),
-            log,
-            flags: Vec::new(),
-            program: None,
-            variables: Vec::new(),
-            process: None,
-            name,
-        });
+        let member = Member::new(Path::new(PROGRAM), &name, &self.path(""));
+        let mut member = member.expect("free ports");
+        member.peer_scheme = self.scheme;
+        File::create(&member.log).expect("a log");
+        self.members.push(member);
         self.members.len() - 1
     }
 
@@ -85,7 +69,7 @@ impl Cluster {
 
     /// Selects the binary for a member's next start. `None` is the one under test.
     pub(crate) fn set_program(&mut self, position: usize, program: Option<PathBuf>) {
-        self.members[position].program = program;
+        self.members[position].program = program.unwrap_or_else(|| PROGRAM.into());
     }
 
     /// Gives a member another peer port for its next start.
@@ -94,12 +78,15 @@ impl Cluster {
     }
 
     pub(crate) fn peer_url(&self, position: usize) -> String {
-        format!("{}://{}", self.scheme, self.peers(position))
+        self.members[position].peer_url()
     }
 
     /// Uses `https` peer URLs. The members' flags must supply the TLS settings.
     pub(crate) fn secured(mut self) -> Self {
         self.scheme = "https";
+        for member in &mut self.members {
+            member.peer_scheme = self.scheme;
+        }
         self
     }
 
@@ -139,112 +126,57 @@ impl Cluster {
     }
 
     /// Sets an environment variable for a member's next start.
-    pub(crate) fn set_variable(&mut self, position: usize, name: &'static str, value: PathBuf) {
-        self.members[position].variables.push((name, value));
+    pub(crate) fn set_variable(&mut self, position: usize, name: &str, value: PathBuf) {
+        let variable = (name.into(), value.into());
+        self.members[position].variables.push(variable);
     }
 
     /// Starts a stopped member, without waiting for it to serve.
     pub(crate) fn run(&mut self, position: usize) {
-        let all = self.members.iter();
-        let scheme = self.scheme;
-        let all = all.map(|member| format!("{}={scheme}://{}", member.name, member.peers));
-        let all = all.collect::<Vec<_>>().join(",");
         let way = self.way.clone();
-        let way = way.unwrap_or_else(|| format!("--initial-cluster={all}"));
-        let member = &mut self.members[position];
-        assert!(member.process.is_none(), "{} runs", member.name);
-        let log = File::options().create(true).append(true).open(&member.log);
-        let mut command = command(&member.data_dir, &[]);
-        if let Some(program) = &member.program {
-            let default = std::mem::replace(&mut command, Command::new(program));
-            command.args(default.get_args()).env_clear();
-        }
-        command
-            .args(["--heartbeat-interval=50", "--election-timeout=300"])
-            .arg(format!("--name={}", member.name))
-            .arg(format!("--listen-client-urls=http://{}", member.clients))
-            .arg(format!("--advertise-client-urls=http://{}", member.clients))
-            .arg(format!("--listen-peer-urls={scheme}://{}", member.peers))
-            .arg(format!(
-                "--initial-advertise-peer-urls={scheme}://{}",
-                member.peers
-            ))
-            .arg(way)
-            .args(&self.flags)
-            .args(&member.flags)
-            .envs(member.variables.iter().cloned())
-            .stderr(Stdio::from(log.expect("a log")));
-        member.process = Some(command.spawn().expect("the program runs"));
+        let way = way.unwrap_or_else(|| Member::initial_cluster(&self.members));
+        let flags = [&[way][..], &self.flags].concat();
+        let started = self.members[position].start(&flags);
+        started.expect("a stopped member starts");
     }
 
     /// Kills a member with SIGKILL, and waits until it is dead.
     pub(crate) fn kill(&mut self, position: usize) {
-        let mut process = self.members[position]
-            .process
-            .take()
-            .expect("the process runs");
-        process.kill().expect("killed");
-        process.wait().expect("dead");
+        let process = self.members[position].process.take();
+        drop(process.expect("the process runs"));
     }
 
     /// Sends SIGTERM to a member, waits for it to exit and returns its status.
     pub(crate) async fn stop(&mut self, position: usize) -> Option<i32> {
-        let process = self.members[position]
-            .process
-            .as_ref()
-            .expect("the process runs");
-        let id = process.id().to_string();
-        let sent = Command::new("kill").args(["-TERM", &id]).status();
-        assert!(sent.expect("kill").success());
+        self.signal(position, Signal::TERM);
         self.ended(position).await
     }
 
     /// Waits for a member to exit and returns its status.
     pub(crate) async fn ended(&mut self, position: usize) -> Option<i32> {
-        // The process stays registered until it exits, so that a failing test still kills it.
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let process = self.members[position]
-                .process
-                .as_mut()
-                .expect("the process runs");
-            if let Some(status) = process.try_wait().expect("a child") {
-                self.members[position].process = None;
-                return status.code();
-            }
-            assert!(
-                Instant::now() < deadline,
-                "no exit:\n{}",
-                self.log(position)
-            );
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let process = self.members[position].process.take();
+        let mut process = process.expect("the process runs");
+        let exits = || std::future::ready(process.try_wait().expect("a child"));
+        self.until("a member exits", exits).await.code()
     }
 
     /// Pauses a member with SIGSTOP.
     pub(crate) async fn put_to_sleep(&self, position: usize) {
-        let id = self.signal(position, "-STOP");
-        // The signal is asynchronous, so wait until all threads have stopped.
-        let sleeps = || async { is_stopped(id).then_some(()) };
+        let process = self.signal(position, Signal::STOP);
+        let sleeps = || async { process.is_stopped().expect("a process").then_some(()) };
         self.until("a member sleeps", sleeps).await;
     }
 
     /// Resumes a paused member.
     pub(crate) fn wake(&self, position: usize) {
-        self.signal(position, "-CONT");
+        self.signal(position, Signal::CONT);
     }
 
-    fn signal(&self, position: usize, signal: &str) -> u32 {
-        let process = self.members[position]
-            .process
-            .as_ref()
-            .expect("the process runs");
-        let id = process.id();
-        let sent = Command::new("kill")
-            .args([signal, &id.to_string()])
-            .status();
-        assert!(sent.expect("kill").success());
-        id
+    fn signal(&self, position: usize, signal: Signal) -> &Process {
+        let process = self.members[position].process.as_ref();
+        let process = process.expect("the process runs");
+        process.signal(signal).expect("the signal is sent");
+        process
     }
 
     /// The members' client addresses.
@@ -267,15 +199,12 @@ impl Cluster {
         let probe = || async {
             let mut states = BTreeSet::new();
             for position in 0..self.members.len() {
-                let metrics = self.ask(position, "GET", "/metrics", "").await.body;
-                let number = |name: &str| {
-                    let line = metrics.lines().find_map(|line| line.strip_prefix(name));
-                    line.and_then(|rest| rest.trim().parse::<u64>().ok())
-                };
+                let metrics = self.ask(position, "GET", "/metrics", "").await;
+                let number = |name| metrics.metric(name)?.parse::<u64>().ok();
                 // A member that is still starting does not export these metrics yet.
                 states.insert((
-                    number("etcd_server_proposals_applied_total ")?,
-                    number("quorate_state_hash ")?,
+                    number("etcd_server_proposals_applied_total")?,
+                    number("quorate_state_hash")?,
                 ));
             }
             states.first().copied().filter(|_| states.len() == 1)
@@ -290,11 +219,7 @@ impl Cluster {
 
     /// Waits until a member's log contains `expected_text`.
     pub(crate) async fn says(&self, position: usize, expected_text: &str) {
-        let logged = || {
-            let log = self.log(position);
-            async move { log.contains(expected_text).then_some(()) }
-        };
-        self.until(expected_text, logged).await;
+        self.logs(position, 0, expected_text).await;
     }
 
     /// Connects to a member, retrying until it listens.
@@ -348,21 +273,16 @@ impl Cluster {
     /// # Panics
     ///
     /// After [`TIMEOUT`], with the members' logs in the message.
-    pub(crate) async fn until<T, F>(&self, description: &str, mut probe: impl FnMut() -> F) -> T
+    pub(crate) async fn until<T, F>(&self, description: &str, probe: impl FnMut() -> F) -> T
     where
         F: Future<Output = Option<T>>,
     {
-        let end = Instant::now() + TIMEOUT;
-        loop {
-            if let Some(answer) = probe().await {
-                return answer;
-            }
-            if Instant::now() >= end {
-                let logs = (0..self.members.len()).map(|position| self.log(position));
-                panic!("not in time: {description}\n{}", logs.collect::<String>());
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let fail = |error: TimedOut| {
+            let logs = (0..self.members.len()).map(|position| self.log(position));
+            panic!("{error}\n{}", logs.collect::<String>())
+        };
+        let result = Wait::up_to(TIMEOUT).until(description, probe).await;
+        result.unwrap_or_else(fail)
     }
 
     async fn known_leader(&self) -> Option<usize> {
@@ -384,30 +304,8 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for process in self.members.iter_mut().filter_map(|m| m.process.as_mut()) {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
-}
-
-/// A port on 127.0.0.1 that is free for TCP and UDP. It is below the ephemeral range, so the kernel
-/// cannot assign it to another socket while its server is stopped.
 pub(crate) fn free_port() -> SocketAddr {
-    const FIRST: u32 = 10_000;
-    const COUNT: u32 = 22_000;
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    // Test processes that run at the same time start at different ports.
-    let start = std::process::id().wrapping_mul(7919) % COUNT;
-    loop {
-        let port = FIRST + (start + NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT;
-        let address = SocketAddr::from(([127, 0, 0, 1], u16::try_from(port).expect("a port")));
-        if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
-            return address;
-        }
-    }
+    quorate_harness::free_address().expect("a free port")
 }
 
 /// Waits until a local read on a member returns `value`, and returns that read's age.
@@ -416,20 +314,10 @@ pub(crate) async fn has(cluster: &Cluster, position: usize, value: &str) -> u64 
     let probe = || async {
         let target = "/v2/keys/k?quorum=false";
         let answer = cluster.ask(position, "GET", target, "").await;
-        let age = answer.header("X-Quorate-Age-Ms")?.parse().ok()?;
+        let age = answer.age()?;
         answer.body.contains(&expected).then_some(age)
     };
     cluster.until(value, probe).await
-}
-
-/// Whether all threads of a process are stopped.
-fn is_stopped(process: u32) -> bool {
-    let threads = fs::read_dir(format!("/proc/{process}/task")).expect("the process runs");
-    threads.into_iter().all(|thread| {
-        let status = thread.expect("a thread").path().join("status");
-        // A thread that has just exited has no status; the caller polls again.
-        fs::read_to_string(status).is_ok_and(|status| status.contains("State:\tT"))
-    })
 }
 
 /// Writes through the leader.
@@ -446,5 +334,7 @@ pub(crate) async fn write_through(cluster: &Cluster, position: usize, value: &st
 async fn put(cluster: &Cluster, position: usize, value: &str) -> Option<()> {
     let form = format!("value={value}");
     let answer = cluster.ask(position, "PUT", "/v2/keys/k", &form).await;
-    matches!(answer.status, 200 | 201).then_some(())
+    let answer = unless_unavailable(answer)?;
+    assert!(matches!(answer.status, 200 | 201), "{answer:?}");
+    Some(())
 }

@@ -1,13 +1,12 @@
-//! An in-process server with its own port and directory.
+//! An in-process server that shares the test's runtime, so that the test controls its clock and
+//! its threads.
 
-use std::ffi::OsString;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::PathBuf;
 
-use quorate::config::{self, Invocation, Options};
-use quorate::server::{ServeError, Server};
-use quorate::telemetry::logging::LogLevel;
+use quorate::server::ServeError;
+use quorate_testing::Member;
+use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -15,27 +14,15 @@ use crate::support::client::{Client, Response};
 
 /// A temporary directory that is removed on drop.
 #[derive(Debug)]
-pub(crate) struct Scratch(PathBuf);
+pub(crate) struct Scratch(TempDir);
 
 impl Scratch {
     pub(crate) fn new() -> Self {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("quorate-it-{}-{number}", std::process::id());
-        let path = std::env::temp_dir().join(name);
-        let _ = std::fs::remove_dir_all(&path);
-        std::fs::create_dir_all(&path).expect("a directory for tests");
-        Self(path)
+        Self(TempDir::with_prefix("quorate-it-").expect("a directory for tests"))
     }
 
     pub(crate) fn join(&self, name: &str) -> PathBuf {
-        self.0.join(name)
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
+        self.0.path().join(name)
     }
 }
 
@@ -58,15 +45,17 @@ pub(crate) struct TestServer {
     pub(crate) addresses: Vec<SocketAddr>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<(), ServeError>>,
-    _scratch: Scratch,
+    _directory: TempDir,
 }
 
 impl TestServer {
     pub(crate) async fn start(flags: &[&str]) -> Self {
-        let scratch = Scratch::new();
-        let options = options(&scratch.join("data"), flags);
-        let server = Server::start(&options, LogLevel::fixed()).await;
-        let server = server.expect("an empty directory and a free port");
+        let advertise = "--advertise-client-urls=http://127.0.0.1:2379";
+        let flags = SMALL.iter().chain(flags).chain([&advertise]);
+        let member = Member::start(flags.map(Into::into).collect()).await;
+        let Member {
+            server, directory, ..
+        } = member.expect("valid flags");
         let addresses = server.addresses().to_vec();
         let metrics = server.metrics_addresses().first().copied();
         let (stop, stopped) = oneshot::channel();
@@ -79,7 +68,7 @@ impl TestServer {
             metrics,
             stop,
             task,
-            _scratch: scratch,
+            _directory: directory,
         }
     }
 
@@ -97,17 +86,5 @@ impl TestServer {
         let _ = self.stop.send(());
         let ended = self.task.await.expect("the server does not panic");
         ended.expect("a clean shutdown");
-    }
-}
-
-fn options(data_dir: &Path, flags: &[&str]) -> Options {
-    let mut data_dir_flag = OsString::from("--data-dir=");
-    data_dir_flag.push(data_dir);
-    let advertise = "--advertise-client-urls=http://127.0.0.1:2379";
-    let flags = SMALL.iter().chain(flags).chain([&advertise]);
-    let args = flags.map(OsString::from).chain([data_dir_flag]);
-    match config::parse(args, []) {
-        Ok(Invocation::Serve(options)) => *options,
-        other => panic!("{other:?}"),
     }
 }

@@ -1,11 +1,14 @@
-//! Servers, clusters and clients that the tests share.
+//! Servers, clusters and clients that the tests share. They add assertions to the launchers and
+//! the HTTP client of `quorate-testing` and `quorate-harness`.
 
 pub(crate) mod authority;
 pub(crate) mod backup;
 pub(crate) mod blocking;
 pub(crate) mod caller;
-pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod exposition;
 pub(crate) mod harness;
 pub(crate) mod process;
+pub(crate) mod wait;
+
+pub(crate) use quorate_harness::http as client;

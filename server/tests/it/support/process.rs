@@ -3,13 +3,15 @@
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, ChildStderr, Command, Stdio};
+use std::process::{ChildStderr, Command, Stdio};
+
+use quorate_harness::Signal;
 
 use crate::support::harness::SMALL;
 
 /// A server process, which is killed on drop.
 pub(crate) struct Process {
-    pub(crate) child: Child,
+    pub(crate) child: quorate_harness::Process,
     pub(crate) log: BufReader<ChildStderr>,
     pub(crate) address: SocketAddr,
 }
@@ -22,11 +24,8 @@ impl Process {
 
     /// Like `start`, and also returns the startup log.
     pub(crate) fn start_with_flags(data_dir: &Path, flags: &[&str]) -> (Self, String) {
-        let mut child = command(data_dir, flags)
-            .arg("--log-format=json")
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("the program runs");
+        let mut command = command(data_dir, flags);
+        let mut child = spawn(command.arg("--log-format=json").stderr(Stdio::piped()));
         let mut log = BufReader::new(child.stderr.take().expect("its log"));
         let (mut stderr, mut line) = (String::new(), String::new());
         let address = loop {
@@ -47,20 +46,14 @@ impl Process {
         (this, stderr)
     }
 
-    pub(crate) fn signal(&self, signal: &str) {
-        let id = self.child.id().to_string();
-        let sent = Command::new("kill").args([signal, &id]).status();
-        assert!(sent.expect("kill").success());
+    pub(crate) fn signal(&self, signal: Signal) {
+        self.child.signal(signal).expect("a running process");
     }
 
     /// The most resident memory that the process has had.
     #[cfg(target_os = "linux")]
     pub(crate) fn peak_bytes(&self) -> u64 {
-        let path = format!("/proc/{}/status", self.child.id());
-        let status = std::fs::read_to_string(path).expect("a running process");
-        let size = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let kibibytes = size.and_then(|it| it.split_whitespace().next()?.parse::<u64>().ok());
-        kibibytes.expect("a size") << 10
+        quorate_harness::memory(self.child.id(), "VmHWM:").expect("a running process")
     }
 
     /// Waits for a log line that contains `expected_text`, and returns it.
@@ -79,7 +72,7 @@ impl Process {
     }
 
     /// Sends a signal and waits for the exit. Returns the status and the rest of the log.
-    pub(crate) fn end(mut self, signal: &str) -> (Option<i32>, String) {
+    pub(crate) fn end(mut self, signal: Signal) -> (Option<i32>, String) {
         self.signal(signal);
         let mut rest = String::new();
         self.log.read_to_string(&mut rest).expect("its log");
@@ -88,11 +81,9 @@ impl Process {
     }
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+/// Starts any program, which is killed on drop.
+pub(crate) fn spawn(command: &mut Command) -> quorate_harness::Process {
+    quorate_harness::Process::spawn(command).expect("the program runs")
 }
 
 pub(crate) fn command(data_dir: &Path, flags: &[&str]) -> Command {

@@ -134,6 +134,9 @@ async fn login_and_status_work_without_a_quorum() {
         json!(["etcdserver: no leader"])
     );
     assert!(root.ok("cluster/member/list", "{}").await["members"][1].is_object());
+    for path in ["auth/user/list", "auth/role/list"] {
+        root.fails(path, "{}", "no leader").await;
+    }
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Checks that `src/proto/generated` matches `proto/`. `UPDATE_EXPECT=1` rewrites it.
+//! Checks that `proto/src/generated` matches `proto/*.proto`. `UPDATE_EXPECT=1` rewrites it.
 
 use std::fs;
 use std::path::Path;
@@ -11,6 +11,7 @@ fn generated_messages_are_current() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let sources = fs::read_dir(root.join("proto")).unwrap();
     let mut sources: Vec<_> = sources.map(|entry| entry.unwrap().path()).collect();
+    sources.retain(|path| path.extension().is_some_and(|it| it == "proto"));
     sources.sort();
     let mut descriptors = protox::compile(sources, [root.join("proto")]).unwrap();
     let mut modules = Vec::new();
@@ -28,7 +29,7 @@ fn generated_messages_are_current() {
     });
     let descriptors = ("descriptors.binpb".to_owned(), descriptors.encode_to_vec());
     for (name, expected) in code.chain([descriptors]) {
-        let path = root.join("src/proto/generated").join(&name);
+        let path = root.join("proto/src/generated").join(&name);
         if std::env::var_os("UPDATE_EXPECT").is_some() {
             fs::write(&path, &expected).unwrap();
         }

@@ -1,11 +1,10 @@
 //! The effects of the v3 flags.
 
-use std::time::Duration;
-
 use super::*;
 use crate::support::authority::Authority;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
+use crate::support::wait::eventually;
 
 #[tokio::test]
 async fn kubeadms_flags_serve_grpc_over_mutual_tls() {
@@ -88,12 +87,7 @@ async fn automatic_compaction_removes_old_revisions() {
             ..range_request("a", "")
         })
     };
-    let compaction = async {
-        while read().await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(TIMEOUT, compaction).await.unwrap();
+    eventually("the compaction", async || read().await.is_err()).await;
     assert_fails(
         read().await,
         11,

@@ -1,40 +1,28 @@
 //! Greedy clients: the memory budget, large requests and responses, and concurrent changes.
 
 use std::iter::{once, repeat_n};
-use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use quorate::proto::request_op::Request;
-use tokio::time::sleep;
 
 use super::session::Session;
 use super::*;
 use crate::support::harness::TestServer;
+use crate::support::wait::eventually;
 
 const SMALL_BUDGET: &str = "--client-memory-bytes=16MiB";
 const MIB: u64 = 1 << 20;
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
 async fn metric(server: &TestServer, name: &str) -> u64 {
-    let text = server.ask("GET", "/metrics", "").await.body;
-    let value = text
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.expect(name).parse().expect("an integer")
+    let metrics = server.ask("GET", "/metrics", "").await;
+    let value = metrics.metric(name).expect(name);
+    value.parse().expect("an integer")
 }
 
 async fn used_bytes(server: &TestServer) -> u64 {
     metric(server, "quorate_client_memory_used_bytes").await
-}
-
-async fn eventually(description: &str, condition: impl AsyncFn() -> bool) {
-    let wait = async {
-        while !condition().await {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(TIMEOUT, wait).await.expect(description);
 }
 
 /// A new connection with the session's token.
@@ -88,6 +76,11 @@ fn op(request: Request) -> pb::RequestOp {
     pb::RequestOp {
         request: Some(request),
     }
+}
+
+/// Replaces the values of the first `count` keys `a0`, `a1`, … with small ones.
+fn overwrite(count: usize) -> pb::TxnRequest {
+    txn_request((0..count).map(|number| put_op(&format!("a{number}"), "small")))
 }
 
 fn nest(inner: pb::TxnRequest, copies: usize) -> pb::TxnRequest {
@@ -221,19 +214,9 @@ async fn an_unread_stream_queues_little_and_then_gets_every_event() {
 async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
     let server = TestServer::start(&[SMALL_BUDGET]).await;
     let (client, value) = (connect(server.address), "x".repeat(1 << 20));
-    let write_all = async |value: &str| {
-        for number in 0..24 {
-            let request = pb::PutRequest {
-                key: format!("a{number}").into(),
-                value: bytes(value),
-                ..Default::default()
-            };
-            // The budget is exceeded from the overwrites until the reader is disconnected.
-            let write = async || client.put(request.clone()).await.is_ok();
-            eventually("the put is accepted", write).await;
-        }
-    };
-    write_all(&value).await;
+    for number in 0..24 {
+        put(&client, &format!("a{number}"), &value).await;
+    }
     let (reader, mut unread) = (connect(server.address), Vec::new());
     for _ in 0..2 {
         let request = stream::iter(once(range_request("a", "b")));
@@ -251,14 +234,38 @@ async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
     let kvs = unread[0].message().await.unwrap().unwrap().kvs;
     assert!(kvs.len() == 24 && kvs.iter().all(|kv| kv.value == value));
 
-    // Large values could be refused while the reader holds too little to be disconnected.
-    write_all("small").await;
+    // In one request, because the writer shares the reader's address: see the next test.
+    client.txn(overwrite(24)).await.unwrap();
     let evictions = async || metric(&server, "quorate_client_memory_evictions_total").await;
     eventually("the reader is disconnected", async || {
         evictions().await == 1
     })
     .await;
     assert!(unread[1].message().await.is_err());
+}
+
+/// The reader holds 10 of the 12 shared MiB: more than its address may take, but too little to be
+/// disconnected.
+#[tokio::test]
+async fn an_unread_range_can_use_up_the_share_of_its_address() {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let (writer, value) = (connect(server.address), "x".repeat(1 << 20));
+    for number in 0..24 {
+        put(&writer, &format!("a{number}"), &value).await;
+    }
+    let (reader, request) = (connect(server.address), range_request("a", "b"));
+    let unread = reader.streaming::<_, pb::RangeResponse>(RANGE, stream::iter(once(request)));
+    let mut unread = unread.await.unwrap();
+    writer.txn(overwrite(10)).await.unwrap();
+    let is_charged = async || used_bytes(&server).await > 10 * MIB;
+    eventually("the overwritten values are charged", is_charged).await;
+
+    let refused = writer.put(put_request("b", "small")).await;
+    assert_fails(refused, 8, "too many requests");
+    assert_eq!(unread.message().await.unwrap().unwrap().kvs.len(), 24);
+    let is_released = async || used_bytes(&server).await < MIB;
+    eventually("memory is released", is_released).await;
+    put(&writer, "b", "small").await;
 }
 
 #[tokio::test]

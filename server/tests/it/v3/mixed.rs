@@ -4,6 +4,7 @@ use quorate::proto::compare::{CompareTarget, TargetUnion};
 
 use super::*;
 use crate::support::cluster::Cluster;
+use crate::support::wait::{ok_unless_unavailable, unless_unavailable};
 
 #[tokio::test]
 async fn watchers_of_both_apis_see_the_writes_of_both() {
@@ -64,17 +65,20 @@ async fn exactly_one_of_two_competing_swaps_wins() {
     }
 }
 
-/// Returns `None` if a request failed, as it may during an election on a busy machine.
+/// Returns `None` if a member was unavailable, as during an election on a busy machine.
 async fn race(v3: &GrpcClient, v2: &mut Client, key: &str) -> Option<()> {
     let target = format!("/v2/keys{key}");
-    let old = Some(v2.ask("GET", &target, "").await).filter(|it| it.status < 500)?;
+    let old = unless_unavailable(v2.ask("GET", &target, "").await)?;
     let old: Value = serde_json::from_str(&old.body).expect("JSON");
     let form = match old["node"]["modifiedIndex"].as_u64() {
         Some(index) => format!("value=v2&prevIndex={index}"),
         None => "value=v2&prevExist=false".to_owned(),
     };
     let read = || v3.range(range_request(key, ""));
-    let revision = read().await.ok()?.kvs.pop().map_or(0, |kv| kv.mod_revision);
+    let revision = ok_unless_unavailable(read().await)?
+        .kvs
+        .pop()
+        .map_or(0, |kv| kv.mod_revision);
     let mut txn = txn_request([put_op(key, "v3")]);
     txn.compare.push(pb::Compare {
         key: bytes(key),
@@ -83,12 +87,12 @@ async fn race(v3: &GrpcClient, v2: &mut Client, key: &str) -> Option<()> {
         ..Default::default()
     });
     let (txn, swap) = tokio::join!(v3.txn(txn), v2.ask("PUT", &target, &form));
-    let winner = match (txn.ok()?.succeeded, swap.status) {
+    let (txn, swap) = (ok_unless_unavailable(txn)?, unless_unavailable(swap)?);
+    let winner = match (txn.succeeded, swap.status) {
         (true, 412) => "v3",
         (false, 200 | 201) => "v2",
-        (_, 500..) => return None,
         outcome => panic!("{key}: {outcome:?}"),
     };
-    assert_eq!(read().await.ok()?.kvs[0].value, winner);
+    assert_eq!(ok_unless_unavailable(read().await)?.kvs[0].value, winner);
     Some(())
 }

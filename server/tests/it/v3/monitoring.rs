@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use serde_json::json;
 
@@ -11,18 +10,15 @@ use super::*;
 use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
 use crate::support::harness::TestServer;
+use crate::support::wait::eventually;
 
 async fn metrics(server: &TestServer) -> Exposition {
     Exposition::parse(&server.ask("GET", "/metrics", "").await.body)
 }
 
 async fn wait_for_metric(server: &TestServer, name: &str, is_expected: impl Fn(f64) -> bool) {
-    let wait = async {
-        while !is_expected(metrics(server).await.values(name, &[])[0]) {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(TIMEOUT, wait).await.expect(name);
+    let value = async || metrics(server).await.values(name, &[])[0];
+    eventually(name, async || is_expected(value().await)).await;
 }
 
 #[tokio::test]
@@ -65,13 +61,13 @@ async fn the_quota_alert_and_the_health_check_follow_the_quota() {
     let server = TestServer::start(&["--quota-backend-bytes=1000000"]).await;
     let (client, value) = (connect(server.address), "v".repeat(20_000));
     let mut keys = 0;
-    while client
-        .put(put_request(&format!("{keys}"), &value))
-        .await
-        .is_ok()
-    {
-        keys += 1;
-    }
+    let refusal = loop {
+        match client.put(put_request(&format!("{keys}"), &value)).await {
+            Ok(_) => keys += 1,
+            refusal => break refusal,
+        }
+    };
+    assert_fails(refusal, 8, "mvcc: database space exceeded");
     let metrics = metrics(&server).await;
     let size = metrics.values("etcd_mvcc_db_total_size_in_bytes", &[]);
     assert!((950_000.0..=1_000_000.0).contains(&size[0]), "{size:?}");
@@ -207,8 +203,10 @@ async fn a_removed_member_logs_etcds_phrases_and_creates_no_files() {
     let before = files(cluster.data_dir(2));
     let remove = || async {
         let address = cluster.addresses()[0];
-        let (status, _) = post(address, "cluster/member/remove", &[], request.clone()).await;
-        matches!(status, 200 | 404).then_some(())
+        let (status, body) = post(address, "cluster/member/remove", &[], request.clone()).await;
+        // 503 is code 14. A removal that timed out may have happened, and 404 then follows.
+        assert!(matches!(status, 200 | 404 | 503), "{body}");
+        (status != 503).then_some(())
     };
     cluster.until("the member is removed", remove).await;
     assert_eq!(cluster.ended(2).await, Some(0));

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use quorate_harness::Signal;
 use serde_json::json;
 
 use super::session::Session;
@@ -85,7 +86,7 @@ async fn security_and_administrative_events_of_all_apis_are_logged() {
     // Nothing checks this token any more.
     alice.ok("auth/role/add", json!({"name": "late"})).await;
 
-    let log = server.end("-TERM").1;
+    let log = server.end(Signal::TERM).1;
     assert!(!log.contains(&root.token));
     let lines = parse(&log);
     for expected in [
@@ -141,7 +142,7 @@ async fn a_flood_of_denials_neither_fills_the_log_nor_hides_changes_nor_forges_l
     assert!(metrics.contains("\nquorate_denied_requests_total 100\n"));
     assert!(metrics.contains("\nquorate_failed_logins_total 1\n"));
 
-    let log = server.end("-TERM").1;
+    let log = server.end(Signal::TERM).1;
     assert!(log.lines().all(|line| line.len() < 4096));
     for text in [log, std::fs::read_to_string(path).unwrap()] {
         let lines = parse(&text);
@@ -187,7 +188,7 @@ async fn the_audit_log_records_writes_without_values() {
     let has_left = async { while root.ok("kv/range", queue).await["count"] != "1" {} };
     timeout(TIMEOUT, has_left).await.unwrap();
 
-    server.end("-TERM");
+    server.end(Signal::TERM);
     let text = std::fs::read_to_string(path).unwrap();
     assert!(!text.contains("/read"), "{text}");
     let lines = parse(&text);
@@ -251,7 +252,7 @@ async fn every_download_of_the_log_is_audited() {
         let mut client = Client::connect(server.address).await;
         assert_eq!(client.open_with(&target, &[]).await.status, 200);
     }
-    let log = server.end("-TERM").1;
+    let log = server.end(Signal::TERM).1;
     assert!((1..5).contains(&log.matches("data downloaded").count()));
     let downloads = records(&path, "GET /admin/%6cog");
     assert_eq!(downloads.len(), 30);
@@ -291,7 +292,7 @@ async fn refused_anonymous_requests_cost_little_disk_space_and_memory() {
     let peak = server.peak_bytes();
     assert!(peak < 200 << 20, "{peak} bytes of memory");
 
-    server.end("-TERM");
+    server.end(Signal::TERM);
     let text = std::fs::read_to_string(&path).unwrap();
     assert!(text.lines().all(|line| line.len() < 2048));
     assert!(text.len() as u64 - before < 200_000, "{}", text.len());
@@ -314,7 +315,7 @@ async fn a_write_of_any_size_is_audited_with_all_its_keys() {
     };
     client.txn(txn).await.expect("a transaction");
     put(&client, "/next", "").await;
-    server.end("-TERM");
+    server.end(Signal::TERM);
     assert!(std::fs::metadata(&path).unwrap().len() > 16 << 20);
     let record = &records(&path, "etcdserverpb.KV/Txn")[0];
     let last = &record["request"]["success"][1799]["request_put"]["key"];
@@ -352,7 +353,7 @@ async fn writes_are_refused_rather_than_applied_without_a_record() {
 
     std::fs::rename(&away, &directory).unwrap();
     put(&client, "/after", "").await;
-    server.end("-TERM");
+    server.end(Signal::TERM);
     let puts = records(&path, "etcdserverpb.KV/Put");
     let recorded = puts.iter().filter(|it| it["outcome"] == "ok");
     assert_eq!(recorded.count(), applied + 1);

@@ -21,6 +21,9 @@ use crate::v3::b64;
 
 const RESTORES: usize = 20;
 
+/// Far from a multiple of 1000, so that `round_ttls` gives one result throughout a run.
+const TTL: u64 = 8900;
+
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Leader,
@@ -173,8 +176,8 @@ fn operate(members: &[SocketAddr], rng: &mut Rng) {
     let (user, role) = (format!("user{a}"), format!("role{}", b % 2));
     match rng.below(18) {
         0 => v2("PUT", format!("/app/{a}/{b}?value={value}")),
-        1 => v2("PUT", format!("/app/{a}/{b}?value={value}&ttl=9000")),
-        2 => v2("PUT", format!("/app/dir{b}?dir=true&ttl=9000")),
+        1 => v2("PUT", format!("/app/{a}/{b}?value={value}&ttl={TTL}")),
+        2 => v2("PUT", format!("/app/dir{b}?dir=true&ttl={TTL}")),
         3 => v2("POST", format!("/app/queue?value={value}")),
         4 => v2("DELETE", format!("/app/{a}?recursive=true")),
         5 => v3("kv/put", json!({"key": key, "value": data})),
@@ -186,7 +189,7 @@ fn operate(members: &[SocketAddr], rng: &mut Rng) {
             let request = json!({"compare": [absent], "success": [binary], "failure": [delete]});
             v3("kv/txn", request);
         }
-        9 | 10 => v3("lease/grant", json!({"ID": b + 1, "TTL": 9000 + a})),
+        9 | 10 => v3("lease/grant", json!({"ID": b + 1, "TTL": TTL + a})),
         11 => v3("lease/revoke", json!({ "ID": b + 1 })),
         12 => v3(
             "auth/user/add",

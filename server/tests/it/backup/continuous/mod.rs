@@ -13,15 +13,16 @@ use std::io::BufReader;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
 
 use quorate::backup::format::Reader;
 use quorate_core::store::backup::Record;
+use quorate_harness::Wait;
 use serde_json::{Value as Json, json};
 
 use crate::support::backup::CREDENTIALS;
 use crate::support::blocking::{self, Response};
 use crate::support::cluster::{Cluster, TIMEOUT};
+use crate::support::wait::unless_unavailable;
 use crate::v3::b64;
 
 /// Makes members forget their Raft log soon, so that only the retained log can bridge an outage.
@@ -106,16 +107,11 @@ fn objects(cluster: &Cluster, kind: &str) -> Vec<PathBuf> {
 /// Repeats a request on all members until one accepts or refuses it.
 #[track_caller]
 fn send(members: &[SocketAddr], method: &str, target: &str, body: &str) -> Response {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        for &member in members {
-            match blocking::ask(member, method, target, body) {
-                Ok(response) if response.status < 500 => return response,
-                other => assert!(Instant::now() < deadline, "{target}: {other:?}"),
-            }
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let ask = |&member| unless_unavailable(blocking::ask(member, method, target, body).ok()?);
+    let response = Wait::up_to(TIMEOUT).blocking(target, || members.iter().find_map(ask));
+    let response = response.expect("a member is available");
+    assert!(response.status < 500, "{target}: {response:?}");
+    response
 }
 
 #[track_caller]

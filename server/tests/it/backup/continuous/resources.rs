@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate::backup::archive::{Archive, Location, Mark, Timeline};
 use quorate_core::rng::Rng;
+use quorate_harness::{Wait, memory};
 
 use super::{command, extract, objects, put, send, succeeds};
 use crate::backup::files;
@@ -15,6 +16,7 @@ use crate::support::backup::Runner;
 use crate::support::blocking;
 use crate::support::cluster::{Cluster, free_port};
 use crate::support::harness::Scratch;
+use crate::support::process::spawn;
 
 #[tokio::test]
 async fn a_shorter_retention_frees_a_destination_that_refuses_writes() {
@@ -80,32 +82,16 @@ async fn a_full_backup_is_downloaded_before_its_upload_begins() {
 
 /// The peak of a command's resident memory, in KiB.
 fn peak_kib(cluster: &Cluster, line: &str) -> u64 {
-    let mut child = command(cluster, line)
-        .stdout(Stdio::null())
-        .spawn()
-        .expect("the process can be observed");
+    let mut child = spawn(command(cluster, line).stdout(Stdio::null()));
     let mut peak = 0;
-    while child
-        .try_wait()
-        .expect("the process can be observed")
-        .is_none()
-    {
-        let status = fs::read_to_string(format!("/proc/{}/status", child.id()))
-            .expect("the process can be observed");
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let kib = line.map(|it| {
-            it.trim_end_matches("kB")
-                .trim()
-                .parse()
-                .expect("the process can be observed")
-        });
-        peak = peak.max(kib.unwrap_or(0));
-        std::thread::sleep(Duration::from_millis(2));
-    }
-    assert!(
-        child.wait().expect("the process can be observed").success(),
-        "{line}"
-    );
+    let exits = || {
+        // A process that has just exited reports no memory.
+        peak = peak.max(memory(child.id(), "VmHWM:").unwrap_or(0) >> 10);
+        child.try_wait().expect("a child")
+    };
+    let wait = Wait::up_to(Duration::from_secs(600)).every(Duration::from_millis(2));
+    let status = wait.blocking(line, exits).expect("the command ends");
+    assert!(status.success(), "{line}");
     peak
 }
 

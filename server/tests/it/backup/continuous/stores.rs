@@ -3,9 +3,10 @@
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
+use quorate_harness::{Process, Wait};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::json;
 
@@ -51,7 +52,7 @@ pub(super) struct Seaweed {
     directory: PathBuf,
     /// For the master, the volume server, the filer and S3, each with HTTP and gRPC.
     ports: [[SocketAddr; 2]; 4],
-    process: Option<Child>,
+    process: Option<Process>,
 }
 
 impl Seaweed {
@@ -69,12 +70,12 @@ impl Seaweed {
         };
         store.restart();
         // A bucket is a directory of the filer.
-        let deadline = Instant::now() + Duration::from_secs(120);
         let create = || blocking::ask(store.ports[2][0], "PUT", "/buckets/backups/created", "");
-        while !create().is_ok_and(|response| response.is_done()) {
+        let is_created = || create().ok().filter(blocking::Response::is_done);
+        let wait = Wait::up_to(Duration::from_secs(120)).every(Duration::from_millis(100));
+        if let Err(error) = wait.blocking("SeaweedFS starts", is_created) {
             let log = fs::read_to_string(store.directory.join("log"));
-            assert!(Instant::now() < deadline, "{}", log.expect("a log"));
-            std::thread::sleep(Duration::from_millis(100));
+            panic!("{error}\n{}", log.expect("a log"));
         }
         store
     }
@@ -87,10 +88,7 @@ impl Store for Seaweed {
     }
 
     fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
+        self.process = None;
     }
 
     fn restart(&mut self) {
@@ -110,12 +108,6 @@ impl Store for Seaweed {
             .envs(std::env::var("PATH").map(|path| ("PATH", path)));
         command.current_dir(&self.directory);
         command.stdout(log.try_clone().expect("a log")).stderr(log);
-        self.process = Some(command.spawn().expect("weed is on PATH"));
-    }
-}
-
-impl Drop for Seaweed {
-    fn drop(&mut self) {
-        self.kill();
+        self.process = Some(Process::spawn(&mut command).expect("weed is on PATH"));
     }
 }

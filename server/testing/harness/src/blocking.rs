@@ -1,0 +1,119 @@
+//! The [HTTP client](crate::http) for threads. It needs no runtime, and returns its errors.
+
+use std::io;
+use std::net::{SocketAddr, TcpStream};
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use crate::http::{self, Response, Stream, request};
+
+/// The timeout of [`ask`], which is longer than a member's own.
+pub const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A connection.
+#[derive(Debug)]
+pub struct Client(http::Client);
+
+/// Why a request got no response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoResponse {
+    /// The request had no effect.
+    #[error("the connection failed, so the request was not sent")]
+    NotSent,
+    /// The request may still take effect.
+    #[error("the connection closed or timed out before the response was complete")]
+    Cut,
+}
+
+/// Sends one request on a new connection, and reads its response.
+///
+/// # Errors
+/// There is no complete response.
+pub fn ask(
+    address: SocketAddr,
+    method: &str,
+    target: &str,
+    form: &str,
+) -> Result<Response, NoResponse> {
+    ask_with(address, method, target, &[], form, TIMEOUT)
+}
+
+/// Like [`ask`], with headers and a timeout for each read.
+///
+/// # Errors
+/// There is no complete response.
+pub fn ask_with(
+    address: SocketAddr,
+    method: &str,
+    target: &str,
+    headers: &[(&str, &str)],
+    form: &str,
+    timeout: Duration,
+) -> Result<Response, NoResponse> {
+    let mut client = Client::connect(address, timeout).map_err(|_| NoResponse::NotSent)?;
+    let headers = [headers, &[("Connection", "close")]].concat();
+    let mut exchange = || -> io::Result<Response> {
+        let (mut response, mut body) = (client.open(method, target, &headers, form)?, Vec::new());
+        client.body(&response, |bytes| body.extend(bytes))?;
+        response.body = String::from_utf8_lossy(&body).into_owned();
+        Ok(response)
+    };
+    exchange().map_err(|_| NoResponse::Cut)
+}
+
+impl Client {
+    /// Connects. `timeout` limits that, and each later read.
+    ///
+    /// # Errors
+    /// The connection fails.
+    pub fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
+        let stream = TcpStream::connect_timeout(&address, timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
+        Ok(Self(http::Client::new(Stream::Blocking(stream))))
+    }
+
+    /// Sends a request, and reads the head of its response.
+    ///
+    /// # Errors
+    /// The connection closes or times out.
+    pub fn open(
+        &mut self,
+        method: &str,
+        target: &str,
+        headers: &[(&str, &str)],
+        form: &str,
+    ) -> io::Result<Response> {
+        complete(self.0.try_send(&request(method, target, headers, form)))?;
+        complete(self.0.try_head())
+    }
+
+    /// Passes the body that follows `head` to `consume`, in parts.
+    ///
+    /// # Errors
+    /// The connection closes or times out.
+    pub fn body(&mut self, head: &Response, consume: impl FnMut(&[u8])) -> io::Result<()> {
+        complete(self.0.try_body(head, consume))
+    }
+
+    /// The next chunk of a response; `None` at its end.
+    ///
+    /// # Errors
+    /// The connection closes, or times out with `WouldBlock`. The call can then be repeated.
+    pub fn chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
+        complete(self.0.try_chunk())
+    }
+}
+
+impl From<NoResponse> for io::Error {
+    fn from(error: NoResponse) -> Self {
+        Self::other(error)
+    }
+}
+
+fn complete<T>(future: impl Future<Output = T>) -> T {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => result,
+        Poll::Pending => unreachable!("a blocking stream is never pending"),
+    }
+}

@@ -1,0 +1,78 @@
+//! Starts a member on the current runtime, in a temporary directory and on free ports.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use quorate::config::{self, Invocation, Options};
+use quorate::server::Server;
+use quorate::telemetry::logging::LogLevel;
+use tempfile::TempDir;
+
+use crate::error::{Cause, Error};
+
+/// The caller's flags follow these, and so override them.
+const DEFAULT_FLAGS: [&str; 4] = [
+    "--listen-client-urls=http://127.0.0.1:0",
+    "--listen-peer-urls=http://127.0.0.1:0",
+    // Both are written in full at startup.
+    "--wal-segment-bytes=4MiB",
+    "--disk-reserve-bytes=0",
+];
+
+/// A started member that the caller has to run. This is not a stable API: it is for quorate's own
+/// tests, which pause the server's clock and block its threads.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Member {
+    /// The server, with its listeners.
+    pub server: Server,
+    /// The data directory.
+    pub directory: TempDir,
+    /// The URL of the first TCP listener for clients.
+    pub endpoint: String,
+}
+
+impl Member {
+    /// Starts a member with the flags of the `quorate` program.
+    ///
+    /// # Errors
+    ///
+    /// A flag is invalid, or the member fails to start.
+    pub async fn start(flags: Vec<OsString>) -> Result<Self, Error> {
+        let directory = TempDir::with_prefix("quorate-test-")
+            .map_err(|error| Cause::System("create a temporary directory", error))?;
+        let options = options(directory.path(), flags)?;
+        let listener = (options.listen.iter())
+            .find(|listener| listener.socket_path().is_none())
+            .ok_or(Cause::Unsupported(
+                "only Unix sockets; add http://127.0.0.1:0 to --listen-client-urls",
+            ))?;
+        let scheme = if listener.is_https() { "https" } else { "http" };
+        let server = Server::start(&options, LogLevel::fixed())
+            .await
+            .map_err(Cause::Server)?;
+        Ok(Self {
+            endpoint: format!("{scheme}://{}", server.addresses()[0]),
+            server,
+            directory,
+        })
+    }
+}
+
+fn options(data_dir: &Path, flags: Vec<OsString>) -> Result<Options, Cause> {
+    let mut arguments = Vec::from(DEFAULT_FLAGS.map(OsString::from));
+    arguments.extend(["--data-dir".into(), data_dir.into()]);
+    arguments.extend(flags);
+    let Invocation::Serve(mut options) = config::parse(arguments, []).map_err(Cause::Flags)? else {
+        return Err(Cause::Unsupported("--help or --version; remove the flag"));
+    };
+    if options.data_dir != data_dir {
+        return Err(Cause::Unsupported(
+            "--data-dir or --config-file, because it has a temporary directory; remove the flag",
+        ));
+    }
+    // Clients that discover their endpoints need the port that the kernel assigns.
+    (options.advertise_client_urls).retain(|url| !url.ends_with(":0"));
+    options.ignore_sighup();
+    Ok(*options)
+}

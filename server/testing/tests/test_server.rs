@@ -1,0 +1,169 @@
+//! What `TestServer` promises, checked with the `etcd-client` crate.
+
+use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use etcd_client::{Client, Compare, CompareOp, EventType, PutOptions, Txn, TxnOp};
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use quorate_testing::TestServer;
+
+async fn connect(server: &TestServer) -> Client {
+    let client = Client::connect(server.endpoints(), None).await;
+    client.expect("a valid endpoint")
+}
+
+fn address(server: &TestServer) -> &str {
+    let url = server.endpoints()[0].split_once("://");
+    url.expect("a URL").1
+}
+
+#[tokio::test]
+async fn transactions_watches_leases_and_locks_work() {
+    let server = TestServer::start().await.unwrap();
+    let mut client = connect(&server).await;
+    let mut watch = client.watch("key", None).await.unwrap();
+
+    let lease = client.lease_grant(600, None).await.unwrap().id();
+    let with_lease = PutOptions::new().with_lease(lease);
+    let create = Txn::new()
+        .when([Compare::version("key", CompareOp::Equal, 0)])
+        .and_then([TxnOp::put("key", "value", Some(with_lease))]);
+    assert!(client.txn(create.clone()).await.unwrap().succeeded());
+    assert!(!client.txn(create).await.unwrap().succeeded());
+    client.lease_revoke(lease).await.unwrap();
+    let mut events = Vec::new();
+    while events.len() < 2 {
+        let response = watch.message().await.unwrap().unwrap();
+        events.extend(response.events().iter().map(|event| event.event_type()));
+    }
+    assert_eq!(events, [EventType::Put, EventType::Delete]);
+
+    let lock = client.lock("job", None).await.unwrap();
+    client.unlock(lock.key()).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_member_list_has_the_assigned_port() {
+    let server = TestServer::start().await.unwrap();
+    let list = connect(&server).await.member_list().await.unwrap();
+    assert_eq!(list.members()[0].client_urls(), server.endpoints());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_that_start_at_once_share_nothing() {
+    let starting = (0..12).map(|_| tokio::spawn(TestServer::start()));
+    let servers = join_all(starting).await;
+    let servers = Vec::from_iter(servers.into_iter().map(|it| it.unwrap().unwrap()));
+    assert_eq!(BTreeSet::from_iter(servers.iter().map(address)).len(), 12);
+    for server in &servers {
+        let put = connect(server).await.put("key", "value", None).await;
+        assert_eq!(put.unwrap().header().unwrap().revision(), 2);
+    }
+}
+
+#[tokio::test]
+async fn a_drop_ends_open_streams_and_removes_the_directory() {
+    let server = TestServer::start().await.unwrap();
+    let data_dir = server.data_dir().to_owned();
+    let mut client = connect(&server).await;
+    let mut watch = client.watch("other", None).await.unwrap();
+    client.put("key", "value", None).await.unwrap();
+    assert!(data_dir.read_dir().unwrap().next().is_some());
+
+    drop(server);
+    assert!(!data_dir.exists());
+    // A graceful shutdown would send this status, and wait for a client that cannot run meanwhile.
+    let error = watch.message().await.unwrap_err().to_string();
+    assert!(!error.contains("server stopped"), "{error}");
+}
+
+#[tokio::test]
+async fn stop_reports_a_clean_shutdown() {
+    let server = TestServer::start().await.unwrap();
+    let data_dir = server.data_dir().to_owned();
+    let mut client = connect(&server).await;
+    client.put("key", "value", None).await.unwrap();
+    server.stop().await.unwrap();
+    assert!(!data_dir.exists());
+    assert!(client.get("key", None).await.is_err());
+}
+
+#[test]
+fn a_server_outlives_a_paused_runtime_and_serves_a_blocking_client() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
+    let server = runtime.block_on(TestServer::start()).unwrap();
+    drop(runtime);
+    let mut stream = TcpStream::connect(address(&server)).unwrap();
+    let request = b"PUT /v2/keys/a?value=1 HTTP/1.0\r\n\r\n";
+    stream.write_all(request).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.contains("201 Created"), "{response}");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_canceled_start_leaves_nothing_running() {
+    let socket = std::env::temp_dir().join(format!("quorate-canceled-{}", std::process::id()));
+    let urls = format!("http://127.0.0.1:0,unix://{}", socket.display());
+    drop(TestServer::start_with(["--listen-client-urls", &urls]).now_or_never());
+    // A listener removes its socket file when it closes.
+    assert!(!socket.exists());
+}
+
+#[tokio::test]
+async fn an_error_names_the_flag() {
+    for (flag, expected) in [
+        ("--no-such-flag", "no-such-flag"),
+        ("--election-timeout=soon", "--election-timeout"),
+        ("--data-dir=elsewhere", "--data-dir"),
+        ("--help", "--help"),
+        ("--listen-client-urls=unix://a:0", "--listen-client-urls"),
+    ] {
+        let error = TestServer::start_with([flag]).await.unwrap_err();
+        assert!(error.to_string().contains(expected), "{flag}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_port_in_use_is_an_error() {
+    let first = TestServer::start().await.unwrap();
+    let flags = ["--listen-client-urls", &first.endpoints()[0]];
+    let error = TestServer::start_with(flags).await.unwrap_err();
+    assert!(error.to_string().contains(address(&first)), "{error}");
+}
+
+/// With TLS, the `quorate` program reloads its certificates on SIGHUP.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_server_installs_no_logger_and_no_signal_handler() {
+    const SIGHUP_SIGINT_SIGTERM: u64 = 1 | 1 << 1 | 1 << 14;
+
+    let flags = ["--listen-client-urls=https://127.0.0.1:0", "--auto-tls"];
+    let server = TestServer::start_with(flags).await.unwrap();
+    assert!(server.endpoints()[0].starts_with("https://127.0.0.1:"));
+    server.stop().await.unwrap();
+
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let caught = status.lines().find_map(|it| it.strip_prefix("SigCgt:"));
+    let caught = u64::from_str_radix(caught.unwrap().trim(), 16).unwrap();
+    assert_eq!(caught & SIGHUP_SIGINT_SIGTERM, 0);
+    assert!(!tracing::dispatcher::has_been_set());
+}
+
+#[test]
+fn the_manual_quotes_the_crates_example() {
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/test-server.md");
+    let manual = std::fs::read_to_string(manual).unwrap();
+    let (_, example) = manual.split_once("```rust\n").unwrap();
+    let (example, _) = example.split_once("```").unwrap();
+    for line in example.lines() {
+        assert!(include_str!("../src/lib.rs").contains(line), "{line}");
+    }
+}
