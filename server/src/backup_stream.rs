@@ -4,14 +4,14 @@ use std::iter;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use quorate_backup::etcd;
+use quorate_backup::format::{self, Header};
 use quorate_core::store::Snapshot;
 use quorate_runtime::{BackupKind, Node, Owner};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::backup::etcd;
-use crate::backup::format::{self, Header};
 use crate::http::budget::Account;
 use crate::http::reply::Reply;
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};

@@ -1,4 +1,14 @@
-//! Module paths and type names of version 0.1.0, re-exported so that existing programs compile.
+//! Module paths and type names of earlier releases, re-exported so that existing programs compile.
+
+#[doc(hidden)]
+pub use quorate_backup as backup;
+#[doc(hidden)]
+pub use quorate_client as client;
+#[cfg(feature = "ctl")]
+#[doc(hidden)]
+pub use quorate_load as load;
+#[doc(hidden)]
+pub use quorate_proto as proto;
 
 pub use crate::admin::health;
 pub use crate::auth::passwords;

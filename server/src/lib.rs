@@ -9,16 +9,16 @@
 //! | [`server`], `probes`, [`router`] | Startup and shutdown; the probe thread; the route table |
 //! | [`proxy`], [`gateway`], [`bootstrap`] | Other modes; discovery of a new cluster |
 //! | `statefulset` | Membership that follows a Kubernetes StatefulSet |
-//! | `load` | The load generator of `quoratectl bench` and the benchmarks |
-//! | `client` | Retries and watch resumption, for the proxy and quoratectl (`ctl/`) |
 //! | [`v2`], `v3`, [`admin`], [`version`] | API front ends |
 //! | `backup_stream` | Sends a backup for either front end |
 //! | `peer_probe` | Finds out which peers are down while there is no leader |
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
-//! | `backup` | Backup files, continuous backups, JSON exports and etcd's data directory |
 //! | [`http`], [`tls`] | Listeners, bodies, the HTTP client; certificates |
-//! | `proto` | Generated protobuf messages |
 //! | [`telemetry`], [`config`], [`net`] | Logs and metrics; flags; sockets and DNS |
+//!
+//! The protobuf messages, the client and the backup formats are in internal crates. The default
+//! feature `ctl` adds the program `quoratectl`, with the load generator, S3, age and zstd. A
+//! program that embeds the server can set `default-features = false`.
 //!
 //! Invariants:
 //! - etcd's quirks stay in this crate. The member receives core commands with explicit options.
@@ -34,30 +34,20 @@
 
 pub mod admin;
 pub mod auth;
-#[doc(hidden)]
-pub mod backup;
 mod backup_stream;
 pub mod bootstrap;
 pub mod calendar;
-#[doc(hidden)]
-pub mod client;
 mod compat;
 pub mod config;
 mod console;
 mod etcd_swap;
-mod files;
 pub mod gateway;
 pub mod http;
-#[doc(hidden)]
-pub mod load;
 pub mod net;
 mod parse_work;
 mod peer_probe;
 mod probes;
-#[doc(hidden)]
-pub mod proto;
 pub mod proxy;
-mod random;
 pub mod router;
 pub mod server;
 pub mod state;

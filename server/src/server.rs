@@ -86,6 +86,7 @@ struct Serving {
     task: JoinHandle<()>,
     /// The tasks that reload certificates, which end when dropped.
     refreshing: JoinSet<()>,
+    handles_sighup: bool,
 }
 
 /// Why the server failed to start, or stopped.
@@ -176,6 +177,11 @@ impl Server {
             serving.secure(&tls, given);
         }
         let mut options = options.clone();
+        if options.advertise_client_urls.is_empty() {
+            options
+                .advertise_client_urls
+                .extend(serving.first_url(&options));
+        }
         if let Some(swap) = swap
             && swap.prepare(&options).await?
         {
@@ -397,12 +403,21 @@ impl Serving {
             stop,
             task,
             refreshing,
+            handles_sighup: options.extended().handles_sighup,
         })
+    }
+
+    /// The URL of the first TCP listener for clients, with the port that it has bound.
+    fn first_url(&self, options: &Options) -> Option<String> {
+        let url = (options.listen.iter()).find(|url| url.socket_path().is_none())?;
+        let scheme = if url.is_https() { "https" } else { "http" };
+        Some(format!("{scheme}://{}", self.addresses.first()?))
     }
 
     /// Provides the TLS state that handshakes are waiting for, and starts reloading it.
     fn secure(&mut self, later: &DeferredTls, tls: Arc<Tls>) {
-        self.refreshing.spawn(Arc::clone(&tls).refresh_for_ever());
+        self.refreshing
+            .spawn(Arc::clone(&tls).refresh_for_ever(self.handles_sighup));
         let set = later.set(tls);
         assert!(set.is_ok(), "TLS is configured only once");
     }
@@ -431,7 +446,7 @@ fn peers(
             versions,
             &options.data_dir,
         )?);
-        refreshing.spawn(Arc::clone(&tls).refresh_for_ever());
+        refreshing.spawn(Arc::clone(&tls).refresh_for_ever(extended.handles_sighup));
         assert!(later.set(tls).is_ok(), "peer TLS is configured only once");
     }
     let common_name = match &cluster.tls {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
+use quorate_backup::json::whole_number;
 use quorate_core::membership::ClusterFormat;
 use quorate_core::store::backup::INDEX_MAX;
 use quorate_core::store::{Command, Operation};
@@ -11,7 +12,6 @@ use quorate_core::{RequestError, V2Index};
 use serde::Deserialize;
 
 use crate::auth::outage::{local_auth, with_signing_key};
-use crate::backup::json::whole_number;
 use crate::backup_stream;
 use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
 use crate::http::budget::Account;

@@ -8,14 +8,15 @@ use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
+use quorate_backup::feed::{
+    self, APPLIED, CLUSTER_ID, CURRENT_AT, DATED_AT, MARK, Mark, image, now_ms,
+};
 use quorate_core::RequestError;
 use quorate_runtime::{BackupKind, Node};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tracing::info;
 
-use crate::backup::archive::protocol::{self, APPLIED, CLUSTER_ID, CURRENT_AT, DATED_AT, MARK};
-use crate::backup::archive::{Mark, image, now_ms};
 use crate::backup_stream::reaches_quorum;
 use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};
@@ -82,7 +83,7 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
         query.find_map(|(name, value)| (name == wanted).then(|| value.into_owned()))
     };
     if head.method == Method::PUT
-        && let Some(age) = parameter(protocol::RESTORABLE_AGE)
+        && let Some(age) = parameter(feed::RESTORABLE_AGE)
     {
         let seconds = (age != "none").then(|| age.parse()).transpose();
         let invalid = |_| Failure::bad(format!("{age:?} is neither a number of seconds nor none"));
@@ -106,7 +107,7 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
 /// Applied entries are committed, so a member without a quorum serves them too. It only cannot
 /// tell that no later ones exist.
 async fn entries(app: &App, head: &Parts, after: &str) -> Result<Reply, Failure> {
-    let after = protocol::parse_position(after)
+    let after = feed::parse_position(after)
         .ok_or_else(|| Failure::bad(format!("after={after:?} is not INDEX-TERM-STAMP")))?;
     let (started, dated) = (now_ms(), app.node.history_time_ms().await);
     let is_current = reaches_quorum(&app.node).await;
@@ -116,7 +117,7 @@ async fn entries(app: &App, head: &Parts, after: &str) -> Result<Reply, Failure>
         Some(frames) => reply::full(StatusCode::OK, BINARY, frames),
         None => Failure::new(StatusCode::GONE, "these log entries are not retained").reply(),
     };
-    let applied = (APPLIED, protocol::position_text(page.applied));
+    let applied = (APPLIED, feed::position_text(page.applied));
     let current_at = is_current.then(|| (CURRENT_AT, started.to_string()));
     let dated_at = dated.filter(|_| is_current);
     let dated_at = dated_at.map(|time| (DATED_AT, time.to_string()));

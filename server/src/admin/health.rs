@@ -12,6 +12,8 @@ use quorate_core::RequestError;
 use quorate_core::store::{Consistency, Path, Query};
 use quorate_runtime::Node;
 
+pub use quorate_client::is_probe;
+
 use crate::http::reply::{self, Reply};
 use crate::state::{App, is_out_of_space};
 
@@ -43,13 +45,6 @@ impl Check {
         let failure = failure.map(Into::into);
         Self { name, failure }
     }
-}
-
-/// Whether the path is that of a health probe.
-#[must_use]
-pub fn is_probe(path: &str) -> bool {
-    let probes = ["/health", "/livez", "/readyz"];
-    probes.iter().any(|probe| path.starts_with(probe))
 }
 
 /// Whether a request target, with its query, is that of a liveness probe.

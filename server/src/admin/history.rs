@@ -10,6 +10,7 @@ use base64::write::EncoderWriter;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
+use quorate_backup::feed::CLUSTER_ID;
 use quorate_core::session::Need;
 use quorate_core::store::v3::{
     HistoryEvent, HistoryPage, HistoryPosition, HistoryQuery, KeyRange, KeyValue,
@@ -18,7 +19,6 @@ use quorate_runtime::{History, UnknownRevision, V3Error};
 use serde_json::json;
 
 use crate::auth::owner;
-use crate::backup::archive::protocol::CLUSTER_ID;
 use crate::calendar::write_rfc3339;
 use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};

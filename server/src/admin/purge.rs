@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, StatusCode};
+use quorate_backup::json::whole_number;
 use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError};
 use quorate_core::replica::PurgeStage;
 use quorate_core::store::Refusal;
@@ -16,7 +17,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tracing::info;
 
-use crate::backup::json::whole_number;
 use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;

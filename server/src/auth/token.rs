@@ -14,10 +14,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_core::store::{Auth, AuthEdit, Value};
 use quorate_runtime::Node;
+use quorate_util::random;
 use ring::hmac;
 use tracing::warn;
-
-use crate::random;
 
 /// The most tokens that a member extends at a time, which take about 16 MiB.
 const EXTENDED_MAX: usize = 200_000;

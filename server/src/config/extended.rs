@@ -33,6 +33,8 @@ pub struct Extended {
     pub tls_versions: Vec<&'static SupportedProtocolVersion>,
     pub(super) bypassed: Vec<Bypassed>,
     pub(crate) etcd_data: EtcdData,
+    /// Whether SIGHUP reloads the certificates.
+    pub(crate) handles_sighup: bool,
     /// The quota for live data in bytes, unless it is disabled.
     pub quota_bytes: Option<u64>,
     /// The memory budget for all clients.
@@ -74,6 +76,7 @@ impl Extended {
             tls_versions: tls::versions(flags)?,
             bypassed: data_dir::bypassed(flags),
             etcd_data: EtcdData::new(flags, warnings),
+            handles_sighup: true,
             quota_bytes: flags.read("quota-backend-bytes", values::quota)?,
             client_memory_bytes: flags.read("client-memory-bytes", memory::client_bytes)?,
             enable_v2: flags.is_on("enable-v2"),

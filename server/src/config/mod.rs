@@ -27,7 +27,7 @@ mod table;
 mod tls;
 mod urls;
 mod v3;
-pub(crate) mod values;
+mod values;
 
 use std::ffi::OsString;
 
@@ -40,7 +40,8 @@ pub use help::ETCD_VERSION;
 pub(crate) use logs::{LogOptions, LogOutput, Rotation};
 pub(crate) use options::BODIES_BYTES_MAX;
 pub use options::{BODY_BYTES_MAX, LocalReads, LogFormat, Options};
-pub use proxy::{ProxyOptions, Trust};
+pub use proxy::ProxyOptions;
+pub use quorate_client::Trust;
 pub(crate) use statefulset::StatefulSet;
 pub use tls::ClientTls;
 pub use urls::Listen;

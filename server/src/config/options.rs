@@ -52,7 +52,8 @@ pub struct Options {
     pub cors: Origins,
     /// The host names accepted in requests without TLS.
     pub host_whitelist: Hosts,
-    /// The client URLs that this member advertises.
+    /// The client URLs that this member advertises. If a program leaves none, the member
+    /// advertises the bound address of its first TCP listener.
     pub advertise_client_urls: Vec<String>,
     /// The TLS configuration for `https` listeners, if there are any.
     pub client_tls: Option<ClientTls>,
@@ -122,6 +123,12 @@ impl Options {
     #[must_use]
     pub const fn extended(&self) -> &Extended {
         &self.cluster.extended
+    }
+
+    /// Leaves SIGHUP to the embedding program. Changed certificates are still reloaded.
+    #[doc(hidden)]
+    pub const fn ignore_sighup(&mut self) {
+        self.cluster.extended.handles_sighup = false;
     }
 
     /// Applies the flags to the cluster-wide settings `known`. Unset flags keep the current value,

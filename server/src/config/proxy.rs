@@ -1,7 +1,8 @@
 //! Validates the `--proxy*` flags.
 
-use std::path::PathBuf;
 use std::time::Duration;
+
+use quorate_client::Trust;
 
 use super::UsageError;
 use super::flags::Flags;
@@ -35,15 +36,6 @@ pub struct ProxyOptions {
     pub for_clients: Trust,
     /// TLS settings for the members' peer URLs.
     pub for_peers: Trust,
-}
-
-/// The TLS files for connecting to members.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Trust {
-    /// The client certificate and its key, in PEM.
-    pub pair: Option<(PathBuf, PathBuf)>,
-    /// The CAs that may sign members' certificates, in PEM. Defaults to the system's CAs.
-    pub trusted_ca: Option<PathBuf>,
 }
 
 impl ProxyOptions {

@@ -9,9 +9,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_backup::etcd::Peer;
 use serde::{Deserialize, Serialize};
-
-use crate::backup::etcd::Peer;
 
 /// Describes the data of one etcd member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,6 +8,8 @@ use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate_backup::etcd::{self, CONVERTED, DataDir, ReadOptions};
+use quorate_backup::format::{self, Reader, hex};
 use quorate_core::store::backup::Record;
 use quorate_runtime::{DirectoryState, RestoreOptions};
 use ring::digest::{Context, SHA256};
@@ -17,8 +19,6 @@ use tracing::{info, warn};
 use super::agreement::{EtcdCopy, Members};
 use super::passwords::UNSHARED;
 use super::receipt::{Fingerprint, PROVISIONAL_RECEIPT, RECEIPT, Receipt};
-use crate::backup::etcd::{self, CONVERTED, DataDir, ReadOptions};
-use crate::backup::format::{self, Reader, hex};
 use crate::config::Options;
 
 /// The name of the converted directory until it is complete.
@@ -320,13 +320,11 @@ pub(super) fn read(
     options: &Options,
     clock: Option<i64>,
 ) -> Result<DataDir, String> {
-    let reading = ReadOptions {
-        wal_dir: options.extended().etcd_data.wal_dir.clone(),
-        include_uncommitted: true,
-        pauses_ttls: true,
-        clock,
-        ..ReadOptions::default()
-    };
+    let mut reading = ReadOptions::default();
+    reading.wal_dir = options.extended().etcd_data.wal_dir.clone();
+    reading.include_uncommitted = true;
+    reading.pauses_ttls = true;
+    reading.clock = clock;
     etcd::read_data_dir(etcd_dir, &reading, |_| {})
 }
 

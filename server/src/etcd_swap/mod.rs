@@ -19,10 +19,10 @@ mod startup;
 
 use std::path::PathBuf;
 
+use quorate_backup::etcd::CONVERTED;
 use quorate_runtime::DirectoryState;
 use tracing::{info, warn};
 
-use crate::backup::etcd::CONVERTED;
 use crate::config::{Options, UsageError};
 use convert::Converter;
 use exchange::Outcome;

@@ -10,12 +10,11 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use quorate_backup::etcd;
+use quorate_backup::format::hex;
+use quorate_util::files;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-
-use crate::backup::etcd;
-use crate::backup::format::hex;
-use crate::files;
 
 /// The receipt's name in the directory that holds etcd's `member`, once the cluster has formed.
 pub(super) const RECEIPT: &str = "quorate.etcd-source";

@@ -9,14 +9,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use quorate_backup::etcd::{self, CONVERTED};
 use quorate_runtime::DirectoryState;
+use quorate_util::files;
 use tracing::warn;
 
 use super::convert::{self, TRANSACTION};
 use super::receipt::{Fingerprint, PROVISIONAL_RECEIPT, RECEIPT, Receipt};
-use crate::backup::etcd::{self, CONVERTED};
 use crate::config::{Options, UsageError};
-use crate::files;
 
 /// What remains to be done in etcd's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,7 +14,9 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_client::tcp::connect as connect_tcp;
 use quorate_runtime::{DnsCache, LogThrottle};
+use quorate_util::random;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
@@ -23,7 +25,6 @@ use tracing::{debug, info, warn};
 pub use crate::config::gateway::{Invocation, Options, Source, parse};
 
 use crate::net::tcp;
-use crate::random;
 use activity::LastActivity;
 use pool::{Endpoint, Pool};
 use source::Endpoints;
@@ -304,7 +305,7 @@ impl Relay {
         let address = endpoint.place();
         let connecting = async {
             let addresses = addresses(&self.names, self.own, &address).await?;
-            Ok::<_, EndpointError>(tcp::connect(addresses).await?)
+            Ok::<_, EndpointError>(connect_tcp(addresses).await?)
         };
         in_time(connecting).await
     }
@@ -349,7 +350,7 @@ async fn addresses(
 ///
 /// The lookup or the connection failed or timed out.
 async fn connect(address: &str) -> Result<TcpStream, String> {
-    let connecting = async { tcp::connect(lookup_host(address).await?).await };
+    let connecting = async { connect_tcp(lookup_host(address).await?).await };
     in_time(connecting).await
 }
 

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use http::StatusCode;
 use quorate_runtime::LogThrottle;
+use quorate_util::random;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, warn};
 
@@ -13,7 +14,6 @@ use crate::config::gateway::{Options, Source, target};
 use crate::http::client::{ApiClient, MemberUrls};
 use crate::http::member_watch;
 use crate::net::dns::{Dns, DnsError};
-use crate::random;
 
 /// The total time allowed for the DNS lookups at startup.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(10);

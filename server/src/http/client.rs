@@ -1,30 +1,17 @@
 //! HTTP client for requests to other members and to discovery services.
 
-use std::net::SocketAddr;
 use std::path::Path;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
-use std::{io, vec};
 
-use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderMap, LOCATION, SERVER};
+use http::header::{CONTENT_TYPE, LOCATION};
 use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::connect::dns::Name;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
-use quorate_runtime::DnsCache;
-use quorate_runtime::tls::{PemFile, Verifier, provider};
-use rustls::client::Resumption;
-use rustls::sign::SingleCertAndKey;
-use rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
+use quorate_client::http1::{Hosts, HttpClient, carrier, causes, is_quorate};
+use quorate_runtime::tls::{PemFile, Verifier};
+use rustls::ALL_VERSIONS;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tower_service::Service;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -33,29 +20,6 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// The header that identifies a member list, for use in a long poll.
 pub(crate) const MEMBERS_VERSION: &str = "x-quorate-members-version";
-
-/// An HTTP/1 client with a connection pool.
-pub(crate) type HttpClient = Client<HttpsConnector<HttpConnector<Hosts>>, Full<Bytes>>;
-
-/// A caching DNS resolver for hyper.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Hosts(DnsCache);
-
-impl Service<Name> for Hosts {
-    type Response = vec::IntoIter<SocketAddr>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, host: Name) -> Self::Future {
-        let names = self.0.clone();
-        // The connector replaces port 0 with the URL's port.
-        Box::pin(async move { Ok(names.addresses(&format!("{host}:0")).await?.into_iter()) })
-    }
-}
 
 /// Sends requests and parses their JSON responses.
 #[derive(Clone, Debug)]
@@ -150,54 +114,6 @@ impl ApiClient {
     }
 }
 
-/// Builds a client that, for `https` URLs, checks servers with `verifier` and presents `pair`.
-///
-/// # Errors
-/// The cryptography provider supports no TLS version.
-pub(crate) fn carrier(
-    mut http: HttpConnector<Hosts>,
-    verifier: Verifier,
-    pair: Option<Arc<SingleCertAndKey>>,
-    versions: &[&'static SupportedProtocolVersion],
-) -> Result<HttpClient, String> {
-    let tls = tls_config(verifier, pair, versions)?;
-    http.enforce_http(false);
-    let https = HttpsConnectorBuilder::new()
-        .with_tls_config(tls)
-        .https_or_http()
-        .enable_http1()
-        .wrap_connector(http);
-    Ok(Client::builder(TokioExecutor::new())
-        .pool_timer(TokioTimer::new())
-        .build(https))
-}
-
-/// The TLS settings of a client that checks servers with `verifier` and presents `pair`.
-pub(crate) fn tls_config(
-    verifier: Verifier,
-    pair: Option<Arc<SingleCertAndKey>>,
-    versions: &[&'static SupportedProtocolVersion],
-) -> Result<ClientConfig, String> {
-    let tls = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(versions)
-        .map_err(|error| error.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier));
-    let mut tls = match pair {
-        Some(pair) => tls.with_client_cert_resolver(pair),
-        None => tls.with_no_client_auth(),
-    };
-    // A resumed session would skip the check for an expired certificate.
-    tls.resumption = Resumption::disabled();
-    Ok(tls)
-}
-
-/// Whether these response headers come from quorate.
-pub(crate) fn is_quorate(headers: &HeaderMap) -> bool {
-    let server = headers.get(SERVER);
-    server.is_some_and(|server| server.as_bytes().starts_with(b"quorate/"))
-}
-
 /// The member URLs in a response from `/v2/members` or a peer's `/members`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -230,18 +146,4 @@ impl MemberUrls {
 fn members(body: &Value) -> impl Iterator<Item = &Value> {
     let members = body.as_array().or_else(|| body["members"].as_array());
     members.into_iter().flatten()
-}
-
-/// Formats an error with its chain of sources, because the outermost one says little.
-pub(crate) fn causes(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        let more = error.to_string();
-        if !text.contains(&more) {
-            text = format!("{text}: {more}");
-        }
-        source = error.source();
-    }
-    text
 }

@@ -264,7 +264,7 @@ fn write(path: &Path, urls: &MemberUrls) -> io::Result<()> {
     let new = path.with_extension("new");
     fs::write(&new, serde_json::to_vec(urls)?)?;
     fs::File::open(&new)?.sync_all()?;
-    crate::files::rename(&new, path)?;
+    quorate_util::files::rename(&new, path)?;
     info!(path = %path.display(), members = ?urls.clients, "saved the member list");
     Ok(())
 }

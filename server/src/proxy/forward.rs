@@ -12,11 +12,11 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http_body::{Frame, SizeHint};
+use quorate_client::{Outgoing, ResponseBody, SendError};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 
 use super::Proxy;
-use crate::client::{Outgoing, ResponseBody, SendError};
 use crate::http::body::{Aborted, Body};
 use crate::http::cross_site::PAGE_HEADERS;
 use crate::http::reply::{Failure, Reply};

@@ -11,11 +11,11 @@ use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{Method, StatusCode};
+use quorate_client::{Outgoing, ResumingWatch, WatchUpdate, etcd_index};
 use quorate_core::store::Path;
 
 use super::Proxy;
 use super::shared_watch::{Channel, KeptBytes};
-use crate::client::{Outgoing, ResumingWatch, WatchUpdate, etcd_index};
 use crate::http::body::{Body, EventBody};
 use crate::http::reply::Reply;
 use crate::v2::event_stream;

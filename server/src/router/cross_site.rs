@@ -3,11 +3,11 @@
 
 use http::request::Parts;
 use http::{Method, header};
+use quorate_client::is_discovery;
 use tokio::time::timeout;
 
 use super::{Audience, Opened, Router, STARTUP_TIMEOUT, still_starting};
 use crate::admin::health;
-use crate::client::is_discovery;
 use crate::http::RequestBody;
 use crate::http::access::{AccessPolicy, Route};
 use crate::http::body_reader::pass_over;

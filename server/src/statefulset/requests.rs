@@ -9,15 +9,15 @@ use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited};
+use quorate_client::Connector;
+use quorate_client::http1::{HttpClient, causes};
 use quorate_runtime::tls::Source;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::client::Connector;
 use crate::config::Trust;
-use crate::http::client::{HttpClient, causes};
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -5,10 +5,10 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use quorate_runtime::{DirectoryState, StartError, disk_id};
+use quorate_util::files;
 use tokio::task::spawn_blocking;
 
 use super::plan::{Members, State};
-use crate::files;
 
 #[derive(Clone, Debug)]
 pub(super) struct Volume {

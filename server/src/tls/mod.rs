@@ -128,11 +128,13 @@ impl Tls {
         self.files.source().tls.asks()
     }
 
-    /// Reloads the files periodically, and at once on SIGHUP.
-    pub(crate) async fn refresh_for_ever(self: Arc<Self>) {
+    /// Reloads the files periodically, and at once on SIGHUP if `handles_sighup`.
+    pub(crate) async fn refresh_for_ever(self: Arc<Self>, handles_sighup: bool) {
         let mut ticks = interval(LOOK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut asked = signal(SignalKind::hangup()).ok();
+        let mut asked = handles_sighup
+            .then(|| signal(SignalKind::hangup()).ok())
+            .flatten();
         loop {
             let asked = async {
                 match &mut asked {

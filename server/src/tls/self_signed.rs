@@ -5,11 +5,10 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use quorate_util::files;
 use rcgen::{CertificateParams, DnType, KeyPair};
 use rustls::pki_types::ServerName;
 use tracing::info;
-
-use crate::files;
 
 /// Returns the paths of the certificate and its key. If either is missing, generates both, for
 /// `hosts` and this machine.

@@ -21,23 +21,17 @@
 //! standard, each blank line sets that ID to the last one in the current stream, or clears it if
 //! there was none. No blank line is therefore sent before the first ID.
 
-use std::io::Write as _;
-
-use bytes::{Bytes, BytesMut};
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use bytes::Bytes;
+use http::header::{self, HeaderMap, HeaderName};
 use quorate_core::V2Index;
+
+pub use quorate_client::event_stream::{Reader, TYPE, Told, document, event};
 
 use super::error::{Code, Error};
 use super::params;
 
-/// The content type of an event stream.
-pub const TYPE: HeaderValue = HeaderValue::from_static("text/event-stream");
-
 /// The header in which a reconnecting client sends the last ID that it saw.
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-
-/// The prefix of the line that holds an event's document.
-const DATA: &[u8] = b"data: ";
 
 /// The browser's reconnection delay, in milliseconds. A member restarts in about that time.
 const RETRY_MS: u32 = 1000;
@@ -130,85 +124,10 @@ pub fn comment(error: &Error) -> Bytes {
     Bytes::from(out)
 }
 
-/// Frames an event. `write` must write its document as a single line.
-#[must_use]
-pub fn event(index: V2Index, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
-    let mut out = Vec::with_capacity(256);
-    let _ = write!(out, "id: {index}\ndata: ");
-    write(&mut out);
-    out.push(b'\n');
-    Bytes::from(out)
-}
-
-/// The document in an [`event`], without a copy.
-#[must_use]
-pub fn document(event: &Bytes) -> Bytes {
-    let begin = event.iter().position(|&b| b == b'{');
-    event.slice(begin.unwrap_or_default()..event.len() - 1)
-}
-
-/// A parsed block of an event stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
-    /// An event's index, and its block as encoded by [`event`].
-    Event(u64, Bytes),
-    /// All matching events up to this index have been delivered.
-    Position(u64),
-    /// History no longer holds the events that the stream needed next.
-    Cleared,
-}
-
-/// An incremental parser for the event streams that this module writes.
-#[derive(Debug, Default)]
-pub struct Reader {
-    unread: BytesMut,
-    /// The length of the prefix of `unread` that is known to contain no newline.
-    seen: usize,
-    id: Option<u64>,
-    document: Option<BytesMut>,
-    is_cleared: bool,
-}
-
-impl Reader {
-    /// Appends received bytes.
-    pub fn push(&mut self, piece: &[u8]) {
-        self.unread.extend_from_slice(piece);
-    }
-
-    /// Parses the next block, if it is complete.
-    pub fn tell(&mut self) -> Option<Told> {
-        while let Some(end) = self.unread[self.seen..].iter().position(|&b| b == b'\n') {
-            let mut line = self.unread.split_to(self.seen + end + 1);
-            self.seen = 0;
-            if line.starts_with(DATA) {
-                self.document = Some(line.split_off(DATA.len()));
-            } else if let Some(id) = line.strip_prefix(b"id: ") {
-                self.id = params::number(id.trim_ascii_end());
-            } else if line.starts_with(b"event: ") {
-                self.is_cleared = true;
-            } else if *line == *b"\n" {
-                let block = (self.id.take(), self.document.take());
-                if std::mem::take(&mut self.is_cleared) {
-                    return Some(Told::Cleared);
-                }
-                match block {
-                    (Some(index), Some(document)) => {
-                        // Copy, so that a retained event does not pin the whole read buffer.
-                        let event = event(V2Index(index), |out| out.extend_from_slice(&document));
-                        return Some(Told::Event(index, event));
-                    }
-                    (Some(index), None) => return Some(Told::Position(index)),
-                    (None, _) => {}
-                }
-            }
-        }
-        self.seen = self.unread.len();
-        None
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use http::HeaderValue;
+
     use super::*;
 
     fn check_wanted(accept: &[&str], expected: bool) {

@@ -5,20 +5,14 @@ use http::header::{HeaderName, HeaderValue};
 use quorate_core::V2Index;
 use quorate_core::store::Header;
 
+pub use quorate_client::headers::{ETCD_INDEX, IDEMPOTENCY_KEY, REQUEST};
+
 /// The cluster ID, in lower-case hexadecimal.
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
-/// The store's v2 index.
-pub const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 /// The index of the last applied log entry.
 pub const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
 /// The Raft term.
 pub const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
-/// A client's ID for a write. A retry with the same ID gets the first attempt's response.
-pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// A request ID for senders of many writes, such as a proxy: `SESSION:SEQUENCE:ACKED`, in decimal.
-/// The session is random, the sequence increases by one, and the cached responses up to `ACKED` may
-/// be dropped.
-pub const REQUEST: HeaderName = HeaderName::from_static("x-quorate-request");
 /// With the value `none`, a watch ends after its initial response, without delivering events.
 pub const EVENTS: HeaderName = HeaderName::from_static("x-quorate-events");
 /// How stale a local read may be, in milliseconds: the time since this member last heard from its

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
 use http_body_util::Full;
+use quorate_util::random;
 
 use super::keys;
 use crate::http::access::OverTls;
 use crate::http::reply::{self, Reply};
-use crate::random;
 use crate::state::App;
 use crate::telemetry::timing::RequestTimer;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::session::Need;
+use quorate_proto as pb;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -12,7 +13,6 @@ use super::call::Call;
 use super::methods::{METHOD_DESCRIPTORS, METHODS, decode};
 use super::request_summary::{self, has_write};
 use crate::auth::caller::AuthError;
-use crate::proto as pb;
 use crate::telemetry::security::{Details, Event, Extent, Kind, Outcome, shorten};
 
 /// A call in progress. Dropping it records the call, also if its client has left.

@@ -8,6 +8,7 @@ use http::request::Parts;
 use prost::Message;
 use prost_reflect::MethodDescriptor;
 use quorate_core::session::{Need, Permit};
+use quorate_proto as pb;
 use quorate_runtime::{Node, Owner, V3Header, WatchChannel};
 use tonic::Status;
 
@@ -18,7 +19,6 @@ use crate::auth::caller::{AuthError, Caller};
 use crate::auth::owner;
 use crate::http::budget::{Account, Charge};
 use crate::http::{Connection, unread_events};
-use crate::proto as pb;
 use crate::state::App;
 
 /// Larger messages are processed on a worker thread.

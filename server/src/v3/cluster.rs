@@ -4,13 +4,13 @@ use http::Uri;
 use quorate_core::membership::{MembershipChange, MembershipError};
 use quorate_core::store::Refusal;
 use quorate_core::{NodeId, RequestError};
+use quorate_proto as pb;
 use quorate_runtime::{Node, View};
 use tonic::{Code, Status};
 use tracing::warn;
 
 use super::call::Call;
 use super::error::{etcd, from_request, invalid, precondition};
-use crate::proto as pb;
 
 pub(super) async fn list(
     call: &Call,

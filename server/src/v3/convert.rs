@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use quorate_core::store::Value;
 use quorate_core::store::v3::{self, KeyRange, Op, OpResult, Relation, SortBy, Target};
+use quorate_proto as pb;
+use quorate_proto::compare::{CompareResult, CompareTarget, TargetUnion};
+use quorate_proto::range_request::{SortOrder, SortTarget};
+use quorate_proto::request_op::Request;
+use quorate_proto::response_op::Response;
+use quorate_proto::watch_create_request::FilterType;
 use tonic::Status;
 
 use super::error;
-use crate::proto as pb;
-use crate::proto::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::proto::range_request::{SortOrder, SortTarget};
-use crate::proto::request_op::Request;
-use crate::proto::response_op::Response;
-use crate::proto::watch_create_request::FilterType;
 
 /// Converts an operation. The protobuf decoder has already limited its depth.
 pub(super) fn op(request: Request) -> Result<Op, Status> {

@@ -7,13 +7,13 @@ use futures_util::{StreamExt as _, stream};
 use quorate_core::session::{Observer, ObserverStep, Queue, QueueReply, StreamLimits, Ticket};
 use quorate_core::store::Value;
 use quorate_core::store::v3::{KeyValue, Request};
+use quorate_proto as pb;
 use quorate_runtime::WatchChannel;
 use tonic::Status;
 
 use super::call::{Call, Messages};
 use super::execute::execute;
 use super::{convert, error, waiters};
-use crate::proto as pb;
 
 pub(super) async fn campaign(
     call: &Call,

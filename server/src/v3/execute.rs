@@ -1,6 +1,7 @@
 //! Validates and authorizes a request, and submits it to the member.
 
 use futures_util::future::Either;
+use quorate_core::RequestError;
 use quorate_core::session::{Completion, Need, Permit};
 use quorate_core::store::v3::Request;
 use quorate_runtime::{V3Error, V3Response};
@@ -27,7 +28,12 @@ pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response,
         let (node, reader) = (call.node().clone(), reader());
         let write = async move { node.v3_for(|| reader, attempt, admitted).await };
         let window = &call.api.write_window;
-        Either::Right(Box::pin(window.run(call.owner(), changes, write)))
+        // Clients try another member only after the second error.
+        let refusal = || match call.api.has_leader() {
+            true => RequestError::Busy,
+            false => RequestError::NotLeader { leader: None },
+        };
+        Either::Right(Box::pin(window.run(call.owner(), changes, refusal, write)))
     };
     let need = Need::Call(&request);
     driver::run(call.node(), &call.caller, need, submit, completion)

@@ -3,15 +3,15 @@
 use bytes::{Bytes, BytesMut};
 use prost_reflect::MethodDescriptor;
 use quorate_core::store::v3::{OpResult, Request, Watch};
+use quorate_proto as pb;
+use quorate_proto::request_op::Request as KvRequest;
+use quorate_proto::response_op::Response;
+use quorate_proto::watch_request::RequestUnion;
 
 use super::call::Format;
 use super::json_stream::JsonScanner;
 use super::methods::{METHOD_DESCRIPTORS, decode};
 use super::{convert, import, json};
-use crate::proto as pb;
-use crate::proto::request_op::Request as KvRequest;
-use crate::proto::response_op::Response;
-use crate::proto::watch_request::RequestUnion;
 
 /// A method of any service.
 #[derive(Clone, Copy, Debug)]

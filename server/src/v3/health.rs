@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
+use quorate_proto::health_check_response::ServingStatus;
+use quorate_proto::{HealthCheckRequest, HealthCheckResponse};
 use tonic::Status;
 
 use super::call::{Call, Messages};
-use crate::proto::health_check_response::ServingStatus;
-use crate::proto::{HealthCheckRequest, HealthCheckResponse};
 
 pub(super) async fn check(
     _: &Call,

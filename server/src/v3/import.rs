@@ -1,11 +1,11 @@
 //! The Migration service, which stores the keys that `quoratectl import` has read from etcd 3.
 
 use quorate_core::store::{Value, v3};
+use quorate_proto as pb;
 use tonic::Status;
 
 use super::call::Call;
 use super::execute::execute;
-use crate::proto as pb;
 
 /// More than the revisions, version and lease that accompany one key.
 const METADATA_BYTES: usize = 128;

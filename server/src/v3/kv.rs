@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use quorate_core::store::v3::{Error, KeyValue, Op, OpResult, Reply, Request};
+use quorate_proto as pb;
+use quorate_proto::response_op::Response;
 use tonic::Status;
 
 use super::call::{Call, Encoded, Format, INLINE_BYTES_MAX, Unary};
@@ -12,8 +14,6 @@ use super::large_response::LargeResponse;
 use super::metrics::Metrics;
 use super::{convert, error};
 use crate::config::LocalReads;
-use crate::proto as pb;
-use crate::proto::response_op::Response;
 
 /// A range with at most this limit needs no reservation of memory.
 const PAGE_KEYS_MAX: i64 = 1000;

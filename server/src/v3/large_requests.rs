@@ -105,7 +105,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::proto as pb;
+    use quorate_proto as pb;
 
     #[test]
     fn operations_are_counted_at_all_levels() {

@@ -11,6 +11,8 @@ use bytes::{BufMut as _, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost::{Message as _, length_delimiter_len};
 use quorate_core::store::v3::{KeyValue, OpResult};
+use quorate_proto as pb;
+use quorate_proto::response_op::Response;
 use quorate_runtime::Node;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -18,8 +20,6 @@ use tonic::Status;
 
 use super::{convert, grpc};
 use crate::http::budget::Charge;
-use crate::proto as pb;
-use crate::proto::response_op::Response;
 
 /// The size of a chunk. Larger values are sent without a copy.
 const CHUNK_BYTES: usize = 32 << 10;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use quorate_core::store::v3::{Reply, Request};
+use quorate_proto as pb;
 use tonic::Status;
 
 use super::call::{Call, Encoded, Messages};
 use super::execute::execute;
 use super::{convert, error};
-use crate::proto as pb;
 
 /// The keepalives of one stream that may wait for the log together. Core batches them.
 const KEEPALIVES_MAX: usize = 512;

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use quorate_core::store::v3::{Delete, KeyRange, Op, Request};
+use quorate_proto as pb;
 use tonic::Status;
 
 use super::call::Call;
 use super::execute::execute;
 use super::waiters;
-use crate::proto as pb;
 
 /// Waits until the caller holds the lock, and returns the key that represents its ownership.
 pub(super) async fn lock(

@@ -8,6 +8,8 @@ use http_body_util::BodyExt as _;
 use quorate_core::session::Need;
 use quorate_core::store::v3::{Reply, Request};
 use quorate_core::{NodeId, RequestError};
+use quorate_proto as pb;
+use quorate_proto::alarm_request::AlarmAction;
 use quorate_runtime::{Diagnostics, Node};
 use tonic::{Code, Status};
 use tracing::warn;
@@ -18,8 +20,6 @@ use super::execute::execute;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::config::ETCD_VERSION;
-use crate::proto as pb;
-use crate::proto::alarm_request::AlarmAction;
 use crate::state::is_out_of_space;
 
 pub(super) async fn status(

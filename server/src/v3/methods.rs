@@ -7,13 +7,13 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
+use quorate_proto::DESCRIPTORS;
+use quorate_proto::request_op::Request;
 use tonic::Status;
 
 use super::auth::{self, roles, users};
 use super::call::{Call, Encoded, Messages, Unary};
 use super::{cluster, election, health, import, kv, lease, lock, maintenance, watch};
-use crate::proto::DESCRIPTORS;
-use crate::proto::request_op::Request;
 
 /// One method of a service.
 pub(super) struct Method {

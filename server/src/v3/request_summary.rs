@@ -245,8 +245,8 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::proto::request_op::Request;
-    use crate::proto::{self as pb, DESCRIPTORS};
+    use quorate_proto::request_op::Request;
+    use quorate_proto::{self as pb, DESCRIPTORS};
 
     fn descriptor() -> MessageDescriptor {
         let pool = prost_reflect::DescriptorPool::decode(DESCRIPTORS).unwrap();

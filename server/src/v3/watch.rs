@@ -13,6 +13,8 @@ use quorate_core::session::{
     self, CancelReason, Denial, Need, StreamLimits, WatchOptions, WatchSession, WatchSet,
 };
 use quorate_core::store::v3::{Batch, Notification, WatchUpdate};
+use quorate_proto::watch_request::RequestUnion;
+use quorate_proto::{self as pb, WatchResponse};
 use quorate_runtime::WatchChannel;
 use tonic::Status;
 
@@ -22,8 +24,6 @@ use super::{audit, convert, error, watch_events};
 use crate::auth::caller::AuthError;
 use crate::auth::driver::admit;
 use crate::http::budget::Charge;
-use crate::proto::watch_request::RequestUnion;
-use crate::proto::{self as pb, WatchResponse};
 
 /// The most notifications that are combined without returning to the scheduler.
 const NOTIFICATIONS_PER_TURN: usize = 4096;

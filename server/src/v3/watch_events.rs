@@ -9,11 +9,11 @@ use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use quorate_core::session::WatchOptions;
 use quorate_core::store::v3::{Batch, KeyValue, WatchEvent};
+use quorate_proto::WatchResponse;
+use quorate_proto::event::EventType;
 use tonic::Status;
 
 use super::call::{Call, Encoded};
-use crate::proto::WatchResponse;
-use crate::proto::event::EventType;
 
 /// The number of the field `WatchResponse.events`.
 const EVENTS: u32 = 11;

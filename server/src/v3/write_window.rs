@@ -28,15 +28,16 @@ impl WriteWindow {
     }
 
     /// Runs `write` once there is room for its changes. It then keeps that room even if the caller
-    /// gives up, because it stays in the log.
+    /// gives up, because it stays in the log. A write that waits too long fails with `refusal`.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         owner: Owner,
         changes: usize,
+        refusal: impl FnOnce() -> RequestError,
         write: impl Future<Output = Result<T, V3Error>> + Send + 'static,
     ) -> Result<T, V3Error> {
         let permit = timeout(WAIT_MAX, self.0.acquire(owner, changes)).await;
-        let permit = permit.map_err(|_| RequestError::Busy)?;
+        let permit = permit.map_err(|_| refusal())?;
         let task = tokio::spawn(async move {
             let _permit = permit;
             write.await
@@ -88,7 +89,8 @@ mod tests {
     async fn an_abandoned_write_keeps_its_room_and_a_long_wait_is_refused() {
         let (window, start) = (WriteWindow::new(), Instant::now());
         let write = |changes, seconds| {
-            window.run(Owner::Client(None), changes, async move {
+            let busy = || RequestError::Busy;
+            window.run(Owner::Client(None), changes, busy, async move {
                 sleep(Duration::from_secs(seconds)).await;
                 Ok(start.elapsed().as_secs())
             })

@@ -9,87 +9,73 @@ server/tests/it/released_data.rs replays them against the current server. With -
 cluster starts with a purge, which activates cluster format 4.
 """
 
-import base64
 import contextlib
-import http.client
 import json
 import signal
-import socket
-import subprocess
 import sys
 import tarfile
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
+from launcher import Server, b64, eventually, free_url
+
 Exchange = dict[str, Any]
 
 
-def send(port: int, request: str, body: str = "", user: str = "root", key: str = "") -> Exchange:
+def send(db: Server, request: str, body: str = "", user: str = "root", key: str = "") -> Exchange:
     """Sends "METHOD TARGET" as `user`, with `key` as the idempotency key."""
     method, target = request.split()
     headers = {}
     if user:
-        headers["Authorization"] = "Basic " + base64.b64encode(f"{user}:secret".encode()).decode()
+        headers["Authorization"] = "Basic " + b64(f"{user}:secret")
     if key:
         headers["Idempotency-Key"] = key
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as client:
-        client.request(method, target, body, headers)
-        response = client.getresponse()
-        return {
-            "method": method,
-            "target": target,
-            "headers": headers,
-            "status": response.status,
-            "response": json.loads(response.read() or "null"),
-        }
+    response = db.send(method, target, json.loads(body or "null"), headers=headers)
+    return {
+        "method": method,
+        "target": target,
+        "headers": headers,
+        "status": response.status,
+        "response": response.json(),
+    }
 
 
-def must(port: int, request: str, body: str = "", key: str = "") -> Exchange:
+def must(db: Server, request: str, body: str = "", key: str = "") -> Exchange:
     """Sends a request that has to succeed."""
-    exchange = send(port, request, body, key=key)
+    exchange = send(db, request, body, key=key)
     if exchange["status"] >= 300:
         sys.exit(f"request failed: {exchange}")
     return exchange
 
 
 @contextlib.contextmanager
-def member(program: str, data: Path, stop: signal.Signals) -> Iterator[int]:
-    """Runs a single member, yields its client port, and ends it with `stop`."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    command = [
-        program,
+def member(program: str, data: Path, stop: signal.Signals) -> Iterator[Server]:
+    """Runs a single member with the default name and advertised URLs, and ends it with `stop`."""
+    url = free_url()
+    flags = [
         f"--data-dir={data}",
-        f"--listen-client-urls=http://127.0.0.1:{port}",
+        f"--listen-client-urls={url}",
         "--listen-peer-urls=http://127.0.0.1:0",
         "--wal-segment-bytes=1MiB",
         "--disk-reserve-bytes=0",
         "--history-bytes=256KiB",  # Small enough that some history slices are closed.
-        "--log-level=error",
     ]
-    with subprocess.Popen(command) as process:
-        try:
-            while process.poll() is None:
-                with contextlib.suppress(ConnectionError):
-                    must(port, "GET /v2/keys/")
-                    break
-                time.sleep(0.05)
-            yield port
-        finally:
-            process.send_signal(stop)
+    with Server(url, program, *flags) as db:
+        db.until("a read", lambda: must(db, "GET /v2/keys/"))
+        yield db
+        db.stop(stop)
 
 
-def populate(port: int, name: str) -> list[Exchange]:
+def populate(db: Server, name: str) -> list[Exchange]:
     """Writes every kind of data below /NAME. Returns the writes that can be repeated."""
     keys = f"/v2/keys/{name}"
-    must(port, f"PUT {keys}/expired?value=gone&ttl=1")
-    while send(port, f"GET {keys}/expired")["status"] == 200:
-        time.sleep(0.1)
+    must(db, f"PUT {keys}/expired?value=gone&ttl=1")
+    eventually("expiry", lambda: send(db, f"GET {keys}/expired")["status"] != 200)
     for number in range(6):
-        must(port, f"PUT {keys}/large?value={str(number) * 4000}")
+        must(db, f"PUT {keys}/large?value={str(number) * 4000}")
     for request in [
         f"PUT {keys}/deep/er/key?value=%C3%A4%0A%22",
         f"PUT {keys}/_hidden?value=hidden",
@@ -102,49 +88,49 @@ def populate(port: int, name: str) -> list[Exchange]:
         f"PUT {keys}/deleted/key?value=1",
         f"DELETE {keys}/deleted?recursive=true",
     ]:
-        must(port, request)
+        must(db, request)
     role = {"role": name, "permissions": {"kv": {"read": [f"/{name}/*"], "write": []}}}
-    must(port, f"PUT /v2/auth/roles/{name}", json.dumps(role))
+    must(db, f"PUT /v2/auth/roles/{name}", json.dumps(role))
     user = {"user": name, "password": "secret", "roles": [name]}
-    must(port, f"PUT /v2/auth/users/{name}", json.dumps(user))
+    must(db, f"PUT /v2/auth/users/{name}", json.dumps(user))
     return [
-        must(port, f"POST {keys}/queue?value=once", key=f"{name}-applied"),
-        send(port, f"PUT {keys}/swapped?value=3&prevValue=1", key=f"{name}-refused"),
+        must(db, f"POST {keys}/queue?value=once", key=f"{name}-applied"),
+        send(db, f"PUT {keys}/swapped?value=3&prevValue=1", key=f"{name}-refused"),
     ]
 
 
-def observe(port: int, first_index: int, last_index: int) -> Iterator[Exchange]:
+def observe(db: Server, first_index: int, last_index: int) -> Iterator[Exchange]:
     """Reads back the keys, the permissions and all of history."""
-    yield must(port, "GET /v2/keys/?recursive=true")
+    yield must(db, "GET /v2/keys/?recursive=true")
     for table in ["enable", "users", "roles"]:
-        yield must(port, f"GET /v2/auth/{table}")
+        yield must(db, f"GET /v2/auth/{table}")
     for name in ["first", "second"]:
         for user in ["first", "second", ""]:
-            yield send(port, f"GET /v2/keys/{name}/_hidden", user=user)
+            yield send(db, f"GET /v2/keys/{name}/_hidden", user=user)
     for index in range(first_index, last_index + 1):
-        yield must(port, f"GET /v2/keys/?wait=true&recursive=true&waitIndex={index}")
+        yield must(db, f"GET /v2/keys/?wait=true&recursive=true&waitIndex={index}")
 
 
 def generate(program: str, archive: Path, stop: signal.Signals, purges: bool) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         data, responses = Path(scratch, "data"), Path(scratch, "responses.json")
         # The first run ends in a checkpoint. If the second is killed, it is only in the log.
-        with member(program, data, signal.SIGTERM) as port:
+        with member(program, data, signal.SIGTERM) as db:
             first_index = 1
             if purges:
-                purged = must(port, "PUT /v2/keys/_purged?value=purged")
+                purged = must(db, "PUT /v2/keys/_purged?value=purged")
                 first_index = purged["response"]["node"]["modifiedIndex"] + 1
-                must(port, "POST /admin/purge", '{"revision":"now"}')
-            must(port, "PUT /v2/auth/users/root", '{"user":"root","password":"secret"}')
-            must(port, "PUT /v2/auth/enable")
+                must(db, "POST /admin/purge", '{"revision":"now"}')
+            must(db, "PUT /v2/auth/users/root", '{"user":"root","password":"secret"}')
+            must(db, "PUT /v2/auth/enable")
             revoke = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
-            must(port, "PUT /v2/auth/roles/guest", json.dumps(revoke))
-            exchanges = populate(port, "first")
-        with member(program, data, stop) as port:
-            exchanges += populate(port, "second")
-            last = must(port, "PUT /v2/keys/last?value=last")
-            exchanges += observe(port, first_index, last["response"]["node"]["modifiedIndex"])
-            must(port, "PUT /v2/keys/_expiring?value=soon&ttl=2")
+            must(db, "PUT /v2/auth/roles/guest", json.dumps(revoke))
+            exchanges = populate(db, "first")
+        with member(program, data, stop) as db:
+            exchanges += populate(db, "second")
+            last = must(db, "PUT /v2/keys/last?value=last")
+            exchanges += observe(db, first_index, last["response"]["node"]["modifiedIndex"])
+            must(db, "PUT /v2/keys/_expiring?value=soon&ttl=2")
         responses.write_text(json.dumps(exchanges, indent=1))
         with tarfile.open(archive, "w:gz") as tar:
             for path in [data, responses]:

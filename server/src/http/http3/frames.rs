@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use h3::error::Code;
-use quinn::{Dir, RecvStream, VarInt};
+use quinn::{Dir, RecvStream};
+use quorate_client::quic::varint;
 
 use super::windows::Windows;
 use crate::http::budget::Charge;
@@ -159,11 +160,6 @@ impl Drop for QuicSource {
     fn drop(&mut self) {
         let _ = self.stream.stop(varint(Code::H3_NO_ERROR));
     }
-}
-
-/// An HTTP/3 error code in quinn's form.
-pub(crate) fn varint(code: impl Into<u64>) -> VarInt {
-    VarInt::from_u64(code.into()).unwrap_or(VarInt::MAX)
 }
 
 #[cfg(test)]

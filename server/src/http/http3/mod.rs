@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use h3::error::{Code, ConnectionError};
-use quinn::{Endpoint, EndpointConfig, ServerConfig, TokioRuntime, TransportConfig};
+use quinn::{Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
+use quorate_client::quic::{transport_config, varint};
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -27,13 +28,8 @@ use super::connection::{
 };
 use super::handle::Connection;
 use super::slots::Slots;
-pub(crate) use frames::varint;
 use transport::Transport;
-use windows::{CONNECTION_BYTES, FIRST_WINDOW_BYTES, WINDOW_BYTES, Windows};
-
-/// QUIC has no counterpart of the TCP reset that follows a killed process. Only silence tells.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
-const KEEPALIVE: Duration = Duration::from_secs(2);
+use windows::{CONNECTION_BYTES, FIRST_WINDOW_BYTES, Windows};
 
 /// Requested from the kernel, which may grant less.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
@@ -82,26 +78,6 @@ pub(crate) async fn close(endpoints: &[Endpoint]) {
         endpoint.close(varint(Code::H3_NO_ERROR), b"the server stopped");
         let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
     }
-}
-
-/// The QUIC settings of quoratectl.
-pub(crate) fn client_transport_config() -> Arc<TransportConfig> {
-    transport_config(0, WINDOW_BYTES)
-}
-
-fn transport_config(requests_max: u32, window_bytes: u32) -> Arc<TransportConfig> {
-    let mut config = TransportConfig::default();
-    config
-        .max_concurrent_bidi_streams(requests_max.into())
-        .max_concurrent_uni_streams(8_u32.into())
-        .max_idle_timeout(SILENCE_MAX.try_into().ok())
-        .keep_alive_interval(Some(KEEPALIVE))
-        .initial_rtt(Duration::from_millis(100))
-        .receive_window(window_bytes.into())
-        .stream_receive_window((WINDOW_BYTES / 4).into())
-        .send_window(window_bytes.into())
-        .datagram_receive_buffer_size(None);
-    Arc::new(config)
 }
 
 /// Serves clients until the server stops. Each connection holds one of `slots`.

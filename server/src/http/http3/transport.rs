@@ -16,8 +16,9 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use h3::error::Code;
 use h3::quic::{self, ConnectionErrorIncoming, StreamErrorIncoming, StreamId, WriteBuf};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
+use quorate_client::quic::varint;
 
-use super::frames::{FrameReader, QuicSource, varint};
+use super::frames::{FrameReader, QuicSource};
 use super::windows::Windows;
 
 /// Completes when a response is acknowledged or canceled, or the connection is lost.

@@ -6,12 +6,13 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate_client::quic::WINDOW_BYTES;
+
 use crate::http::budget::Charge;
 use crate::http::handle::Connection;
 
-/// Unread and unacknowledged data of one connection, each.
+/// Unread and unacknowledged data of a new connection, each.
 pub(super) const FIRST_WINDOW_BYTES: u32 = 64 << 10;
-pub(super) const WINDOW_BYTES: u32 = 2 << 20;
 
 /// A new connection: its first windows, its handshake and its table of streams.
 pub(super) const CONNECTION_BYTES: usize = 2 * FIRST_WINDOW_BYTES as usize + (128 << 10);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use quorate_core::session::{Identity, Need, Permit};
 use quorate_core::store::{Auth, AuthEdit};
+use quorate_proto as pb;
 use tonic::{Code, Status};
 
 use super::api::Availability;
@@ -18,7 +19,6 @@ use crate::auth::driver::{self, proposed, try_catch_up};
 use crate::auth::outage::local_auth;
 use crate::auth::passwords::PasswordError;
 use crate::auth::{LIST_BYTES_MAX, LIST_MAX, token};
-use crate::proto as pb;
 
 const WRONG_PASSWORD: &str = "authentication failed, invalid user ID or password";
 
@@ -133,6 +133,13 @@ async fn read(call: &Call, is_own: impl Fn(&Auth, &str) -> bool) -> Result<Arc<A
     };
     call.node().recovered_auth().map(check).transpose()?;
     Ok(check(call.node().auth())?)
+}
+
+/// Root's view of the users and roles. Unlike [`read`], which the console needs for signing in
+/// during an outage, it fails rather than return stale ones.
+async fn read_latest(call: &Call) -> Result<Arc<Auth>, Status> {
+    call.node().catch_up().await.map_err(from_request)?;
+    read(call, |_, _| false).await
 }
 
 type Edits = Result<Vec<AuthEdit>, Status>;

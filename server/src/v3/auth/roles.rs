@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use quorate_core::store::{Auth, AuthEdit, Grant, Role};
+use quorate_proto as pb;
+use quorate_proto::permission::Type;
 use tonic::Status;
 
-use super::{change, check_list, check_name, protect_root, read, users};
-use crate::proto as pb;
-use crate::proto::permission::Type;
+use super::{change, check_list, check_name, protect_root, read, read_latest, users};
 use crate::v3::call::Call;
 use crate::v3::error::{invalid, precondition};
 
@@ -49,7 +49,7 @@ pub(in crate::v3) async fn list(
     call: &Call,
     _: pb::AuthRoleListRequest,
 ) -> Result<pb::AuthRoleListResponse, Status> {
-    let auth = read(call, |_, _| false).await?;
+    let auth = read_latest(call).await?;
     Ok(pb::AuthRoleListResponse {
         header: call.local_header(),
         roles: auth.roles().keys().cloned().collect(),

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_core::store::{Auth, AuthEdit, User};
+use quorate_proto as pb;
 use tonic::Status;
 
-use super::{change, check_list, check_name, from_password, protect_root, read};
+use super::{change, check_list, check_name, from_password, protect_root, read, read_latest};
 use crate::auth::passwords::{PasswordError, is_hash};
-use crate::proto as pb;
 use crate::v3::call::Call;
 use crate::v3::error::precondition;
 
@@ -55,7 +55,7 @@ pub(in crate::v3) async fn list(
     call: &Call,
     _: pb::AuthUserListRequest,
 ) -> Result<pb::AuthUserListResponse, Status> {
-    let auth = read(call, |_, _| false).await?;
+    let auth = read_latest(call).await?;
     Ok(pb::AuthUserListResponse {
         header: call.local_header(),
         users: auth.users().keys().cloned().collect(),

@@ -1,0 +1,372 @@
+//! Rebuilds the state at a point from a full backup and the log, and verifies an archive.
+
+use std::cmp::Ordering;
+
+use quorate_core::raft::{Entry, Payload};
+use quorate_core::store::{Snapshot, Store};
+use quorate_runtime::{LogBatch, LogPosition};
+
+use super::object::damaged;
+use super::{Archive, Catalog, Error, Gap, Mark, Neighbor, Object, Point};
+use crate::format::Header;
+
+/// Describes a restored state.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The state, with the time of its last entry.
+    pub mark: Mark,
+    /// The header of its backup file.
+    pub header: Header,
+    /// Warnings for the operator, such as corruption that did not prevent the restore.
+    pub warnings: Vec<String>,
+    /// For a restore by time: the last change that the state holds, if the backup has its entry.
+    pub before: Option<Neighbor>,
+    /// For a restore by time: the first change that it lacks, if the backup has one.
+    pub after: Option<Neighbor>,
+}
+
+impl Archive {
+    pub(super) fn restore(
+        &self,
+        catalog: &Catalog,
+        point: Point,
+    ) -> Result<(Restored, Snapshot), Error> {
+        let mut warnings = Vec::new();
+        let replayed = match point {
+            Point::Time(time_ms) => Ok(self.replay_to_time(catalog, time_ms, &mut warnings)?),
+            Point::Latest | Point::Revision(_) | Point::Index(_) | Point::Entry(_) => {
+                self.replay_to(catalog, point, i64::MAX, &mut warnings)
+            }
+        };
+        let mut replay = match replayed {
+            // The write itself is not in the log, but a full backup may have its keys.
+            Err(Error::Unreachable(reason)) => {
+                let mut equal = catalog.fulls().filter(|it| point.locate(&it.mark).is_eq());
+                let loaded = equal.find_map(|base| self.start(base, point).ok());
+                let Some(replay) = loaded else {
+                    warnings.push(reason);
+                    let reasons = warnings.join("; ");
+                    return Err(Error::Unreachable(format!(
+                        "cannot reach {point}: {reasons}"
+                    )));
+                };
+                let mark = replay.mark().describe();
+                warnings.push(format!(
+                    "the log does not lead to {point}, so users and leases are those of the full \
+                     backup at {mark}"
+                ));
+                replay
+            }
+            result => result?,
+        };
+        let (mark, snapshot) = (replay.mark(), replay.store.snapshot());
+        // The members of a new cluster restore separately, and must get identical files.
+        let header = Header {
+            cluster_id: catalog.timeline.cluster_id,
+            index: mark.v2_index,
+            taken_at: (mark.time_ms / 1000).cast_signed(),
+            keys: snapshot.key_count() as u64,
+        };
+        let (before, after) = match point {
+            Point::Time(_) => (replay.last_change(), replay.next_change(self, catalog)),
+            Point::Latest | Point::Revision(_) | Point::Index(_) | Point::Entry(_) => (None, None),
+        };
+        let restored = Restored {
+            mark,
+            header,
+            warnings,
+            before,
+            after,
+        };
+        Ok((restored, snapshot))
+    }
+
+    fn replay_to_time(
+        &self,
+        catalog: &Catalog,
+        time_ms: u64,
+        warnings: &mut Vec<String>,
+    ) -> Result<Replay, Error> {
+        let target = self.entry_at(catalog, time_ms, warnings)?;
+        let point = Point::Entry(target.index);
+        // Only a replay from an earlier revision passes the last change, which is to be shown.
+        let replay = self.replay_to(catalog, point, target.revision, warnings);
+        match replay.or_else(|_| self.replay_to(catalog, point, i64::MAX, warnings)) {
+            Err(Error::Unreachable(reason)) => {
+                warnings.dedup();
+                warnings.push(reason);
+                let (time, reasons) = (Point::Time(time_ms), warnings.join("; "));
+                Err(Error::Unreachable(format!(
+                    "cannot reach {time}: {reasons}"
+                )))
+            }
+            result => result,
+        }
+    }
+
+    /// Replays from the newest intact full backup that is before `point` and below `revision`.
+    fn replay_to(
+        &self,
+        catalog: &Catalog,
+        point: Point,
+        revision: i64,
+        warnings: &mut Vec<String>,
+    ) -> Result<Replay, Error> {
+        let is_base = |full: &&Object| match point {
+            Point::Entry(_) => point.locate(&full.mark).is_le() && full.mark.revision < revision,
+            Point::Latest | Point::Revision(_) | Point::Index(_) | Point::Time(_) => {
+                point.locate(&full.mark).is_lt()
+            }
+        };
+        for base in catalog.fulls().rev().filter(is_base) {
+            let mut replay = match self.start(base, point) {
+                Err(error @ (Error::Damaged { .. } | Error::NoKey(_))) => {
+                    warnings.push(error.to_string());
+                    continue;
+                }
+                result => result?,
+            };
+            let objects = catalog.since(base.index());
+            replay.run(self, objects, warnings)?;
+            if replay.is_beyond() && replay.was_expiry {
+                // One entry expires many keys, each in its own revision.
+                let split = Some(replay.store.applied().index.0);
+                drop(replay);
+                replay = self.start(base, point)?;
+                replay.split = split;
+                replay.run(self, objects, &mut Vec::new())?;
+            }
+            if replay.is_beyond() {
+                let mark = replay.mark().describe();
+                return Err(Error::Unreachable(format!(
+                    "it never existed on its own, because one write led from before it to {mark}"
+                )));
+            }
+            return Ok(replay);
+        }
+        let mut later = catalog.fulls().filter(|full| !is_base(full));
+        Err(Error::Unreachable(match later.next() {
+            Some(first) => format!("the earliest point is {}", first.mark.describe()),
+            None => "there is no intact full backup".to_owned(),
+        }))
+    }
+
+    fn start(&self, base: &Object, point: Point) -> Result<Replay, Error> {
+        Ok(Replay {
+            store: self.read_full(base)?,
+            point,
+            time_ms: base.mark.time_ms,
+            reached: *base,
+            split: None,
+            was_expiry: false,
+            changed_ms: None,
+            described: None,
+        })
+    }
+
+    /// Reads every object, and removes the damaged ones from `catalog`. Then replays each span that
+    /// it has the keys for. Returns the problems other than gaps. `progress` gets each object read.
+    ///
+    /// # Errors
+    /// The store fails, or a key is wrong.
+    pub fn verify(
+        &self,
+        catalog: &mut Catalog,
+        mut progress: impl FnMut(&Object),
+    ) -> Result<Vec<String>, Error> {
+        let (mut intact, mut problems) = (Vec::new(), Vec::new());
+        for (object, start) in self.read_ahead(&catalog.objects) {
+            let result = match object.is_full() && self.can_read(object) {
+                true => self.read_full(object).map(drop),
+                false => self.check(object, start),
+            };
+            match result {
+                Ok(()) => intact.push(*object),
+                Err(error @ Error::Damaged { .. }) => problems.push(error.to_string()),
+                Err(error) => return Err(error),
+            }
+            progress(object);
+        }
+        catalog.objects = intact;
+        for span in catalog.spans() {
+            let objects = catalog.since(span.first.index());
+            let objects = &objects[..objects.partition_point(|it| it.index() <= span.last.index())];
+            if objects.iter().all(|object| self.can_read(object)) {
+                let mut replay = self.start(&span.first, Point::Latest)?;
+                match replay.run(self, objects, &mut problems) {
+                    Err(Error::Unreachable(reason)) => problems.push(reason),
+                    result => result?,
+                }
+            }
+        }
+        Ok(problems)
+    }
+}
+
+struct Replay {
+    store: Store,
+    point: Point,
+    /// The time of the last entry, or else of the full backup.
+    time_ms: u64,
+    /// The last object that was applied completely.
+    reached: Object,
+    /// The index of an expiry entry that is to be applied one key at a time.
+    split: Option<u64>,
+    was_expiry: bool,
+    /// The time of the last change, until it is `described`.
+    changed_ms: Option<u64>,
+    described: Option<Neighbor>,
+}
+
+impl Replay {
+    const fn mark(&self) -> Mark {
+        Mark::of(&self.store, self.time_ms)
+    }
+
+    /// The last change that was replayed.
+    fn last_change(&mut self) -> Option<Neighbor> {
+        if let Some(time_ms) = self.changed_ms.take() {
+            self.described = Neighbor::of(&self.store, self.store.v3_revision(), time_ms);
+        }
+        self.described.clone()
+    }
+
+    /// Continues to the next change, if the backup has it.
+    fn next_change(&mut self, archive: &Archive, catalog: &Catalog) -> Option<Neighbor> {
+        let revision = self.store.v3_revision() + 1;
+        self.point = Point::Revision(revision);
+        let objects = catalog.since(self.store.applied().index.0);
+        self.run(archive, objects, &mut Vec::new()).ok()?;
+        Neighbor::of(&self.store, revision, self.time_ms)
+    }
+
+    /// How the state compares with the point.
+    fn progress(&self) -> Ordering {
+        match self.point {
+            Point::Revision(_) | Point::Index(_) | Point::Entry(_) => {
+                self.point.locate(&self.mark())
+            }
+            Point::Latest | Point::Time(_) => Ordering::Less,
+        }
+    }
+
+    fn is_beyond(&self) -> bool {
+        self.progress().is_gt()
+    }
+
+    /// Applies `objects` until the point is reached or passed. Damaged ones go into `warnings`,
+    /// since another object may hold the same entries.
+    fn run(
+        &mut self,
+        archive: &Archive,
+        objects: &[Object],
+        warnings: &mut Vec<String>,
+    ) -> Result<(), Error> {
+        if self.progress().is_ge() {
+            return Ok(());
+        }
+        let mut is_end_damaged = false;
+        for (object, start) in archive.read_ahead(objects) {
+            if !object.continues(self.reached.index()) {
+                continue;
+            }
+            let batches = match object.is_full() {
+                true => Ok(Vec::new()),
+                false => archive.read_log(object, start),
+            };
+            match batches.map(|batches| self.apply_object(object, batches)) {
+                Ok(Ok(true)) => return Ok(()),
+                Ok(Ok(false)) => (self.reached, is_end_damaged) = (*object, false),
+                Ok(Err(reason)) => return Err(self.stopped(damaged(object, reason))),
+                Err(error @ (Error::Damaged { .. } | Error::NoKey(_))) => {
+                    warnings.push(error.to_string());
+                    is_end_damaged |= object.index() > self.reached.index();
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let before = self.reached;
+        match objects.iter().find(|it| it.index() > before.index()) {
+            _ if is_end_damaged => Err(self.stopped("no other object holds its entries")),
+            Some(&next) => Err(self.stopped(Gap { before, next }.describe())),
+            None if self.point == Point::Latest => Ok(()),
+            None => Err(self.stopped("the backup ends earlier")),
+        }
+    }
+
+    fn stopped(&self, reason: impl std::fmt::Display) -> Error {
+        let latest = self.reached.mark.describe();
+        Error::Unreachable(format!("{reason}; the latest point before it is {latest}"))
+    }
+
+    /// Returns whether the point was reached.
+    fn apply_object(
+        &mut self,
+        object: &Object,
+        batches: Vec<LogBatch>,
+    ) -> Result<bool, &'static str> {
+        for mut batch in batches {
+            let position = LogPosition::applied(&self.store);
+            if batch.last().index < position.index {
+                continue;
+            }
+            if !batch.skip_to(position) {
+                return Err("it belongs to another history of this cluster");
+            }
+            for (time_ms, entry) in &batch.entries {
+                let revision = self.store.v3_revision();
+                self.time_ms = *time_ms;
+                self.apply(entry)?;
+                if matches!(self.point, Point::Entry(_)) && self.store.v3_revision() > revision {
+                    self.changed_ms = Some(*time_ms);
+                }
+                if self.progress().is_ge() {
+                    return Ok(true);
+                }
+            }
+            let mark = self.mark();
+            if (mark.revision, mark.v2_index) != (batch.revision, batch.v2_index)
+                || batch
+                    .hash
+                    .is_some_and(|it| it != self.store.redacted_hash())
+            {
+                return Err("replaying it gives another state than the member had");
+            }
+        }
+        if Mark::of(&self.store, object.mark.time_ms) != object.mark {
+            return Err("it ends at another state than its name says");
+        }
+        self.last_change();
+        // Frees the history and the changed rows, which a member would write to its disk.
+        drop(self.store.take_changes());
+        self.store.checkpointed(self.store.applied(), 0);
+        Ok(false)
+    }
+
+    fn apply(&mut self, entry: &Entry) -> Result<(), &'static str> {
+        let applied = self.store.applied();
+        if entry.id.index != applied.index.next()
+            || entry.id.term < applied.term
+            || entry.stamp < self.store.clock()
+        {
+            return Err("its entries are out of order");
+        }
+        self.was_expiry = matches!(entry.payload, Payload::Expire { .. });
+        if let Payload::Expire { limit, until } = entry.payload
+            && self.split == Some(entry.id.index.0)
+        {
+            // Each step uses up a log index, which a backup file does not hold.
+            let mut id = entry.id;
+            for _ in 0..limit {
+                if self.store.expire(id, entry.stamp, 1, until) == 0 || self.progress().is_ge() {
+                    break;
+                }
+                id.index = id.index.next();
+            }
+        } else {
+            self.store.replay(entry);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,123 @@
+//! What the machine asks its driver to do, and the results.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_runtime::LogPosition;
+
+use crate::archive::catalog::Retention;
+use crate::archive::protocol::{Image, LogResponse, Probe};
+use crate::archive::{Archive, Catalog, Error, Mark, Object, Timeline};
+
+/// Each lane has at most one action in flight, and the lanes run side by side. A slow full backup
+/// or deletion therefore delays neither the log nor the checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Lane {
+    Members,
+    Log,
+    Full,
+    Check,
+    Prune,
+}
+
+#[derive(Debug)]
+pub(super) enum Action {
+    /// Ask each URL for its cluster's ID and members.
+    Survey(Vec<String>),
+    /// Make these members retain their log, and tell them the age of the backup.
+    Announce {
+        urls: Vec<String>,
+        restorable_age: Option<Duration>,
+    },
+    /// Request the entries that follow `after`.
+    Fetch {
+        url: String,
+        after: LogPosition,
+    },
+    /// Request a full backup, without reading it yet.
+    OpenImage {
+        url: String,
+    },
+    Store(StoreAction),
+}
+
+#[derive(Debug)]
+pub(super) enum StoreAction {
+    /// List the full backups of every timeline.
+    Overview,
+    /// See [`Archive::recent`].
+    List {
+        timeline: Timeline,
+        since: Option<u64>,
+    },
+    /// Read objects, to find those that are damaged or have other keys.
+    Check(Vec<Object>),
+    WriteLog {
+        timeline: Timeline,
+        after: u64,
+        mark: Mark,
+        frames: Bytes,
+    },
+    WriteFull {
+        timeline: Timeline,
+        image: Image,
+    },
+    Prune {
+        timeline: Timeline,
+        retention: Retention,
+    },
+}
+
+#[derive(Debug)]
+pub(super) enum Outcome {
+    Surveyed(Vec<(String, Result<Probe, Error>)>),
+    Announced,
+    Overview(Result<Vec<Catalog>, Error>),
+    Session(SessionOutcome),
+}
+
+/// The result of an action for one timeline.
+#[derive(Debug)]
+pub(super) enum SessionOutcome {
+    Fetched(Result<LogResponse, Error>),
+    ImageOpened(Result<Image, Error>),
+    Listed(Result<Catalog, Error>),
+    /// Each object with its defect.
+    Checked(Result<Vec<(Object, Option<String>)>, Error>),
+    LogWritten(Result<Object, Error>),
+    FullWritten(Result<Object, Error>),
+    Pruned(Result<usize, Error>),
+}
+
+impl StoreAction {
+    /// Carries the action out. Blocks.
+    pub(super) fn perform(self, archive: &Archive) -> Outcome {
+        Outcome::Session(match self {
+            Self::Overview => {
+                let list = |all: Vec<_>| all.into_iter().map(|it| archive.full_backups(it));
+                return Outcome::Overview(archive.timelines().and_then(|it| list(it).collect()));
+            }
+            Self::List { timeline, since } => {
+                SessionOutcome::Listed(archive.recent(timeline, since))
+            }
+            Self::Check(objects) => {
+                let check =
+                    |(object, start): (&Object, _)| Ok((*object, archive.defect(object, start)?));
+                SessionOutcome::Checked(archive.read_ahead(&objects).map(check).collect())
+            }
+            Self::WriteLog {
+                timeline,
+                after,
+                mark,
+                frames,
+            } => SessionOutcome::LogWritten(archive.write_log(timeline, after, mark, &frames)),
+            Self::WriteFull { timeline, image } => {
+                SessionOutcome::FullWritten(archive.write_full(timeline, image.mark, image.rows))
+            }
+            Self::Prune {
+                timeline,
+                retention,
+            } => SessionOutcome::Pruned(archive.prune(timeline, retention)),
+        })
+    }
+}

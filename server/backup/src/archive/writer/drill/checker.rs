@@ -1,0 +1,253 @@
+//! Compares what the writer claims, and what a restore returns, with the model.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::cluster::{Cluster, State, unix_ms};
+use super::world::{World, pick};
+use crate::archive::writer::Moment;
+use crate::archive::{Archive, Error, Object, Point, Timeline};
+
+/// How many points of each timeline are restored at the end.
+const POINTS: usize = 3;
+
+/// A restore checks the first claim of health after each fault or change of the base, and one in
+/// this many of the others.
+const CLAIMS_PER_RESTORE: u64 = 10;
+
+#[derive(Default)]
+pub(super) struct Checker {
+    /// Counts the damaged objects. The writer learns of one only from its next listing.
+    pub(super) damage: u64,
+    /// When the last fault began or ended.
+    pub(super) fault_at: Duration,
+    /// The newest cluster of which an object was stored, and when the first one was.
+    newest_cluster: (u64, Duration),
+    /// When each cluster's first encrypted object was stored.
+    encrypted_at: BTreeMap<u64, Duration>,
+}
+
+impl World {
+    pub(super) fn check_written(&mut self, id: u64, object: &Object) -> Result<(), String> {
+        let cluster_id = object.timeline.cluster_id;
+        if cluster_id == self.clusters[0].id {
+            return Err(format!(
+                "{object} belongs to a cluster with one of three endpoints"
+            ));
+        }
+        // Like damage, an object with a key that another process lacks surprises that process.
+        let key = self.processes[&id].key;
+        self.checker.damage += u64::from(self.processes.values().any(|it| it.key != key));
+        let (started, checker) = (self.processes[&id].started, &mut self.checker);
+        if cluster_id > checker.newest_cluster.0 {
+            checker.newest_cluster = (cluster_id, self.now);
+        }
+        let encrypted_at = checker.encrypted_at.get(&cluster_id).copied();
+        if object.is_encrypted {
+            checker.encrypted_at.entry(cluster_id).or_insert(self.now);
+        } else if encrypted_at.is_some_and(|at| at < started) && checker.damage == 0 {
+            return Err(format!("{object} is plain text in an encrypted archive"));
+        }
+        Ok(())
+    }
+
+    /// Checks the claims that a process has made since the last call.
+    pub(super) fn check_process(&mut self, id: u64) -> Result<(), String> {
+        let process = self.process(id);
+        let (status, exit) = (process.machine.status(), process.machine.exit());
+        let before = std::mem::replace(&mut process.status, status);
+        if status.restorable != before.restorable {
+            process.damage_at_check = process.damage_at_listing;
+        }
+        let (started, stopped_at, is_once) = (process.started, process.stopped_at, process.is_once);
+        if status.last_gap != before.last_gap {
+            self.count("gap");
+        }
+        if let Some((old, new)) = before.timeline.zip(status.timeline)
+            && old.number < new.number
+        {
+            self.count("new timeline");
+        }
+        if before.timeline.is_some() && status.timeline.is_none() {
+            self.count("cluster change");
+            if status.last_cluster_change == before.last_cluster_change {
+                return Err("it left its cluster without an alert".into());
+            }
+        }
+        let claims = [
+            ("health checked", status.restorable, before.restorable),
+            ("lag checked", status.stored, before.stored),
+        ];
+        for (name, claim, earlier) in claims.into_iter().filter(|it| it.1 != it.2) {
+            let Some(claim) = claim else { continue };
+            let follows_fault = |it: Moment| started + it.elapsed > self.checker.fault_at;
+            let is_first = earlier.is_none()
+                || follows_fault(claim) && !earlier.is_some_and(follows_fault)
+                || status.last_full != before.last_full;
+            if is_first && name == "health checked" || self.rng.below(CLAIMS_PER_RESTORE) == 0 {
+                self.check_latest(id, started + claim.elapsed, name)?;
+            }
+        }
+        match exit {
+            Some(Ok(())) => {
+                if is_once && status.last_full.is_none() {
+                    return Err("it succeeded without a full backup".into());
+                }
+                self.check_latest(id, stopped_at.expect("a reason to exit"), "success checked")?;
+            }
+            Some(Err(error)) if error.contains("plain text") => self.count("plain text refused"),
+            Some(Err(_)) if stopped_at.is_some() => self.count("failed exit"),
+            Some(Err(error)) => return Err(format!("it exited by itself: {error}")),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// The process claims that the holder of its key can restore every write before `time`.
+    fn check_latest(&mut self, id: u64, time: Duration, name: &'static str) -> Result<(), String> {
+        let process = &self.processes[&id];
+        let timeline = process.status.timeline.expect("a claim has a timeline");
+        let (newest, stored_at) = self.checker.newest_cluster;
+        if timeline.cluster_id < newest && process.started > stored_at {
+            return Err(format!(
+                "{name}: it went back to {timeline}, which was replaced"
+            ));
+        }
+        if process.damage_at_check != self.checker.damage {
+            return Ok(());
+        }
+        let archive = self.bucket.open(None, process.key.into_iter());
+        let state = self.restore(&archive, timeline, Point::Latest)?;
+        let state = state.map_err(|error| format!("{name}, but the restore fails: {error}"))?;
+        let cluster = self.cluster(timeline);
+        if !cluster.states_since(time).any(|it| state.includes(it)) {
+            return Err(format!(
+                "{name}, but {} lacks writes before {time:?}",
+                state.mark
+            ));
+        }
+        self.count(name);
+        Ok(())
+    }
+
+    /// Restores points of every timeline. A restore may fail, but must not give another state.
+    pub(super) fn check_archive(&mut self) -> Result<(), String> {
+        let archive = self.bucket.open(None, 0..=self.key.unwrap_or(0));
+        for timeline in archive.timelines().expect("a listing") {
+            for _ in 0..POINTS {
+                let states = self.cluster(timeline).states.clone();
+                let mark = pick(&mut self.rng, &states).1.mark;
+                let point = Point::Revision(mark.revision);
+                if let Ok(state) = self.restore(&archive, timeline, point)? {
+                    if state.mark.revision != mark.revision {
+                        return Err(format!("{point} gives {}", state.mark));
+                    }
+                    self.count("restore by revision");
+                }
+                let time_ms = mark.time_ms + pick(&mut self.rng, &[0, 10, 700]);
+                self.check_time(&archive, timeline, time_ms)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A time means the state during which the leader's clock showed it. If the archive has two
+    /// such states, the restore must refuse.
+    fn check_time(
+        &mut self,
+        archive: &Archive,
+        timeline: Timeline,
+        time_ms: u64,
+    ) -> Result<(), String> {
+        let point = Point::Time(time_ms);
+        let state = match self.restore(archive, timeline, point)? {
+            Ok(state) => state,
+            Err(error) => {
+                if error.to_string().contains("ambiguous") {
+                    self.count("ambiguous time");
+                }
+                return Ok(());
+            }
+        };
+        let cluster = self.cluster(timeline);
+        let shown = shown_states(cluster, time_ms);
+        let is_same = |other: &State| other.mark.revision == state.mark.revision;
+        // Another timeline holds the states of a history that was rolled back.
+        let catalog = archive.catalog(timeline).expect("a listing");
+        let last = catalog
+            .objects
+            .last()
+            .and_then(|it| cluster.find(it.mark.position));
+        let shown = shown.filter(|(it, _)| last.is_some_and(|last| last.includes(it)));
+        // The archive knows a reading of the clock only from the entries that it has.
+        let is_logged = |other: &State| {
+            [0, 1].into_iter().all(|step| {
+                let restored =
+                    archive.restore(&catalog, Point::Revision(other.mark.revision + step));
+                restored.is_ok_and(|(it, _)| it.warnings.is_empty())
+            })
+        };
+        let (same, mut others): (Vec<_>, Vec<_>) = shown.partition(|(it, _)| is_same(it));
+        let has_stepped = cluster.offsets.len() > 1;
+        others.retain(|(it, is_dated)| !has_stepped || *is_dated && is_logged(it));
+        if let Some((other, _)) = others.first() {
+            return Err(format!("{point} gives {}, not {}", state.mark, other.mark));
+        }
+        if !same.is_empty() {
+            self.count("restore by time");
+        }
+        Ok(())
+    }
+
+    fn cluster(&self, timeline: Timeline) -> &Cluster {
+        let mut clusters = self.clusters.iter();
+        clusters
+            .find(|it| it.id == timeline.cluster_id)
+            .expect("a cluster of the model")
+    }
+
+    /// The model's state that the restore equals, or the restore's error.
+    fn restore(
+        &self,
+        archive: &Archive,
+        timeline: Timeline,
+        point: Point,
+    ) -> Result<Result<Rc<State>, Error>, String> {
+        let catalog = archive.catalog(timeline).expect("a listing");
+        let (restored, snapshot) = match archive.restore(&catalog, point) {
+            Ok(result) => result,
+            Err(error) => return Ok(Err(error)),
+        };
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let keys = snapshot
+            .key_values()
+            .map(|kv| (text(&kv.key), text(&kv.value)));
+        let (keys, mark): (BTreeMap<_, _>, _) = (keys.collect(), restored.mark);
+        match self.cluster(timeline).find(mark.position) {
+            Some(state) if (&state.keys, state.mark.revision) == (&keys, mark.revision) => {
+                Ok(Ok(Rc::clone(state)))
+            }
+            Some(_) | None => Err(format!(
+                "{point} gives {mark} with {keys:?}, which never existed"
+            )),
+        }
+    }
+}
+
+/// The states that the cluster had whenever its leader's clock showed `time_ms`, each with whether
+/// it began after the clock's last step.
+fn shown_states(cluster: &Cluster, time_ms: u64) -> impl Iterator<Item = (&Rc<State>, bool)> {
+    let ends = cluster.offsets.iter().skip(1).map(|(at, _)| *at);
+    let stretches = cluster.offsets.iter().zip(ends.chain([Duration::MAX]));
+    stretches.filter_map(move |(&(start, offset_ms), end)| {
+        let since_ms = time_ms.checked_sub(unix_ms(Duration::ZERO, offset_ms))?;
+        // The end of that millisecond.
+        let at = Duration::from_millis(since_ms) + Duration::from_nanos(999_999);
+        let begun = cluster.states.partition_point(|(began, _)| *began <= at);
+        let (began, state) = cluster.states[..begun].last()?;
+        (start..end)
+            .contains(&at)
+            .then_some((state, *began >= start))
+    })
+}

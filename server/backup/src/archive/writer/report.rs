@@ -1,0 +1,118 @@
+//! What the writer tells its operator: the status, and warnings about failures.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use tracing::{info, warn};
+
+use super::Moment;
+use crate::archive::{Mark, Timeline};
+
+/// The least time between two warnings about one task.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The writer's state, for its metrics.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Status {
+    /// The timeline that is being written.
+    pub timeline: Option<Timeline>,
+    /// Every write that was acknowledged before this moment can be restored, according to a later
+    /// listing of the store. `None` while the latest state cannot be restored.
+    pub restorable: Option<Moment>,
+    /// Like `restorable`, but includes the objects that the store has accepted since that listing.
+    pub stored: Option<Moment>,
+    /// The end of the archive at that listing. Its time comes from a member's clock.
+    pub latest: Option<Mark>,
+    /// The full backup from which `latest` is restored.
+    pub last_full: Option<Mark>,
+    /// The last revision in the stored log.
+    pub revision: i64,
+    /// The size of the objects written.
+    pub written_bytes: u64,
+    /// Failed attempts to store changes, and checks that did not pass.
+    pub failures: u64,
+    /// Failed full backups and deletions.
+    pub full_failures: u64,
+    /// When the writer last had to leave a gap.
+    pub last_gap: Option<Moment>,
+    /// When it last moved to another cluster.
+    pub last_cluster_change: Option<Moment>,
+    /// How many of the configured endpoints serve another cluster.
+    pub foreign_endpoints: usize,
+}
+
+/// The kinds of work that fail and recover separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Task {
+    Changes,
+    Check,
+    Full,
+    Prune,
+}
+
+/// The failures of one task since its last success.
+#[derive(Clone, Debug)]
+pub(super) struct Streak {
+    pub(super) count: u32,
+    pub(super) first: Duration,
+    pub(super) last: Duration,
+    pub(super) error: String,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Report {
+    pub(super) status: Status,
+    streaks: [Option<Streak>; 4],
+    next_warnings: [Duration; 4],
+}
+
+impl Report {
+    /// Returns the number of failures in a row.
+    pub(super) fn fail(&mut self, now: Moment, task: Task, error: impl Display) -> u32 {
+        let (counter, message) = match task {
+            Task::Changes => (&mut self.status.failures, "cannot store changes"),
+            Task::Check => (&mut self.status.failures, "the backup failed its check"),
+            Task::Full => (&mut self.status.full_failures, "cannot take a full backup"),
+            Task::Prune => (&mut self.status.full_failures, "cannot delete old objects"),
+        };
+        *counter += 1;
+        let earlier = self.streaks[task as usize].take();
+        let streak = self.streaks[task as usize].insert(Streak {
+            count: earlier.as_ref().map_or(1, |it| it.count.saturating_add(1)),
+            first: earlier.map_or(now.elapsed, |it| it.first),
+            last: now.elapsed,
+            error: format!("{message}: {error}"),
+        });
+        if now.elapsed >= self.next_warnings[task as usize] {
+            self.next_warnings[task as usize] = now.elapsed + WARNING_INTERVAL;
+            warn!(%error, failures = streak.count, "{message}; will retry");
+        }
+        streak.count
+    }
+
+    /// Returns whether the task had been failing.
+    pub(super) fn succeed(&mut self, task: Task) -> bool {
+        let had_failed = self.streaks[task as usize].take().is_some();
+        match task {
+            Task::Changes if had_failed => info!("storing changes again"),
+            Task::Check if had_failed => info!("the backup has passed its check again"),
+            Task::Changes | Task::Check | Task::Full | Task::Prune => {}
+        }
+        had_failed
+    }
+
+    pub(super) const fn is_failing(&self, task: Task) -> bool {
+        self.streaks[task as usize].is_some()
+    }
+
+    pub(super) fn streaks(&self) -> impl Iterator<Item = &Streak> {
+        self.streaks.iter().flatten()
+    }
+
+    /// Takes back every claim that something can be restored.
+    pub(super) const fn withdraw(&mut self) {
+        let status = &mut self.status;
+        (status.restorable, status.stored, status.latest) = (None, None, None);
+    }
+}

@@ -1,0 +1,231 @@
+//! Fetches the next entries from one member after another, and stores them.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::{Context, End, Session};
+use crate::archive::protocol::LogResponse;
+use crate::archive::writer::Moment;
+use crate::archive::writer::action::{Action, StoreAction};
+use crate::archive::writer::log::{Next, Page};
+use crate::archive::writer::report::Task;
+use crate::archive::{Error, Mark, Object, other};
+
+/// While nothing changes, an empty object records that after this many intervals.
+const IDLE_INTERVALS: u32 = 30;
+
+/// How long to wait for a member that is down, if only it may have the next entries.
+const MISSING_TIMEOUT: Duration = Duration::from_secs(30);
+
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+const NOT_RETAINED: &str = "no member has the next changes any more; unless a purge removed them, \
+    raise --backup-log-bytes on the members to bridge longer outages";
+const FORCED: &str = "the revision moved ahead outside the log, as after --force-new-cluster";
+
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    pub(super) fetch_at: Duration,
+    /// When the last round began.
+    round_at: Option<Duration>,
+    round: Option<Round>,
+    /// A page to write, and the moment before which it lacks no write.
+    page: Option<(Page, Option<Moment>)>,
+    /// Since when the members that respond have lacked the next entry.
+    missing_since: Option<Duration>,
+    /// Since when, and why, the log cannot be continued from the cursor.
+    stranded: Option<(Duration, &'static str)>,
+    /// A member's Unix time, if the last round reached a member with a quorum.
+    pub(super) member_time_ms: Option<u64>,
+    /// Whether the store refused the last log object.
+    pub(super) is_refused: bool,
+}
+
+/// One attempt to get the next entries.
+#[derive(Debug)]
+struct Round {
+    /// The members that have not responded yet.
+    urls: VecDeque<String>,
+    /// The newest state that was known when it began.
+    newest: Mark,
+    is_missing: bool,
+    errors: Vec<String>,
+}
+
+impl Changes {
+    /// Since when the cursor has needed a later state to continue from.
+    pub(super) fn stranded_since(&self) -> Option<Duration> {
+        self.stranded.map(|(since, _)| since)
+    }
+
+    /// Prepares for a cursor that has skipped entries, and returns the reason why it had to.
+    pub(super) fn resume(&mut self) -> Option<&'static str> {
+        let (_, cause) = self.stranded.take()?;
+        (self.round, self.missing_since, self.fetch_at) = (None, None, Duration::ZERO);
+        Some(cause)
+    }
+}
+
+impl Session {
+    /// The next action of the round in progress.
+    pub(super) fn continue_changes(&mut self, context: &mut Context<'_>) -> Option<Action> {
+        let after = self.cursor.as_ref()?.mark().position;
+        if let Some((page, _)) = &self.changes.page {
+            return Some(Action::Store(StoreAction::WriteLog {
+                timeline: self.timeline,
+                after: after.index,
+                mark: page.mark,
+                frames: page.frames.clone(),
+            }));
+        }
+        let Some(url) = self.changes.round.as_ref()?.urls.front().cloned() else {
+            self.finish_round(context);
+            return None;
+        };
+        Some(Action::Fetch { url, after })
+    }
+
+    pub(super) fn start_round(&mut self, context: &mut Context<'_>) -> Option<Action> {
+        let (newest, now) = (self.cursor.as_ref()?.newest(), context.now.elapsed);
+        let is_last = context.stop_at > self.changes.round_at;
+        if now < self.changes.fetch_at && !is_last && !self.full.awaits_round() {
+            return None;
+        }
+        self.changes.round_at = Some(now);
+        self.changes.fetch_at = now + context.settings.interval;
+        self.changes.member_time_ms = None;
+        self.changes.round = Some(Round {
+            urls: context
+                .endpoints
+                .candidates(self.timeline.cluster_id)
+                .into(),
+            newest,
+            is_missing: false,
+            errors: Vec::new(),
+        });
+        self.continue_changes(context)
+    }
+
+    pub(super) fn fetched(
+        &mut self,
+        context: &mut Context<'_>,
+        started: Moment,
+        result: Result<LogResponse, Error>,
+    ) -> Result<(), End> {
+        // Without a round, the cursor has moved since the request.
+        let (Some(cursor), Some(round)) = (&self.cursor, &mut self.changes.round) else {
+            return Ok(());
+        };
+        let url = round.urls.pop_front().expect("the URL of this request");
+        let next = result.and_then(|response| {
+            if response.cluster_id != self.timeline.cluster_id {
+                return Err(other("the endpoint belongs to another cluster"));
+            }
+            // Applied entries are committed, but only a quorum can show that there are no others.
+            let next = cursor.interpret(&response, round.newest)?;
+            let has_news = matches!(&next, Next::Page(page) if !page.frames.is_empty());
+            if response.current_at.is_none() && !has_news {
+                return Err(other("the member has no quorum"));
+            }
+            self.changes.member_time_ms = response.current_at;
+            Ok(next)
+        });
+        match next {
+            Ok(Next::Page(page)) => {
+                context.endpoints.prefer(&url);
+                self.close_round(context);
+                self.accept(context, started, page);
+            }
+            Ok(Next::Forced) => {
+                self.close_round(context);
+                self.strand(context, FORCED);
+            }
+            Ok(Next::Diverged) => return Err(End::Diverged),
+            Ok(Next::Missing) => round.is_missing = true,
+            Err(error) => round.errors.push(format!("{url}: {error}")),
+        }
+        Ok(())
+    }
+
+    fn close_round(&mut self, context: &mut Context<'_>) -> Option<Round> {
+        self.vet_image(context, self.changes.member_time_ms.is_some());
+        self.changes.round.take()
+    }
+
+    /// Ends a round in which no member had the next entries.
+    fn finish_round(&mut self, context: &mut Context<'_>) {
+        let Some(round) = self.close_round(context) else {
+            return;
+        };
+        let (now, errors) = (context.now.elapsed, round.errors.join("; "));
+        let error = if round.is_missing {
+            let since = *self.changes.missing_since.get_or_insert(now);
+            if errors.is_empty() || context.settings.is_once || now >= since + MISSING_TIMEOUT {
+                return self.strand(context, NOT_RETAINED);
+            }
+            format!("the next changes may be only on a member that does not respond: {errors}")
+        } else if errors.is_empty() {
+            context.endpoints.describe()
+        } else {
+            errors
+        };
+        self.fail_changes(context, &error);
+    }
+
+    fn strand(&mut self, context: &Context<'_>, cause: &'static str) {
+        self.changes
+            .stranded
+            .get_or_insert((context.now.elapsed, cause));
+    }
+
+    fn accept(&mut self, context: &mut Context<'_>, started: Moment, page: Page) {
+        let cursor = self.cursor.as_mut().expect("a page follows a cursor");
+        (self.changes.missing_since, self.changes.stranded) = (None, None);
+        let is_current = self.changes.member_time_ms.is_some() && !page.has_more;
+        let current = is_current.then_some(started);
+        let idle = Duration::from_millis(page.mark.time_ms.saturating_sub(cursor.mark().time_ms));
+        if page.frames.is_empty() && idle < context.settings.interval * IDLE_INTERVALS {
+            return self.complete_changes(context, current);
+        }
+        // A write that fails may still have reached the store.
+        let fits = cursor.note(page.mark);
+        debug_assert!(fits, "the page was compared with the known states");
+        self.changes.page = Some((page, current));
+    }
+
+    pub(super) fn log_written(&mut self, context: &mut Context<'_>, result: Result<Object, Error>) {
+        let (page, current) = self.changes.page.take().expect("the page of this write");
+        let was_refused = std::mem::replace(&mut self.changes.is_refused, result.is_err());
+        let object = match result {
+            Ok(object) => object,
+            Err(error) => return self.fail_changes(context, &error.to_string()),
+        };
+        if was_refused {
+            self.full.retry_at = Duration::ZERO;
+        }
+        if page.has_more {
+            self.changes.fetch_at = Duration::ZERO;
+        }
+        context.report.status.written_bytes += object.bytes;
+        context.report.status.revision = page.mark.revision;
+        self.chain.record_written(&object);
+        self.cursor
+            .as_mut()
+            .expect("a page follows a cursor")
+            .advance(page);
+        self.complete_changes(context, current);
+    }
+
+    fn complete_changes(&mut self, context: &mut Context<'_>, current: Option<Moment>) {
+        context.report.succeed(Task::Changes);
+        if let Some(moment) = current {
+            self.confirm(context, moment);
+        }
+    }
+
+    fn fail_changes(&mut self, context: &mut Context<'_>, error: &str) {
+        let failures = context.report.fail(context.now, Task::Changes, error);
+        let pause = context.settings.pause(failures, RETRY_PAUSE_MAX);
+        self.changes.fetch_at = context.now.elapsed + pause;
+    }
+}

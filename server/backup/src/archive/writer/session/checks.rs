@@ -1,0 +1,307 @@
+//! Lists the timeline again and again, to learn what can be restored and what can be deleted.
+
+use std::time::Duration;
+
+use tracing::info;
+
+use super::retention_clock::RetentionClock;
+use super::{Context, End, Session};
+use crate::archive::catalog::Retention;
+use crate::archive::writer::Moment;
+use crate::archive::writer::action::{Action, StoreAction};
+use crate::archive::writer::chain::Finding;
+use crate::archive::writer::report::Task;
+use crate::archive::{Catalog, Error, Mark, Object};
+
+/// A listing follows the previous one after this many intervals.
+const LIST_INTERVALS: u32 = 5;
+
+/// It also waits this many times as long as the previous one took, to limit the cost.
+const LIST_REST_FACTOR: u32 = 20;
+
+/// How long a step of the clock must last before it expires objects, unless the retention is less.
+const CLOCK_STEP_DELAY: Duration = Duration::from_secs(3600);
+
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(super) struct Checks {
+    pub(super) list_at: Duration,
+    /// The last listing, and when it began.
+    catalog: Option<(Catalog, Duration)>,
+    /// What the listing in progress has to show.
+    claim: Option<Claim>,
+    /// The objects that must be read before that is decided.
+    unchecked: Option<Vec<Object>>,
+    verdict: Verdict,
+    /// The index of the last full backup that has passed.
+    base_index: Option<u64>,
+    /// When the last listing began, even if it failed.
+    attempted_at: Option<Duration>,
+    pub(super) prune_at: Duration,
+    clock: RetentionClock,
+    /// The oldest needed and the newest full backup at the last deletion, and its time.
+    pruned: Option<([Option<Mark>; 2], Duration)>,
+}
+
+/// The state of the session when a listing began.
+#[derive(Clone, Copy, Debug)]
+struct Claim {
+    /// All objects up to this index had been stored.
+    settled: u64,
+    confirmed: Option<Moment>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum Verdict {
+    #[default]
+    Unknown,
+    /// With the full backup that the latest state builds on.
+    Intact(Object),
+    Broken,
+}
+
+impl Checks {
+    pub(super) const fn is_intact(&self) -> bool {
+        matches!(self.verdict, Verdict::Intact(_))
+    }
+
+    pub(super) const fn is_broken(&self) -> bool {
+        matches!(self.verdict, Verdict::Broken)
+    }
+
+    pub(super) fn has_listed_since(&self, time: Duration) -> bool {
+        self.catalog
+            .as_ref()
+            .is_some_and(|(_, began)| *began >= time)
+    }
+
+    /// Discards the verdict and the check in progress, because the chain has a new start.
+    pub(super) fn restart(&mut self) {
+        (self.claim, self.unchecked) = (None, None);
+        (self.verdict, self.list_at) = (Verdict::Unknown, Duration::ZERO);
+    }
+}
+
+impl Session {
+    pub(super) fn check(&mut self, context: &Context<'_>) -> Option<Action> {
+        let checks = &mut self.checks;
+        if let Some(objects) = checks.unchecked.take() {
+            return Some(Action::Store(StoreAction::Check(objects)));
+        }
+        let is_news = |time: Duration| checks.attempted_at <= Some(time);
+        let is_awaited = context.stop_at.is_some() || context.report.status.restorable.is_none();
+        let is_urgent = self.changes.stranded_since().is_some_and(is_news)
+            || is_awaited
+                && checks.is_intact()
+                && self.confirmed > context.report.status.restorable
+                && !context.report.is_failing(Task::Check);
+        // An urgent listing is not repeated at the same instant.
+        let is_urgent = is_urgent && checks.attempted_at < Some(context.now.elapsed);
+        if context.now.elapsed < checks.list_at && !is_urgent {
+            return None;
+        }
+        let index = self.cursor.as_ref().map(|it| it.mark().position.index);
+        checks.attempted_at = Some(context.now.elapsed);
+        checks.claim = Some(Claim {
+            settled: index.unwrap_or(0),
+            confirmed: self.confirmed,
+        });
+        Some(Action::Store(StoreAction::List {
+            timeline: self.timeline,
+            since: checks.base_index.min(index),
+        }))
+    }
+
+    pub(super) fn listed(
+        &mut self,
+        context: &mut Context<'_>,
+        started: Moment,
+        result: Result<Catalog, Error>,
+    ) -> Result<(), End> {
+        let catalog = match result {
+            Ok(catalog) => catalog,
+            Err(error) => {
+                self.fail_check(context, &error);
+                return Ok(());
+            }
+        };
+        let newest = [catalog.objects.last(), catalog.fulls().next_back()];
+        if !context.encrypts && newest.into_iter().flatten().any(|it| it.is_encrypted) {
+            return Err(End::Encrypted);
+        }
+        if self.checks.catalog.is_none()
+            && let Some(mark) = resume_at(&catalog)
+        {
+            self.start_at(context, mark);
+        }
+        if let Some(cursor) = &mut self.cursor
+            && !catalog.objects.iter().all(|it| cursor.note(it.mark))
+        {
+            return Err(End::Diverged);
+        }
+        let end = |catalog: &Catalog| catalog.objects.last().map_or(0, Object::index);
+        if let Some(claim) = &mut self.checks.claim {
+            // What two listings in a row have shown is not being written any more.
+            let earlier = self
+                .checks
+                .catalog
+                .as_ref()
+                .map_or(u64::MAX, |(it, _)| end(it));
+            claim.settled = claim.settled.max(earlier.min(end(&catalog)));
+            let rest = (context.now.elapsed - started.elapsed) * LIST_REST_FACTOR;
+            let pause = rest.max(context.settings.interval * LIST_INTERVALS);
+            self.checks.list_at = context.now.elapsed + pause.min(PAUSE_MAX);
+        }
+        // Another process or a periodic full backup may have got further.
+        if let Some(index) = self.cursor.as_ref().map(|it| it.mark().position.index)
+            && self.changes.stranded_since().is_some()
+            && let Some(span) = catalog.spans().iter().find(|it| it.last.index() > index)
+        {
+            self.skip_to(context, span.last.mark, span.first.index() > index);
+        }
+        self.checks.catalog = Some((catalog, started.elapsed));
+        self.judge(context);
+        Ok(())
+    }
+
+    pub(super) fn checked(
+        &mut self,
+        context: &mut Context<'_>,
+        result: Result<Vec<(Object, Option<String>)>, Error>,
+    ) {
+        match result {
+            Ok(objects) => {
+                for (object, defect) in objects {
+                    self.chain.record_checked(&object, defect);
+                }
+                self.judge(context);
+            }
+            Err(error) => self.fail_check(context, &error),
+        }
+    }
+
+    fn judge(&mut self, context: &mut Context<'_>) {
+        let checks = &mut self.checks;
+        let (Some(claim), Some((catalog, _))) = (checks.claim, &checks.catalog) else {
+            return;
+        };
+        if self.cursor.is_none() || context.settings.is_once && self.full.is_required() {
+            // The full backup that follows makes these objects irrelevant.
+            context.report.succeed(Task::Check);
+            return;
+        }
+        match self.chain.examine(catalog, claim.settled) {
+            Finding::Unchecked(objects) => checks.unchecked = Some(objects),
+            Finding::Unclear => {
+                checks.verdict = Verdict::Unknown;
+                checks.list_at = context.now.elapsed + context.settings.pause(1, PAUSE_MAX);
+            }
+            Finding::Broken(cause) => {
+                checks.verdict = Verdict::Broken;
+                context.report.withdraw();
+                let error = format!("the latest state needs a new full backup, because {cause}");
+                context.report.fail(context.now, Task::Check, error);
+            }
+            Finding::Intact { base, end } => {
+                (checks.verdict, checks.base_index) = (Verdict::Intact(base), Some(base.index()));
+                self.chain.forget_before(&base);
+                self.full.schedule(context, &base.mark);
+                context.report.succeed(Task::Check);
+                let status = &mut context.report.status;
+                (status.restorable, status.stored) = (claim.confirmed, self.confirmed);
+                (status.last_full, status.latest) = (Some(base.mark), Some(end.mark));
+                if !self.wants_full(context) {
+                    // The reason for one that has failed is gone.
+                    context.report.succeed(Task::Full);
+                }
+            }
+        }
+    }
+
+    fn fail_check(&mut self, context: &mut Context<'_>, error: &Error) {
+        let failures = context.report.fail(context.now, Task::Check, error);
+        self.checks.restart();
+        self.checks.list_at =
+            context.now.elapsed + context.settings.pause(failures, RETRY_PAUSE_MAX);
+    }
+
+    /// Depends on no write, so that it can free a full store.
+    pub(super) fn prune(&mut self, context: &Context<'_>) -> Option<Action> {
+        let (now, checks) = (context.now, &mut self.checks);
+        let period = context.settings.retention;
+        let own_ms = checks.clock.read(now, CLOCK_STEP_DELAY.min(period));
+        let keep = match checks.verdict {
+            Verdict::Unknown => return None,
+            Verdict::Intact(base) => Some(base),
+            Verdict::Broken => None,
+        };
+        if period.is_zero() || context.stop_at.is_some() || now.elapsed < checks.prune_at {
+            return None;
+        }
+        let (catalog, _) = checks.catalog.as_ref()?;
+        let newest = catalog.fulls().next_back()?.mark;
+        let member_ms = self.changes.member_time_ms.unwrap_or(newest.time_ms);
+        let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
+        let retention = Retention {
+            // One wrong clock must not be enough to delete the backup.
+            since_ms: own_ms.min(member_ms).saturating_sub(period_ms),
+            now_ms: now.unix_ms.max(member_ms),
+            keep,
+        };
+        let bounds = [
+            catalog.oldest_needed(retention).map(|it| it.mark),
+            Some(newest),
+        ];
+        // A store that refuses writes may be filled with temporary files.
+        let may_be_full = self.changes.is_refused || context.report.is_failing(Task::Full);
+        let is_done = checks.pruned.is_some_and(|(done, at)| {
+            let is_same = done[1] == bounds[1] && (done[0] == bounds[0] || bounds[0].is_none());
+            is_same && !(may_be_full && now.elapsed >= at + PAUSE_MAX)
+        });
+        if is_done {
+            return None;
+        }
+        checks.pruned = Some((bounds, now.elapsed));
+        let timeline = self.timeline;
+        Some(Action::Store(StoreAction::Prune {
+            timeline,
+            retention,
+        }))
+    }
+
+    pub(super) fn pruned(&mut self, context: &mut Context<'_>, result: Result<usize, Error>) {
+        let pause = match result {
+            Ok(objects) => {
+                context.report.succeed(Task::Prune);
+                if objects > 0 {
+                    info!(objects, "deleted objects beyond the retention");
+                    self.full.retry_at = Duration::ZERO;
+                }
+                context.settings.pause(1, PAUSE_MAX)
+            }
+            Err(error) => {
+                self.checks.pruned = None;
+                let failures = context.report.fail(context.now, Task::Prune, error);
+                context.settings.pause(failures, PAUSE_MAX)
+            }
+        };
+        self.checks.prune_at = context.now.elapsed + pause;
+    }
+}
+
+/// The state from which a new process continues. A full backup after a hole in the log is the last
+/// resort, because the members may still fill the hole.
+fn resume_at(catalog: &Catalog) -> Option<Mark> {
+    let first = catalog
+        .fulls()
+        .rev()
+        .take(2)
+        .last()
+        .map_or(0, Object::index);
+    let spans = catalog.spans().into_iter().map(|span| span.last);
+    let ends: Vec<_> = spans.filter(|it| it.index() >= first).collect();
+    let end = ends.iter().rfind(|it| !it.is_full()).or(ends.first());
+    Some(end.or(catalog.objects.last())?.mark)
+}

@@ -1,0 +1,209 @@
+//! Takes full backups: the first one, periodic ones, and those that repair the archive.
+//!
+//! An image must belong to the timeline's history, although the members' disks may be replaced at
+//! any time. So it is requested while the cursor rests, and is stored only after a further round
+//! has found the cursor's state in the cluster's log.
+
+use std::mem;
+use std::time::Duration;
+
+use tracing::info;
+
+use super::{Context, End, Session};
+use crate::archive::protocol::Image;
+use crate::archive::writer::Moment;
+use crate::archive::writer::action::{Action, StoreAction};
+use crate::archive::writer::log::can_follow;
+use crate::archive::writer::report::Task;
+use crate::archive::{Error, Mark, Object, other};
+
+/// The longest pause after a request that no member accepted.
+const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// The longest pause after a download that was in vain.
+const DOWNLOAD_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct Full {
+    stage: Stage,
+    /// Whether one must be taken, whatever the archive holds.
+    is_required: bool,
+    /// When the next periodic one is due.
+    pub(super) due_at: Duration,
+    pub(super) retry_at: Duration,
+    /// When this process requested the last one that it has stored.
+    taken_at: Option<Duration>,
+    /// How many were stored since the archive last passed its check.
+    unverified: u32,
+}
+
+#[derive(Debug, Default)]
+enum Stage {
+    #[default]
+    Idle,
+    /// With the member, and the newest state that was known before the request.
+    Requested(String, Option<Mark>),
+    /// The following stages have the moment of the request.
+    Opened(Image, Moment),
+    Vetted(Image, Moment),
+    Writing(Moment),
+}
+
+impl Full {
+    pub(super) fn new(is_required: bool) -> Self {
+        Self {
+            is_required,
+            ..Self::default()
+        }
+    }
+
+    pub(super) const fn is_required(&self) -> bool {
+        self.is_required
+    }
+
+    pub(super) const fn awaits_round(&self) -> bool {
+        matches!(self.stage, Stage::Opened(..))
+    }
+
+    /// Schedules the next one after `base` has passed the check.
+    pub(super) fn schedule(&mut self, context: &Context<'_>, base: &Mark) {
+        let now = context.now;
+        // Its date comes from a member, whose clock may be wrong.
+        let by_date = Duration::from_millis(now.unix_ms.abs_diff(base.time_ms));
+        let age = self
+            .taken_at
+            .map_or(by_date, |at| by_date.min(now.elapsed - at));
+        self.due_at = now.elapsed + context.settings.full_interval.saturating_sub(age);
+        self.unverified = 0;
+    }
+}
+
+impl Session {
+    pub(super) fn wants_full(&self, context: &Context<'_>) -> bool {
+        let is_due = context.now.elapsed >= self.full.due_at && context.stop_at.is_none();
+        let stranded_since = self.changes.stranded_since();
+        self.full.is_required
+            || is_due && self.checks.is_intact()
+            || self.checks.is_broken()
+            || self.cursor.is_none()
+            || stranded_since.is_some_and(|since| self.checks.has_listed_since(since))
+    }
+
+    pub(super) fn open_image(&mut self, context: &mut Context<'_>) -> Option<Action> {
+        let (now, is_wanted) = (context.now.elapsed, self.wants_full(context));
+        // The request delays the log, and would fail without a quorum.
+        let is_possible = self.cursor.is_none() || self.changes.member_time_ms.is_some();
+        let is_free = matches!(self.full.stage, Stage::Idle) && now >= self.full.retry_at;
+        if !(is_wanted && is_possible && is_free && self.checks.has_listed_since(Duration::ZERO)) {
+            return None;
+        }
+        let candidates = context.endpoints.candidates(self.timeline.cluster_id);
+        let Some(url) = candidates.into_iter().next() else {
+            let error = other(context.endpoints.describe());
+            self.fail_full(context, &error, REQUEST_PAUSE_MAX);
+            return None;
+        };
+        let newest = self.cursor.as_ref().map(|cursor| cursor.newest());
+        self.full.stage = Stage::Requested(url.clone(), newest);
+        Some(Action::OpenImage { url })
+    }
+
+    pub(super) fn image_opened(
+        &mut self,
+        context: &mut Context<'_>,
+        started: Moment,
+        result: Result<Image, Error>,
+    ) -> Result<(), End> {
+        let Stage::Requested(url, newest) = mem::take(&mut self.full.stage) else {
+            unreachable!("an image was requested");
+        };
+        let image = match result {
+            Ok(image) if image.cluster_id == self.timeline.cluster_id => image,
+            result => {
+                let foreign = other("the endpoint belongs to another cluster");
+                let error = other(format!("{url}: {}", result.err().unwrap_or(foreign)));
+                context.endpoints.demote(&url);
+                self.fail_full(context, &error, REQUEST_PAUSE_MAX);
+                return Ok(());
+            }
+        };
+        let Some(cursor) = &mut self.cursor else {
+            self.full.stage = Stage::Vetted(image, started);
+            return Ok(());
+        };
+        if newest.is_some_and(|it| !can_follow(&it, &image.mark)) || !cursor.note(image.mark) {
+            return Err(End::Diverged);
+        }
+        self.full.stage = Stage::Opened(image, started);
+        Ok(())
+    }
+
+    /// Call it at the end of a round that found no contradiction.
+    pub(super) fn vet_image(&mut self, context: &mut Context<'_>, had_quorum: bool) {
+        match mem::take(&mut self.full.stage) {
+            Stage::Opened(image, at) if had_quorum => self.full.stage = Stage::Vetted(image, at),
+            Stage::Opened(..) => {
+                let error = other("no member with a quorum responds");
+                self.fail_full(context, &error, REQUEST_PAUSE_MAX);
+            }
+            stage
+            @ (Stage::Idle | Stage::Requested(..) | Stage::Vetted(..) | Stage::Writing(_)) => {
+                self.full.stage = stage;
+            }
+        }
+    }
+
+    pub(super) fn write_full(&mut self) -> Option<Action> {
+        let stage = mem::take(&mut self.full.stage);
+        let Stage::Vetted(image, requested) = stage else {
+            self.full.stage = stage;
+            return None;
+        };
+        self.full.stage = Stage::Writing(requested);
+        let timeline = self.timeline;
+        Some(Action::Store(StoreAction::WriteFull { timeline, image }))
+    }
+
+    pub(super) fn full_written(
+        &mut self,
+        context: &mut Context<'_>,
+        result: Result<Object, Error>,
+    ) {
+        let Stage::Writing(requested) = mem::take(&mut self.full.stage) else {
+            unreachable!("a full backup was being written");
+        };
+        let object = match result {
+            Ok(object) => object,
+            Err(error) => return self.fail_full(context, &error, DOWNLOAD_PAUSE_MAX),
+        };
+        info!(%object, bytes = object.bytes, "stored a full backup");
+        context.report.succeed(Task::Full);
+        context.report.status.written_bytes += object.bytes;
+        self.chain.record_written(&object);
+        self.checks.restart();
+        let full = &mut self.full;
+        (full.is_required, full.taken_at) = (false, Some(requested.elapsed));
+        // A store that loses every object must not cause one download after another.
+        full.unverified = full.unverified.saturating_add(1);
+        let pause = context.settings.pause(full.unverified, DOWNLOAD_PAUSE_MAX);
+        full.retry_at = context.now.elapsed + pause;
+
+        match self.cursor.as_ref().map(|it| it.mark().position.index) {
+            None => self.start_at(context, object.mark),
+            Some(index) if index < object.index() && self.changes.stranded_since().is_some() => {
+                self.skip_to(context, object.mark, true);
+            }
+            Some(_) => return,
+        }
+        self.confirm(context, requested);
+    }
+
+    fn fail_full(&mut self, context: &mut Context<'_>, error: &Error, pause_max: Duration) {
+        let failures = context.report.fail(context.now, Task::Full, error);
+        self.full.retry_at = context.now.elapsed + context.settings.pause(failures, pause_max);
+        if self.cursor.is_none() || self.changes.stranded_since().is_some() {
+            // The changes wait for it.
+            context.report.status.failures += 1;
+        }
+    }
+}

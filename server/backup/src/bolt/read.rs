@@ -1,0 +1,246 @@
+//! Scans the buckets of a bbolt file, one node at a time. The work is linear in the file's size,
+//! whatever the file holds.
+
+use std::io::{ErrorKind, Read, Seek, SeekFrom};
+use std::mem;
+
+use super::{
+    BRANCH, BUCKET, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META_BYTES, VERSION, checksum,
+};
+
+/// The page sizes of the systems that etcd runs on.
+const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
+
+/// The latest transaction of a file. Each bucket can be scanned once.
+pub(crate) struct Database<F> {
+    file: F,
+    meta: Meta,
+    /// A page belongs to one node, so a second visit means a cycle or a shared subtree.
+    visited: Vec<bool>,
+}
+
+struct Meta {
+    page_bytes: u64,
+    root: u64,
+    pages: u64,
+    transaction: u64,
+}
+
+/// The root of a bucket.
+pub(crate) enum Bucket {
+    Page(u64),
+    /// A small bucket is stored in its parent's value.
+    Inline(Node),
+}
+
+#[derive(Clone)]
+pub(crate) struct Node {
+    bytes: Vec<u8>,
+    offset: u64,
+}
+
+/// An entry of a bucket.
+pub(crate) struct Item<'a> {
+    pub(crate) key: &'a [u8],
+    pub(crate) value: &'a [u8],
+    /// The position of the value in the file.
+    pub(crate) offset: u64,
+    is_bucket: bool,
+}
+
+impl<F: Read + Seek> Database<F> {
+    pub(crate) fn open(mut file: F) -> Result<Self, String> {
+        let length = file.seek(SeekFrom::End(0)).map_err(|it| it.to_string())?;
+        let first = Meta::read(&mut file, 0)?;
+        let mut second = None;
+        for size in PAGE_SIZES {
+            if second.is_none() && first.as_ref().is_none_or(|first| first.page_bytes == size) {
+                second = Meta::read(&mut file, size)?.filter(|meta| meta.page_bytes == size);
+            }
+        }
+        // A crash can tear one meta page. Like bbolt, then use the other.
+        let latest = first.into_iter().chain(second);
+        let meta = latest.max_by_key(|meta| meta.transaction);
+        let meta = meta.ok_or("the database has no intact meta page")?;
+        if meta.pages > length / meta.page_bytes {
+            return Err(format!(
+                "the database is truncated: it has {length} bytes instead of {}",
+                meta.pages.saturating_mul(meta.page_bytes)
+            ));
+        }
+        let pages = usize::try_from(meta.pages).map_err(|it| it.to_string())?;
+        Ok(Self {
+            file,
+            meta,
+            visited: vec![false; pages],
+        })
+    }
+
+    /// The number of the latest transaction. Every start of etcd raises it.
+    pub(crate) const fn transaction(&self) -> u64 {
+        self.meta.transaction
+    }
+
+    /// The size without the unused space at the end of the file.
+    pub(crate) const fn size(&self) -> u64 {
+        self.meta.pages * self.meta.page_bytes
+    }
+
+    pub(crate) fn into_file(self) -> F {
+        self.file
+    }
+
+    /// The top-level buckets, in the order of their names.
+    pub(crate) fn buckets(&mut self) -> Result<Vec<(Vec<u8>, Bucket)>, String> {
+        let mut buckets = Vec::new();
+        self.scan(&Bucket::Page(self.meta.root), |item| {
+            let root = number(item.value, 0, 8).zip(item.value.get(16..));
+            let bucket = match root.filter(|_| item.is_bucket) {
+                None => return Err("the database has a malformed bucket".to_owned()),
+                Some((0, inline)) => Bucket::Inline(Node {
+                    bytes: inline.to_vec(),
+                    offset: item.offset + 16,
+                }),
+                Some((page, _)) => Bucket::Page(page),
+            };
+            buckets.push((item.key.to_vec(), bucket));
+            Ok(())
+        })?;
+        Ok(buckets)
+    }
+
+    /// Visits the entries of a bucket in order.
+    pub(crate) fn scan(
+        &mut self,
+        bucket: &Bucket,
+        mut visit: impl FnMut(Item<'_>) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let mut node = match bucket {
+            Bucket::Page(id) => self.node(*id)?,
+            Bucket::Inline(node) => node.clone(),
+        };
+        let (mut pending, mut previous) = (Vec::new(), Vec::new());
+        loop {
+            let malformed = || format!("the database is corrupt at offset {}", node.offset);
+            if node.is(BRANCH) {
+                pending.extend(node.children().ok_or_else(malformed)?.into_iter().rev());
+            } else {
+                for item in node.items().ok_or_else(malformed)? {
+                    if *item.key <= *previous {
+                        return Err(malformed());
+                    }
+                    item.key.clone_into(&mut previous);
+                    visit(item)?;
+                }
+            }
+            let Some(next) = pending.pop() else {
+                return Ok(());
+            };
+            node = self.node(next)?;
+        }
+    }
+
+    fn node(&mut self, id: u64) -> Result<Node, String> {
+        let mut bytes = Vec::new();
+        self.append_pages(&mut bytes, id, 1)?;
+        if number(&bytes, 0, 8) != Some(id) {
+            return Err(format!("the database is corrupt: page {id} has another ID"));
+        }
+        if let Some(overflow @ 1..) = number(&bytes, 12, 4) {
+            self.append_pages(&mut bytes, id + 1, overflow)?;
+        }
+        let offset = id * self.meta.page_bytes;
+        Ok(Node { bytes, offset })
+    }
+
+    fn append_pages(&mut self, bytes: &mut Vec<u8>, first: u64, count: u64) -> Result<(), String> {
+        for id in (0..count).map(|page| first.saturating_add(page)) {
+            let visited = usize::try_from(id).ok();
+            let problem = match visited.and_then(|id| self.visited.get_mut(id)) {
+                None => "is out of range",
+                Some(visited) => match mem::replace(visited, true) {
+                    true => "is referenced twice",
+                    false => continue,
+                },
+            };
+            return Err(format!("the database is corrupt: page {id} {problem}"));
+        }
+        let (start, size) = (bytes.len(), self.meta.page_bytes);
+        let length = usize::try_from(count * size).map_err(|it| it.to_string())?;
+        bytes.resize(start + length, 0);
+        let sought = self.file.seek(SeekFrom::Start(first * size));
+        let read = sought.and_then(|_| self.file.read_exact(&mut bytes[start..]));
+        read.map_err(|error| format!("cannot read page {first}: {error}"))
+    }
+}
+
+impl Meta {
+    /// `None` if the page is not intact. One that cannot be read may be the newer of the two.
+    fn read(file: &mut (impl Read + Seek), offset: u64) -> Result<Option<Self>, String> {
+        let mut page = [0; HEADER_BYTES + META_BYTES + 8];
+        let position = file.seek(SeekFrom::Start(offset));
+        match position.and_then(|_| file.read_exact(&mut page)) {
+            Ok(()) => Ok(Self::decode(&page[HEADER_BYTES..])),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    fn decode(fields: &[u8]) -> Option<Self> {
+        let meta = Self {
+            page_bytes: number(fields, 8, 4)?,
+            root: number(fields, 16, 8)?,
+            pages: number(fields, 40, 8)?,
+            transaction: number(fields, 48, 8)?,
+        };
+        // Fuzzers cannot guess checksums.
+        let is_intact =
+            number(fields, META_BYTES, 8)? == checksum(&fields[..META_BYTES]) || cfg!(fuzzing);
+        let is_known = number(fields, 0, 4)? == u64::from(MAGIC)
+            && number(fields, 4, 4)? == u64::from(VERSION)
+            && PAGE_SIZES.contains(&meta.page_bytes);
+        (is_intact && is_known).then_some(meta)
+    }
+}
+
+impl Node {
+    fn is(&self, kind: u16) -> bool {
+        number(&self.bytes, 8, 2) == Some(kind.into())
+    }
+
+    /// The positions of the elements.
+    fn elements(&self) -> Option<impl Iterator<Item = usize>> {
+        let count = usize::try_from(number(&self.bytes, 10, 2)?).ok()?;
+        Some((0..count).map(|index| HEADER_BYTES + index * ELEMENT_BYTES))
+    }
+
+    fn children(&self) -> Option<Vec<u64>> {
+        let child = |element| number(&self.bytes, element + 8, 8);
+        let children: Option<Vec<_>> = self.elements()?.map(child).collect();
+        children.filter(|children| !children.is_empty())
+    }
+
+    fn items(&self) -> Option<Vec<Item<'_>>> {
+        let mut end = 0;
+        let items = self.elements().filter(|_| self.is(LEAF))?.map(|element| {
+            let field = |at| usize::try_from(number(&self.bytes, element + at, 4)?).ok();
+            // Overlapping entries could multiply the work.
+            let key = element.checked_add(field(4)?).filter(|&key| key >= end)?;
+            let value = key.checked_add(field(8)?)?;
+            end = value.checked_add(field(12)?)?;
+            Some(Item {
+                key: self.bytes.get(key..value)?,
+                value: self.bytes.get(value..end)?,
+                offset: self.offset + value as u64,
+                is_bucket: number(&self.bytes, element, 4)? == u64::from(BUCKET),
+            })
+        });
+        items.collect()
+    }
+}
+
+/// A little-endian number of `width` bytes.
+fn number(bytes: &[u8], offset: usize, width: usize) -> Option<u64> {
+    let digits = bytes.get(offset..)?.get(..width)?.iter().rev();
+    Some(digits.fold(0, |number, &digit| number << 8 | u64::from(digit)))
+}

@@ -1,0 +1,194 @@
+//! Writes a state as an etcd snapshot: a bbolt database, followed by its SHA-256.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use prost::Message as _;
+use quorate_core::store::backup::Record;
+use quorate_core::store::v3::KeyValue;
+use quorate_core::store::{Auth, Snapshot, Value};
+use ring::digest::{Context, SHA256};
+
+use super::accounts::Accounts;
+use super::extras;
+use super::schema::{self, KeyMeta, Lease, REVISION_BYTES, TOMBSTONE, revision_key};
+use crate::bolt::write::{self, Bucket};
+use crate::format::Header;
+
+/// A chunk ends once it has this size. One more leaf keeps it within 128 KiB.
+const CHUNK_BYTES: usize = 96 << 10;
+
+/// Encodes a snapshot lazily. The call itself visits all keys to sort them by revision, and the
+/// iterator holds 32 bytes for each.
+pub fn encode(header: Header, snapshot: &Snapshot) -> impl Iterator<Item = Vec<u8>> + use<> {
+    let mut nodes = write::pages(buckets(header, snapshot));
+    let mut unfinished = Some(Context::new(&SHA256));
+    std::iter::from_fn(move || {
+        let mut digest = unfinished.take()?;
+        let mut chunk = Vec::with_capacity(128 << 10);
+        for node in nodes.by_ref() {
+            digest.update(&node);
+            chunk.extend_from_slice(&node);
+            if chunk.len() >= CHUNK_BYTES {
+                unfinished = Some(digest);
+                return Some(chunk);
+            }
+        }
+        chunk.extend(digest.finish().as_ref());
+        Some(chunk)
+    })
+}
+
+fn buckets(header: Header, snapshot: &Snapshot) -> Vec<Bucket> {
+    let revision = match snapshot.v3_revision() {
+        // Before cluster format 3, the revision of a key is its index plus one.
+        0 => snapshot.revision().0.cast_signed() + 1,
+        revision => revision,
+    };
+    let accounts = Accounts::from_quorate(snapshot.auth());
+    let leases: BTreeMap<i64, i64> = snapshot.lease_ttls().collect();
+    let lease_entries = (leases.iter())
+        .map(|(&id, &ttl)| (id.to_be_bytes().into(), Lease { id, ttl }.encode_to_vec()));
+    let auth = vec![
+        (
+            schema::AUTH_ENABLED.into(),
+            vec![accounts.is_enabled.into()],
+        ),
+        (
+            schema::AUTH_REVISION.into(),
+            accounts.revision.to_be_bytes().into(),
+        ),
+    ];
+    let mut meta = vec![(schema::CONSISTENT_INDEX.into(), 1_u64.to_be_bytes().into())];
+    // There is no history, so etcd must refuse reads and watches at older revisions.
+    if revision > 1 {
+        let marks = [schema::COMPACTION_FINISHED, schema::COMPACTION_SCHEDULED];
+        meta.extend(marks.map(|mark| (mark.into(), revision_key(revision, 0))));
+    }
+    let fingerprint = extras::fingerprint(revision, &leases, &accounts);
+    let extras = || extras::entries(fingerprint.clone(), header, snapshot.clone());
+    let extra_sizes = extras().map(|(key, value)| (key.len(), value.len()));
+    vec![
+        Bucket::of(schema::ALARMS, Vec::new()),
+        Bucket::of(schema::AUTH, auth),
+        Bucket::of(schema::ROLES, accounts.role_entries()),
+        Bucket::of(schema::USERS, accounts.user_entries()),
+        Bucket::of("cluster", Vec::new()),
+        key_bucket(snapshot.clone(), revision),
+        Bucket::of(schema::LEASES, lease_entries.collect()),
+        Bucket::of("members", Vec::new()),
+        Bucket::of("members_removed", Vec::new()),
+        Bucket::of(schema::META, meta),
+        Bucket::new(schema::EXTRAS, extra_sizes, extras()),
+    ]
+}
+
+fn key_bucket(snapshot: Snapshot, revision: i64) -> Bucket {
+    let mut order: Vec<(i64, Value, usize)> = Vec::with_capacity(snapshot.key_count());
+    order.extend(snapshot.key_values().map(|kv| {
+        let bytes = encode_without_value(&kv).len() + kv.value.len();
+        (kv.mod_revision, kv.key, bytes)
+    }));
+    order.sort_unstable();
+    // etcdutl takes the last entry's revision for the snapshot's, and bumps from there. If no key
+    // has that revision, the deletion of the empty key, which no watch can cover, stands in.
+    let last = order.last().map_or(1, |&(last, ..)| last);
+    let marker = (last < revision).then(|| [revision_key(revision, 0), vec![TOMBSTONE]].concat());
+
+    let order = Arc::new(order);
+    let sizes = order.iter().map(|&(.., bytes)| (REVISION_BYTES, bytes));
+    let sizes = sizes.chain(marker.as_ref().map(|key| (key.len(), 0)));
+    let (shared, mut previous, mut position) = (Arc::clone(&order), 0, 0);
+    let entries = (0..order.len()).map(move |index| {
+        let (revision, name, _) = &shared[index];
+        position = if *revision == previous {
+            position + 1
+        } else {
+            0
+        };
+        previous = *revision;
+        let kv = snapshot.key_value(name).expect("the snapshot listed it");
+        let mut value = encode_without_value(&kv);
+        value.extend_from_slice(&kv.value);
+        (revision_key(*revision, position), value)
+    });
+    let entries = entries.chain(marker.clone().map(|key| (key, Vec::new())));
+    Bucket::new(schema::KEYS, sizes, entries)
+}
+
+/// An encoded `KeyValue`, up to the first byte of the value.
+fn encode_without_value(kv: &KeyValue) -> Vec<u8> {
+    let meta = KeyMeta {
+        key: kv.key.to_vec(),
+        create_revision: kv.create_revision,
+        mod_revision: kv.mod_revision,
+        version: kv.version.max(1),
+        lease: kv.lease,
+    };
+    let mut bytes = meta.encode_to_vec();
+    bytes.push(schema::VALUE_FIELD);
+    prost::encode_length_delimiter(kv.value.len(), &mut bytes).expect("a vector grows");
+    bytes
+}
+
+/// Describes all that etcd does not honor in the snapshot of this state.
+#[must_use]
+pub fn limitations(snapshot: &Snapshot) -> Vec<String> {
+    let (mut v2_keys, mut expiring, mut directories, mut leases) = (0, Vec::new(), 0, 0);
+    for record in snapshot.clone().into_backup() {
+        if let Some(node) = record.node()
+            && node.ttl.is_some()
+            && !matches!(&record, Record::Kv { kv, .. } if kv.lease != 0)
+        {
+            expiring.push(node.path.escape_ascii().to_string());
+        }
+        v2_keys += usize::from(matches!(
+            record,
+            Record::Key { .. } | Record::Kv { by_v2: true, .. }
+        ));
+        directories += usize::from(matches!(record, Record::Directory { .. }));
+        leases += usize::from(matches!(record, Record::Lease { .. }));
+    }
+    let auth = snapshot.auth();
+    let locked = auth.users().iter();
+    let locked = locked.filter(|(_, user)| user.password.starts_with("$argon2"));
+    let patterned = auth.roles().iter();
+    let patterned =
+        patterned.filter(|(_, role)| role.read.iter().chain(&role.write).flatten().count() > 0);
+    let has_guests =
+        auth.is_enabled() && auth.admits_guests() && auth.roles().contains_key(Auth::GUEST);
+    let counted = |count, text| (count > 0).then(|| format!("{count} {text}"));
+    let named = |text, names: Vec<String>| {
+        (!names.is_empty()).then(|| format!("{text}: {}", names.join(", ")))
+    };
+    let more = expiring.len().saturating_sub(10);
+    expiring.truncate(10);
+    expiring.extend(counted(more, "more"));
+    let quoted = |name: &String| format!("{name:?}");
+    let findings = [
+        counted(
+            v2_keys,
+            "v2 key(s) are served only through v3, without their v2 indexes",
+        ),
+        counted(
+            directories,
+            "v2 directories do not exist in etcd; the keys in them do",
+        ),
+        named(
+            "v2 TTLs do not run in etcd, so these paths never expire",
+            expiring,
+        ),
+        counted(leases, "lease(s) start again with their full TTL"),
+        named(
+            "etcd cannot verify Argon2 hashes, so these users cannot log in with a password until \
+             it is set again, for example with --set-password",
+            locked.map(|(name, _)| quoted(name)).collect(),
+        ),
+        named(
+            "v2 permissions do not apply in etcd, so these roles keep only their v3 permissions",
+            patterned.map(|(name, _)| quoted(name)).collect(),
+        ),
+        has_guests.then(|| "etcd refuses guests, which have no credentials".to_owned()),
+    ];
+    findings.into_iter().flatten().collect()
+}

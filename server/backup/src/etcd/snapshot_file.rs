@@ -1,0 +1,92 @@
+//! Verifies and reads the file that `etcdctl snapshot save` writes.
+
+use std::io::{self, Read as _, SeekFrom};
+
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+
+use super::merge::merge;
+use super::v3_store::{Storage, Totals, V3Store};
+use crate::bolt;
+use crate::format::{Contents, Header, hex};
+
+/// A database is a multiple of this size, which tells whether a checksum follows it.
+const BLOCK_BYTES: u64 = 512;
+
+/// An etcd snapshot whose checksum and structure are intact.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct SnapshotFile {
+    /// Its data.
+    pub contents: Contents,
+    /// The SHA-256 of its database, in hex.
+    pub checksum: String,
+    /// The size of the file.
+    pub bytes: u64,
+    /// The figures that etcd's tools report.
+    pub totals: Totals,
+}
+
+impl SnapshotFile {
+    /// Whether a file that begins with `start` has this format.
+    #[must_use]
+    pub fn is_start(start: &[u8]) -> bool {
+        bolt::is_database(start)
+    }
+
+    /// Reads the keys, but not yet their values. etcd does not record when it took a snapshot, so
+    /// the caller supplies the Unix time `taken_at`.
+    ///
+    /// # Errors
+    /// The file is truncated or corrupt, has no checksum although it `needs_checksum`, or exceeds
+    /// quorate's limits.
+    pub fn open(
+        mut file: impl Storage + 'static,
+        taken_at: i64,
+        needs_checksum: bool,
+    ) -> Result<Self, String> {
+        let bytes = file.seek(SeekFrom::End(0)).map_err(|it| it.to_string())?;
+        let trailer = bytes % BLOCK_BYTES;
+        if trailer == 0 && needs_checksum {
+            return Err(
+                "the snapshot has no checksum, so it may be truncated; if it is a copy of \
+                        etcd's member/snap/db, pass --skip-hash-check"
+                    .to_owned(),
+            );
+        }
+        if trailer != 0 && trailer != SHA256_OUTPUT_LEN as u64 {
+            return Err(
+                "the snapshot is truncated or has extra bytes; use another copy".to_owned(),
+            );
+        }
+        let (computed, stored) = hash(&mut file, bytes - trailer).map_err(|it| it.to_string())?;
+        if trailer != 0 && computed != stored {
+            return Err("the snapshot is corrupt (checksum mismatch); use another copy".to_owned());
+        }
+        let store = V3Store::load(file)?;
+        let header = Header {
+            cluster_id: 0,
+            index: 0,
+            taken_at,
+            keys: 0,
+        };
+        Ok(Self {
+            totals: store.totals,
+            contents: merge(header, Vec::new(), store)?,
+            checksum: hex(&computed),
+            bytes,
+        })
+    }
+}
+
+/// The SHA-256 of the first `length` bytes, and the bytes after them.
+fn hash(file: &mut impl Storage, length: u64) -> io::Result<(Vec<u8>, Vec<u8>)> {
+    let (mut digest, mut buffer) = (Context::new(&SHA256), vec![0; 256 << 10]);
+    file.rewind()?;
+    let mut database = file.take(length);
+    while let count @ 1.. = database.read(&mut buffer)? {
+        digest.update(&buffer[..count]);
+    }
+    let mut rest = Vec::new();
+    file.take(BLOCK_BYTES).read_to_end(&mut rest)?;
+    Ok((digest.finish().as_ref().to_vec(), rest))
+}

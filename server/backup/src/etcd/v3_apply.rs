@@ -1,0 +1,214 @@
+//! Replays the v3 requests that are in etcd's log but not yet in its database.
+//!
+//! The log holds requests, including those that failed, and not their results. Each must therefore
+//! succeed or fail here as it did in etcd, or later revisions would differ.
+
+use std::cmp::Ordering;
+use std::error::Error;
+
+use prost::Message as _;
+use quorate_core::store::Value;
+use quorate_core::store::v3::TTL_MAX;
+use quorate_proto as pb;
+use quorate_proto::alarm_request::AlarmAction;
+use quorate_proto::compare::{CompareResult, CompareTarget, TargetUnion};
+use quorate_proto::request_op::Request as Op;
+
+use super::proto::{V3Command, V3Request};
+use super::v3_auth;
+use super::v3_store::{Key, Location, V3Store};
+
+/// etcd's shortest TTL with the default election timeout.
+const TTL_MIN: i64 = 2;
+
+/// Whether a log entry may change keys, leases, users or roles.
+pub(super) fn is_write(entry: &[u8]) -> bool {
+    V3Request::decode(entry)
+        .is_ok_and(|request| request.command.is_some() || request.auth.is_some())
+}
+
+/// Applies a log entry. A request that etcd refused changes nothing.
+pub(super) fn apply(store: &mut V3Store, entry: &[u8]) -> Result<(), Box<dyn Error>> {
+    let V3Request {
+        header,
+        command,
+        auth,
+    } = V3Request::decode(entry)?;
+    if let Some(change) = auth {
+        return v3_auth::change(&mut store.accounts, &header, change);
+    }
+    let Some(command) = command else {
+        return Ok(());
+    };
+    if is_blocked(store, &command) || !v3_auth::permits(store, &header, &command)? {
+        return Ok(());
+    }
+    match command {
+        V3Command::Put(put) => write(store, Op::RequestPut(put))?,
+        V3Command::Delete(delete) => write(store, Op::RequestDeleteRange(delete))?,
+        V3Command::Txn(mut txn) => {
+            // When no client waits, as after a restart, etcd skips the outermost reads. One at a
+            // compacted revision then no longer fails the transaction.
+            for branch in [&mut txn.success, &mut txn.failure] {
+                branch.retain(|op| !matches!(op.request, Some(Op::RequestRange(_))));
+            }
+            write(store, Op::RequestTxn(txn))?;
+        }
+        V3Command::Compact(pb::CompactionRequest { revision, .. }) => {
+            if revision <= store.revision {
+                store.compacted = store.compacted.max(revision);
+            }
+        }
+        V3Command::Grant(pb::LeaseGrantRequest { id, ttl }) => {
+            if id != 0 && ttl <= TTL_MAX {
+                store.leases.entry(id).or_insert(ttl.max(TTL_MIN));
+            }
+        }
+        V3Command::Revoke(pb::LeaseRevokeRequest { id }) => {
+            if store.leases.remove(&id).is_some() {
+                let names = store.keys_of(id).cloned().collect();
+                store.revision += i64::from(remove_all(store, names));
+            }
+        }
+        V3Command::Alarm(request) => {
+            let alarm = (request.alarm, request.member_id);
+            match request.action() {
+                AlarmAction::Activate => _ = store.alarms.insert(alarm),
+                AlarmAction::Deactivate => _ = store.alarms.remove(&alarm),
+                AlarmAction::Get => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether an active alarm refuses the command.
+fn is_blocked(store: &V3Store, command: &V3Command) -> bool {
+    let adds_data = match command {
+        // etcd does not look into nested transactions for this.
+        V3Command::Txn(txn) => (txn.success.iter().chain(&txn.failure))
+            .any(|op| matches!(op.request, Some(Op::RequestPut(_)))),
+        V3Command::Put(_) | V3Command::Grant(_) => true,
+        V3Command::Delete(_) | V3Command::Compact(_) | V3Command::Revoke(_) => false,
+        V3Command::Alarm(_) => return false,
+    };
+    store.has_alarm(pb::AlarmType::Corrupt) || adds_data && store.has_alarm(pb::AlarmType::Nospace)
+}
+
+/// Applies an operation as one revision, or not at all.
+fn write(store: &mut V3Store, op: Op) -> Result<(), String> {
+    let mut steps = Vec::new();
+    choose_steps(store, op, &mut steps)?;
+    if !steps.iter().all(|step| can_run(store, step)) {
+        return Ok(());
+    }
+    let mut has_changed = false;
+    for step in steps {
+        has_changed |= match step {
+            Op::RequestPut(request) => put(store, &request).map(|()| true)?,
+            Op::RequestDeleteRange(delete) => {
+                let keys = V3Store::range(&store.keys, &delete.key, &delete.range_end);
+                let names = keys.map(|(name, _)| name.clone()).collect();
+                remove_all(store, names)
+            }
+            Op::RequestRange(_) | Op::RequestTxn(_) => false,
+        };
+    }
+    store.revision += i64::from(has_changed);
+    Ok(())
+}
+
+/// Flattens the branches that are taken. All comparisons see the state before the request.
+fn choose_steps(store: &mut V3Store, op: Op, steps: &mut Vec<Op>) -> Result<(), String> {
+    let Op::RequestTxn(txn) = op else {
+        steps.push(op);
+        return Ok(());
+    };
+    let mut succeeds = true;
+    for compare in &txn.compare {
+        succeeds = succeeds && holds(store, compare)?;
+    }
+    let branch = if succeeds { txn.success } else { txn.failure };
+    let mut ops = branch.into_iter().filter_map(|op| op.request);
+    ops.try_for_each(|op| choose_steps(store, op, steps))
+}
+
+fn holds(store: &mut V3Store, compare: &pb::Compare) -> Result<bool, String> {
+    let target = CompareTarget::try_from(compare.target).ok();
+    // An operand of another kind than the target counts as zero or empty.
+    let (number, bytes): (i64, &[u8]) = match (target, &compare.target_union) {
+        (Some(CompareTarget::Value), Some(TargetUnion::Value(value))) => (0, value),
+        (Some(CompareTarget::Version), Some(TargetUnion::Version(number)))
+        | (Some(CompareTarget::Create), Some(TargetUnion::CreateRevision(number)))
+        | (Some(CompareTarget::Mod), Some(TargetUnion::ModRevision(number)))
+        | (Some(CompareTarget::Lease), Some(TargetUnion::Lease(number))) => (*number, b""),
+        _ => (0, b""),
+    };
+    let accepts = |order: Ordering| match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => order.is_eq(),
+        Ok(CompareResult::NotEqual) => order.is_ne(),
+        Ok(CompareResult::Greater) => order.is_gt(),
+        Ok(CompareResult::Less) => order.is_lt(),
+        Err(_) => true,
+    };
+    let mut keys = V3Store::range(&store.keys, &compare.key, &compare.range_end).peekable();
+    if keys.peek().is_none() {
+        return Ok(target != Some(CompareTarget::Value) && accepts(0.cmp(&number)));
+    }
+    for (_, key) in keys {
+        let order = match target {
+            Some(CompareTarget::Value) => (*store.values.read(key)?).cmp(bytes),
+            Some(CompareTarget::Version) => key.version.cmp(&number),
+            Some(CompareTarget::Create) => key.create_revision.cmp(&number),
+            Some(CompareTarget::Mod) => key.mod_revision.cmp(&number),
+            Some(CompareTarget::Lease) => key.lease.cmp(&number),
+            None => Ordering::Equal,
+        };
+        if !accepts(order) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn can_run(store: &V3Store, step: &Op) -> bool {
+    match step {
+        Op::RequestPut(put) => {
+            let needs_key = put.ignore_value || put.ignore_lease;
+            (!needs_key || store.keys.contains_key(&*put.key))
+                && (put.lease == 0 || store.leases.contains_key(&put.lease))
+        }
+        Op::RequestRange(range) => {
+            range.revision == 0 || (store.compacted..=store.revision).contains(&range.revision)
+        }
+        Op::RequestDeleteRange(_) | Op::RequestTxn(_) => true,
+    }
+}
+
+fn put(store: &mut V3Store, request: &pb::PutRequest) -> Result<(), String> {
+    let revision = store.revision + 1;
+    let mut key = Key {
+        create_revision: revision,
+        mod_revision: revision,
+        version: 1,
+        lease: request.lease,
+        value: Location::Memory(Value::new(&request.value)),
+    };
+    if let Some(old) = store.keys.get(&*request.key) {
+        (key.create_revision, key.version) = (old.create_revision, old.version + 1);
+        if request.ignore_lease {
+            key.lease = old.lease;
+        }
+        if request.ignore_value {
+            key.value = Location::Memory(store.values.read(old)?);
+        }
+    }
+    store.insert(Value::new(&request.key), key);
+    Ok(())
+}
+
+/// Returns whether there was a key to remove.
+fn remove_all(store: &mut V3Store, names: Vec<Value>) -> bool {
+    names.iter().for_each(|name| store.remove(name));
+    !names.is_empty()
+}

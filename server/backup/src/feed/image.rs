@@ -1,0 +1,65 @@
+//! The contents of a full backup: the rows of a store, each with its key.
+
+use std::io::{self, Read, Write};
+use std::iter;
+
+use quorate_core::store::Store;
+
+const CHUNK_BYTES: usize = 120 << 10;
+
+/// Well above the largest row. Bounds what a corrupt length can allocate.
+const FIELD_BYTES_MAX: u32 = 256 << 20;
+
+/// Encodes `store` lazily and without its secrets, in chunks of about 120 KiB.
+pub fn encode(store: &mut Store) -> impl Iterator<Item = Vec<u8>> + '_ {
+    let mut rows = store.encode_redacted().chain([Default::default()]).fuse();
+    iter::from_fn(move || {
+        let mut chunk = Vec::new();
+        while chunk.len() < CHUNK_BYTES
+            && let Some((key, row)) = rows.next()
+        {
+            write_row(&mut chunk, &key, &row).expect("a Vec takes everything");
+        }
+        (!chunk.is_empty()).then_some(chunk)
+    })
+}
+
+/// Copies an image, and fails unless it is complete.
+pub fn copy(mut input: impl Read, output: &mut dyn Write) -> io::Result<()> {
+    while let Some((key, row)) = read_row(&mut input)? {
+        write_row(output, &key, &row)?;
+    }
+    write_row(output, &[], &[])
+}
+
+/// Loads an image, which verifies its state hash.
+pub fn load(mut input: impl Read) -> io::Result<Store> {
+    let mut result = Ok(());
+    let rows = iter::from_fn(|| read_row(&mut input).map_err(|it| result = Err(it)).ok()?);
+    let store = Store::load(rows);
+    result.and_then(|()| store.map_err(io::Error::other))
+}
+
+fn write_row(output: &mut dyn Write, key: &[u8], row: &[u8]) -> io::Result<()> {
+    for field in [key, row] {
+        let length = u32::try_from(field.len()).unwrap_or(u32::MAX);
+        output.write_all(&length.to_le_bytes())?;
+        output.write_all(field)?;
+    }
+    Ok(())
+}
+
+/// `None` for the empty key that ends the image.
+fn read_row(input: &mut impl Read) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
+    let mut field = || {
+        let mut length = [0; 4];
+        input.read_exact(&mut length)?;
+        let length @ ..FIELD_BYTES_MAX = u32::from_le_bytes(length) else {
+            return Err(io::Error::other("oversized row"));
+        };
+        let mut bytes = vec![0; length as usize];
+        input.read_exact(&mut bytes).map(|()| bytes)
+    };
+    let (key, row) = (field()?, field()?);
+    Ok((!key.is_empty()).then_some((key, row)))
+}

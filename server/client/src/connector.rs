@@ -1,0 +1,94 @@
+//! Builds the HTTP client for members from TLS files and timeouts.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use hyper_util::client::legacy::connect::HttpConnector;
+use quorate_tls::{PemFile, Source, Verifier};
+use rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
+
+use crate::http1::{self, Hosts, HttpClient, carrier};
+use crate::tcp::{KEEPALIVE, KEEPALIVE_RETRIES};
+
+/// The TLS files for connecting to members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Trust {
+    /// The client certificate and its key, in PEM.
+    pub pair: Option<(PathBuf, PathBuf)>,
+    /// The CAs that may sign members' certificates, in PEM. Defaults to the system's CAs.
+    pub trusted_ca: Option<PathBuf>,
+}
+
+/// TLS files and timeouts for connections to members.
+#[derive(Debug)]
+pub struct Connector {
+    /// The TLS files.
+    pub trust: Trust,
+    /// The TLS versions to offer.
+    pub tls_versions: Vec<&'static SupportedProtocolVersion>,
+    /// Limit for establishing a connection.
+    pub dial_timeout: Option<Duration>,
+    /// Limit for sent data to be acknowledged.
+    pub write_timeout: Option<Duration>,
+}
+
+/// Reads the files of `trust` once, for a client that does not reload them.
+pub fn tls_config(trust: &Trust) -> Result<ClientConfig, String> {
+    let verifier = Verifier::new(&PemFile::read_ca(trust.trusted_ca.as_deref(), "--ca-file")?)?;
+    let pair = match &trust.pair {
+        Some((cert, key)) => Some(PemFile::read(cert)?.with_key(&PemFile::read(key)?)?),
+        None => None,
+    };
+    http1::tls_config(verifier, pair, ALL_VERSIONS)
+}
+
+/// The contents of the TLS files.
+#[derive(PartialEq, Eq)]
+#[expect(missing_debug_implementations, reason = "it holds a private key")]
+pub struct Read {
+    trusted_ca: Option<PemFile>,
+    /// A certificate and its key.
+    pair: Option<[PemFile; 2]>,
+}
+
+impl Source for Connector {
+    type Read = Read;
+    type Made = HttpClient;
+
+    fn name(&self) -> &'static str {
+        "proxy TLS files"
+    }
+
+    fn read(&self) -> Result<Read, String> {
+        let Trust { trusted_ca, pair } = &self.trust;
+        let found = PemFile::read_ca(trusted_ca.as_deref(), "--trusted-ca-file");
+        let pair = pair.as_ref();
+        let pair = pair.map(|(cert, key)| Ok([PemFile::read(cert)?, PemFile::read(key)?]));
+        Ok(Read {
+            // A missing system CA bundle is acceptable, because the members may not use TLS.
+            trusted_ca: match found {
+                Err(_) if trusted_ca.is_none() => None,
+                found => Some(found?),
+            },
+            pair: pair.transpose().map_err(|error: String| error)?,
+        })
+    }
+
+    fn make(&self, read: &Read) -> Result<HttpClient, String> {
+        let verifier = read.trusted_ca.as_ref().map(Verifier::new);
+        let pair = read.pair.as_ref();
+        let pair = pair.map(|[cert, key]| cert.with_key(key));
+        let mut http = HttpConnector::new_with_resolver(Hosts::default());
+        http.set_connect_timeout(self.dial_timeout);
+        // Drop the connection if sent data stays unacknowledged this long; see `tcp(7)`.
+        #[cfg(target_os = "linux")]
+        http.set_tcp_user_timeout(self.write_timeout);
+        http.set_keepalive(Some(KEEPALIVE));
+        http.set_keepalive_interval(Some(KEEPALIVE));
+        http.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
+        // Disable Nagle's algorithm, which would delay small requests.
+        http.set_nodelay(true);
+        let verifier = verifier.transpose()?.unwrap_or_default();
+        carrier(http, verifier, pair.transpose()?, &self.tls_versions)
+    }
+}

@@ -1,0 +1,336 @@
+//! Sends a request to one member after another until one serves it.
+
+use std::io;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::header::{self, HeaderMap, HeaderValue};
+use http::uri::PathAndQuery;
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Full};
+use quorate_tls::Reloader;
+use quorate_util::LogThrottle;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tracing::{debug, warn};
+
+use crate::attempt::{AttemptError, ResponseBody};
+use crate::connector::{Connector, Trust};
+use crate::endpoints::{Endpoints, Url};
+use crate::headers;
+use crate::http1::is_quorate;
+use crate::http3::Http3Client;
+use crate::outgoing::{Outgoing, is_probe};
+use crate::request_ids::RequestIds;
+
+/// The default time for a member to begin its response, and the time after which a server error is
+/// returned rather than retried. A member without a leader responds after seven seconds.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// After this long without a response, new requests prefer other members.
+const SUSPECT_AFTER: Duration = Duration::from_secs(2);
+
+/// In TLS 1.3, a server refuses a client certificate after the handshake. If its alert arrives
+/// before the request is written, hyper discards the alert, and only another attempt can show it.
+const UNSENT_ATTEMPTS_MAX: usize = 8;
+
+/// The default time for which a failed endpoint is tried last.
+const FAILURE_WAIT: Duration = Duration::from_secs(5);
+
+/// An HTTP client for a whole cluster.
+#[derive(Debug)]
+pub struct Failover {
+    /// The HTTP/1 client, which follows changes to the TLS files.
+    pub connector: Reloader<Connector>,
+    /// Replaces `connector` if present.
+    http3: Option<Http3Client>,
+    endpoints: Mutex<Endpoints>,
+    is_quorate: AtomicBool,
+    request_ids: Arc<RequestIds>,
+    response_timeout: Duration,
+    /// Added to every request, so that a proxy can detect loops.
+    via: Option<HeaderValue>,
+    /// Notified when no member served a request: the endpoints may be out of date.
+    pub exhausted: Notify,
+    throttle: LogThrottle<String>,
+}
+
+/// A response extension that names the responding endpoint.
+#[derive(Clone, Debug)]
+pub(super) struct ServedBy(pub(super) Url);
+
+/// Why a request got no response from any member.
+#[derive(Debug, thiserror::Error)]
+pub enum SendError {
+    /// Every endpoint failed. The same [`Outgoing`] is safe to send again.
+    #[error("{}", reasons.join("; "))]
+    Unreachable {
+        /// How many endpoints were considered available beforehand.
+        available: usize,
+        /// Each endpoint and its error.
+        reasons: Vec<String>,
+    },
+    /// This endpoint failed during a request that is not safe to repeat.
+    #[error("connection to {0} was lost; the request may have been applied")]
+    Indeterminate(Url),
+}
+
+impl Failover {
+    /// Creates a client without endpoints, which waits up to `timeout` for each member.
+    ///
+    /// # Errors
+    /// A TLS file is unreadable or invalid.
+    pub fn new(trust: Trust, timeout: Duration) -> Result<Self, String> {
+        let connector = Reloader::load(Connector {
+            trust,
+            tls_versions: rustls::ALL_VERSIONS.to_vec(),
+            dial_timeout: Some(timeout),
+            write_timeout: None,
+        })?;
+        Ok(Self::with_connector(
+            connector,
+            FAILURE_WAIT,
+            Some(timeout),
+            None,
+        ))
+    }
+
+    /// Sends every request over HTTP/3, without falling back to TCP.
+    ///
+    /// # Errors
+    /// A TLS file is unreadable or invalid.
+    pub fn use_http3(&mut self) -> Result<(), String> {
+        // Dialing times out before the request does, which shows that nothing was sent.
+        let dial_timeout = self.response_timeout.mul_f64(0.9);
+        self.http3 = Some(Http3Client::new(
+            &self.connector.source().trust,
+            dial_timeout,
+        )?);
+        Ok(())
+    }
+
+    /// Creates a client without endpoints. `via` is added to every request.
+    pub fn with_connector(
+        connector: Reloader<Connector>,
+        failure_wait: Duration,
+        response_timeout: Option<Duration>,
+        via: Option<HeaderValue>,
+    ) -> Self {
+        Self {
+            connector,
+            http3: None,
+            endpoints: Mutex::new(Endpoints::new(failure_wait)),
+            is_quorate: AtomicBool::new(false),
+            request_ids: Arc::new(RequestIds::new()),
+            response_timeout: response_timeout.unwrap_or(RESPONSE_TIMEOUT),
+            via,
+            exhausted: Notify::new(),
+            throttle: LogThrottle::default(),
+        }
+    }
+
+    /// Locks the list of endpoints.
+    pub fn endpoints(&self) -> MutexGuard<'_, Endpoints> {
+        self.endpoints
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the endpoints. New ones are tried after those already known.
+    pub fn set_endpoints(&self, urls: &[String]) {
+        self.endpoints().replace(urls, |positions| positions - 1);
+    }
+
+    /// Whether the members run quorate. etcd has neither request IDs nor resumable streams.
+    pub fn is_quorate(&self) -> bool {
+        self.is_quorate.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Self::is_quorate`].
+    pub fn set_quorate(&self, is_quorate: bool) {
+        self.is_quorate.store(is_quorate, Ordering::Relaxed);
+    }
+
+    /// Sets [`Self::is_quorate`] from the headers of a member's response.
+    pub fn detect_server(&self, headers: &HeaderMap) {
+        self.set_quorate(is_quorate(headers));
+    }
+
+    /// Gives a write to the keys API a request ID, unless it already has one.
+    pub fn assign_id(&self, request: &mut Outgoing) {
+        if !request.is_read() && request.is_for_keys() && !has_id(request) {
+            let (id, header) = self.request_ids.next();
+            request.headers.insert(headers::REQUEST, header);
+            request.id = Some(Arc::new(id));
+        }
+    }
+
+    /// Whether a request may be sent again after it might have arrived.
+    pub fn is_repeatable(&self, request: &Outgoing) -> bool {
+        request.is_read() || (request.is_for_keys() && has_id(request) && self.is_quorate())
+    }
+
+    /// Tries each endpoint at most once.
+    ///
+    /// # Errors
+    /// See [`SendError`]. An HTTP error status is returned as a response.
+    pub async fn send(&self, request: &Outgoing) -> Result<Response<ResponseBody>, SendError> {
+        let started = Instant::now();
+        let (up, down) = self.endpoints().order(started);
+        let available = up.len();
+        let is_repeatable = self.is_repeatable(request);
+        let mut reasons = Vec::new();
+        let mut server_error = None;
+        for endpoint in up.into_iter().chain(down) {
+            match self.send_to(&endpoint, request).await {
+                Ok(response) => {
+                    let may_retry = is_repeatable && started.elapsed() < RESPONSE_TIMEOUT;
+                    if !may_retry || !cannot_serve(request, response.status()) {
+                        return Ok(response);
+                    }
+                    server_error = Some(response);
+                }
+                Err(error) => {
+                    self.record_failure(&endpoint, &error.reason);
+                    if error.may_have_arrived && !is_repeatable {
+                        self.exhausted.notify_one();
+                        return Err(SendError::Indeterminate(endpoint));
+                    }
+                    reasons.push(format!("{endpoint}: {error}"));
+                }
+            }
+        }
+        self.exhausted.notify_one();
+        server_error.ok_or(SendError::Unreachable { available, reasons })
+    }
+
+    /// Sends a request to one endpoint.
+    ///
+    /// # Errors
+    /// The connection failed or timed out.
+    pub async fn send_to(
+        &self,
+        endpoint: &Url,
+        request: &Outgoing,
+    ) -> Result<Response<ResponseBody>, AttemptError> {
+        let failure = |reason, may_have_arrived| AttemptError {
+            reason,
+            may_have_arrived,
+        };
+        let mut addressed = request
+            .to(endpoint)
+            .map_err(|error| failure(error.to_string(), false))?;
+        if let Some(via) = &self.via {
+            addressed.headers_mut().append(header::VIA, via.clone());
+        }
+        let limit = request.timeout.unwrap_or(self.response_timeout);
+        let mut pending = pin!(self.request(addressed));
+        let mut result = timeout(limit.min(SUSPECT_AFTER), &mut pending).await;
+        if result.is_err() && limit > SUSPECT_AFTER {
+            // The caller may give up before the limit, so record the suspicion now.
+            self.endpoints().failed(endpoint, Instant::now());
+            result = timeout(limit - SUSPECT_AFTER, pending).await;
+        }
+        let mut response =
+            result.map_err(|_| failure(format!("timed out after {limit:?}"), true))??;
+        if response.status() == StatusCode::LOOP_DETECTED {
+            return Err(failure(
+                "the endpoint is this proxy itself".to_owned(),
+                false,
+            ));
+        }
+        if cannot_serve(request, response.status()) {
+            self.endpoints().failed(endpoint, Instant::now());
+        } else {
+            self.endpoints().served(endpoint);
+        }
+        response
+            .extensions_mut()
+            .insert(ServedBy(Url::clone(endpoint)));
+        Ok(response)
+    }
+
+    async fn request(
+        &self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<ResponseBody>, AttemptError> {
+        if let Some(http3) = &self.http3 {
+            return Box::pin(http3.request(request)).await;
+        }
+        let client = self.connector.current();
+        let is_tls = request.uri().scheme_str() == Some("https");
+        let mut attempts_left = if is_tls { UNSENT_ATTEMPTS_MAX } else { 1 };
+        let result = loop {
+            attempts_left -= 1;
+            if attempts_left == 0 {
+                break client.request(request).await;
+            }
+            match client.request(request.clone()).await {
+                Err(error) if closed_before_request(&error) => {}
+                result => break result,
+            }
+        };
+        match result {
+            Ok(response) => Ok(response.map(|body| body.map_err(io::Error::other).boxed())),
+            Err(error) => Err(AttemptError::new(&error, !error.is_connect())),
+        }
+    }
+
+    /// The last known health of an endpoint. Starts a new check in the background if one is due.
+    pub(super) fn is_healthy(self: &Arc<Self>, endpoint: &Url) -> bool {
+        let mut endpoints = self.endpoints();
+        if endpoints.claim_check(endpoint, Instant::now()) {
+            let (failover, endpoint) = (Arc::clone(self), Url::clone(endpoint));
+            tokio::spawn(async move { failover.check_health(&endpoint).await });
+        }
+        endpoints.is_healthy(endpoint, Instant::now())
+    }
+
+    async fn check_health(&self, endpoint: &Url) {
+        let request = Outgoing::get(
+            PathAndQuery::from_static("/health?exclude=NOSPACE"),
+            HeaderMap::new(),
+        );
+        let response = self
+            .send_to(endpoint, &request.with_timeout(SUSPECT_AFTER))
+            .await;
+        let is_healthy = response.is_ok_and(|response| response.status() == StatusCode::OK);
+        self.endpoints()
+            .checked(endpoint, is_healthy, Instant::now());
+    }
+
+    fn record_failure(&self, endpoint: &Url, reason: &str) {
+        self.endpoints().failed(endpoint, Instant::now());
+        if self.throttle.allow(endpoint.to_string()) {
+            warn!(%endpoint, reason, "member did not respond; trying another");
+        } else {
+            debug!(%endpoint, reason, "member did not respond");
+        }
+    }
+}
+
+fn has_id(request: &Outgoing) -> bool {
+    [headers::IDEMPOTENCY_KEY, headers::REQUEST]
+        .iter()
+        .any(|name| request.headers.contains_key(name))
+}
+
+/// Whether the status reports a problem of this endpoint, such as having no leader.
+fn cannot_serve(request: &Outgoing, status: StatusCode) -> bool {
+    match status {
+        StatusCode::INTERNAL_SERVER_ERROR | StatusCode::BAD_GATEWAY => true,
+        StatusCode::SERVICE_UNAVAILABLE => is_probe(request.target.path()),
+        _ => false,
+    }
+}
+
+/// Whether the connection ended before any of the request was written.
+fn closed_before_request(error: &dyn std::error::Error) -> bool {
+    let cause = error
+        .source()
+        .and_then(|it| it.downcast_ref::<hyper::Error>());
+    cause.is_some_and(|cause| cause.is_canceled() || cause.is_closed())
+}

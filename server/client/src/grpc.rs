@@ -1,0 +1,260 @@
+//! A gRPC client for one endpoint of the v3 API. It does not retry or fail over.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::future::{Either, Ready, ready};
+use futures_util::stream::{self, Stream};
+use http::Uri;
+use http::uri::PathAndQuery;
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use prost::Message;
+use quorate_proto as pb;
+use quorate_tls::{PemFile, Verifier};
+use rustls::ALL_VERSIONS;
+use tokio::sync::mpsc;
+use tonic::client::Grpc;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status, Streaming};
+use tonic_prost::ProstCodec;
+use tower_service::Service;
+
+use crate::connector::Trust;
+use crate::http1::{Hosts, causes, tls_config};
+use crate::unverified::AnyServer;
+
+/// How a [`GrpcClient`] opens and monitors its connection.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct GrpcSettings {
+    /// The limit for establishing a TCP connection.
+    pub connect_timeout: Duration,
+    /// The silence during a call after which the client checks the connection with a ping.
+    pub ping_interval: Duration,
+    /// The limit for the response to a ping.
+    pub ping_timeout: Duration,
+    /// Whether to accept any server certificate.
+    pub skips_verification: bool,
+    /// Whether to replace a closed connection, which may reach another process at that address.
+    /// Otherwise later calls fail with [`GrpcClient::CLOSED`].
+    pub reconnects: bool,
+}
+
+impl Default for GrpcSettings {
+    fn default() -> Self {
+        Self {
+            connect_timeout: Duration::from_secs(5),
+            ping_interval: Duration::from_secs(30),
+            ping_timeout: Duration::from_secs(20),
+            skips_verification: false,
+            reconnects: true,
+        }
+    }
+}
+
+/// A v3 client. Clones share one connection, which is opened on demand.
+#[derive(Clone, Debug)]
+pub struct GrpcClient {
+    grpc: Grpc<Client<Dialer, tonic::body::Body>>,
+    metadata: MetadataMap,
+}
+
+#[derive(Clone, Debug)]
+struct Dialer {
+    inner: Inner,
+    reconnects: bool,
+    has_dialed: Arc<AtomicBool>,
+}
+
+type Inner = HttpsConnector<HttpConnector<Hosts>>;
+
+impl Service<Uri> for Dialer {
+    type Response = <Inner as Service<Uri>>::Response;
+    type Error = <Inner as Service<Uri>>::Error;
+    type Future =
+        Either<<Inner as Service<Uri>>::Future, Ready<Result<Self::Response, Self::Error>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        if self.has_dialed.swap(true, Ordering::Relaxed) && !self.reconnects {
+            return Either::Right(ready(Err(io::Error::other(GrpcClient::CLOSED).into())));
+        }
+        Either::Left(self.inner.call(uri))
+    }
+}
+
+macro_rules! unary_methods {
+    ($($name:ident($request:ident) -> $response:ident = $path:literal;)*) => {$(
+        #[doc = concat!("Calls `", $path, "`.")]
+        pub async fn $name(&self, request: pb::$request) -> Result<pb::$response, Status> {
+            self.unary(concat!("/etcdserverpb.", $path), request).await
+        }
+    )*};
+}
+
+impl GrpcClient {
+    /// Part of the error of a call that was not sent; see [`GrpcSettings::reconnects`].
+    pub const CLOSED: &str = "the connection has closed";
+
+    /// Creates a client for an `http` or `https` URL.
+    ///
+    /// # Errors
+    /// The URL or one of the TLS files is invalid.
+    pub fn new(url: &str, trust: &Trust) -> Result<Self, String> {
+        Self::with_settings(url, trust, GrpcSettings::default())
+    }
+
+    /// Like [`Self::new`], with other than the default settings.
+    ///
+    /// # Errors
+    /// The URL or one of the TLS files is invalid.
+    pub fn with_settings(url: &str, trust: &Trust, settings: GrpcSettings) -> Result<Self, String> {
+        let origin: Uri = url
+            .trim_end_matches('/')
+            .parse()
+            .map_err(|error| format!("{url}: {error}"))?;
+        let verifier = match origin.scheme_str() {
+            Some("http") => Verifier::default(),
+            Some("https") if settings.skips_verification => Verifier::default(),
+            Some("https") => {
+                Verifier::new(&PemFile::read_ca(trust.trusted_ca.as_deref(), "--ca-file")?)?
+            }
+            _ => return Err(format!("{url}: expected an http or https URL")),
+        };
+        let pair = match &trust.pair {
+            Some((cert, key)) => Some(PemFile::read(cert)?.with_key(&PemFile::read(key)?)?),
+            None => None,
+        };
+        let mut http = HttpConnector::new_with_resolver(Hosts::default());
+        http.set_connect_timeout(Some(settings.connect_timeout));
+        http.set_nodelay(true);
+        http.enforce_http(false);
+        let mut tls = tls_config(verifier, pair, ALL_VERSIONS)?;
+        if settings.skips_verification {
+            let verifier = Arc::new(AnyServer::default());
+            tls.dangerous().set_certificate_verifier(verifier);
+        }
+        let https = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http()
+            .enable_http2()
+            .wrap_connector(http);
+        let client = Client::builder(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .http2_only(true)
+            .http2_keep_alive_interval(settings.ping_interval)
+            .http2_keep_alive_timeout(settings.ping_timeout)
+            .build(Dialer {
+                inner: https,
+                reconnects: settings.reconnects,
+                has_dialed: Arc::default(),
+            });
+        Ok(Self {
+            grpc: Grpc::with_origin(client, origin).max_decoding_message_size(usize::MAX),
+            metadata: MetadataMap::new(),
+        })
+    }
+
+    /// A client on the same connection that adds this metadata to every call.
+    ///
+    /// # Errors
+    /// The value is not allowed in a header.
+    pub fn with_metadata(&self, name: &'static str, value: &str) -> Result<Self, Status> {
+        let invalid = |_| Status::invalid_argument(format!("invalid value for metadata {name}"));
+        let mut client = self.clone();
+        client
+            .metadata
+            .insert(name, value.parse().map_err(invalid)?);
+        Ok(client)
+    }
+
+    /// Logs in, and uses the token for later calls.
+    pub async fn authenticate(&mut self, user: &str, password: &str) -> Result<(), Status> {
+        // etcd refuses a login that carries an expired token.
+        self.metadata.remove("token");
+        let request = pb::AuthenticateRequest {
+            name: user.to_owned(),
+            password: password.to_owned(),
+        };
+        let response: pb::AuthenticateResponse = self
+            .unary("/etcdserverpb.Auth/Authenticate", request)
+            .await?;
+        *self = self.with_metadata("token", &response.token)?;
+        Ok(())
+    }
+
+    /// Calls a unary method such as `/etcdserverpb.KV/Range`.
+    pub async fn unary<Req, Resp>(&self, path: &'static str, request: Req) -> Result<Resp, Status>
+    where
+        Req: Message + 'static,
+        Resp: Message + Default + 'static,
+    {
+        let (mut grpc, path) = (self.grpc.clone(), PathAndQuery::from_static(path));
+        let response = grpc.unary(self.request(request), path, ProstCodec::default());
+        Ok(response.await.map_err(explain)?.into_inner())
+    }
+
+    /// Calls a streaming method.
+    pub async fn streaming<Req, Resp>(
+        &self,
+        path: &'static str,
+        requests: impl Stream<Item = Req> + Send + 'static,
+    ) -> Result<Streaming<Resp>, Status>
+    where
+        Req: Message + 'static,
+        Resp: Message + Default + 'static,
+    {
+        let (mut grpc, path) = (self.grpc.clone(), PathAndQuery::from_static(path));
+        let response = grpc.streaming(self.request(requests), path, ProstCodec::default());
+        Ok(response.await.map_err(explain)?.into_inner())
+    }
+
+    /// Opens a watch stream. etcd responds only after a request, so use [`Self::streaming`] there.
+    pub async fn watch(
+        &self,
+    ) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>), Status> {
+        let (sender, mut receiver) = mpsc::channel(16);
+        let requests = stream::poll_fn(move |context| receiver.poll_recv(context));
+        Ok((
+            sender,
+            self.streaming("/etcdserverpb.Watch/Watch", requests)
+                .await?,
+        ))
+    }
+
+    unary_methods! {
+        range(RangeRequest) -> RangeResponse = "KV/Range";
+        put(PutRequest) -> PutResponse = "KV/Put";
+        delete_range(DeleteRangeRequest) -> DeleteRangeResponse = "KV/DeleteRange";
+        txn(TxnRequest) -> TxnResponse = "KV/Txn";
+        compact(CompactionRequest) -> CompactionResponse = "KV/Compact";
+        lease_grant(LeaseGrantRequest) -> LeaseGrantResponse = "Lease/LeaseGrant";
+        lease_revoke(LeaseRevokeRequest) -> LeaseRevokeResponse = "Lease/LeaseRevoke";
+        lease_time_to_live(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse
+            = "Lease/LeaseTimeToLive";
+        lease_leases(LeaseLeasesRequest) -> LeaseLeasesResponse = "Lease/LeaseLeases";
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.metadata_mut().clone_from(&self.metadata);
+        request
+    }
+}
+
+/// Reports a transport error as `Unavailable`, with its causes.
+fn explain(status: Status) -> Status {
+    match std::error::Error::source(&status) {
+        Some(error) => Status::unavailable(causes(error)),
+        None => status,
+    }
+}

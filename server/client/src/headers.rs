@@ -1,0 +1,12 @@
+//! The headers of the v2 API that the client reads or sets.
+
+use http::HeaderName;
+
+/// The store's v2 index.
+pub const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
+/// A client's ID for a write. A retry with the same ID gets the first attempt's response.
+pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// A request ID for senders of many writes, such as a proxy: `SESSION:SEQUENCE:ACKED`, in decimal.
+/// The session is random, the sequence increases by one, and the cached responses up to `ACKED` may
+/// be dropped.
+pub const REQUEST: HeaderName = HeaderName::from_static("x-quorate-request");

@@ -1,0 +1,41 @@
+//! Client logic that hides member failures, shared by the proxy and quoratectl.
+//!
+//! This crate is internal to quorate, and promises nothing: any release may change its API.
+//! Other programs should use the crate `etcd-client`.
+//!
+//! Invariants:
+//! - A request that may have arrived is sent again only if that cannot apply it twice: it is a
+//!   read, or a write with an ID that the cluster deduplicates.
+//! - A watch yields each event once and in order, or ends. It never skips one.
+
+#![forbid(unsafe_code)]
+
+mod attempt;
+mod backoff;
+mod connector;
+mod endpoints;
+pub mod event_stream;
+mod failover;
+mod grpc;
+pub mod headers;
+pub mod http1;
+mod http3;
+mod outgoing;
+pub mod quic;
+mod request_ids;
+pub mod tcp;
+mod unverified;
+mod watch;
+
+pub use attempt::{AttemptError, ResponseBody};
+pub use backoff::Backoff;
+pub use connector::{Connector, Trust, tls_config};
+pub use endpoints::Endpoints;
+pub use failover::{Failover, SendError};
+pub use grpc::{GrpcClient, GrpcSettings};
+pub use outgoing::{Outgoing, is_discovery, is_probe};
+pub use watch::{ResumingWatch, WatchUpdate, etcd_index};
+
+pub use quorate_util::values::{
+    boolean as parse_bool, bytes as parse_bytes, duration as parse_duration,
+};

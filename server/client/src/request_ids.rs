@@ -1,0 +1,87 @@
+//! Request IDs, by which the cluster recognizes a retried write.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use http::HeaderValue;
+use quorate_util::random;
+
+/// Issues the IDs of one client session.
+#[derive(Debug)]
+pub(super) struct RequestIds {
+    session: u64,
+    issued: Mutex<Issued>,
+}
+
+#[derive(Debug, Default)]
+struct Issued {
+    last: u64,
+    /// Sequence numbers of writes that may still be retried.
+    open: BTreeSet<u64>,
+}
+
+/// The ID of one write. Once it is dropped, the cluster may forget that write's result.
+#[derive(Debug)]
+pub(super) struct RequestId {
+    ids: Arc<RequestIds>,
+    sequence: u64,
+}
+
+impl RequestIds {
+    pub(super) fn new() -> Self {
+        Self {
+            session: u64::from_le_bytes(random::bytes()),
+            issued: Mutex::default(),
+        }
+    }
+
+    /// The next ID and its header, `SESSION:SEQUENCE:ACKED`.
+    pub(super) fn next(self: &Arc<Self>) -> (RequestId, HeaderValue) {
+        let mut issued = self.issued();
+        issued.last += 1;
+        let sequence = issued.last;
+        issued.open.insert(sequence);
+        let oldest = issued.open.first().expect("just inserted");
+        let name = format!("{}:{sequence}:{}", self.session, oldest - 1);
+        drop(issued);
+        let ids = Arc::clone(self);
+        let name = HeaderValue::try_from(name).expect("digits");
+        (RequestId { ids, sequence }, name)
+    }
+
+    fn issued(&self) -> MutexGuard<'_, Issued> {
+        self.issued.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for RequestId {
+    fn drop(&mut self) {
+        self.ids.issued().open.remove(&self.sequence);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_finished_writes_are_acknowledged() {
+        let ids = Arc::new(RequestIds::new());
+        let next = || {
+            let (number, name) = ids.next();
+            let name = name.to_str().expect("digits").to_owned();
+            let (session, rest) = name.split_once(':').expect("three fields");
+            assert_eq!(session, ids.session.to_string());
+            (number, rest.to_owned())
+        };
+        let (first, name) = next();
+        assert_eq!(name, "1:0");
+        let (second, name) = next();
+        assert_eq!(name, "2:0");
+        drop(second);
+        let (_third, name) = next();
+        assert_eq!(name, "3:0");
+        drop(first);
+        assert_eq!(next().1, "4:2");
+    }
+}

@@ -1,0 +1,47 @@
+//! Outgoing TCP connections, and the keepalive settings that listeners use too.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+/// The idle time before TCP keepalive probes, and their interval. A watch may be silent for days,
+/// so only probes detect a client that has lost power.
+pub const KEEPALIVE: Duration = Duration::from_secs(15);
+
+/// The number of unanswered probes after which the connection is dropped.
+pub const KEEPALIVE_RETRIES: u32 = 4;
+
+/// The delay between connection attempts to successive addresses (RFC 8305 §5).
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// Connects to the first of `addresses` that accepts. Attempts overlap, so an unresponsive address
+/// causes only a short delay.
+///
+/// # Errors
+///
+/// The error of the last attempt, or `AddrNotAvailable` if there are no addresses.
+pub async fn connect(addresses: impl IntoIterator<Item = SocketAddr>) -> io::Result<TcpStream> {
+    let mut addresses = addresses.into_iter();
+    let mut trying = JoinSet::new();
+    let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    loop {
+        let next = addresses.next();
+        let is_last = next.is_none();
+        if let Some(address) = next {
+            trying.spawn(TcpStream::connect(address));
+        }
+        tokio::select! {
+            tried = trying.join_next() => match tried {
+                Some(Ok(Ok(stream))) => return Ok(stream),
+                Some(Ok(Err(error))) => failure = error,
+                Some(Err(error)) => failure = error.into(),
+                None => return Err(failure),
+            },
+            () = sleep(HEAD_START), if !is_last => {}
+        }
+    }
+}

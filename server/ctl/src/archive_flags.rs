@@ -1,0 +1,71 @@
+//! The flags that say how to reach and read a continuous backup.
+
+use std::fs::File;
+use std::path::PathBuf;
+
+use clap::Args;
+use quorate_backup::archive::{self, Location, Point};
+
+use crate::error::{Error, Result};
+use crate::history::neighbors;
+use crate::output::{errln, printable};
+
+#[derive(Args)]
+pub(crate) struct S3Options {
+    /// The URL of an S3-compatible store [default: AWS_ENDPOINT_URL, or else Amazon S3]
+    #[arg(long, value_name = "URL")]
+    s3_endpoint: Option<String>,
+    /// CA bundle for verifying the store [default: SSL_CERT_FILE, or else the system's]
+    #[arg(long, value_name = "FILE")]
+    s3_ca_file: Option<PathBuf>,
+}
+
+impl S3Options {
+    pub(crate) fn location(&self, url: &str) -> Location {
+        let mut location = Location::new(url);
+        location.s3_endpoint.clone_from(&self.s3_endpoint);
+        location.s3_ca_file.clone_from(&self.s3_ca_file);
+        location
+    }
+}
+
+#[derive(Args)]
+pub(crate) struct ReadOptions {
+    /// The age private key of an encrypted continuous backup
+    #[arg(long, value_name = "FILE")]
+    identity: Option<PathBuf>,
+    /// A timeline or a cluster ID, if the continuous backup holds several
+    #[arg(long, value_name = "NAME")]
+    pub(crate) timeline: Option<String>,
+    #[command(flatten)]
+    s3: S3Options,
+}
+
+impl ReadOptions {
+    pub(crate) fn location(&self, url: &str) -> Location {
+        let mut location = self.s3.location(url);
+        location.identity_file.clone_from(&self.identity);
+        location
+    }
+
+    /// Writes the state at `point` to `output` as a backup file, and reports which state that is.
+    pub(crate) async fn extract(&self, url: &str, point: Point, output: File) -> Result<()> {
+        let location = self.location(url);
+        let restored = archive::state_at(&location, self.timeline.clone(), point, output).await?;
+        for warning in &restored.warnings {
+            errln!("Warning: {warning}");
+        }
+        errln!("Found {}", restored.mark.describe());
+        if let Point::Time(_) = point {
+            neighbors::print_restored(&restored);
+        }
+        Ok(())
+    }
+}
+
+impl From<archive::Error> for Error {
+    fn from(error: archive::Error) -> Self {
+        // It may quote a response of the store.
+        Self::new(printable(&error.to_string()))
+    }
+}

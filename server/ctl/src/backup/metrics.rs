@@ -1,0 +1,173 @@
+//! The metrics of `backup run`, and the listener that serves them.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response, StatusCode};
+use http_body_util::Full;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use quorate_backup::archive::writer::{Clock, Moment, Status};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+const CONNECTIONS_MAX: usize = 64;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Metrics {
+    clock: Clock,
+    started: Moment,
+    status: Mutex<Status>,
+}
+
+impl Metrics {
+    pub(super) fn new(clock: Clock) -> Self {
+        Self {
+            clock,
+            started: clock.now(),
+            status: Mutex::default(),
+        }
+    }
+
+    pub(super) fn update(&self, status: Status) {
+        *self.status() = status;
+    }
+
+    fn status(&self) -> MutexGuard<'_, Status> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn registry(&self) -> Registry {
+        let (status, now) = (*self.status(), self.clock.now());
+        // Until this process has reached the cluster, the archive's end is all that is known.
+        let archived = status.latest.map(|mark| seconds(mark.time_ms));
+        let archived = archived.filter(|&time| time <= seconds(self.started.unix_ms));
+        let time = |moment: Option<Moment>| {
+            let time = moment.map(|it| seconds(now.unix_ms) - it.age(now).as_secs_f64());
+            time.or(archived).unwrap_or(0.0)
+        };
+        let lag = match (status.stored, archived) {
+            (None, Some(time)) => (seconds(now.unix_ms) - time).max(0.0),
+            (stored, _) => stored.unwrap_or(self.started).age(now).as_secs_f64(),
+        };
+        let event = |moment: Option<Moment>| moment.map_or(0.0, |it| seconds(it.unix_ms));
+        let gauges = [
+            (
+                "restorable_timestamp_seconds",
+                "A check has found that every write before this time can be restored",
+                time(status.restorable),
+            ),
+            (
+                "last_success_timestamp_seconds",
+                "Every write that was acknowledged before this time is stored",
+                time(status.stored),
+            ),
+            (
+                "lag_seconds",
+                "Time since the last success, or else the start",
+                lag,
+            ),
+            (
+                "last_full_timestamp_seconds",
+                "Time of the newest full backup",
+                status.last_full.map_or(0.0, |mark| seconds(mark.time_ms)),
+            ),
+            (
+                "last_gap_timestamp_seconds",
+                "When this process last left a gap",
+                event(status.last_gap),
+            ),
+            (
+                "last_cluster_change_timestamp_seconds",
+                "When this process last moved to another cluster",
+                event(status.last_cluster_change),
+            ),
+        ];
+        let numbers = [
+            (
+                "revision",
+                "The last v3 revision that is stored",
+                status.revision,
+            ),
+            (
+                "foreign_endpoints",
+                "Endpoints that serve another cluster",
+                status.foreign_endpoints.try_into().unwrap_or(i64::MAX),
+            ),
+        ];
+        let counters = [
+            (
+                "written_bytes",
+                "Size of the objects written",
+                status.written_bytes,
+            ),
+            (
+                "failures",
+                "Failed attempts to store changes, and failed checks",
+                status.failures,
+            ),
+            (
+                "full_failures",
+                "Failed full backups and deletions",
+                status.full_failures,
+            ),
+        ];
+        let mut registry = Registry::with_prefix("quorate_backup");
+        for (name, help, value) in gauges {
+            registry.register(name, help, ConstGauge::new(value));
+        }
+        for (name, help, value) in numbers {
+            registry.register(name, help, ConstGauge::new(value));
+        }
+        for (name, help, value) in counters {
+            registry.register(name, help, ConstCounter::new(value));
+        }
+        registry
+    }
+
+    fn respond(&self, path: &str) -> Response<Full<Bytes>> {
+        let mut response = Response::default();
+        if path != "/metrics" {
+            *response.status_mut() = StatusCode::NOT_FOUND;
+            return response;
+        }
+        let kind = HeaderValue::from_static(quorate_runtime::CONTENT_TYPE);
+        response.headers_mut().insert(CONTENT_TYPE, kind);
+        *response.body_mut() = quorate_runtime::encode_metrics(&self.registry()).into();
+        response
+    }
+
+    /// Serves one request on each connection.
+    pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) {
+        let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+            let Ok((stream, _)) = listener.accept().await else {
+                sleep(Duration::from_millis(100)).await;
+                continue;
+            };
+            let metrics = Arc::clone(&self);
+            let service = service_fn(move |request: http::Request<_>| {
+                std::future::ready(Ok::<_, Infallible>(metrics.respond(request.uri().path())))
+            });
+            let connection = http1::Builder::new()
+                .keep_alive(false)
+                .serve_connection(TokioIo::new(stream), service);
+            tokio::spawn(async move {
+                let _ = timeout(CONNECTION_TIMEOUT, connection).await;
+                drop(slot);
+            });
+        }
+    }
+}
+
+fn seconds(time_ms: u64) -> f64 {
+    Duration::from_millis(time_ms).as_secs_f64()
+}

@@ -1,0 +1,299 @@
+//! `bench`: measures throughput and latency with keys below a fresh prefix, then deletes them.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use clap::{Args, value_parser};
+use hdrhistogram::Histogram;
+use quorate_client::{parse_bytes, parse_duration};
+use quorate_load::{Api, Generator, Plan, RateSearch, Report, Target, Workload};
+use serde_json::{Value, json};
+use tokio::task::spawn_blocking;
+
+use crate::client::Client;
+use crate::error::{Error, Result, exit};
+use crate::options::Options;
+use crate::output::{self, errln, outln, printable};
+use crate::signals::{Signals, exit_code};
+
+const QUANTILES: [(&str, f64); 5] = [
+    ("p50", 0.5),
+    ("p90", 0.9),
+    ("p99", 0.99),
+    ("p99.9", 0.999),
+    ("max", 1.0),
+];
+
+#[derive(Args)]
+pub(crate) struct Bench {
+    #[arg(default_value = "put")]
+    workload: Workload,
+    /// The API to use [default: v2, or v3 for the kubernetes workload and if v2 is off]
+    #[arg(long)]
+    api: Option<Api>,
+    /// Requests in flight; in v2, each has its own connection
+    #[arg(long, default_value_t = 64)]
+    clients: usize,
+    /// gRPC connections per endpoint
+    #[arg(long, default_value_t = 4)]
+    connections: usize,
+    /// Stop after this time [default: 10s, unless --requests is given]
+    #[arg(long, value_parser = parse_duration)]
+    duration: Option<Duration>,
+    /// Stop after this many requests
+    #[arg(long, value_parser = value_parser!(u64).range(1..))]
+    requests: Option<u64>,
+    /// Send this many requests per second, and count latency from when each was due
+    #[arg(long)]
+    rate: Option<f64>,
+    /// Number of keys
+    #[arg(long, default_value_t = 1000)]
+    keys: u64,
+    /// Size of each value
+    #[arg(long, default_value = "256", value_name = "BYTES", value_parser = parse_bytes)]
+    value_size: u64,
+    /// Keys per page of a v3 range; 0 for all
+    #[arg(long, default_value_t = 500)]
+    limit: u32,
+    /// Number of watchers in the watch workload
+    #[arg(long, default_value_t = 100)]
+    watchers: usize,
+    /// Events of the watch workload that may be undelivered; 1 waits for every watcher
+    #[arg(long, default_value_t = 20)]
+    window: u32,
+    /// Compact every second in the kubernetes workload. This discards the history of all keys
+    #[arg(long)]
+    compact: bool,
+    /// Allow stale reads instead of linearizable ones
+    #[arg(long)]
+    local: bool,
+    /// Directory in which to create the temporary prefix
+    #[arg(long, default_value = "/")]
+    prefix: String,
+}
+
+impl Bench {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        if options.http3 {
+            return Err(Error::new("bench uses HTTP/1.1 or gRPC; remove --http3"));
+        }
+        let plan = self.plan();
+        plan.validate()?;
+        let target = self.target(options).await?;
+        let prefix = target.prefix.clone();
+        let _limit = quorate::server::raise_files();
+        let mut signals = Signals::new()?;
+        let interrupted = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&interrupted);
+        let mut task = spawn_blocking(move || measure(target, &plan, flag));
+        let mut status = Ok(());
+        let (report, cleanup) = loop {
+            tokio::select! {
+                finished = &mut task => break finished.map_err(Error::new)??,
+                signal = signals.recv() => {
+                    status = Err(Error::silent(exit_code(signal.as_raw())));
+                    if interrupted.swap(true, Ordering::Relaxed) {
+                        errln!("keys may remain below {prefix}");
+                        return status;
+                    }
+                }
+            }
+        };
+        if cleanup.is_err() {
+            errln!("cleanup failed; keys may remain below {prefix}");
+        }
+        let report = report.map_err(request_failed)?;
+        if options.is_json() {
+            print_json(&report);
+        } else {
+            self.print(&report);
+        }
+        report.check().and(cleanup).map_err(request_failed)?;
+        status
+    }
+
+    fn plan(&self) -> Plan {
+        let mut plan = Plan::new(self.workload, self.clients);
+        if let Some(requests) = self.requests {
+            (plan.requests, plan.duration) = (requests, Plan::DURATION_MAX);
+        }
+        plan.duration = self.duration.unwrap_or(plan.duration);
+        plan.connections = self.connections;
+        plan.watchers = self.watchers;
+        plan.window = self.window;
+        plan.compacts = self.compact;
+        plan.rate = self.rate;
+        plan.keys = self.keys;
+        plan.value_bytes = usize::try_from(self.value_size).unwrap_or(usize::MAX);
+        plan.limit = self.limit;
+        plan.serializable = self.local;
+        plan.query = if self.local {
+            "?quorum=false"
+        } else {
+            "?quorum=true"
+        };
+        plan
+    }
+
+    async fn target(&self, options: &Options) -> Result<Target> {
+        let mut endpoints = options.endpoint_urls().await?;
+        if options.uses_default_endpoints() {
+            // The second default is a fallback port, not another member.
+            endpoints.truncate(1);
+        }
+        let (parent, id) = (
+            self.prefix.trim_end_matches('/'),
+            RandomState::new().hash_one(0),
+        );
+        let prefix = format!("{parent}/quorate-bench-{id:016x}");
+        let api = match self.api {
+            Some(api) => api,
+            None if self.workload == Workload::Kubernetes => Api::V3,
+            None => match Client::connect(&options.anonymous().requiring_v2()).await {
+                Err(error) if error.is_needs_v3() => Api::V3,
+                _ => Api::V2,
+            },
+        };
+        let mut target = Target::new(endpoints, api, &prefix);
+        target.trust = options.trust()?;
+        target.timeout = options.total_timeout;
+        if let Some(given) = &options.username {
+            target.credentials = Some(options.user_and_password(given, "Password: ")?);
+        }
+        Ok(target)
+    }
+
+    fn print(&self, report: &Report) {
+        let Report {
+            succeeded,
+            elapsed,
+            refused,
+            failed,
+            unsent,
+            ..
+        } = report;
+        let unit = if self.workload == Workload::Watch {
+            "events"
+        } else {
+            "requests"
+        };
+        outln!(
+            "{succeeded} {unit} in {elapsed:.2?}: {:.0} per second",
+            report.rate()
+        );
+        if refused + failed + unsent > 0 {
+            outln!("{refused} refused, {failed} without a response, {unsent} due but not sent");
+        }
+        let row = |name: &str, histogram: &Histogram<u64>| {
+            let cells = QUANTILES.map(|(_, at)| format!("{:.3}", milliseconds(histogram, at)));
+            [&[name.to_owned()][..], &cells].concat()
+        };
+        let mut rows = vec![row("latency", &report.latency)];
+        if self.rate.is_some() || self.workload == Workload::Kubernetes {
+            rows.push(row("service time", &report.service_time));
+        }
+        for (name, times) in [
+            ("watch delay", &report.watch_delay),
+            ("list page", &report.page_time),
+        ] {
+            rows.extend((!times.is_empty()).then(|| row(name, times)));
+        }
+        if *refused > 0 {
+            rows.push(row("refusal time", &report.refusal_time));
+        }
+        output::table(
+            &[&["ms"][..], &QUANTILES.map(|(name, _)| name)].concat(),
+            &rows,
+        );
+    }
+}
+
+/// Returns the results of the run and of the cleanup, which follows a failed run too.
+fn measure(
+    target: Target,
+    plan: &Plan,
+    interrupted: Arc<AtomicBool>,
+) -> Result<(io::Result<Report>, io::Result<()>)> {
+    let mut generator = Generator::new(target)?;
+    generator.interrupted = interrupted;
+    // Nothing is written unless this user can also delete it.
+    generator.clean_up().map_err(request_failed)?;
+    let mut setup = plan.clone();
+    if matches!(plan.workload, Workload::Put | Workload::Watch) {
+        // One write reveals an unsupported API or value size.
+        setup.keys = 1;
+    }
+    let report = generator.fill(&setup).and_then(|()| {
+        let is_open_ended = plan.rate.is_none() && plan.requests == u64::MAX;
+        match plan.workload == Workload::Kubernetes && is_open_ended {
+            true => search(&generator, plan.clone()),
+            false => generator.run(plan),
+        }
+    });
+    Ok((report, generator.clean_up()))
+}
+
+/// Returns the run at the highest rate that meets the latency limit.
+fn search(generator: &Generator, mut plan: Plan) -> io::Result<Report> {
+    let (mut search, limit) = (RateSearch::default(), RateSearch::LIMIT);
+    while let Some(rate) = search.next_rate() {
+        plan.rate = Some(rate);
+        let report = match generator.run(&plan) {
+            // The search overloads the cluster on purpose, so lists and watches may time out.
+            Err(error) if search.sustained().is_some() => {
+                errln!(
+                    "{rate:.0} updates per second: {}",
+                    printable(&error.to_string())
+                );
+                search.record_failure(rate);
+                continue;
+            }
+            report => report?,
+        };
+        if generator.interrupted.load(Ordering::Relaxed) {
+            return Ok(report);
+        }
+        let error = report
+            .check()
+            .err()
+            .map(|it| printable(&it.to_string()).to_string());
+        let verdict = match search.record(rate, report) {
+            true => format!("p99 and watch delay are under {limit:?}"),
+            false => error.unwrap_or_else(|| format!("p99 or watch delay is over {limit:?}")),
+        };
+        errln!("{rate:.0} updates per second: {verdict}");
+    }
+    let sustained = search.sustained().map(|(_, report)| report.clone());
+    sustained.ok_or_else(|| io::Error::other(format!("no rate met the limit of {limit:?}")))
+}
+
+fn request_failed(error: io::Error) -> Error {
+    Error::new(printable(&error.to_string())).with_exit(exit::REQUEST_FAILED)
+}
+
+fn milliseconds(histogram: &Histogram<u64>, quantile: f64) -> f64 {
+    histogram.value_at_quantile(quantile) as f64 / 1e6
+}
+
+fn print_json(report: &Report) {
+    let quantiles = |histogram: &Histogram<u64>| {
+        let pairs = QUANTILES.map(|(name, at)| (name, milliseconds(histogram, at)));
+        (!histogram.is_empty()).then(|| Value::from_iter(pairs))
+    };
+    output::json(&json!({
+        "seconds": report.elapsed.as_secs_f64(),
+        "perSecond": report.rate(),
+        "succeeded": report.succeeded,
+        "refused": report.refused,
+        "failed": report.failed,
+        "unsent": report.unsent,
+        "latencyMs": quantiles(&report.latency),
+        "serviceTimeMs": quantiles(&report.service_time),
+        "watchDelayMs": quantiles(&report.watch_delay),
+        "listPageMs": quantiles(&report.page_time),
+        "refusalTimeMs": quantiles(&report.refusal_time),
+    }));
+}

@@ -1,0 +1,126 @@
+//! Lists the v2 commands and quorate's own.
+
+use std::env;
+use std::path::Path;
+
+use clap::{Parser, Subcommand};
+
+use crate::options::Options;
+use crate::{
+    auth, backup, bench, dev, doctor, export, health, history, import, keys, lock, member, purge,
+    rollout, snapshot, tree, undo, watch,
+};
+
+/// Command-line client for quorate and etcd
+#[derive(Parser)]
+#[command(name = "quoratectl", args_override_self = true)]
+pub(crate) struct Cli {
+    /// Print the version
+    #[arg(short, long)]
+    pub(crate) version: bool,
+    #[command(subcommand)]
+    pub(crate) command: Option<Command>,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    #[command(flatten)]
+    Keys(keys::Command),
+    /// Show a directory as a tree, with values and TTLs
+    Tree(tree::Tree),
+    /// Wait for a key to change and print the change
+    Watch(watch::Watch),
+    /// Run a command each time a key changes
+    ExecWatch(watch::ExecWatch),
+    /// List the changes to the keys with a prefix, with their times
+    History(history::History),
+    /// Restore the keys with a prefix to an earlier revision or time, or from a backup
+    Undo(Box<undo::Undo>),
+    /// Run a command while holding a distributed lock
+    Lock(lock::Lock),
+    /// Take part in a leader election, or observe one
+    Elect(lock::Elect),
+    /// Show the leader, lag, disk space and format of every member
+    Status,
+    /// Look for problems and explain how to fix them
+    Doctor(doctor::Doctor),
+    /// Check the health of every member
+    ClusterHealth(health::ClusterHealth),
+    /// List, add, remove and replace members
+    #[command(subcommand)]
+    Member(member::Command),
+    /// Transfer leadership to another member
+    MoveLeader(member::MoveLeader),
+    /// Manage users
+    #[command(subcommand)]
+    User(auth::UserCommand),
+    /// Manage roles and their permissions
+    #[command(subcommand)]
+    Role(auth::RoleCommand),
+    /// Enable or disable authentication
+    #[command(subcommand)]
+    Auth(auth::AuthCommand),
+    /// Save, inspect and restore backups
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
+    /// Erase overwritten and deleted values from every member's memory and disk
+    Purge(purge::Purge),
+    /// Run, list and verify a continuous backup
+    Backup(Box<backup::Backup>),
+    /// Write a subtree as JSON
+    Export(export::Export),
+    /// Import keys from a JSON file, a running etcd or etcd's data directory
+    Import(Box<import::Import>),
+    /// Measure throughput and latency, using temporary keys
+    Bench(bench::Bench),
+    /// Run a local cluster for development
+    Dev(dev::Dev),
+    /// Carry out the rolling updates of the Helm chart's StatefulSet
+    #[command(hide = true)]
+    Rollout(rollout::Rollout),
+    /// Print a shell completion script
+    Completion { shell: clap_complete::Shell },
+}
+
+impl Command {
+    pub(crate) const fn is_from_etcdctl(&self) -> bool {
+        matches!(
+            self,
+            Self::Keys(_)
+                | Self::Watch(_)
+                | Self::ExecWatch(_)
+                | Self::ClusterHealth(_)
+                | Self::Member(_)
+                | Self::User(_)
+                | Self::Role(_)
+                | Self::Auth(_)
+        )
+    }
+
+    /// Whether it fails on a server with `--enable-v2=false`.
+    pub(crate) const fn needs_v2(&self) -> bool {
+        matches!(
+            self,
+            Self::Keys(_)
+                | Self::Watch(_)
+                | Self::ExecWatch(_)
+                | Self::Lock(_)
+                | Self::Elect(_)
+                | Self::User(_)
+                | Self::Role(_)
+                | Self::Auth(_)
+        )
+    }
+}
+
+/// `etcdctl` when started through a link of that name.
+pub(crate) fn program_name() -> &'static str {
+    let path = env::args_os().next().unwrap_or_default();
+    if Path::new(&path).ends_with("etcdctl") {
+        "etcdctl"
+    } else {
+        "quoratectl"
+    }
+}

@@ -1,0 +1,413 @@
+//! The connection to a cluster: endpoint synchronization, and retries within a time limit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, Method, StatusCode};
+use http_body_util::BodyExt as _;
+use quorate_client::{
+    Backoff, Failover, Outgoing, ResponseBody, ResumingWatch, SendError, etcd_index,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::cluster_pin::{ClusterPin, PIN_TIMEOUT};
+use crate::error::{Error, Result, exit, tls_advice};
+use crate::event::{Event, has_replaced_bytes};
+use crate::options::{Options, V3Fallback};
+use crate::output::errln;
+pub(crate) use crate::request::{Request, Response};
+
+/// Frequent heartbeats let a watch leave a frozen member within seconds.
+const WATCH_HEARTBEAT: Duration = Duration::from_secs(1);
+
+/// Returns options whose clients all stay on one cluster. Fails if the given endpoints already
+/// serve two.
+pub(crate) async fn pin_cluster(options: &Options) -> Result<Options> {
+    let pin = ClusterPin::default();
+    let has_several = options
+        .endpoints
+        .as_ref()
+        .is_some_and(|it| it.contains(','));
+    // The command itself reports bad options and unreachable endpoints.
+    if has_several && let Ok(client) = Client::new(&options.anonymous()).await {
+        // etcd has only the first route, and quorate without v2 only the second.
+        let requests = client.seeds.iter().flat_map(|url| {
+            let request = |path| timeout(PIN_TIMEOUT, client.begin_at(url, Request::get(path)));
+            ["/v2/members", "/admin/members"].map(request)
+        });
+        for response in join_all(requests).await.into_iter().flatten().flatten() {
+            pin.check_response(response.headers())?;
+        }
+    }
+    let mut options = options.clone();
+    options.pin = Some(pin);
+    Ok(options)
+}
+
+/// An entry of `/v2/members`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Member {
+    pub(crate) id: String,
+    /// Empty until the member has started.
+    pub(crate) name: String,
+    #[serde(rename = "peerURLs")]
+    pub(crate) peer_urls: Vec<String>,
+    #[serde(rename = "clientURLs")]
+    pub(crate) client_urls: Vec<String>,
+    #[serde(rename = "isLearner")]
+    pub(crate) is_learner: bool,
+}
+
+impl Member {
+    /// The name, or the ID of a member that has none yet.
+    pub(crate) fn label(&self) -> &str {
+        if self.name.is_empty() {
+            &self.id
+        } else {
+            &self.name
+        }
+    }
+}
+
+#[derive(Deserialize)]
+pub(crate) struct MemberList {
+    pub(crate) members: Vec<Member>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Client {
+    failover: Arc<Failover>,
+    options: Arc<Options>,
+    headers: HeaderMap,
+    /// The endpoints from flags or DNS.
+    seeds: Arc<[String]>,
+    /// Off until a member has responded, so that a wrong endpoint fails at once.
+    retries: bool,
+    /// Whether a member runs with `--enable-v2=false`.
+    is_v2_disabled: Arc<AtomicBool>,
+    /// Whether neither route serves the member list, as in etcd without v2.
+    lacks_members: Arc<AtomicBool>,
+}
+
+impl Client {
+    /// Contacts the cluster and, without `--no-sync`, learns the URLs of all its members.
+    pub(crate) async fn connect(options: &Options) -> Result<Self> {
+        if options.v3_fallback.is_some_and(|it| it.if_failed) && !Self::responds(options).await {
+            return Err(Error::needs_v3());
+        }
+        let mut client = Self::new(options).await?;
+        let code = if options.no_sync {
+            exit::REQUEST_FAILED
+        } else {
+            exit::NO_CONNECTION
+        };
+        let synced = client.sync().await;
+        if let Some(fallback) = options.v3_fallback
+            && client.needs_v3(fallback, synced.is_ok()).await
+        {
+            return Err(Error::needs_v3());
+        }
+        synced.map_err(|error| error.with_exit(code))?;
+        client.retries = true;
+        Ok(client)
+    }
+
+    /// Whether an endpoint responds. Sends no credentials, because the scheme may be wrong.
+    pub(crate) async fn responds(options: &Options) -> bool {
+        let Ok(client) = Self::new(&options.anonymous()).await else {
+            return false;
+        };
+        let response = client.send(Request::get("/version")).await;
+        response.is_ok_and(|it| it.status != StatusCode::BAD_REQUEST)
+    }
+
+    async fn needs_v3(&self, fallback: V3Fallback, is_synced: bool) -> bool {
+        // Without a sync, nothing has shown yet whether v2 is served.
+        if is_synced && self.options.no_sync {
+            let _ = self.request_members().await;
+        }
+        self.is_v2_disabled()
+            && (fallback.if_v2_disabled || self.lacks_members.load(Ordering::Relaxed))
+    }
+
+    /// A client that has contacted no member yet, and tries each endpoint once per request.
+    pub(crate) async fn new(options: &Options) -> Result<Self> {
+        let mut failover =
+            Failover::new(options.trust()?, options.timeout).map_err(Error::plain)?;
+        if options.http3 {
+            failover.use_http3().map_err(Error::plain)?;
+        }
+        let seeds = options.endpoint_urls().await?;
+        failover.set_endpoints(&seeds);
+        let authorization = options.authorization()?;
+        Ok(Self {
+            failover: Arc::new(failover),
+            options: Arc::new(options.clone()),
+            headers: HeaderMap::from_iter(authorization.map(|value| (AUTHORIZATION, value))),
+            seeds: seeds.into(),
+            retries: false,
+            is_v2_disabled: Arc::default(),
+            lacks_members: Arc::default(),
+        })
+    }
+
+    /// Detects whether the servers are quorate or etcd, and refreshes the endpoints.
+    pub(crate) async fn sync(&self) -> Result<()> {
+        let response = if self.options.no_sync {
+            self.send(Request::get("/version")).await?
+        } else {
+            self.request_members().await?
+        };
+        if response.status.is_success() {
+            self.failover.detect_server(&response.headers);
+        }
+        if !self.options.no_sync {
+            if response.status == StatusCode::NOT_FOUND {
+                return Err(Error::new(
+                    "the endpoint does not serve the v2 API: use a client URL rather than a peer \
+                     URL, and start etcd with --enable-v2",
+                ));
+            }
+            let members = response.json::<MemberList>()?.members;
+            let advertised = members.into_iter().flat_map(|member| member.client_urls);
+            let mut urls = self.seeds.to_vec();
+            urls.extend(advertised.filter(|url| !self.is_downgrade(url)));
+            self.failover.set_endpoints(&urls);
+        }
+        Ok(())
+    }
+
+    /// Whether `url` is unencrypted although the user gave only https endpoints.
+    pub(crate) fn is_downgrade(&self, url: &str) -> bool {
+        !url.starts_with("https:") && self.seeds.iter().all(|seed| seed.starts_with("https:"))
+    }
+
+    pub(crate) fn options(&self) -> &Options {
+        &self.options
+    }
+
+    pub(crate) fn seeds(&self) -> &[String] {
+        &self.seeds
+    }
+
+    pub(crate) async fn members(&self) -> Result<Vec<Member>> {
+        let response = self.request_members().await?;
+        Ok(response.json::<MemberList>()?.members)
+    }
+
+    /// Requests the member list, and finds out which route serves it.
+    async fn request_members(&self) -> Result<Response> {
+        let response = self.send(self.members_request(Method::GET, "")).await?;
+        if response.status != StatusCode::NOT_FOUND {
+            return Ok(response);
+        }
+        self.is_v2_disabled.fetch_not(Ordering::Relaxed);
+        let response = self.send(self.members_request(Method::GET, "")).await?;
+        let is_missing = response.status == StatusCode::NOT_FOUND;
+        self.lacks_members.store(is_missing, Ordering::Relaxed);
+        Ok(response)
+    }
+
+    /// The cluster's ID in hexadecimal, or an empty string if the server does not tell.
+    pub(crate) async fn cluster_id(&self) -> Result<String> {
+        let response = self.request_members().await?;
+        let id = response.headers.get("x-etcd-cluster-id");
+        let id = id.and_then(|id| id.to_str().ok());
+        Ok(id.unwrap_or_default().to_owned())
+    }
+
+    /// Whether a sync or a member list has shown that the server runs with `--enable-v2=false`.
+    pub(crate) fn is_v2_disabled(&self) -> bool {
+        self.is_v2_disabled.load(Ordering::Relaxed)
+    }
+
+    /// Whether the servers are quorate, where v3 sees the same keys and roles as v2.
+    pub(crate) fn is_quorate(&self) -> bool {
+        self.failover.is_quorate()
+    }
+
+    /// A request for the members API. Call [`Client::members`] first.
+    pub(crate) fn members_request(&self, method: Method, rest: &str) -> Request {
+        let api = if self.is_v2_disabled() { "admin" } else { "v2" };
+        Request::new(method, format!("/{api}/members{rest}"))
+    }
+
+    /// Sends a request of the keys API.
+    pub(crate) async fn keys(&self, request: Request) -> Result<Event> {
+        let response = self.send(request).await?;
+        let index = etcd_index(&response.headers).unwrap_or(0);
+        Ok(Event {
+            index,
+            is_lossy: has_replaced_bytes(&response.body),
+            ..response.json()?
+        })
+    }
+
+    /// Sends a request to any member and reads the response, whatever its status.
+    pub(crate) async fn send(&self, request: Request) -> Result<Response> {
+        let (mut outgoing, deadline) = self.prepare(request)?;
+        loop {
+            let response = self.retry(&mut outgoing, deadline).await?;
+            let result = self.read(response).await;
+            // The member may have died in the middle of the body.
+            let may_retry = self.retries && self.failover.is_repeatable(&outgoing);
+            if result.is_ok() || !may_retry || Instant::now() >= deadline {
+                return result;
+            }
+        }
+    }
+
+    /// Sends a request to any member, and leaves the body of a successful response unread.
+    pub(crate) async fn open(&self, request: Request) -> Result<http::Response<ResponseBody>> {
+        let (mut outgoing, deadline) = self.prepare(request)?;
+        let response = self.retry(&mut outgoing, deadline).await?;
+        if !response.status().is_success() {
+            return Err(self.read(response).await?.error());
+        }
+        Ok(response)
+    }
+
+    /// Tries each client URL of one member. The request must be safe to repeat.
+    pub(crate) async fn send_to_member(
+        &self,
+        member: &Member,
+        request: Request,
+    ) -> Result<Response> {
+        let mut result = Err(Error::unavailable("the member has published no client URL"));
+        for url in &member.client_urls {
+            result = self.send_to(url, request.clone()).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Sends a request to one endpoint, once.
+    pub(crate) async fn send_to(&self, url: &str, request: Request) -> Result<Response> {
+        self.read(self.begin_at(url, request).await?).await
+    }
+
+    /// Like [`Client::send_to`], but leaves the body unread.
+    pub(crate) async fn begin_at(
+        &self,
+        url: &str,
+        request: Request,
+    ) -> Result<http::Response<ResponseBody>> {
+        if self.options.debug {
+            errln!("cURL Command: {}", request.curl(url));
+        }
+        let limit = request.timeout.unwrap_or(self.options.total_timeout);
+        let headers = if self.is_downgrade(url) {
+            HeaderMap::new()
+        } else {
+            self.headers.clone()
+        };
+        let outgoing = request.into_outgoing(headers)?.with_timeout(limit);
+        let response = self.failover.send_to(&url.into(), &outgoing).await;
+        response.map_err(Error::unavailable)
+    }
+
+    /// Starts a streaming watch, unless the servers are etcd, which has only long polls.
+    pub(crate) fn stream(
+        &self,
+        path: &str,
+        recursive: bool,
+        since: Option<u64>,
+    ) -> Option<ResumingWatch> {
+        self.failover.is_quorate().then(|| {
+            let failover = Arc::clone(&self.failover);
+            ResumingWatch::new(failover, path, recursive, self.headers.clone(), since)
+                .with_heartbeat(WATCH_HEARTBEAT)
+        })
+    }
+
+    fn prepare(&self, request: Request) -> Result<(Outgoing, Instant)> {
+        if self.options.debug {
+            errln!("cURL Command: {}", request.curl(&self.seeds[0]));
+        }
+        let total = request.timeout.unwrap_or(self.options.total_timeout);
+        let mut per_member = self
+            .options
+            .timeout
+            .max(request.timeout.unwrap_or_default() / 4);
+        let mut outgoing = request.into_outgoing(self.headers.clone())?;
+        self.failover.assign_id(&mut outgoing);
+        let has_no_alternative = !self.retries && self.seeds.len() == 1;
+        if has_no_alternative || !self.failover.is_repeatable(&outgoing) {
+            per_member = total;
+        }
+        Ok((outgoing.with_timeout(per_member), Instant::now() + total))
+    }
+
+    /// Repeats rounds over all endpoints until one serves the request or the deadline passes.
+    async fn retry(
+        &self,
+        request: &mut Outgoing,
+        deadline: Instant,
+    ) -> Result<http::Response<ResponseBody>> {
+        let mut backoff = Backoff::default();
+        let mut last = Err(Error::unavailable("context deadline exceeded"));
+        loop {
+            let started = Instant::now();
+            let Ok(result) = timeout_at(deadline, self.failover.send(request)).await else {
+                return last;
+            };
+            if let (Some(pin), Ok(response)) = (&self.options.pin, &result) {
+                pin.check_response(response.headers())?;
+            }
+            let may_retry = match &result {
+                Ok(response) => {
+                    is_temporary(response.status()) && self.failover.is_repeatable(request)
+                }
+                Err(error) => matches!(error, SendError::Unreachable { .. }),
+            };
+            last = result.map_err(|error| {
+                let advice = tls_advice(&error.to_string()).map(|text| format!("\nHint: {text}"));
+                Error::unavailable(format!(
+                    "client: etcd cluster is unavailable or misconfigured; {error}{}",
+                    advice.unwrap_or_default()
+                ))
+            });
+            if !may_retry || !self.retries || timeout_at(deadline, backoff.wait()).await.is_err() {
+                return last;
+            }
+            // The members may be slow rather than dead.
+            if let Some(limit) = &mut request.timeout
+                && started.elapsed() >= *limit
+            {
+                *limit *= 2;
+            }
+        }
+    }
+
+    /// Reads a body. A large listing may take any time as long as data keeps arriving.
+    pub(crate) async fn read(&self, response: http::Response<ResponseBody>) -> Result<Response> {
+        let (head, mut incoming) = response.into_parts();
+        let mut body = Vec::new();
+        loop {
+            match timeout(self.options.total_timeout, incoming.frame()).await {
+                Ok(Some(Ok(frame))) => {
+                    body.extend_from_slice(&frame.into_data().unwrap_or_default())
+                }
+                Ok(None) => break,
+                Ok(Some(Err(error))) => return Err(Error::unavailable(error)),
+                Err(_) => return Err(Error::unavailable("timed out reading the response")),
+            }
+        }
+        Ok(Response {
+            status: head.status,
+            headers: head.headers,
+            body: body.into(),
+        })
+    }
+}
+
+fn is_temporary(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 500 | 502..=504)
+}

@@ -1,0 +1,191 @@
+//! `export`: writes a subtree as JSON.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{self, BufWriter, Write};
+use std::path::PathBuf;
+
+use clap::Args;
+use quorate_backup::tree::{Entry, Keys, Protection, Tree, Writer, parse_path};
+use quorate_core::store::{AuthEdit, Path, Value};
+use quorate_proto as pb;
+use tonic::Code;
+
+use crate::atomic_file::{AtomicFile, in_file};
+use crate::client::{Client, pin_cluster};
+use crate::error::{Error, Result};
+use crate::options::{Options, Selection};
+use crate::output::{self, errln, printable_bytes};
+use crate::policy::Policy;
+use crate::subtree::{self, parse_key};
+use crate::v3_client::{self, Scan, Subtree};
+
+#[derive(Args)]
+pub(crate) struct Export {
+    /// The directory or key to export
+    #[arg(default_value = "/")]
+    key: OsString,
+    /// Write to this file instead of standard output
+    #[arg(long, value_name = "FILE")]
+    to_file: Option<PathBuf>,
+    /// A hidden path to include; needed only with etcd or without the root role (repeatable)
+    #[arg(long, value_name = "PATH", value_parser = parse_key)]
+    hidden: Vec<Path>,
+}
+
+/// A subtree as read through a backup or through v2.
+struct Contents {
+    nodes: Tree,
+    v3_only: Keys,
+    protection: Option<Protection>,
+}
+
+impl Export {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        let options = &pin_cluster(options).await?;
+        let contents = match options.selection {
+            Selection::V3ByFlag => None,
+            Selection::None | Selection::V2 | Selection::V3ByVariable => self.read(options).await?,
+        };
+        let file = self
+            .to_file
+            .as_deref()
+            .map(AtomicFile::create)
+            .transpose()?;
+        let out: BufWriter<Box<dyn Write + '_>> = BufWriter::new(match &file {
+            Some(file) => Box::new(&file.temporary),
+            None => Box::new(io::stdout().lock()),
+        });
+        match contents {
+            Some(contents) => contents.write(out).map_err(|error| self.failed(error))?,
+            None => self.stream_v3(options, out).await?,
+        }
+        file.map_or(Ok(()), AtomicFile::commit)
+    }
+
+    /// Reads the subtree with its v2 directories and TTLs. `None` if only v3 can find it.
+    async fn read(&self, options: &Options) -> Result<Option<Contents>> {
+        let allows_v3 = options.selection != Selection::V2;
+        let key = match parse_path(self.key.as_encoded_bytes()) {
+            Err(_) if allows_v3 => return Ok(None),
+            key => key.map_err(Error::new)?,
+        };
+        let mut options = options.requiring_v2();
+        if let Some(fallback) = &mut options.v3_fallback {
+            // A backup needs no v2.
+            fallback.if_v2_disabled = false;
+        }
+        let client = match Client::connect(&options).await {
+            Err(error) if error.is_needs_v3() => return Ok(None),
+            client => client?,
+        };
+        options.v3_fallback = None;
+        let roots = [std::slice::from_ref(&key), &self.hidden].concat();
+        let (nodes, v3_only, policy) = match subtree::read_complete(&client, &roots).await? {
+            Some(backup) => {
+                let policy = Policy::new(&backup.auth).with_transport(&options).await?;
+                (backup.nodes, backup.v3_only, policy)
+            }
+            None if allows_v3 && client.is_v2_disabled() => return Ok(None),
+            None => {
+                errln!(
+                    "Warning: the server allows only a listing, which omits hidden keys (name \
+                     them with --hidden) and v3-only keys, and replaces bytes that are not UTF-8; \
+                     --api v3 has none of these limits"
+                );
+                let (nodes, _) = subtree::list(&client, &roots).await?;
+                (nodes, Keys::new(), Policy::read(&client, &roots).await?)
+            }
+        };
+        if !key.is_root() && !nodes.contains_key(&key) && v3_only.is_empty() {
+            // To v2, `app` means `/app`.
+            let may_differ = Subtree::new(self.key.as_encoded_bytes()).root != *key;
+            if allows_v3 && may_differ && client.is_quorate() {
+                return Ok(None);
+            }
+            return Err(Error::new(format!("{key} does not exist")));
+        }
+        Ok(Some(Contents {
+            nodes,
+            v3_only,
+            protection: policy.to_protection(client.cluster_id().await?),
+        }))
+    }
+
+    /// Writes the keys as they arrive, so that their number does not matter.
+    async fn stream_v3(&self, options: &Options, out: impl Write) -> Result<()> {
+        let client = v3_client::Client::new(options).await?;
+        let subtree = Subtree::new(self.key.as_encoded_bytes());
+        let mut scan = Scan::new(&client, subtree.ranges());
+        let mut next = scan.next().await?;
+        if next.is_none() && !subtree.root.is_empty() {
+            let root = printable_bytes(&subtree.root);
+            return Err(Error::new(format!("{root} does not exist")));
+        }
+        let mut writer = Writer::new(&Tree::new(), out).map_err(|error| self.failed(error))?;
+        // Keys of one lease get the same TTL, so that an import gives them one lease again.
+        let mut ttls = BTreeMap::from([(0, None)]);
+        while let Some(kv) = next {
+            let ttl = match ttls.get(&kv.lease) {
+                Some(&ttl) => ttl,
+                None => Some(remaining_seconds(&client, kv.lease).await?),
+            };
+            ttls.insert(kv.lease, ttl);
+            let value = Some(Value::new(&kv.value));
+            let written = writer.key(&kv.key, &Entry { value, ttl });
+            written.map_err(|error| self.failed(error))?;
+            next = scan.next().await?;
+        }
+        let protection = v3_protection(&client, options).await?;
+        writer
+            .finish(protection.as_ref())
+            .map_err(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: io::Error) -> Error {
+        match &self.to_file {
+            Some(path) => in_file(path)(error),
+            None if error.kind() == io::ErrorKind::BrokenPipe => Error::silent(output::BROKEN_PIPE),
+            None => error.into(),
+        }
+    }
+}
+
+impl Contents {
+    fn write(&self, out: impl Write) -> io::Result<()> {
+        let mut writer = Writer::new(&self.nodes, out)?;
+        for (key, entry) in &self.v3_only {
+            writer.key(key, entry)?;
+        }
+        writer.finish(self.protection.as_ref())
+    }
+}
+
+/// 0 for a lease that has ended.
+async fn remaining_seconds(client: &v3_client::Client, id: i64) -> Result<u64> {
+    let lease = client
+        .call(pb::LeaseTimeToLiveRequest { id, keys: false })
+        .await?;
+    // The server rounds down.
+    let seconds = lease.ttl.saturating_add(1).min(lease.granted_ttl);
+    Ok(seconds.max(0).unsigned_abs())
+}
+
+/// With authentication on, v3 allows nothing to clients without credentials.
+async fn v3_protection(
+    client: &v3_client::Client,
+    options: &Options,
+) -> Result<Option<Protection>> {
+    let is_enabled = match client.call(pb::AuthStatusRequest {}).await {
+        Ok(status) => status.enabled,
+        Err(status) if status.code() == Code::PermissionDenied => true,
+        // etcd 3.4 lacks this call.
+        Err(status) if status.code() == Code::Unimplemented => options.username.is_some(),
+        Err(status) => return Err(status.into()),
+    };
+    let members = client.call(pb::MemberListRequest::default()).await?;
+    let cluster_id = members.header.unwrap_or_default().cluster_id;
+    let policy = Policy::new(&[AuthEdit::Enabled(is_enabled)]);
+    let policy = policy.with_transport(options).await?;
+    Ok(policy.to_protection(format!("{cluster_id:x}")))
+}

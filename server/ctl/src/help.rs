@@ -1,0 +1,58 @@
+//! One tree of all v2 and v3 commands, for help, completion scripts and man pages.
+
+use clap::{Arg, Command, CommandFactory as _};
+
+use crate::cli::Cli;
+use crate::v3;
+
+/// Describes every command. It is not for parsing: a shared command has the flags of both APIs.
+pub(crate) fn command() -> Command {
+    merge(Cli::command(), &v3::Cli::command(), "quoratectl --api v3")
+}
+
+/// Adds the flags and subcommands that only `v3` has. `path` is the command line that names it.
+fn merge(mut merged: Command, v3: &Command, path: &str) -> Command {
+    for flag in v3.get_arguments().filter(|it| !it.is_positional()) {
+        let is_same =
+            |other: &&Arg| other.get_id() == flag.get_id() || other.get_long() == flag.get_long();
+        let existing = merged.get_arguments().find(is_same).cloned();
+        merged = match existing {
+            None if flag.is_global_set() => merged.arg(flag),
+            None => merged.arg(flag.clone().required(false).help_heading("v3 options")),
+            Some(hidden) if hidden.is_hide_set() => {
+                merged.mut_arg(hidden.get_id(), |_| flag.clone())
+            }
+            Some(_) => merged,
+        };
+    }
+    for command in v3.get_subcommands() {
+        let name = command.get_name();
+        merged = match merged.find_subcommand(name) {
+            Some(_) => {
+                merged.mut_subcommand(name, |it| merge(it, command, &format!("{path} {name}")))
+            }
+            None => merged.subcommand(command.clone().display_order(merged_order(command))),
+        };
+    }
+    if v3.has_subcommands() {
+        return merged;
+    }
+    merged.after_help(format!("`{path} --help` describes the v3 form."))
+}
+
+/// Sorts the v3 commands after the others.
+fn merged_order(command: &Command) -> usize {
+    100 + command.get_display_order()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_trees_are_consistent() {
+        for tree in [Cli::command(), v3::Cli::command(), command()] {
+            tree.debug_assert();
+        }
+    }
+}

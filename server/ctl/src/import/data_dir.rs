@@ -1,0 +1,84 @@
+//! `import --from-data-dir`: converts a stopped etcd's data directory to a backup file.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use quorate_backup::etcd::{self, ReadOptions, Stores};
+
+use crate::atomic_file::{AtomicFile, in_file};
+use crate::error::{Error, Result};
+use crate::output::{self, errln};
+use crate::snapshot::convert::write_backup;
+use crate::snapshot::summary::Summary;
+
+#[derive(Args)]
+#[command(next_help_heading = "With --from-data-dir")]
+#[group(conflicts_with_all = ["file", "from", "from_v3"])]
+pub(super) struct Conversion {
+    /// The backup file to write
+    #[arg(long, value_name = "FILE", default_value = "etcd.backup")]
+    to_file: PathBuf,
+    /// etcd's --wal-dir, if it had one
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+    /// Also apply the last log entries, which a killed member had not recorded as committed
+    #[arg(long)]
+    include_uncommitted: bool,
+    /// Read only this one of etcd's two stores
+    #[arg(long, value_name = "STORE", value_parser = ["v2", "v3"])]
+    only: Option<String>,
+}
+
+impl Conversion {
+    pub(super) fn run(&self, data_dir: &Path, overwrite: bool, dry_run: bool) -> Result<Summary> {
+        let path = &self.to_file;
+        if !dry_run && !overwrite && path.exists() {
+            return Err(in_file(path)(
+                "already exists; choose another --to-file, or pass --overwrite",
+            ));
+        }
+        let mut reading = ReadOptions::default();
+        reading.wal_dir.clone_from(&self.wal_dir);
+        reading.include_uncommitted = self.include_uncommitted;
+        reading.stores = match self.only.as_deref() {
+            None => Stores::Both,
+            Some("v2") => Stores::V2,
+            Some(_) => Stores::V3,
+        };
+        let progress = output::byte_progress("Reading", None);
+        let source = etcd::read_data_dir(data_dir, &reading, |bytes| progress.inc(bytes));
+        progress.finish_and_clear();
+        let contents = source.map_err(Error::new)?.contents;
+        for warning in &contents.warnings {
+            errln!("Warning: {warning}");
+        }
+        if quorate_runtime::is_formatted(&data_dir.join(etcd::CONVERTED)) {
+            errln!(
+                "Warning: quorate has run on this directory, and etcd's files lack its writes; to \
+                 save those, use `quoratectl snapshot save --data-dir`"
+            );
+        }
+        // The other store may be unreadable, or hold its keys only in the WAL.
+        if let Some(store) = self.only.as_ref().filter(|_| contents.header.keys == 0) {
+            return Err(in_file(data_dir)(format!(
+                "the {store} store has no keys, so no key would be imported; leave out --only, and \
+                 if that fails, import another member's directory"
+            )));
+        }
+
+        let mut file = match dry_run {
+            true => AtomicFile::create(&std::env::temp_dir().join("quorate-dry-run"))?,
+            false => AtomicFile::create(path)?,
+        };
+        write_backup(contents, data_dir, &mut file)?;
+        let summary = Summary::of_file(file.temporary.path())?;
+        if dry_run {
+            errln!("Dry run: {} was not written", path.display());
+            return Ok(summary);
+        }
+        file.commit()?;
+        let name = output::double_quoted(&path.to_string_lossy());
+        errln!("Wrote and verified {name}. Next: quoratectl snapshot restore {name}");
+        Ok(summary)
+    }
+}

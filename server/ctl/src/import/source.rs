@@ -1,0 +1,156 @@
+//! The running etcd that an import reads from.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use http::Method;
+use quorate_backup::tree::{Entry, Tree};
+use quorate_client::etcd_index;
+use quorate_core::store::{Path, hidden};
+
+use super::access::AccessCheck;
+use super::plan::Clock;
+use crate::client::{Client, Request, pin_cluster};
+use crate::error::{Error, Result};
+use crate::options::Options;
+use crate::policy::Policy;
+use crate::subtree::{self, parse_key};
+
+#[derive(Args)]
+#[command(next_help_heading = "With --from or --from-v3")]
+#[group(conflicts_with_all = ["file", "from_data_dir"])]
+pub(super) struct SourceOptions {
+    /// Keep copying changes until interrupted, then copy the rest and verify
+    #[arg(long)]
+    pub(super) follow: bool,
+    /// With --from-v3 --follow, leave the cluster's users and roles as they are
+    #[arg(long, requires_all = ["follow", "from_v3"])]
+    pub(super) skip_users: bool,
+    /// Also copy this hidden path, which listings omit (repeatable, v2 only)
+    #[arg(long, value_name = "PATH", value_parser = parse_key)]
+    pub(super) hidden: Vec<Path>,
+    /// Credentials for the source; prompts for the password if it is left out
+    #[arg(long, value_name = "USER[:PASSWORD]")]
+    from_username: Option<String>,
+    /// CA bundle for verifying the source
+    #[arg(long, value_name = "FILE")]
+    from_ca_file: Option<PathBuf>,
+    /// Client certificate for the source
+    #[arg(long, value_name = "FILE")]
+    from_cert_file: Option<PathBuf>,
+    /// Private key of that certificate
+    #[arg(long, value_name = "FILE")]
+    from_key_file: Option<PathBuf>,
+}
+
+pub(super) struct Source {
+    pub(super) client: Client,
+    /// The paths that are listed and watched.
+    pub(super) roots: Vec<Path>,
+}
+
+impl SourceOptions {
+    /// The global options, with the source's endpoints and credentials.
+    pub(super) async fn options(&self, urls: &str, options: &Options) -> Result<Options> {
+        let mut options = options.for_cluster(urls);
+        options.username.clone_from(&self.from_username);
+        options.ca_file.clone_from(&self.from_ca_file);
+        options.cert_file.clone_from(&self.from_cert_file);
+        options.key_file.clone_from(&self.from_key_file);
+        pin_cluster(&options).await
+    }
+
+    pub(super) async fn connect(
+        &self,
+        urls: &str,
+        prefix: Path,
+        options: &Options,
+    ) -> Result<Source> {
+        let mut source = Source {
+            client: Client::connect(&self.options(urls, options).await?).await?,
+            roots: Vec::new(),
+        };
+        let mut paths = [vec![prefix], self.hidden.clone()].concat();
+        paths.sort();
+        // Two watches must never report the same node.
+        for path in paths {
+            if !source.sees(&path) {
+                source.roots.push(path);
+            }
+        }
+        Ok(source)
+    }
+}
+
+/// Whether a listing of `root` includes `path`.
+pub(super) fn is_visible(root: &Path, path: &Path) -> bool {
+    path == root || path.below(root).is_some_and(|names| !hidden(names))
+}
+
+impl Source {
+    pub(super) fn sees(&self, path: &Path) -> bool {
+        self.roots.iter().any(|root| is_visible(root, path))
+    }
+
+    /// Guards against a forgotten `--endpoints`, whose default is also etcd's address.
+    pub(super) async fn ensure_distinct(&self, target: &Client) -> Result<()> {
+        let id = async |client: &Client| -> Result<_> {
+            let mut response = client.send(Request::get("/v2/members")).await?;
+            Ok(response.headers.remove("x-etcd-cluster-id"))
+        };
+        let source = id(&self.client).await?;
+        if source.is_some() && source == id(target).await? {
+            return Err(Error::new("--from and --endpoints name the same cluster"));
+        }
+        Ok(())
+    }
+
+    /// Reads the rules of both clusters. Call it after a listing has shown that the roots are
+    /// readable.
+    pub(super) async fn access_check(&self, target: &Client) -> Result<Option<AccessCheck>> {
+        AccessCheck::new(Policy::read(&self.client, &self.roots).await?, target).await
+    }
+
+    /// The source's current index.
+    pub(super) async fn index(&self) -> Result<u64> {
+        let response = self
+            .client
+            .send(subtree::request(Method::HEAD, &self.roots[0]))
+            .await?;
+        Ok(etcd_index(&response.headers).unwrap_or(0))
+    }
+
+    /// Lists the roots, with TTLs extended by `grace`. Also returns the index of each listing.
+    pub(super) async fn read(&self, clock: Clock, grace: Duration) -> Result<(Tree, Vec<u64>)> {
+        let (mut nodes, indexes) = subtree::list(&self.client, &self.roots).await?;
+        // The listings are from different moments, so they may disagree about a root's parents.
+        for root in &self.roots {
+            if nodes.contains_key(root) && !self.add_parents(&mut nodes, root) {
+                nodes.retain(|path, _| !subtree::contains(root, path));
+            }
+        }
+        clock.rebase(nodes.values_mut(), grace);
+        Ok((nodes, indexes))
+    }
+
+    /// Adds the missing parents of `path`. Returns false instead if one of them is a key.
+    pub(super) fn add_parents(&self, nodes: &mut Tree, path: &Path) -> bool {
+        if path
+            .ancestors()
+            .any(|parent| nodes.get(&parent).is_some_and(|it| it.value.is_some()))
+        {
+            return false;
+        }
+        for parent in path
+            .ancestors()
+            .filter(|parent| !parent.is_root() && self.sees(parent))
+        {
+            nodes.entry(parent).or_insert(Entry {
+                value: None,
+                ttl: None,
+            });
+        }
+        true
+    }
+}

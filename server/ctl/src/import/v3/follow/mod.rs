@@ -1,0 +1,411 @@
+//! `import --from-v3 --follow`: keeps the target equal to a running source, until a cutover.
+//!
+//! The loop applies the source's watch events. Anything unexpected on either side is repaired by
+//! one of two comparisons, neither of which depends on history:
+//!
+//! - An *audit* reads the target, to learn what it really holds.
+//! - A *resync* lists the source, and writes what differs.
+
+mod guard;
+mod mirror;
+mod source_watch;
+mod target_leases;
+mod undone;
+mod users;
+
+use std::convert::Infallible;
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use quorate_proto as pb;
+use rustix::process::Signal;
+use serde_json::json;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use super::cluster::{Cluster, RANGE, prefix_range};
+use super::{Migration, leases, plan};
+use crate::error::{Error, Result};
+use crate::import::access::unchanged;
+use crate::output::{self, errln, outln};
+use crate::signals::Signals;
+use guard::Guard;
+use mirror::Mirror;
+use source_watch::{SourceWatch, Update};
+use target_leases::TargetLeases;
+use users::{Occasion, Users};
+
+/// How often leases and users are compared, and the lag is shown.
+const TICK: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a cutover waits for the next event before it lists the source instead.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long no client may have written before a cutover. Slower writers are not detected.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
+/// A cutover starts over if a client writes meanwhile, or a member fails.
+const CUTOVER_ATTEMPTS: usize = 5;
+/// After this time, a cutover gives up on a cluster that is unavailable.
+const CUTOVER_OUTAGE_MAX: Duration = Duration::from_secs(20);
+
+const RESUME: &str = "--overwrite --prune --prefix TEXT, where '' stands for everything";
+
+pub(super) async fn run(
+    flags: &Migration<'_>,
+    source: Cluster,
+    mut target: Cluster,
+    is_json: bool,
+) -> Result<()> {
+    let copies_users = flags.prefix.is_empty() && !flags.skip_users;
+    let can_log_in = copies_users && target.inherit_credentials(&source);
+    let users = copies_users.then(|| Users::new(&source, &target, can_log_in));
+    let guard = Guard::new(&source, &target, users, flags.allow_wider_access).await;
+    let guard = guard.map_err(unchanged)?;
+    let is_used = check_contents(flags, &source, &target, &guard).await?;
+    // This comes first because it fails unless the target is quorate and the user is root.
+    plan::store(&target, 0, Vec::new()).await?;
+
+    let leases = TargetLeases::new(&source, &target, flags.prefix);
+    let mut follower = Follower {
+        prefix: flags.prefix,
+        source: &source,
+        target: &target,
+        source_id: source.header(flags.prefix).await?.cluster_id,
+        mirror: Mirror::new(&source, &target, &leases, flags.prefix, guard, is_used),
+        watch: None,
+    };
+    let outcome = tokio::select! {
+        outcome = follower.run() => outcome,
+        never = leases.keep_alive() => match never {},
+    };
+    follower.mirror.undone.summarize();
+    let (keys, leases, revision) = (follower.mirror.len(), leases.len(), outcome?);
+    if is_json {
+        let undone = follower.mirror.undone.count();
+        output::json(
+            &json!({ "keys": keys, "leases": leases, "revision": revision, "undone": undone }),
+        );
+    } else {
+        outln!("Imported and verified {keys} keys and {leases} leases at revision {revision}");
+    }
+    Ok(())
+}
+
+/// Returns whether the target holds anything, and fails unless that may be replaced.
+async fn check_contents(
+    flags: &Migration<'_>,
+    source: &Cluster,
+    target: &Cluster,
+    guard: &Guard<'_>,
+) -> Result<bool> {
+    let has_keys = async |cluster: &Cluster| -> Result<bool> {
+        let response: pb::RangeResponse = cluster.call(RANGE, count(flags.prefix, 0)).await?;
+        Ok(response.count > 0)
+    };
+    let is_used = guard.replaces_users().await?
+        || has_keys(target).await?
+        || flags.prefix.is_empty() && !leases::list(target).await?.is_empty();
+    if is_used && !(flags.overwrite && flags.prune) {
+        return Err(unchanged(Error::new(format!(
+            "the cluster already has keys, leases or users, and --follow replaces them with the \
+             source's; to do so, or to resume, pass {RESUME}"
+        ))));
+    }
+    if is_used && !has_keys(source).await? {
+        return Err(unchanged(Error::new(
+            "the source has no v3 keys with this prefix, so --prune would delete all of them",
+        )));
+    }
+    Ok(is_used)
+}
+
+struct Follower<'a> {
+    prefix: &'a [u8],
+    source: &'a Cluster,
+    target: &'a Cluster,
+    source_id: u64,
+    mirror: Mirror<'a>,
+    watch: Option<SourceWatch>,
+}
+
+impl Follower<'_> {
+    /// Copies and follows the source, and returns the revision of the cutover.
+    async fn run(&mut self) -> Result<i64> {
+        while !self
+            .catch_up()
+            .await
+            .or_else(|error| retry(error).map(|()| false))?
+        {
+            sleep(RETRY_PAUSE).await;
+        }
+        self.source.wait_for_access();
+        let clusters = [self.source, self.target];
+        tokio::select! {
+            revision = self.follow_and_cut_over() => revision,
+            never = report_silence(clusters) => match never {},
+        }
+    }
+
+    async fn follow_and_cut_over(&mut self) -> Result<i64> {
+        let mut signals = Signals::new()?;
+        loop {
+            errln!(
+                "Following changes. To cut over, wait for lag 0, stop the writers, and press Ctrl-C"
+            );
+            let signal = self.follow(&mut signals).await?;
+            let outcome = tokio::select! {
+                outcome = self.cut_over() => outcome,
+                _ = signals.recv() => Err(Error::new("interrupted; the copy is not verified")),
+            };
+            // An operator can try again, but a script waits for the exit status.
+            let is_attended =
+                signal == Signal::INT && io::stdin().is_terminal() && io::stderr().is_terminal();
+            match outcome {
+                Err(error) if error.is_transient() && is_attended => {
+                    errln!("Warning: no cutover: {error}. To give up, press Ctrl-C twice");
+                }
+                Err(error) if error.is_transient() => {
+                    return Err(Error::new(format!(
+                        "the copy is not verified: {error}. To resume, run the import again with \
+                         {RESUME}"
+                    )));
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Follows the source until a signal arrives.
+    async fn follow(&mut self, signals: &mut Signals) -> Result<Signal> {
+        let (mut tick, mut seen) = (Instant::now(), self.mirror.revision);
+        loop {
+            // Only waiting is interrupted. A write that was dropped could still be applied later.
+            let outcome = tokio::select! {
+                biased;
+                signal = signals.recv() => return Ok(signal),
+                () = sleep_until(tick) => {
+                    let began = Instant::now();
+                    let before = std::mem::replace(&mut seen, self.mirror.revision);
+                    let outcome = self.tick(before).await;
+                    // Comparisons must leave most of the time to the events.
+                    tick = Instant::now() + TICK.max(began.elapsed().min(5 * TICK));
+                    outcome
+                }
+                update = next(&mut self.watch) => self.apply(update).await,
+            };
+            outcome.or_else(|error| {
+                self.watch = None;
+                retry(error)
+            })?;
+            // The next tick opens the watch again.
+            if self.watch.is_none() {
+                tick = tick.min(Instant::now() + RETRY_PAUSE);
+            }
+        }
+    }
+
+    /// Repairs whatever is known to differ. Returns whether the target has been read back since.
+    async fn catch_up(&mut self) -> Result<bool> {
+        self.mirror.sync_access(Occasion::Tick).await?;
+        let revision = self.mirror.revision;
+        let repaired = self.mirror.repair().await;
+        // A listing misses a key that came and went. Under a prefix, the revision proves nothing.
+        if self.prefix.is_empty() && self.mirror.revision != revision {
+            self.mirror.changed_at = Instant::now();
+        }
+        if repaired? {
+            self.watch = None;
+        }
+        Ok(self.mirror.is_settled())
+    }
+
+    /// `seen` is the revision that had been copied at the previous tick.
+    async fn tick(&mut self, seen: i64) -> Result<()> {
+        let (mut latest, began) = (self.source_revision().await?, Instant::now());
+        self.mirror.check_target().await?;
+        self.catch_up().await?;
+        self.mirror.sync_leases().await?;
+        if began.elapsed() > TICK {
+            latest = self.source_revision().await?;
+        }
+        let (copied, lag) = (self.mirror.revision, (latest - self.mirror.revision).max(0));
+        errln!("Copied revision {copied}; lag {lag} revisions");
+        // A member that is cut off keeps a watch open without events.
+        if lag > 0 && copied == seen && self.prefix.is_empty() {
+            self.watch = None;
+        }
+        let watch = self.open_watch().await?;
+        watch.request_progress();
+        Ok(())
+    }
+
+    async fn open_watch(&mut self) -> Result<&mut SourceWatch> {
+        let watch = match self.watch.take() {
+            Some(watch) => watch,
+            None => SourceWatch::open(self.source, self.prefix, self.mirror.revision).await?,
+        };
+        Ok(self.watch.insert(watch))
+    }
+
+    async fn apply(&mut self, update: Update) -> Result<()> {
+        match update {
+            Update::Events(events, revision) => return self.mirror.apply(events, revision).await,
+            Update::Gap => {
+                errln!("Note: the source no longer has all changes; comparing all keys instead");
+                self.mirror.needs_resync = true;
+            }
+            Update::Ended => return Err(self.watch_ended().await),
+        }
+        self.watch = None;
+        Ok(())
+    }
+
+    async fn watch_ended(&self) -> Error {
+        self.source.fail_over().await;
+        Error::unavailable("the watch on the source has ended")
+    }
+
+    async fn source_revision(&self) -> Result<i64> {
+        let header = self.source.header(self.prefix).await?;
+        if header.cluster_id != self.source_id || header.revision < self.mirror.revision {
+            return Err(Error::new(
+                "the source was replaced or restored; import again with --overwrite --prune",
+            ));
+        }
+        Ok(header.revision)
+    }
+
+    /// Fails with a transient error if a later cutover may succeed.
+    async fn cut_over(&mut self) -> Result<i64> {
+        let (began, mut has_rules) = (Instant::now(), false);
+        let mut last = None;
+        for _ in 0..CUTOVER_ATTEMPTS {
+            let attempt = async {
+                if !has_rules {
+                    self.mirror.sync_access(Occasion::Cutover).await?;
+                    has_rules = true;
+                }
+                self.try_cut_over().await
+            };
+            match attempt.await {
+                Ok(Some(revision)) => return Ok(revision),
+                Ok(None) => last = None,
+                Err(error) if error.is_transient() && began.elapsed() < CUTOVER_OUTAGE_MAX => {
+                    (last, self.watch) = (Some(error), None);
+                }
+                Err(error) => {
+                    self.watch = None;
+                    return Err(error);
+                }
+            }
+        }
+        let busy = "the source or the cluster is still being written to; stop the writers";
+        Err(last.unwrap_or_else(|| Error::unavailable(busy)))
+    }
+
+    /// Returns a revision of the source if both sides are equal at it, and the writers appear to be
+    /// stopped. Leases may keep ending, since their owners are among those writers.
+    async fn try_cut_over(&mut self) -> Result<Option<i64>> {
+        let deadline = Instant::now() + QUIET_PERIOD;
+        while self.mirror.changed_at < deadline && self.mirror.changed_at.elapsed() < QUIET_PERIOD {
+            let quiet_at = self.mirror.changed_at + QUIET_PERIOD;
+            if let Ok(update) = timeout_at(quiet_at, next(&mut self.watch)).await {
+                self.apply(update).await?;
+            }
+        }
+        // The watch may be closed or late, so only the verification proves that nothing changed.
+        let began = Instant::now();
+        let is_equal = match self.prefix {
+            [] => self.verify_everything().await?,
+            _ => self.verify_prefix().await?,
+        };
+        let is_quiet = self.mirror.changed_at + QUIET_PERIOD <= began;
+        Ok((is_equal && is_quiet).then_some(self.mirror.revision))
+    }
+
+    /// Whether both sides are proven equal at the copied revision.
+    ///
+    /// The audit has read back the keys of the last resync, and each later write was read back. The
+    /// events are complete because their revisions have no gap, and the target's revision shows
+    /// that it had no other writer. Equal counts confirm both.
+    async fn verify_everything(&mut self) -> Result<bool> {
+        self.apply_until(self.source_revision().await?).await?;
+        self.mirror.check_target().await?;
+        self.catch_up().await?;
+        self.mirror.verify_leases().await?;
+        self.apply_until(self.source_revision().await?).await?;
+
+        let source = self.source.retry(RANGE, count(b"", self.mirror.revision));
+        let source: pb::RangeResponse = match source.await {
+            Err(status) if status.message().ends_with("has been compacted") => return Ok(false),
+            response => response.map_err(|status| self.source.explain(&status))?,
+        };
+        let target: pb::RangeResponse = self.target.call(RANGE, count(b"", 0)).await?;
+        let copied = self.mirror.len().try_into();
+        self.mirror.needs_resync |= Ok(source.count) != copied;
+        self.mirror.needs_audit |= Ok(target.count) != copied;
+        // Only the events tell whether the later revisions are writes.
+        self.apply_until(source.header.unwrap_or_default().revision)
+            .await?;
+        self.mirror.check_target().await?;
+        Ok(self.mirror.is_settled())
+    }
+
+    /// Applies the events up to at least `revision`, or else requests a resync.
+    async fn apply_until(&mut self, revision: i64) -> Result<()> {
+        while self.mirror.revision < revision && !self.mirror.needs_resync {
+            match timeout(EVENT_TIMEOUT, self.open_watch().await?.next()).await {
+                Ok(update) => self.apply(update).await?,
+                Err(_) => self.mirror.needs_resync = true,
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares all keys of both sides. Any difference but an ended lease counts as a change.
+    ///
+    /// Revisions prove nothing under a prefix: other keys may keep changing, and the progress
+    /// notifications of older versions of etcd can overtake events.
+    async fn verify_prefix(&mut self) -> Result<bool> {
+        self.source_revision().await?;
+        self.mirror.sync_leases().await?;
+        (self.mirror.needs_audit, self.mirror.needs_resync) = (true, true);
+        self.catch_up().await
+    }
+}
+
+/// Warns while a cluster does not respond, so that the last lag is not taken for the current one.
+async fn report_silence(clusters: [&Cluster; 2]) -> Infallible {
+    loop {
+        sleep(TICK / 2).await;
+        if let Some(cluster) = clusters.iter().find(|it| it.silence() >= TICK) {
+            let (label, seconds) = (cluster.label(), cluster.silence().as_secs());
+            errln!("Warning: {label}: no response for {seconds} s; lag unknown");
+            sleep(TICK / 2).await;
+        }
+    }
+}
+
+/// The next update, or never if no watch is open.
+async fn next(watch: &mut Option<SourceWatch>) -> Update {
+    match watch {
+        Some(watch) => watch.next().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Reports an error that may pass, and returns any other.
+fn retry(error: Error) -> Result<()> {
+    if !error.is_transient() {
+        return Err(error);
+    }
+    errln!("Warning: {error}; lag unknown, retrying");
+    Ok(())
+}
+
+/// Requests the number of keys with this prefix at a revision, or now if that is 0.
+fn count(prefix: &[u8], revision: i64) -> pb::RangeRequest {
+    pb::RangeRequest {
+        count_only: true,
+        revision,
+        ..prefix_range(prefix)
+    }
+}

@@ -1,0 +1,124 @@
+//! A watch on the source that reports every revision, or that it cannot.
+
+use futures_util::{FutureExt as _, stream};
+use prost::Message as _;
+use quorate_proto as pb;
+use quorate_proto::watch_request::RequestUnion;
+use tokio::sync::mpsc;
+use tonic::{Status, Streaming};
+
+use crate::error::Result;
+use crate::import::v3::cluster::{Cluster, prefix_range};
+
+/// Responses that have already arrived are joined up to this size.
+const BATCH_BYTES: usize = 4 << 20;
+
+pub(super) enum Update {
+    /// The events up to a revision.
+    Events(Vec<pb::Event>, i64),
+    /// Events are missing, usually because they were compacted.
+    Gap,
+    /// The connection or the member failed.
+    Ended,
+}
+
+pub(super) struct SourceWatch {
+    requests: mpsc::Sender<pb::WatchRequest>,
+    responses: Streaming<pb::WatchResponse>,
+    /// Whether all keys are watched, so that every revision has an event.
+    is_complete: bool,
+    revision: i64,
+    /// Ends the watch once the events before it have been returned.
+    end: Option<Update>,
+}
+
+impl SourceWatch {
+    /// Watches the changes after `revision`.
+    pub(super) async fn open(source: &Cluster, prefix: &[u8], revision: i64) -> Result<Self> {
+        let range = prefix_range(prefix);
+        let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
+            key: range.key,
+            range_end: range.range_end,
+            start_revision: revision + 1,
+            ..Default::default()
+        });
+        let (requests, mut receiver) = mpsc::channel(1);
+        send(&requests, create);
+        let unsent = stream::poll_fn(move |context| receiver.poll_recv(context));
+        let responses = source.stream("/etcdserverpb.Watch/Watch", unsent).await;
+        Ok(Self {
+            requests,
+            responses: responses.map_err(|status| source.explain(&status))?,
+            is_complete: prefix.is_empty(),
+            revision,
+            end: None,
+        })
+    }
+
+    /// Lets the revision advance while only keys outside the prefix change.
+    pub(super) fn request_progress(&self) {
+        if !self.is_complete {
+            send(
+                &self.requests,
+                RequestUnion::ProgressRequest(Default::default()),
+            );
+        }
+    }
+
+    /// Cancelling the call loses nothing.
+    pub(super) async fn next(&mut self) -> Update {
+        let (mut events, start) = (Vec::new(), self.revision);
+        let mut bytes = 0;
+        while self.end.is_none() && bytes < BATCH_BYTES {
+            let response = if self.revision == start {
+                self.responses.message().await
+            } else if let Some(response) = self.responses.message().now_or_never() {
+                response
+            } else {
+                break;
+            };
+            let before = events.len();
+            self.end = self.take(response, &mut events).err();
+            bytes += events[before..]
+                .iter()
+                .map(|it| it.encoded_len())
+                .sum::<usize>();
+        }
+        match self.revision == start {
+            true => self.end.take().unwrap_or(Update::Ended),
+            false => Update::Events(events, self.revision),
+        }
+    }
+
+    fn take(
+        &mut self,
+        response: std::result::Result<Option<pb::WatchResponse>, Status>,
+        events: &mut Vec<pb::Event>,
+    ) -> std::result::Result<(), Update> {
+        let response = response.ok().flatten().ok_or(Update::Ended)?;
+        if response.compact_revision != 0 {
+            return Err(Update::Gap);
+        }
+        if response.canceled {
+            return Err(Update::Ended);
+        }
+        if response.events.is_empty() && !response.created && !self.is_complete {
+            self.revision = (self.revision).max(response.header.unwrap_or_default().revision);
+        }
+        for event in response.events {
+            let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            if self.is_complete && revision - self.revision > 1 {
+                return Err(Update::Gap);
+            }
+            self.revision = self.revision.max(revision);
+            events.push(event);
+        }
+        Ok(())
+    }
+}
+
+/// Drops a request if the previous one is still unsent.
+fn send(requests: &mpsc::Sender<pb::WatchRequest>, request: RequestUnion) {
+    let request_union = Some(request);
+    let _ = requests.try_send(pb::WatchRequest { request_union });
+}

@@ -1,0 +1,128 @@
+//! Reads, grants, revokes and renews the leases of an import.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_proto as pb;
+use tokio::time::sleep;
+use tonic::Code;
+
+use super::CONCURRENCY;
+use super::cluster::Cluster;
+use crate::error::Result;
+use crate::output;
+
+/// The granted TTL in seconds, by lease ID.
+pub(super) type Leases = BTreeMap<i64, i64>;
+
+pub(super) async fn list(cluster: &Cluster) -> Result<BTreeSet<i64>> {
+    let response: pb::LeaseLeasesResponse = cluster
+        .call("/etcdserverpb.Lease/LeaseLeases", pb::LeaseLeasesRequest {})
+        .await?;
+    Ok(response.leases.iter().map(|lease| lease.id).collect())
+}
+
+/// Reads those of the leases that exist.
+pub(super) async fn read(
+    cluster: &Cluster,
+    ids: impl ExactSizeIterator<Item = &i64>,
+) -> Result<Leases> {
+    let progress = output::count_progress("Reading leases", Some(ids.len() as u64));
+    let reads = stream::iter(progress.wrap_iter(ids))
+        .map(async |&id| -> Result<_> { Ok((id, time_to_live(cluster, id).await?.granted_ttl)) });
+    let mut leases: Leases = reads.buffer_unordered(CONCURRENCY).try_collect().await?;
+    leases.retain(|_, ttl| *ttl > 0);
+    Ok(leases)
+}
+
+/// Whether any of the leases has time left.
+pub(super) async fn any_is_running(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<bool> {
+    let reads = stream::iter(ids).map(|&id| time_to_live(cluster, id));
+    // The leader may still know a lease whose keys another member has already deleted.
+    let is_running = async |lease: pb::LeaseTimeToLiveResponse| lease.ttl > 0;
+    reads
+        .buffer_unordered(CONCURRENCY)
+        .try_any(is_running)
+        .await
+}
+
+async fn time_to_live(cluster: &Cluster, id: i64) -> Result<pb::LeaseTimeToLiveResponse> {
+    let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+    cluster
+        .call("/etcdserverpb.Lease/LeaseTimeToLive", request)
+        .await
+}
+
+/// Grants the leases that do not exist yet.
+pub(super) async fn grant(cluster: &Cluster, leases: &Leases) -> Result<()> {
+    let progress = output::count_progress("Granting leases", Some(leases.len() as u64));
+    let grants = stream::iter(progress.wrap_iter(leases.iter())).map(async |(&id, &ttl)| {
+        let request = pb::LeaseGrantRequest { id, ttl };
+        match cluster
+            .retry("/etcdserverpb.Lease/LeaseGrant", request)
+            .await
+        {
+            Ok(pb::LeaseGrantResponse { .. }) => Ok(()),
+            Err(status) if status.message() == "etcdserver: lease already exists" => Ok(()),
+            Err(status) => Err(cluster.explain(&status)),
+        }
+    });
+    grants.buffer_unordered(CONCURRENCY).try_collect().await
+}
+
+/// Revokes those of the leases that still exist.
+pub(super) async fn revoke(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<()> {
+    let revocations = stream::iter(ids).map(async |&id| {
+        let request = pb::LeaseRevokeRequest { id };
+        match cluster
+            .retry("/etcdserverpb.Lease/LeaseRevoke", request)
+            .await
+        {
+            Ok(pb::LeaseRevokeResponse { .. }) => Ok(()),
+            Err(status) if status.code() == Code::NotFound => Ok(()),
+            Err(status) => Err(cluster.explain(&status)),
+        }
+    });
+    revocations
+        .buffer_unordered(CONCURRENCY)
+        .try_collect()
+        .await
+}
+
+/// Renews the leases while `work` runs, since their owners cannot do so yet.
+pub(super) async fn keep_alive_during<T>(
+    cluster: &Cluster,
+    leases: &Leases,
+    work: impl Future<Output = T>,
+) -> T {
+    let mut by_ttl = BTreeMap::<_, Vec<_>>::new();
+    for (&id, &ttl) in leases {
+        by_ttl
+            .entry(Duration::from_secs(ttl.unsigned_abs()))
+            .or_default()
+            .push(id);
+    }
+    let renew = async |&id: &i64| {
+        // The final verification reports a lease that is lost.
+        let _: Result<pb::LeaseKeepAliveResponse> = cluster
+            .call(
+                "/etcdserverpb.Lease/LeaseKeepAlive",
+                pb::LeaseKeepAliveRequest { id },
+            )
+            .await;
+    };
+    let renewals = join_all(by_ttl.iter().map(async |(&ttl, ids)| {
+        loop {
+            stream::iter(ids)
+                .for_each_concurrent(CONCURRENCY, &renew)
+                .await;
+            sleep(ttl / 4).await;
+        }
+    }));
+    tokio::select! {
+        result = work => result,
+        _ = renewals, if !leases.is_empty() => unreachable!("renewals never end"),
+    }
+}

@@ -1,0 +1,158 @@
+//! `import --from-v3`: copies the keys and leases of a running etcd 3 at one revision.
+//!
+//! The source is read into memory and compared with the target before the first write, so a refused
+//! import changes nothing. Every write can be repeated, so running it again resumes an import.
+
+mod cluster;
+mod follow;
+mod leases;
+mod plan;
+mod policy;
+
+use std::collections::BTreeSet;
+
+use cluster::Cluster;
+use leases::Leases;
+use plan::Plan;
+pub(super) use plan::name_keys;
+use quorate_core::store::v3::KEY_BYTES_MAX;
+use quorate_proto as pb;
+use serde_json::json;
+
+use super::access::{AccessCheck, unchanged};
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::options::Options;
+use crate::output::{self, errln, outln};
+
+/// Small requests in flight at once.
+const CONCURRENCY: usize = 128;
+
+/// The flags of `import` that apply to v3.
+pub(super) struct Migration<'a> {
+    pub(super) prefix: &'a [u8],
+    pub(super) dry_run: bool,
+    pub(super) overwrite: bool,
+    pub(super) prune: bool,
+    pub(super) allow_wider_access: bool,
+    pub(super) follow: bool,
+    pub(super) skip_users: bool,
+}
+
+/// The source's contents.
+struct Snapshot {
+    revision: i64,
+    /// Sorted by key.
+    kvs: Vec<pb::KeyValue>,
+    leases: Leases,
+}
+
+impl Migration<'_> {
+    pub(super) async fn run(&self, source: &Options, options: &Options) -> Result<()> {
+        let source = Cluster::new("source", source).await?;
+        let target = Cluster::new("target", options).await?;
+        let target_header = target.header(self.prefix).await?;
+        if source.header(self.prefix).await?.cluster_id == target_header.cluster_id {
+            return Err(Error::new(
+                "--from-v3 and --endpoints name the same cluster",
+            ));
+        }
+        if self.follow {
+            return follow::run(self, source, target, options.is_json()).await;
+        }
+        errln!(
+            "Note: users, roles, earlier revisions and etcd's v2 keys are not copied. Leases start \
+             again with their full TTL."
+        );
+        let snapshot = self.read(&source).await?;
+        let Snapshot {
+            revision,
+            kvs,
+            leases,
+        } = &snapshot;
+        if !self.allow_wider_access
+            && let rules = policy::read(&source).await?
+            && rules.restricts()
+            && let client = Client::connect(target.options()).await?
+            && let Some(access) = AccessCheck::new(rules, &client).await?
+        {
+            let keys = kvs.iter().map(|kv| &*kv.key);
+            access.check(keys).map_err(unchanged)?;
+        }
+        let plan = Plan::new("Comparing", &target, self, &snapshot).await?;
+        plan.check(self.overwrite)?;
+        if self.dry_run {
+            plan.print(options.is_json());
+            return Ok(());
+        }
+        let copy = async {
+            plan.apply(&target).await?;
+            Plan::new("Verifying", &target, self, &snapshot)
+                .await?
+                .expect_done()
+        };
+        leases::keep_alive_during(&target, leases, copy).await?;
+
+        match source.header(self.prefix).await {
+            Ok(latest) if latest.revision > *revision => {
+                errln!(
+                    "Warning: the source has changed since revision {revision}; later writes were \
+                     not copied"
+                );
+                // Its clients may have seen those revisions.
+                plan::store(&target, latest.revision, Vec::new()).await?;
+            }
+            Ok(_) => {}
+            Err(error) => errln!("Warning: cannot check for later writes: {error}"),
+        }
+        let (keys, leases) = (kvs.len(), leases.len());
+        if options.is_json() {
+            output::json(&json!({ "keys": keys, "leases": leases, "revision": revision }));
+        } else {
+            outln!("Imported and verified {keys} keys and {leases} leases at revision {revision}");
+        }
+        Ok(())
+    }
+
+    async fn read(&self, source: &Cluster) -> Result<Snapshot> {
+        let mut kvs = Vec::new();
+        let revision = source
+            .scan("Reading", self.prefix, |kv| kvs.push(kv))
+            .await?;
+        // Leases have no history. Reading them before the keys could revive one without its keys.
+        let mut ids: BTreeSet<i64> = kvs.iter().map(|kv| kv.lease).collect();
+        ids.remove(&0);
+        if self.prefix.is_empty() {
+            ids.extend(leases::list(source).await?);
+        }
+        let leases = leases::read(source, ids.iter()).await?;
+        let expired = kvs.extract_if(.., |kv| kv.lease != 0 && !leases.contains_key(&kv.lease));
+        if let Some(names) = name_keys(expired.map(|kv| kv.key)) {
+            errln!("Warning: leaving out keys whose leases have just ended: {names}");
+        }
+        let keys = kvs.iter().map(|kv| &kv.key);
+        if let Some(names) = name_keys(keys.filter(|key| key.len() > KEY_BYTES_MAX)) {
+            return Err(Error::new(format!(
+                "keys are limited to {KEY_BYTES_MAX} bytes; delete these in the source: {names}. \
+                 Nothing was changed"
+            )));
+        }
+        if kvs.is_empty() {
+            let finding = format!(
+                "the source has no v3 keys with prefix \"{}\"",
+                self.prefix.escape_ascii()
+            );
+            if self.prune {
+                return Err(Error::new(format!(
+                    "{finding}, so --prune would delete all of them. Nothing was changed"
+                )));
+            }
+            errln!("Warning: {finding}; --from copies v2 keys");
+        }
+        Ok(Snapshot {
+            revision,
+            kvs,
+            leases,
+        })
+    }
+}

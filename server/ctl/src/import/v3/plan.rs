@@ -1,0 +1,220 @@
+//! The difference between the source's snapshot and the target, and the writes that remove it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
+use quorate_proto as pb;
+use serde_json::json;
+
+use super::cluster::Cluster;
+use super::leases::{self, Leases};
+use super::{CONCURRENCY, Migration, Snapshot};
+use crate::error::{Error, Result};
+use crate::output::{self, outln};
+
+/// A request holds this much, or one larger key.
+pub(super) const BATCH_BYTES: usize = 256 << 10;
+
+#[derive(Default)]
+pub(super) struct Plan<'a> {
+    /// The source's revision.
+    revision: i64,
+    /// Whether the target's revision has yet to pass it.
+    is_behind: bool,
+    grants: Leases,
+    revokes: BTreeSet<i64>,
+    writes: Vec<&'a pb::KeyValue>,
+    deletes: Vec<Bytes>,
+    /// The writes that replace a key.
+    conflicts: Vec<&'a Bytes>,
+    /// A lease that the target has with a shorter TTL.
+    lease_conflict: Option<i64>,
+}
+
+impl<'a> Plan<'a> {
+    pub(super) async fn new(
+        activity: &str,
+        target: &Cluster,
+        flags: &Migration<'_>,
+        source: &'a Snapshot,
+    ) -> Result<Self> {
+        let mut plan = Self {
+            revision: source.revision,
+            ..Self::default()
+        };
+        let mut wanted = source.kvs.iter().peekable();
+        let compare = |found: pb::KeyValue| {
+            while let Some(missing) = wanted.next_if(|kv| kv.key < found.key) {
+                plan.writes.push(missing);
+            }
+            match wanted.next_if(|kv| kv.key == found.key) {
+                Some(kv) if *kv != found => {
+                    plan.conflicts.push(&kv.key);
+                    plan.writes.push(kv);
+                }
+                // A copy, because the key shares the buffer of its whole page.
+                None if flags.prune => plan.deletes.push(found.key.to_vec().into()),
+                Some(_) | None => {}
+            }
+        };
+        plan.is_behind = target.scan(activity, flags.prefix, compare).await? <= source.revision;
+        plan.writes.extend(wanted);
+
+        let existing = leases::read(target, source.leases.keys()).await?;
+        for (&id, &ttl) in &source.leases {
+            match existing.get(&id) {
+                None => _ = plan.grants.insert(id, ttl),
+                Some(&found) if found < ttl => plan.lease_conflict = Some(id),
+                // The target may have a higher minimum TTL.
+                Some(_) => {}
+            }
+        }
+        // With a prefix, other leases may belong to keys outside it.
+        if flags.prune && flags.prefix.is_empty() {
+            plan.revokes = leases::list(target).await?;
+            plan.revokes.retain(|id| !source.leases.contains_key(id));
+        }
+        Ok(plan)
+    }
+
+    /// Refuses a plan that would lose data.
+    pub(super) fn check(&self, overwrite: bool) -> Result<()> {
+        if let Some(id) = self.lease_conflict {
+            return Err(Error::new(format!(
+                "the cluster has another lease with ID {id:x}; revoke it first. Nothing was changed"
+            )));
+        }
+        match name_keys(&self.conflicts) {
+            Some(names) if !overwrite => Err(Error::new(format!(
+                "the cluster has different contents at {names}; pass --overwrite to replace them. \
+                 Nothing was changed"
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(super) async fn apply(&self, target: &Cluster) -> Result<()> {
+        if self.expect_done().is_ok() {
+            return Ok(());
+        }
+        // This comes first because it fails unless the target is quorate and the user is root.
+        store(target, self.revision, Vec::new()).await?;
+        leases::grant(target, &self.grants).await?;
+        let total = self.deletes.len() + self.writes.len();
+        let progress = output::count_progress("Writing", Some(total as u64));
+        let deletes = stream::iter(&self.deletes).map(|key| {
+            progress.inc(1);
+            let request = pb::DeleteRangeRequest {
+                key: key.clone(),
+                ..Default::default()
+            };
+            target.call::<pb::DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", request)
+        });
+        deletes
+            .buffer_unordered(CONCURRENCY)
+            .map_ok(drop)
+            .try_collect::<()>()
+            .await?;
+
+        let mut writes = self.writes.iter().copied().peekable();
+        while let Some(first) = writes.next() {
+            let (mut batch, mut bytes) = (vec![first.clone()], first.encoded_len());
+            while let Some(kv) = writes.next_if(|kv| bytes + kv.encoded_len() <= BATCH_BYTES) {
+                bytes += kv.encoded_len();
+                batch.push(kv.clone());
+            }
+            progress.inc(batch.len() as u64);
+            store(target, self.revision, batch).await.map_err(|error| {
+                Error::new(format!(
+                    "cannot write {} starting at {}: {error}. Fix the cause and run the import \
+                     again to resume",
+                    output::bytes(bytes as u64),
+                    name_keys([&first.key]).unwrap_or_default()
+                ))
+            })?;
+        }
+        leases::revoke(target, &self.revokes).await
+    }
+
+    /// Fails unless the target matches the source.
+    pub(super) fn expect_done(&self) -> Result<()> {
+        let keys = name_keys(self.writes.iter().map(|kv| &kv.key).chain(&self.deletes));
+        let lease = self
+            .grants
+            .keys()
+            .chain(&self.revokes)
+            .chain(&self.lease_conflict)
+            .next();
+        let difference = match (keys, lease) {
+            (Some(names), _) => names,
+            (None, Some(id)) => format!("lease {id:x}"),
+            (None, None) if self.is_behind => "its revision".to_owned(),
+            (None, None) => return Ok(()),
+        };
+        Err(Error::new(format!(
+            "verification failed: the cluster differs from the source in {difference}; stop its \
+             other writers and run the import again"
+        )))
+    }
+
+    pub(super) fn print(&self, is_json: bool) {
+        let text = |key: &Bytes| output::escape_invalid(key);
+        let grants: Vec<_> = self.grants.keys().map(|id| format!("{id:x}")).collect();
+        let revokes: Vec<_> = self.revokes.iter().map(|id| format!("{id:x}")).collect();
+        let deletes: Vec<_> = self.deletes.iter().map(text).collect();
+        let writes: Vec<_> = self.writes.iter().map(|kv| text(&kv.key)).collect();
+        let revision = self.revision;
+        if is_json {
+            return output::json(&json!({
+                "revision": revision,
+                "grant": grants, "delete": deletes, "write": writes, "revoke": revokes
+            }));
+        }
+        for (verb, names) in [
+            ("grant", &grants),
+            ("delete", &deletes),
+            ("write", &writes),
+            ("revoke", &revokes),
+        ] {
+            for name in names {
+                outln!("{verb} {}", output::printable(name));
+            }
+        }
+        outln!(
+            "Dry run at revision {revision}: {} to write, {} to delete, {} leases to grant",
+            writes.len(),
+            deletes.len(),
+            grants.len()
+        );
+    }
+}
+
+/// Stores keys that were read at `revision`, and compacts the target beyond it.
+pub(super) async fn store(target: &Cluster, revision: i64, kvs: Vec<pb::KeyValue>) -> Result<()> {
+    // A watch that had caught up with the source resumes at the next revision. It must be told that
+    // this one is compacted too, so that its client lists the keys again.
+    let request = pb::ImportRequest {
+        revision: revision.saturating_add(1),
+        kvs,
+    };
+    let _: pb::ImportResponse = target.call("/quoratepb.Migration/Import", request).await?;
+    Ok(())
+}
+
+/// Names the first few keys for a message, or returns `None` if there are none.
+pub(in crate::import) fn name_keys(
+    keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+) -> Option<String> {
+    let mut keys = keys.into_iter();
+    let names = keys
+        .by_ref()
+        .take(5)
+        .map(|key| key.as_ref().escape_ascii().to_string());
+    let names: Vec<_> = names.map(|name| format!("{name:.200}")).collect();
+    match keys.count() {
+        0 => (!names.is_empty()).then(|| names.join(", ")),
+        more => Some(format!("{} and {more} more", names.join(", "))),
+    }
+}

@@ -1,0 +1,206 @@
+//! Waits for a turn, then runs a command only while the turn lasts.
+
+use std::ffi::{OsStr, OsString};
+use std::future::pending;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::process::ExitStatusExt as _;
+use std::pin::{Pin, pin};
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use clap::{Args, value_parser};
+use futures_util::future::{join_all, select_all};
+use quorate_client::parse_duration;
+use rustix::process::Signal;
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, Sleep, sleep, timeout_at};
+
+use super::contender::Contender;
+use super::queue::Queue;
+use super::ticket::Ticket;
+use crate::error::{Error, Result, UNAUTHORIZED, exit};
+use crate::job::Job;
+use crate::output::printable_bytes;
+use crate::signals::{self, Signals};
+
+#[derive(Args)]
+pub(crate) struct Limits {
+    /// Seconds until the next contender takes over from a holder that has died
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(1..))]
+    ttl: u32,
+    /// Give up after waiting this long; 0 tries once [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    wait: Option<Duration>,
+    /// Let the command read from the terminal; its own children are then not stopped
+    #[arg(long)]
+    foreground: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct Holder {
+    #[command(flatten)]
+    pub(crate) limits: Limits,
+    /// The command to run, with QUORATE_FENCING_TOKEN set [default: hold until interrupted]
+    #[arg(last = true)]
+    pub(crate) command: Vec<OsString>,
+}
+
+impl Limits {
+    fn ttl(&self) -> Duration {
+        Duration::from_secs(self.ttl.into())
+    }
+
+    /// How long to wait for one member. A renewal needs time to get past one that hangs.
+    pub(crate) fn attempt_timeout(&self) -> Duration {
+        self.ttl() / 5
+    }
+}
+
+impl Holder {
+    /// Takes a turn in each queue, in order, and holds them all. The last one gives the token.
+    /// Without a command, `announce` gets the contender in the first.
+    pub(crate) async fn run(
+        &self,
+        queues: &[Queue],
+        value: &[u8],
+        announce: impl AsyncFnOnce(&Contender) -> Result<()>,
+    ) -> Result<()> {
+        let mut signals = Signals::new()?;
+        let mut tickets = Vec::new();
+        let mut result = self
+            .acquire_all(queues, value, &mut tickets, &mut signals)
+            .await;
+        if result.is_ok() {
+            result = match self.command.split_first() {
+                Some((program, arguments)) => {
+                    let mut command = Command::new(program);
+                    self.supervise(command.args(arguments), &tickets, &mut signals)
+                        .await
+                }
+                None => tokio::select! {
+                    // Exiting is the only notice of the loss, so it must not wait for a release.
+                    lost = hold_all(&tickets) => return Err(lost),
+                    Err(error) = announce(&tickets[0].contender) => Err(error),
+                    _ = signals.recv() => Ok(()),
+                },
+            };
+        }
+        join_all(tickets.iter().map(Ticket::release)).await;
+        result
+    }
+
+    async fn acquire_all<'a>(
+        &self,
+        queues: &'a [Queue],
+        value: &[u8],
+        tickets: &mut Vec<Ticket<'a>>,
+        signals: &mut Signals,
+    ) -> Result<()> {
+        let mut limit = pin!(sleep(self.limits.wait.unwrap_or(Duration::MAX)));
+        for queue in queues {
+            let acquired = tokio::select! {
+                acquired = self.acquire(queue, value, limit.as_mut(), signals) => acquired,
+                lost = hold_all(tickets) => Err(lost),
+            };
+            match acquired {
+                // The v2 queue follows the v3 one, and this user cannot have contended in it.
+                Err(error) if !tickets.is_empty() && error.code() == Some(UNAUTHORIZED) => {}
+                acquired => tickets.push(acquired?),
+            }
+        }
+        Ok(())
+    }
+
+    async fn acquire<'a>(
+        &self,
+        queue: &'a Queue,
+        value: &[u8],
+        mut limit: Pin<&mut Sleep>,
+        signals: &mut Signals,
+    ) -> Result<Ticket<'a>> {
+        loop {
+            let ticket = Ticket::join(queue, value, self.limits.ttl()).await?;
+            let give_up = async {
+                limit.as_mut().await;
+                ticket.blocked().await;
+            };
+            let acquired = tokio::select! {
+                acquired = ticket.acquire() => acquired,
+                signal = signals.recv() => Err(Error::silent(signals::exit_code(signal.as_raw()))),
+                () = give_up => {
+                    let message = format!("timed out waiting for {queue}");
+                    Err(Error::new(message).with_exit(exit::LOCK_BUSY))
+                }
+            };
+            match acquired {
+                Ok(true) => return Ok(ticket),
+                Ok(false) => {}
+                Err(error) => {
+                    ticket.release().await;
+                    return Err(error);
+                }
+            }
+        }
+    }
+
+    /// Runs the command until it exits or the lock is lost.
+    async fn supervise(
+        &self,
+        command: &mut Command,
+        tickets: &[Ticket<'_>],
+        signals: &mut Signals,
+    ) -> Result<()> {
+        // Ctrl-Z would stop the renewals but not the command.
+        let _suspend = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
+        for ticket in tickets {
+            let key = OsStr::from_bytes(&ticket.contender.key);
+            command
+                .env("QUORATE_FENCING_TOKEN", ticket.contender.token.to_string())
+                .env("QUORATE_LOCK_KEY", key);
+            if matches!(ticket.queue, Queue::V3(_)) {
+                command
+                    .env("ETCD_LOCK_REV", ticket.acquired_at.get().to_string())
+                    .env("ETCD_LOCK_KEY", key);
+            }
+        }
+        let mut job = Job::spawn(command, self.limits.foreground)?;
+        let mut hold = pin!(hold_all(tickets));
+        let lost = loop {
+            tokio::select! {
+                biased;
+                lost = &mut hold => break lost,
+                status = job.child.wait() => return propagate(status?),
+                signal = signals.recv() => job.signal(signal),
+            }
+        };
+        job.signal(Signal::TERM);
+        let deadline = tickets.iter().map(Ticket::kill_deadline).min();
+        let exit = timeout_at(deadline.unwrap_or_else(Instant::now), job.child.wait());
+        if exit.await.is_err() {
+            job.signal(Signal::KILL);
+            job.child.wait().await?;
+        }
+        Err(lost)
+    }
+}
+
+/// Keeps all tickets, and returns once one is lost.
+async fn hold_all(tickets: &[Ticket<'_>]) -> Error {
+    if tickets.is_empty() {
+        return pending().await;
+    }
+    let (reason, position, _) = select_all(tickets.iter().map(|it| Box::pin(it.hold()))).await;
+    let key = printable_bytes(&tickets[position].contender.key);
+    Error::new(format!("lost the lock {key}: {reason}")).with_exit(exit::LOCK_LOST)
+}
+
+/// Makes the command's exit status that of quoratectl.
+fn propagate(status: ExitStatus) -> Result<()> {
+    if status.success() {
+        return Ok(());
+    }
+    let code = status.code().and_then(|code| u8::try_from(code).ok());
+    let code = code.or(status.signal().map(signals::exit_code));
+    Err(Error::silent(code.unwrap_or(exit::FAILURE)))
+}

@@ -1,0 +1,163 @@
+//! `quoratectl`: the command-line client. This file dispatches the commands.
+//!
+//! Commands shared with etcdctl keep its flags, output and exit codes, because scripts depend on
+//! them. `select` chooses between the v2 commands, which `cli` lists with quorate's own, and
+//! those in `v3`. Retries and watch resumption come from `quorate-client` for v2, and from
+//! `v3_client`.
+//!
+//! This crate is a target of the package `quorate`, under its feature `ctl`. As a package of its
+//! own it would be a dependency of the server library, and each edit would recompile that too.
+
+#![forbid(unsafe_code)]
+
+mod archive_flags;
+mod atomic_file;
+mod auth;
+mod backup;
+mod bench;
+mod cli;
+mod client;
+mod cluster_pin;
+mod dev;
+mod doctor;
+mod error;
+mod event;
+mod export;
+mod file_kind;
+mod go_flags;
+mod guests;
+mod health;
+mod help;
+mod history;
+mod import;
+mod job;
+mod keys;
+mod lock;
+mod member;
+mod options;
+mod output;
+mod policy;
+mod purge;
+mod request;
+mod role_ranges;
+mod rollout;
+mod select;
+mod signals;
+mod snapshot;
+mod status;
+mod subtree;
+mod survey;
+mod tree;
+mod undo;
+mod v3;
+mod v3_client;
+mod watch;
+mod watcher;
+
+use std::env;
+use std::process::ExitCode;
+
+use cli::{Command, program_name};
+use error::{Error, Result};
+use options::{Options, V3Fallback};
+use output::outln;
+use select::Invocation;
+
+impl Command {
+    async fn run(self, options: &Options) -> Result<()> {
+        match self {
+            Self::Keys(command) => command.run(options).await,
+            Self::Tree(command) => command.run(options).await,
+            Self::Watch(command) => command.run(options).await,
+            Self::ExecWatch(command) => command.run(options).await,
+            Self::History(command) => command.run(options).await,
+            Self::Undo(command) => command.run(options).await,
+            Self::Lock(command) => command.run(options).await,
+            Self::Elect(command) => command.run(options).await,
+            Self::Status => status::run(options).await,
+            Self::Doctor(command) => command.run(options).await,
+            Self::ClusterHealth(command) => command.run(options).await,
+            Self::Member(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::User(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::Role(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::Auth(command) => {
+                let is_etcdctl = program_name() == "etcdctl";
+                let outcome = command.run(options, is_etcdctl).await;
+                outcome.map_err(Error::unprefixed)
+            }
+            Self::MoveLeader(command) => command.run(options).await,
+            Self::Snapshot(command) => command.run(options).await,
+            Self::Purge(command) => command.run(options).await,
+            Self::Export(command) => command.run(options).await,
+            Self::Import(command) => command.run(options).await,
+            Self::Bench(command) => command.run(options).await,
+            Self::Dev(command) => command.run(options).await,
+            Self::Rollout(command) => command.run().await,
+            Self::Completion { shell } => {
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut help::command(), program_name(), &mut script);
+                outln!("{}", String::from_utf8_lossy(&script).trim_end());
+                Ok(())
+            }
+            Self::Backup(command) => command.run(options).await,
+        }
+    }
+}
+
+fn main() -> ExitCode {
+    let result = select::parse(env::args_os().collect()).and_then(|invocation| {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            // Listings are parsed recursively.
+            .thread_stack_size(8 << 20)
+            .enable_all()
+            .build()?;
+        let result = runtime.block_on(run(invocation));
+        // A host name lookup that hangs must not delay the exit.
+        runtime.shutdown_background();
+        result
+    });
+    result.map_or_else(|error| error.report(), |()| ExitCode::SUCCESS)
+}
+
+async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
+    let name = program_name();
+    let mut options = Options {
+        selection,
+        ..Options::default()
+    };
+    if let Some(cli) = v2 {
+        if cli.version {
+            outln!("{name} version: {}", env!("CARGO_PKG_VERSION"));
+            outln!(
+                "API version: {}",
+                if selection.is_v3() { "3.5" } else { "2" }
+            );
+            return Ok(());
+        }
+        let Some(command) = cli.command else {
+            return Ok(help::command().print_help()?);
+        };
+        let is_etcdctl_v2 = name == "etcdctl" && command.is_from_etcdctl() && !selection.is_v3();
+        options = cli.options.with_environment(!is_etcdctl_v2);
+        options.selection = selection;
+        options.echoes_prompts = command.is_from_etcdctl();
+        options.v3_fallback = v3.as_ref().map(|v3| V3Fallback {
+            if_v2_disabled: command.needs_v2(),
+            if_failed: v3.connects_unlike(&options),
+        });
+        if let Some(urls) = options.implied_https().filter(|_| v3.is_none())
+            && !client::Client::responds(&options).await
+        {
+            options.endpoints = Some(urls);
+        }
+        match command.run(&options).await {
+            Err(error) if error.is_needs_v3() && v3.is_some() => {}
+            result => return result,
+        }
+    }
+    match v3 {
+        Some(cli) => cli.run(name, &options).await,
+        None => Ok(()),
+    }
+}

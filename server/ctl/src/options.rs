@@ -1,0 +1,418 @@
+//! Global flags and environment variables, and the endpoints and credentials they select.
+
+use std::env;
+use std::io::{self, IsTerminal as _};
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use clap::{Args, ValueEnum};
+use http::{HeaderValue, Uri};
+use quorate::net::dns::Dns;
+use quorate_client::{GrpcSettings, Trust, parse_bool, parse_duration};
+use serde::Serialize;
+
+use crate::cluster_pin::ClusterPin;
+use crate::error::{Error, Result};
+use crate::output::{self, errln, outln};
+
+const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
+
+/// Stands in for "no timeout", and keeps deadline arithmetic from overflowing.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    #[default]
+    Simple,
+    Extended,
+    Json,
+}
+
+/// The API that `--api` or `ETCDCTL_API` has selected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Selection {
+    #[default]
+    None,
+    V2,
+    /// Version 0.1.0 ignored the variable for most commands, so it changes less than the flag.
+    V3ByVariable,
+    V3ByFlag,
+}
+
+impl Selection {
+    pub(crate) const fn is_v3(self) -> bool {
+        matches!(self, Self::V3ByVariable | Self::V3ByFlag)
+    }
+}
+
+/// When connecting fails with [`Error::needs_v3`], so that the caller can use v3 instead. It always
+/// does if the server is etcd without v2.
+#[derive(Clone, Copy)]
+pub(crate) struct V3Fallback {
+    /// Also if it is quorate with `--enable-v2=false`.
+    pub(crate) if_v2_disabled: bool,
+    /// Also if no endpoint responds, because v3 would connect with other TLS settings.
+    pub(crate) if_failed: bool,
+}
+
+#[derive(Args, Clone, Default)]
+#[command(next_help_heading = "Global options")]
+pub(crate) struct Options {
+    /// Comma-separated client URLs [default: http://127.0.0.1:2379,http://127.0.0.1:4001]
+    #[allow(rustdoc::bare_urls, reason = "this is help text")]
+    #[arg(long, global = true, value_name = "URLS")]
+    pub(crate) endpoints: Option<String>,
+    #[arg(long, hide = true)]
+    pub(crate) endpoint: Option<String>,
+    #[arg(long, short = 'C', hide = true)]
+    pub(crate) peers: Option<String>,
+    /// Find the endpoints in the SRV records of this domain
+    #[arg(long, short = 'D', value_name = "DOMAIN")]
+    pub(crate) discovery_srv: Option<String>,
+    /// Suffix of the SRV service name
+    #[arg(long, value_name = "NAME")]
+    pub(crate) discovery_srv_name: Option<String>,
+    /// Accept SRV records without TLS, or with hosts outside the domain
+    #[arg(long)]
+    pub(crate) insecure_discovery: bool,
+    /// Use only the given endpoints, not the client URLs that members advertise
+    #[arg(long, global = true)]
+    pub(crate) no_sync: bool,
+    /// Use HTTP/3 (QUIC); needs https endpoints of servers started with --http3
+    #[arg(long, global = true)]
+    pub(crate) http3: bool,
+    /// Output format, as in etcdctl
+    #[arg(
+        long,
+        short,
+        global = true,
+        value_name = "FORMAT",
+        default_value = "simple"
+    )]
+    pub(crate) output: Format,
+    #[arg(long, short, hide = true, value_parser = ["simple", "table", "json"])]
+    pub(crate) write_out: Option<String>,
+    /// Print only JSON, even where etcdctl ignores `--output json`
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+    /// CA bundle for verifying servers [default: the system's]
+    #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
+    #[arg(visible_alias = "cacert")]
+    pub(crate) ca_file: Option<PathBuf>,
+    /// Client certificate
+    #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
+    #[arg(visible_alias = "cert")]
+    pub(crate) cert_file: Option<PathBuf>,
+    /// Private key of the client certificate
+    #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
+    #[arg(visible_alias = "key")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// Credentials; prompts for the password if it is left out
+    #[arg(long, short, global = true, value_name = "USER[:PASSWORD]")]
+    #[arg(visible_alias = "user")]
+    pub(crate) username: Option<String>,
+    #[arg(long, global = true, hide = true)]
+    pub(crate) password: Option<String>,
+    /// Time to wait for one member before trying the next
+    #[arg(long, global = true, default_value = "2s", value_parser = parse_timeout)]
+    #[arg(visible_alias = "dial-timeout")]
+    pub(crate) timeout: Duration,
+    /// Time limit for a request, including its retries
+    #[arg(long, global = true, default_value = "5s", value_parser = parse_timeout)]
+    #[arg(visible_alias = "command-timeout")]
+    pub(crate) total_timeout: Duration,
+    /// Print requests as curl commands on stderr
+    #[arg(long, global = true)]
+    pub(crate) debug: bool,
+    /// Whether to print the prompt for a piped password on stdout, as etcdctl's commands do.
+    #[arg(skip)]
+    pub(crate) echoes_prompts: bool,
+    /// Whether `password` makes all of `username` the name, as in etcdctl v3.
+    #[arg(skip)]
+    pub(crate) allows_colon_in_user: bool,
+    /// The password typed for `username`, so that a second connection does not prompt again.
+    #[arg(skip)]
+    pub(crate) prompted: Arc<OnceLock<String>>,
+    #[arg(skip)]
+    pub(crate) selection: Selection,
+    #[arg(skip)]
+    pub(crate) v3_fallback: Option<V3Fallback>,
+    #[arg(skip)]
+    pub(crate) grpc: GrpcSettings,
+    /// Set by commands whose requests must all reach one cluster.
+    #[arg(skip)]
+    pub(crate) pin: Option<ClusterPin>,
+}
+
+impl Options {
+    /// Fills unset flags from the environment, in etcdctl's order of precedence. With `reads_v3`,
+    /// the variables of etcdctl v3 count as a last resort.
+    pub(crate) fn with_environment(self, reads_v3: bool) -> Self {
+        let v3_text = |name| variable(name).filter(|_| reads_v3);
+        let v3_path = |name| v3_text(name).map(PathBuf::from);
+        let is_json = self.json || self.write_out.as_deref() == Some("json");
+        let text = |flag: Option<String>, name| {
+            flag.filter(|value| !value.is_empty())
+                .or_else(|| variable(name))
+        };
+        let path = |flag: Option<PathBuf>, name| {
+            flag.filter(|path| !path.as_os_str().is_empty())
+                .or_else(|| variable(name).map(PathBuf::from))
+        };
+        let insecure = variable("INSECURE_DISCOVERY");
+        Self {
+            endpoints: text(self.endpoints, "ENDPOINTS")
+                .or(text(self.endpoint.clone(), "ENDPOINT"))
+                .or(text(self.peers.clone(), "PEERS")),
+            discovery_srv: text(self.discovery_srv, "DISCOVERY_SRV"),
+            discovery_srv_name: text(self.discovery_srv_name, "DISCOVERY_SRV_NAME"),
+            insecure_discovery: self.insecure_discovery
+                || insecure.is_some_and(|value| parse_bool(&value) != Ok(false)),
+            http3: self.http3 || variable("HTTP3").is_some_and(|on| parse_bool(&on) != Ok(false)),
+            ca_file: path(self.ca_file, "CA_FILE").or_else(|| v3_path("CACERT")),
+            cert_file: path(self.cert_file, "CERT_FILE").or_else(|| v3_path("CERT")),
+            key_file: path(self.key_file, "KEY_FILE").or_else(|| v3_path("KEY")),
+            username: text(self.username, "USERNAME").or_else(|| v3_text("USER")),
+            password: self.password.or_else(|| v3_text("PASSWORD")),
+            output: if is_json { Format::Json } else { self.output },
+            ..self
+        }
+    }
+
+    /// Options for a different cluster, which must not receive this one's credentials.
+    pub(crate) fn for_cluster(&self, urls: &str) -> Self {
+        Self {
+            endpoints: Some(urls.to_owned()),
+            no_sync: true,
+            timeout: self.timeout,
+            total_timeout: self.total_timeout,
+            debug: self.debug,
+            ..Self::default()
+        }
+    }
+
+    /// These options without the user.
+    pub(crate) fn anonymous(&self) -> Self {
+        Self {
+            username: None,
+            ..self.clone()
+        }
+    }
+
+    /// The endpoints as v3 commands read them, if that differs: TLS flags make `HOST:PORT` https.
+    pub(crate) fn implied_https(&self) -> Option<String> {
+        let has_tls = self.ca_file.is_some() || self.cert_file.is_some();
+        let list = self.endpoints.as_ref();
+        let list = list.filter(|it| has_tls && !it.contains("://"))?;
+        let hosts = list.trim_matches(',').split(',');
+        let urls: Vec<_> = hosts.map(|it| format!("https://{}", it.trim())).collect();
+        Some(urls.join(","))
+    }
+
+    /// Options with which connecting fails with [`Error::needs_v3`] if the server has v2 off.
+    pub(crate) fn requiring_v2(&self) -> Self {
+        let fallback = V3Fallback {
+            if_v2_disabled: true,
+            if_failed: false,
+        };
+        Self {
+            v3_fallback: (self.selection != Selection::V2).then_some(fallback),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        self.output == Format::Json
+    }
+
+    /// Prints the result of a command for which etcdctl has only text.
+    pub(crate) fn print(&self, text: &str, json: &impl Serialize) {
+        if self.json {
+            output::json(json);
+        } else if !text.is_empty() {
+            outln!("{text}");
+        }
+    }
+
+    /// The TLS files.
+    pub(crate) fn trust(&self) -> Result<Trust> {
+        if self.cert_file.is_some() != self.key_file.is_some() {
+            return Err(Error::plain(
+                "--cert-file and --key-file must be given together",
+            ));
+        }
+        Ok(Trust {
+            pair: self.cert_file.clone().zip(self.key_file.clone()),
+            trusted_ca: self.ca_file.clone(),
+        })
+    }
+
+    pub(crate) const fn uses_default_endpoints(&self) -> bool {
+        self.endpoints.is_none() && self.discovery_srv.is_none()
+    }
+
+    /// The client URLs to contact first.
+    pub(crate) async fn endpoint_urls(&self) -> Result<Vec<String>> {
+        if let Some(domain) = &self.discovery_srv {
+            return self.discover(domain).await;
+        }
+        let list = self.endpoints.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
+        list.trim_matches(',')
+            .split(',')
+            .map(endpoint_url)
+            .collect()
+    }
+
+    async fn discover(&self, domain: &str) -> Result<Vec<String>> {
+        let dns = Dns::of_system().map_err(Error::plain)?;
+        let suffix = self.discovery_srv_name.as_ref();
+        let suffix = suffix.map(|name| format!("-{name}")).unwrap_or_default();
+        let mut urls = Vec::new();
+        let mut problems = vec![format!("no usable SRV records in {domain}")];
+        for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
+            let targets = match dns.targets(&format!("{service}{suffix}"), domain).await {
+                Ok(targets) => targets.all,
+                Err(error) => {
+                    problems.push(error.to_string());
+                    continue;
+                }
+            };
+            for target in targets {
+                let url = format!("{scheme}://{}", target.place());
+                // DNS is not authenticated: only a certificate ties the host to the domain.
+                let is_verifiable = scheme == "https" && is_in_domain(&target.host, domain);
+                if is_verifiable || self.insecure_discovery {
+                    urls.push(url);
+                } else {
+                    errln!("ignoring discovered endpoint {url}; --insecure-discovery accepts it");
+                }
+            }
+        }
+        if urls.is_empty() {
+            return Err(Error::plain(problems.join("; ")));
+        }
+        Ok(urls)
+    }
+
+    /// The user and the password. May prompt for the password.
+    pub(crate) fn credentials(&self) -> Result<Option<(String, String)>> {
+        let Some(given) = &self.username else {
+            return Ok(None);
+        };
+        let password = self.password.as_ref().filter(|it| !it.is_empty());
+        if let Some((user, inline)) = given.split_once(':')
+            && !(self.allows_colon_in_user && password.is_some())
+        {
+            return Ok(Some((user.to_owned(), inline.to_owned())));
+        }
+        let password = match password.or(self.prompted.get()) {
+            Some(password) => password,
+            None => {
+                let typed = self.read_password("Password: ")?;
+                self.prompted.get_or_init(|| typed)
+            }
+        };
+        Ok(Some((given.clone(), password.clone())))
+    }
+
+    /// The `Authorization` header. May prompt for the password.
+    pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>> {
+        let Some((user, password)) = self.credentials()? else {
+            return Ok(None);
+        };
+        let encoded = STANDARD.encode(format!("{user}:{password}"));
+        let mut header = HeaderValue::try_from(format!("Basic {encoded}")).expect("base64");
+        header.set_sensitive(true);
+        Ok(Some(header))
+    }
+
+    /// Splits `USER:PASSWORD`, or reads the password from the terminal or standard input.
+    pub(crate) fn user_and_password(&self, given: &str, prompt: &str) -> Result<(String, String)> {
+        Ok(match given.split_once(':') {
+            Some((user, password)) => (user.to_owned(), password.to_owned()),
+            None => (given.to_owned(), self.read_password(prompt)?),
+        })
+    }
+
+    /// Reads a password from the terminal or from a line of standard input.
+    pub(crate) fn read_password(&self, prompt: &str) -> Result<String> {
+        if io::stdin().is_terminal() {
+            return Ok(rpassword::prompt_password(prompt)?);
+        }
+        if self.echoes_prompts && !self.json {
+            outln!("{prompt}");
+        }
+        Ok(io::stdin().lines().next().transpose()?.unwrap_or_default())
+    }
+}
+
+/// Scripts pass `--ca-file "$CA"` with an empty variable to mean no file.
+pub(crate) fn path_or_empty() -> impl TypedValueParser<Value = PathBuf> {
+    OsStringValueParser::new().map(PathBuf::from)
+}
+
+/// The value of `QUORATECTL_NAME` or else `ETCDCTL_NAME`, unless it is empty.
+pub(crate) fn variable(name: &str) -> Option<String> {
+    let values = ["QUORATECTL", "ETCDCTL"].map(|prefix| env::var(format!("{prefix}_{name}")));
+    values.into_iter().flatten().find(|value| !value.is_empty())
+}
+
+/// Parses a duration such as `1m30s`. Zero means no limit.
+pub(crate) fn parse_timeout(text: &str) -> std::result::Result<Duration, String> {
+    let duration = parse_duration(text)?;
+    Ok(if duration.is_zero() {
+        TIMEOUT_MAX
+    } else {
+        duration.min(TIMEOUT_MAX)
+    })
+}
+
+fn endpoint_url(text: &str) -> Result<String> {
+    let text = text.trim().trim_end_matches('/');
+    let url = if text.contains("://") {
+        text.to_owned()
+    } else {
+        format!("http://{text}")
+    };
+    let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
+        matches!(uri.scheme_str(), Some("http" | "https")) && !url.contains(['?', '#', '@'])
+    });
+    if !is_valid {
+        return Err(Error::plain(format!(
+            "invalid endpoint {text:?}: expected a URL such as http://127.0.0.1:2379"
+        )));
+    }
+    Ok(url)
+}
+
+fn is_in_domain(host: &str, domain: &str) -> bool {
+    let dotted = |name: &str| format!(".{}", name.trim_matches('.').to_ascii_lowercase());
+    dotted(host).ends_with(&dotted(domain))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_are_http_urls() {
+        assert_eq!(endpoint_url("a:1").expect("valid"), "http://a:1");
+        assert_eq!(
+            endpoint_url(" https://[::1]:1/").expect("valid"),
+            "https://[::1]:1"
+        );
+        for invalid in ["", "ftp://a", "http://a b", "http://user:password@a"] {
+            assert!(endpoint_url(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn domains_match_on_label_boundaries() {
+        assert!(is_in_domain("a.Example.com", "example.com."));
+        assert!(!is_in_domain("badexample.com", "example.com"));
+    }
+}

@@ -1,0 +1,173 @@
+//! Decides whether a command line is meant for the v2 or the v3 commands.
+//!
+//! The two sets share names but not flags, so each has its own parser, and a line is tried with
+//! both. Unless v3 is selected, a line that version 0.1.0 could run keeps its meaning.
+
+use std::ffi::OsString;
+
+use clap::Parser;
+use clap::error::{ContextKind, ErrorKind};
+
+use crate::cli::{Cli, Command, program_name};
+use crate::error::{Error, Result, exit};
+use crate::options::{Selection, variable};
+use crate::output::outln;
+use crate::{go_flags, help, v3};
+
+/// A command line as parsed by one or both sets. With both, v2 runs if the server serves it.
+pub(crate) struct Invocation {
+    pub(crate) selection: Selection,
+    pub(crate) v2: Option<Cli>,
+    pub(crate) v3: Option<v3::Cli>,
+}
+
+/// Parses the arguments. Prints help or a usage error, in which case there is nothing to run.
+pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
+    // In a line such as `set /args --api=v2`, the word is a value.
+    let is_released_line = try_parse::<Cli>(&arguments)
+        .is_ok_and(|cli| !matches!(cli.command, Some(Command::Bench(_))));
+    let flag = match is_released_line {
+        true => None,
+        false => take_api_flag(&mut arguments),
+    };
+    let selection = match (flag, variable("API").as_deref()) {
+        (Some("v3"), _) => Selection::V3ByFlag,
+        (Some(_), _) | (None, Some("2" | "v2")) => Selection::V2,
+        (None, Some("3" | "v3")) => Selection::V3ByVariable,
+        (None, _) => Selection::None,
+    };
+    let (mut v2, v3) = (
+        try_parse::<Cli>(&arguments),
+        try_parse::<v3::Cli>(&arguments),
+    );
+    if let (Some(api), Ok(Some(Command::Bench(_)))) = (flag, v2.as_ref().map(|it| &it.command)) {
+        // `bench` has a flag of that name.
+        arguments.push(format!("--api={api}").into());
+        v2 = try_parse(&arguments);
+    }
+    let invocation = |v2, v3| Ok(Invocation { selection, v2, v3 });
+    let (error, is_v3) = match (v2, v3) {
+        (Ok(v2), _) if selection == Selection::V2 => return invocation(Some(v2), None),
+        (Ok(v2), Ok(v3)) => return invocation(keeps_v2(&v2, selection).then_some(v2), Some(v3)),
+        (Ok(v2), Err(error)) if is_v3_mistake(&v2, &error, selection) => (error, true),
+        (Ok(v2), Err(_)) => return invocation(Some(v2), None),
+        (Err(error), Ok(_)) if selection == Selection::V2 => {
+            let code = exit_code(&error, false);
+            let message = "this is a v3 command line, but ETCDCTL_API or --api selects v2";
+            return Err(Error::new(message).with_exit(code));
+        }
+        (Err(_), Ok(v3)) => return invocation(None, Some(v3)),
+        (Err(v2), Err(_)) if selection == Selection::V2 => (v2, false),
+        // The parser that has understood more has the more useful message.
+        (Err(v2), Err(v3)) => match (progress(&v3), selection.is_v3()) > (progress(&v2), false) {
+            true => (v3, true),
+            false => (v2, false),
+        },
+    };
+    if !is_help(&error) {
+        error.print()?;
+        return Err(Error::silent(exit_code(&error, is_v3)));
+    }
+    // Without a selection, both sets are available.
+    let combined = (selection == Selection::None && !is_v3).then(|| {
+        let arguments = go_flags::normalize(help::command(), arguments.into_iter());
+        help::command().try_get_matches_from(arguments).err()
+    });
+    let help = combined.flatten().filter(is_help).unwrap_or(error);
+    outln!("{}", help.to_string().trim_end());
+    invocation(None, None)
+}
+
+fn try_parse<T: Parser>(arguments: &[OsString]) -> std::result::Result<T, clap::Error> {
+    T::try_parse_from(go_flags::normalize(T::command(), arguments.iter().cloned()))
+}
+
+/// Removes every `--api v2` and `--api v3`, and returns the last value.
+fn take_api_flag(arguments: &mut Vec<OsString>) -> Option<&'static str> {
+    let (mut position, mut found) = (1, None);
+    while let Some(argument) = arguments.get(position).filter(|it| *it != "--") {
+        let (value, words) = match argument.to_str().unwrap_or_default() {
+            "--api" | "-api" => (arguments.get(position + 1).and_then(|it| it.to_str()), 2),
+            text => (
+                text.strip_prefix("--api=").or(text.strip_prefix("-api=")),
+                1,
+            ),
+        };
+        match ["v2", "v3"].into_iter().find(|&api| Some(api) == value) {
+            Some(api) => {
+                found = Some(api);
+                arguments.drain(position..position + words);
+            }
+            None => position += 1,
+        }
+    }
+    found
+}
+
+/// Whether a line that is valid in both sets goes to v2 first.
+fn keeps_v2(v2: &Cli, selection: Selection) -> bool {
+    match selection {
+        Selection::None | Selection::V2 => true,
+        // Backup jobs set the variable, and a line with `--json` was not written for etcdctl.
+        Selection::V3ByVariable => {
+            let is_snapshot = matches!(v2.command, Some(Command::Snapshot(_)));
+            let replaces_etcdctl = program_name() == "etcdctl"
+                && variable("SNAPSHOT_FORMAT").is_some_and(|it| it == "etcd");
+            is_snapshot && !replaces_etcdctl || v2.options.json
+        }
+        Selection::V3ByFlag => false,
+    }
+}
+
+/// Whether a line that only v2 accepts is still to be reported as a wrong v3 line.
+fn is_v3_mistake(v2: &Cli, v3: &clap::Error, selection: Selection) -> bool {
+    let Some(command) = v2.command.as_ref().filter(|_| selection.is_v3()) else {
+        return false;
+    };
+    let is_refused = match selection {
+        Selection::V3ByFlag => command.needs_v2(),
+        Selection::None | Selection::V2 | Selection::V3ByVariable => {
+            program_name() == "etcdctl" && command.is_from_etcdctl() && command.needs_v2()
+        }
+    };
+    // v2's parser leaves it to the commands to report missing arguments.
+    is_refused || v3.kind() == ErrorKind::MissingRequiredArgument
+}
+
+fn is_help(error: &clap::Error) -> bool {
+    !error.use_stderr() || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+}
+
+fn progress(error: &clap::Error) -> usize {
+    let early = [ErrorKind::InvalidSubcommand, ErrorKind::UnknownArgument];
+    let position = early.iter().position(|&kind| kind == error.kind());
+    position.unwrap_or(early.len())
+}
+
+/// etcdctl's exit code for a usage error.
+fn exit_code(error: &clap::Error, is_v3: bool) -> u8 {
+    match (error.kind(), is_v3) {
+        (ErrorKind::InvalidSubcommand, false) => exit::UNKNOWN_COMMAND,
+        (ErrorKind::MissingRequiredArgument, true) => exit::v3::BAD_ARGUMENTS,
+        (ErrorKind::UnknownArgument, true) if !is_about_flag(error) => exit::v3::BAD_ARGUMENTS,
+        _ => exit::FAILURE,
+    }
+}
+
+fn is_about_flag(error: &clap::Error) -> bool {
+    let argument = error.get(ContextKind::InvalidArg);
+    argument.is_some_and(|argument| argument.to_string().starts_with('-'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_api_flag_may_be_anywhere_before_a_command_to_run() {
+        let words = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
+        let mut arguments = words("c --api v2 lock --api=v3 --api x -- run --api v2");
+        assert_eq!(take_api_flag(&mut arguments), Some("v3"));
+        assert_eq!(arguments, words("c lock --api x -- run --api v2"));
+    }
+}

@@ -1,0 +1,202 @@
+//! `snapshot restore`: creates one member's data directory from a backup.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::Args;
+use quorate::config::{self, Invocation};
+use quorate_backup::archive::Point;
+use quorate_backup::format::Contents;
+use quorate_core::store::backup::{Record, safe_index};
+use quorate_runtime::RestoreOptions;
+use serde_json::json;
+
+use super::input::Input;
+use super::ownership::Owner;
+use super::stdin;
+use super::summary::Summary;
+use crate::archive_flags::ReadOptions;
+use crate::error::{Error, Result};
+use crate::options::Options;
+use crate::output::{self, errln, outln};
+
+#[derive(Args)]
+pub(crate) struct Restore {
+    /// A quorate backup or an etcd snapshot
+    #[arg(value_name = "FILE", required_unless_present = "from")]
+    #[arg(conflicts_with_all = ["from", "at", "identity", "timeline"])]
+    file: Option<PathBuf>,
+    /// Accept a copy of etcd's member/snap/db, which has no checksum. One that is present is
+    /// always verified
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// Restore from this continuous backup instead: s3://BUCKET/PREFIX or a directory
+    #[arg(long, value_name = "URL", requires = "at")]
+    from: Option<String>,
+    /// A revision, a time such as 2026-03-01T14:30:00Z, a duration before now such as 10m,
+    /// index:N for a v2 index, or latest
+    #[arg(long, value_name = "POINT", requires = "from")]
+    at: Option<Point>,
+    #[command(flatten)]
+    read: ReadOptions,
+    /// The directory to create; it must be empty or missing [default: NAME.quorate]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// This member's name
+    #[arg(long, default_value = "default")]
+    name: String,
+    /// All members of the new cluster [default: as the server's flags say at its first start]
+    #[arg(long, value_name = "NAME=URL,...")]
+    initial_cluster: Option<String>,
+    /// This member's peer URLs, which must match --initial-cluster
+    #[arg(long, value_name = "URLS")]
+    initial_advertise_peer_urls: Option<String>,
+    /// The token of the new cluster [default: as the server's flags say]
+    #[arg(long, value_name = "TOKEN")]
+    initial_cluster_token: Option<String>,
+    /// Raise the index by exactly this much [default: beyond any index issued since the backup]
+    #[arg(long, value_name = "N")]
+    bump_revision: Option<u64>,
+    /// Accepted for compatibility; a restored cluster never has older history
+    #[arg(long)]
+    mark_compacted: bool,
+    /// Accepted for compatibility; the WAL is always in the data directory
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+    #[arg(long = "initial-memory-map-size", hide = true)]
+    _map_size: Option<u64>,
+}
+
+impl Restore {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        let mut restore = RestoreOptions::default();
+        restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
+        restore.token = self.initial_cluster_token.clone();
+        if self.wal_dir.is_some() {
+            errln!("Warning: ignoring --wal-dir; the WAL is always in the data directory");
+        }
+        let data_dir = self
+            .data_dir
+            .clone()
+            .unwrap_or_else(|| format!("{}.quorate", self.name).into());
+
+        let source = self.file.clone().or(self.from.clone().map(PathBuf::from));
+        let source = source.unwrap_or_default();
+        let spooled = match self.from.as_ref().zip(self.at) {
+            Some((url, point)) => {
+                let file = stdin::temporary_file(&data_dir)?;
+                self.read.extract(url, point, file.reopen()?).await?;
+                Some(file)
+            }
+            None if source.as_os_str() == "-" => Some(stdin::spool(&data_dir)?),
+            None => None,
+        };
+        let (contents, checksum) = self.read(spooled.as_ref().map_or(&source, |it| it.path()))?;
+        // The reader keeps the file open. Without a name, it cannot outlive the process.
+        drop(spooled);
+        let header = contents.header;
+        let index = match self.bump_revision {
+            Some(bump) => header.index.saturating_add(bump),
+            None => {
+                let taken_at = Duration::from_secs(header.taken_at.try_into().unwrap_or(0));
+                safe_index(
+                    header.index,
+                    taken_at,
+                    UNIX_EPOCH.elapsed().unwrap_or_default(),
+                )
+            }
+        };
+        (restore.index, restore.new_index) = (header.index, index);
+        restore.checksum = checksum;
+        let records =
+            output::count_progress("Restoring", Some(header.keys)).wrap_iter(contents.records);
+        let mut highest = header.index;
+        let records = records.inspect(|record| {
+            if let Ok(Record::Revision(revision)) = record {
+                highest = highest.max(revision.unsigned_abs());
+            }
+        });
+        let owner = Owner::before_restore(&data_dir)?;
+        quorate_runtime::restore(&data_dir, restore, records)
+            .map_err(|error| Error::new(format!("cannot restore {}: {error}", source.display())))?;
+        owner.map(Owner::take_over).transpose()?;
+        warn_beyond_32_bits(highest, index - header.index);
+
+        let (keys, data_dir) = (header.keys, data_dir.to_string_lossy());
+        if options.is_json() {
+            output::json(&json!({ "dataDir": data_dir, "keys": keys, "index": index }));
+        } else {
+            outln!("Restored {keys} keys to {data_dir}; the index continues above {index}");
+        }
+        Ok(())
+    }
+
+    /// Verifies the file, and returns its contents and its checksum.
+    fn read(&self, path: &Path) -> Result<(Contents, String)> {
+        if path.exists() && !path.is_file() {
+            return Err(Error::new(format!(
+                "{} is not a regular file; a restore reads the backup twice",
+                path.display()
+            )));
+        }
+        let mut reader = match Input::open(path, !self.skip_hash_check)? {
+            Input::Etcd(snapshot) => return Ok((snapshot.contents, snapshot.checksum)),
+            Input::Backup(reader) => reader,
+        };
+        let checksum = Summary::of_file(path)?.sha256;
+        let (header, expected) = (reader.header(), checksum.clone());
+        let records = std::iter::from_fn(move || match reader.next() {
+            Some(record) => Some(record.map_err(|error| error.to_string())),
+            None if reader.checksum() == expected => None,
+            None => Some(Err("the file was replaced during the restore".to_owned())),
+        });
+        Ok((Contents::new(header, records), checksum))
+    }
+
+    /// The initial members, if the flags name them, validated by the server's rules.
+    fn members(&self) -> Result<Option<BTreeMap<String, Vec<String>>>> {
+        let Some(cluster) = &self.initial_cluster else {
+            return match self.initial_advertise_peer_urls {
+                Some(_) => Err(Error::new(
+                    "--initial-advertise-peer-urls needs --initial-cluster",
+                )),
+                None => Ok(None),
+            };
+        };
+        let mut flags = vec![
+            format!("--name={}", self.name),
+            format!("--initial-cluster={cluster}"),
+        ];
+        let advertised = self.initial_advertise_peer_urls.as_ref();
+        flags.extend(advertised.map(|urls| format!("--initial-advertise-peer-urls={urls}")));
+        if cluster.contains("=https:") {
+            flags.extend([
+                "--peer-auto-tls".into(),
+                "--listen-peer-urls=https://[::]:2380".into(),
+            ]);
+        }
+        let parsed = config::parse(flags.into_iter().map(Into::into), []).map_err(Error::new)?;
+        let Invocation::Serve(server) = parsed else {
+            unreachable!("these flags describe a member");
+        };
+        let mut cluster = server.cluster;
+        if let (None, Some(listed)) = (advertised, cluster.members.get(&self.name)) {
+            cluster.peer_urls.clone_from(listed);
+        }
+        cluster.check_founders().map_err(Error::new)?;
+        Ok(Some(cluster.members))
+    }
+}
+
+/// `from` is the higher of the backup's index and revision.
+fn warn_beyond_32_bits(from: u64, bump: u64) {
+    let to = from.saturating_add(bump);
+    if i32::try_from(from).is_ok() && i32::try_from(to).is_err() {
+        errln!(
+            "Warning: the revision jumps to about {to}, which needs more than 32 bits. If a client \
+             cannot handle that, restore again before any member starts, with --bump-revision N, \
+             where N exceeds the number of writes since the backup"
+        );
+    }
+}

@@ -1,0 +1,162 @@
+//! `snapshot save`: writes a backup of a running cluster or of a stopped member's directory.
+
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use quorate_backup::etcd::CONVERTED;
+use quorate_backup::format::{self, Reader};
+use quorate_runtime::is_formatted;
+use tempfile::TempDir;
+use tokio::task::spawn_blocking;
+
+use super::download;
+use super::summary::Summary;
+use crate::atomic_file::AtomicFile;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::options::Options;
+use crate::output::errln;
+use crate::signals::Signals;
+
+#[derive(Args)]
+pub(crate) struct Save {
+    /// The file to write; `-` is standard output
+    file: PathBuf,
+    /// If the member at --endpoints has no quorum, save what it holds, and report its age
+    #[arg(long)]
+    allow_stale: bool,
+    /// Read the data directory of a stopped member instead, without changing it
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+}
+
+impl Save {
+    pub(super) async fn run(self, options: &Options) -> Result<()> {
+        let is_piped = self.file.as_os_str() == "-";
+        if is_piped && io::stdout().is_terminal() {
+            return Err(Error::new(
+                "a backup is binary; redirect standard output, or name a file",
+            ));
+        }
+        // Connecting may prompt for a password, which a signal must still be able to interrupt.
+        let download = match self.data_dir {
+            Some(_) => None,
+            None => Some(self.request(options).await?),
+        };
+        let mut signals = Signals::new()?;
+        let file = (!is_piped)
+            .then(|| AtomicFile::create(&self.file))
+            .transpose()?;
+        let output = match &file {
+            Some(file) => file.temporary.reopen()?,
+            None => io::stdout().as_fd().try_clone_to_owned()?.into(),
+        };
+        let save = async {
+            let Some(download) = download else {
+                let data_dir = self.data_dir.clone().unwrap_or_default();
+                // Next to the backup, because the system's temporary directory is often small.
+                let scratch = match &file {
+                    Some(file) => file.temporary.path().with_file_name("."),
+                    None => std::env::temp_dir(),
+                };
+                return read_directory(data_dir, &scratch, output).await;
+            };
+            let age = download.age;
+            let download = download.copy_to(output);
+            let summary = download.process(|body| Summary::read(Reader::new(body)?, "Saving"));
+            Ok((summary.await?, age))
+        };
+        let saved = tokio::select! {
+            saved = save => saved,
+            _ = signals.recv() => Err(Error::new("interrupted")),
+        };
+        let path = self.file.display();
+        let failed = |error| Error::new(format!("cannot save {path}: {error}"));
+        let (mut summary, age) = saved.map_err(failed)?;
+        file.map(AtomicFile::commit).transpose()?;
+        if let Some(age) = age {
+            summary.age_seconds = Some(age.as_secs());
+            errln!(
+                "Warning: this is one member's state from {} ago, not confirmed by a quorum. It \
+                 may lack acknowledged writes; use the member with the highest index",
+                time::Duration::seconds(age.as_secs().try_into().unwrap_or(i64::MAX))
+            );
+        }
+        if !is_piped {
+            errln!("Snapshot saved at {path}");
+            summary.print(options.is_json());
+        }
+        Ok(())
+    }
+
+    async fn request(&self, options: &Options) -> Result<download::Download> {
+        if self.allow_stale {
+            // The members' states differ, so only those that the user named may respond.
+            let mut options = options.clone();
+            options.no_sync = true;
+            return download::start_stale(&Client::connect(&options).await?).await;
+        }
+        let download = download::start(&Client::connect(options).await?).await;
+        download.map_err(|error| match error.is_transient() {
+            true => Error::unavailable(format!(
+                "{error}\nHint: without a quorum, --allow-stale saves what one member holds"
+            )),
+            false => error,
+        })
+    }
+}
+
+/// Writes the backup of a directory to `output`, and returns the age of its state.
+async fn read_directory(
+    mut data_dir: PathBuf,
+    scratch: &Path,
+    output: File,
+) -> Result<(Summary, Option<Duration>)> {
+    let scratch = TempDir::with_suffix_in(".part", scratch)?;
+    let tables = scratch.path().to_owned();
+    if !is_formatted(&data_dir) && is_formatted(&data_dir.join(CONVERTED)) {
+        data_dir.push(CONVERTED);
+    }
+    let work = spawn_blocking(move || {
+        let state = quorate_runtime::read_stopped(&data_dir, &tables).map_err(Error::new)?;
+        if state.is_truncated {
+            errln!("Warning: the end of the log is corrupt, so the backup lacks the last writes");
+        }
+        let header = format::Header::of(&state.snapshot, state.cluster_id, state.age);
+        let chunks = format::encode(header, state.snapshot.into_backup());
+        let written = Tee {
+            chunks,
+            unread: io::Cursor::default(),
+            output,
+        };
+        let summary = Reader::new(written).and_then(|reader| Summary::read(reader, "Saving"));
+        Ok((summary.map_err(Error::new)?, Some(state.age)))
+    });
+    work.await.map_err(Error::new)?
+}
+
+/// Reads chunks, and also writes them to `output`.
+struct Tee<I> {
+    chunks: I,
+    unread: io::Cursor<Vec<u8>>,
+    output: File,
+}
+
+impl<I: Iterator<Item = Vec<u8>>> io::Read for Tee<I> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.unread.read(buffer)?;
+        if count == 0
+            && !buffer.is_empty()
+            && let Some(chunk) = self.chunks.next()
+        {
+            self.output.write_all(&chunk)?;
+            self.unread = io::Cursor::new(chunk);
+            return self.unread.read(buffer);
+        }
+        Ok(count)
+    }
+}

@@ -1,0 +1,68 @@
+//! Checks that the restored keys are still there a little later. A controller that deleted them
+//! once may well do so again.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_proto as pb;
+use tonic::Status;
+
+use super::kubernetes::{Controllers, is_terminating};
+use super::plan::Step;
+use super::write::{Outcome, Written, requests_max};
+use crate::v3_client::{Client, KeyRange};
+
+pub(super) const fn default_wait(controllers: Controllers) -> Duration {
+    Duration::from_secs(match controllers {
+        Controllers::Irrelevant => 2,
+        Controllers::NotSeen => 5,
+        Controllers::Running => 15,
+    })
+}
+
+/// Reads the keys again, and reports each one that has not stayed. An update is no loss.
+pub(super) async fn check(
+    client: &Client,
+    restored: &[(&Step, Written)],
+    mut report: impl FnMut(&Step, Outcome),
+) -> Result<(), Status> {
+    let checks = stream::iter(restored).map(|&(step, written)| async move {
+        Ok::<_, Status>((step, check_key(client, step, written).await?))
+    });
+    let mut checks = checks.buffered(requests_max(restored.iter().map(|it| it.0)));
+    while let Some((step, outcome)) = checks.try_next().await? {
+        if let Some(outcome) = outcome {
+            report(step, outcome);
+        }
+    }
+    Ok(())
+}
+
+async fn check_key(
+    client: &Client,
+    step: &Step,
+    written: Written,
+) -> Result<Option<Outcome>, Status> {
+    let Some(target) = &step.difference.target else {
+        return Ok(None);
+    };
+    let mut found = client.call(KeyRange::single(&step.key).request()).await?;
+    // A key that was deleted and created anew is another object.
+    let found = found.kvs.pop();
+    if let Some(kv) = found.filter(|it| it.create_revision <= written.revision) {
+        let is_doomed = is_terminating(&kv.value) && !is_terminating(&target.value);
+        return Ok(is_doomed.then_some(Outcome::Deleted));
+    }
+    if written.lease != 0 {
+        let (id, keys) = (written.lease, false);
+        if client
+            .call(pb::LeaseTimeToLiveRequest { id, keys })
+            .await?
+            .ttl
+            < 0
+        {
+            return Ok(Some(Outcome::Expired));
+        }
+    }
+    Ok(Some(Outcome::Deleted))
+}

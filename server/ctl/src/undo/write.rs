@@ -1,0 +1,164 @@
+//! Carries out the steps of an undo as guarded v3 writes.
+//!
+//! Each key has its own transaction, and so its own revision. Kubernetes uses the revision as an
+//! object's version, and a client that resumes a watch within a shared one would miss objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_proto as pb;
+use quorate_proto::compare::{CompareTarget, TargetUnion};
+use quorate_proto::request_op::Request;
+use tonic::{Code, Status};
+
+use super::plan::{Differences, Expiry, State, Step, is_restored};
+use crate::v3_client::{Client, KeyRange, operation};
+
+/// The most requests in flight, and the most bytes of values in them.
+const REQUESTS_MAX: usize = 32;
+const BYTES_MAX: usize = 4 << 20;
+
+pub(super) enum Outcome {
+    Restored(Written),
+    /// Another client has deleted the key since it was restored.
+    Deleted,
+    /// Another client has changed the key since it was read.
+    Conflict,
+    /// Its lease or TTL has ended since it was checked.
+    Expired,
+    /// The server refuses this key, but may accept others.
+    Refused(Status),
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Written {
+    pub(super) revision: i64,
+    pub(super) lease: i64,
+}
+
+/// How many requests for these steps may be in flight.
+pub(super) fn requests_max<'a>(steps: impl Iterator<Item = &'a Step>) -> usize {
+    let targets = steps.filter_map(|it| it.difference.target.as_ref());
+    let largest = targets.map(|it| it.value.len()).max().unwrap_or(0);
+    (BYTES_MAX / largest.max(1)).clamp(1, REQUESTS_MAX)
+}
+
+/// The leases of the targets that still exist.
+pub(super) async fn live_leases(
+    client: &Client,
+    differences: &Differences,
+) -> Result<BTreeSet<i64>, Status> {
+    let targets = differences.values().filter_map(|it| it.target.as_ref());
+    let ids = targets.filter_map(|target| match target.expiry {
+        Expiry::Lease(id) => Some(id),
+        Expiry::Never | Expiry::Ttl(_) => None,
+    });
+    stream::iter(ids.collect::<BTreeSet<_>>())
+        .map(|id| client.call(pb::LeaseTimeToLiveRequest { id, keys: false }))
+        .buffered(REQUESTS_MAX)
+        .try_filter_map(|lease| async move { Ok((lease.ttl >= 0).then_some(lease.id)) })
+        .try_collect()
+        .await
+}
+
+/// Writes the steps in roughly their order, and reports each outcome. Stops at the first error
+/// that is not about one key.
+pub(super) async fn apply<'a>(
+    client: &Client,
+    steps: &[&'a Step],
+    mut report: impl FnMut(&'a Step, Outcome),
+) -> Result<(), Status> {
+    let targets = || steps.iter().filter_map(|it| it.difference.target.as_ref());
+    // Keys whose TTLs end in the same second share a new lease.
+    let start = Instant::now();
+    let seconds = |end: Instant| end.saturating_duration_since(start).as_secs() + 1;
+    let ttls = targets().filter_map(|target| match target.expiry {
+        Expiry::Ttl(end) => (end > start).then(|| seconds(end)),
+        Expiry::Never | Expiry::Lease(_) => None,
+    });
+    let grant = |seconds: u64| async move {
+        let ttl = seconds.cast_signed().min(quorate_core::store::v3::TTL_MAX);
+        let lease = client.call(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
+        Ok::<_, Status>((seconds, lease.id))
+    };
+    let grants = stream::iter(ttls.collect::<BTreeSet<_>>()).map(grant);
+    let leases: BTreeMap<_, _> = grants.buffered(REQUESTS_MAX).try_collect().await?;
+
+    let writes = stream::iter(steps).map(|&step| {
+        let lease = match step.difference.target.as_ref().map(|it| it.expiry) {
+            Some(Expiry::Lease(id)) => Some(id),
+            // The TTL may have ended while the user was reading the plan.
+            Some(Expiry::Ttl(end)) => (end > Instant::now()).then(|| leases[&seconds(end)]),
+            Some(Expiry::Never) | None => Some(0),
+        };
+        async move {
+            match lease {
+                Some(lease) => (step, write(client, step, lease).await),
+                None => (step, Ok(Outcome::Expired)),
+            }
+        }
+    });
+    let mut writes = writes.buffered(requests_max(steps.iter().copied()));
+    while let Some((step, outcome)) = writes.next().await {
+        report(step, outcome?);
+    }
+    Ok(())
+}
+
+async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, Status> {
+    let (key, difference) = (&step.key, &step.difference);
+    let request = match &difference.target {
+        Some(target) => Request::RequestPut(pb::PutRequest {
+            key: key.clone(),
+            value: target.value.clone(),
+            lease,
+            ..Default::default()
+        }),
+        None => Request::RequestDeleteRange(pb::DeleteRangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        }),
+    };
+    let expected = match difference.current {
+        Some(_) => difference.changed_at,
+        None => 0,
+    };
+    let txn = pb::TxnRequest {
+        compare: vec![pb::Compare {
+            key: key.clone(),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(expected)),
+            ..Default::default()
+        }],
+        success: vec![operation(request)],
+        failure: Vec::new(),
+    };
+    match client.call_idempotent(txn).await {
+        Ok(response) if response.succeeded => {
+            let revision = response.header.unwrap_or_default().revision;
+            return Ok(Outcome::Restored(Written { revision, lease }));
+        }
+        Ok(_) => {}
+        Err(status) if status.code() == Code::NotFound => return Ok(Outcome::Expired),
+        Err(status)
+            if matches!(
+                status.code(),
+                Code::PermissionDenied | Code::InvalidArgument
+            ) =>
+        {
+            return Ok(Outcome::Refused(status));
+        }
+        Err(status) => return Err(status),
+    }
+    // The guard also fails after an earlier attempt whose response was lost.
+    let mut found = client.call(KeyRange::single(key).request()).await?;
+    let revision = found.header.unwrap_or_default().revision;
+    let current = found.kvs.pop().map(State::from);
+    Ok(
+        match is_restored(difference.target.as_ref(), current.as_ref()) {
+            true => Outcome::Restored(Written { revision, lease }),
+            false => Outcome::Conflict,
+        },
+    )
+}

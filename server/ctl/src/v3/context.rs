@@ -1,0 +1,238 @@
+//! etcdctl v3's global flags and variables, and the client and printer that they describe.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use quorate_client::parse_bool;
+
+use super::print::{Format, Printer};
+use crate::error::{Error, Result, exit};
+use crate::options::{Options, parse_timeout, path_or_empty, variable};
+use crate::v3_client::Client;
+
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
+
+/// etcd closes connections that ping more often, so gRPC's Go client has this minimum too.
+const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
+
+#[derive(Args, Clone, Default)]
+#[command(next_help_heading = "Global options")]
+pub(super) struct Globals {
+    /// The API to use; also ETCDCTL_API [default: v2 if the line is valid there and v2 is served]
+    #[arg(id = "api", long = "api", global = true, value_parser = ["v2", "v3"])]
+    _api: Option<String>,
+    /// Comma-separated client URLs or HOST:PORT [default: 127.0.0.1:2379]
+    #[arg(long, global = true, value_name = "URLS")]
+    pub(super) endpoints: Vec<String>,
+    /// Find the endpoints in the SRV records of this domain
+    #[arg(long, short, short_alias = 'D', global = true, value_name = "DOMAIN")]
+    discovery_srv: Option<String>,
+    /// Suffix of the SRV service name
+    #[arg(long, global = true, value_name = "NAME")]
+    discovery_srv_name: Option<String>,
+    /// Accept SRV records without TLS, or with hosts outside the domain [default: true]
+    #[arg(long, global = true, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    insecure_discovery: Option<bool>,
+    /// Output format of v3 commands: simple, json, fields, table or protobuf
+    #[arg(long, short, global = true, value_name = "FORMAT")]
+    write_out: Option<String>,
+    #[arg(long, global = true, hide = true)]
+    json: bool,
+    /// Print v3 keys and values in hexadecimal
+    #[arg(long, global = true)]
+    hex: bool,
+    /// CA bundle for verifying servers [default: the system's]
+    #[arg(long = "cacert", alias = "ca-file", global = true, value_name = "FILE")]
+    #[arg(value_parser = path_or_empty())]
+    pub(super) ca_file: Option<PathBuf>,
+    /// Client certificate
+    #[arg(long = "cert", alias = "cert-file", global = true, value_name = "FILE")]
+    #[arg(value_parser = path_or_empty())]
+    pub(super) cert_file: Option<PathBuf>,
+    /// Private key of the client certificate
+    #[arg(long = "key", alias = "key-file", global = true, value_name = "FILE")]
+    #[arg(value_parser = path_or_empty())]
+    pub(super) key_file: Option<PathBuf>,
+    /// Reach HOST:PORT without TLS in v3, unless a TLS flag is given [default: true]
+    #[arg(long, global = true, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) insecure_transport: Option<bool>,
+    /// Accept any server certificate in v3; only for tests
+    #[arg(long, global = true)]
+    insecure_skip_tls_verify: bool,
+    /// Credentials; prompts for the password if it is left out
+    #[arg(long = "user", short = 'u', alias = "username", global = true)]
+    #[arg(value_name = "USER[:PASSWORD]")]
+    pub(super) username: Option<String>,
+    /// The password of --user
+    #[arg(long, global = true)]
+    pub(super) password: Option<String>,
+    /// Time to wait for a connection to one member [default: 2s]
+    #[arg(long = "dial-timeout", alias = "timeout", global = true, value_parser = parse_timeout)]
+    timeout: Option<Duration>,
+    /// Time limit for a request, including its retries [default: 5s]
+    #[arg(long = "command-timeout", alias = "total-timeout", global = true)]
+    #[arg(value_name = "TIMEOUT", value_parser = parse_timeout)]
+    total_timeout: Option<Duration>,
+    /// Silence after which a v3 connection is checked with a ping; at least 10s
+    #[arg(long, global = true, value_name = "DURATION", value_parser = parse_timeout)]
+    keepalive_time: Option<Duration>,
+    /// Time to wait for the response to that ping [default: 6s]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = parse_timeout)]
+    keepalive_timeout: Option<Duration>,
+    // v3 commands use only the given endpoints anyway.
+    #[arg(id = "no_sync", long = "no-sync", global = true, hide = true)]
+    _no_sync: bool,
+    /// Print calls and failed attempts on stderr
+    #[arg(long, global = true)]
+    debug: bool,
+}
+
+/// The settings that all v3 commands share.
+pub(super) struct Context {
+    pub(super) options: Options,
+    pub(super) printer: Printer,
+    /// The endpoints as the user wrote them. Empty with DNS discovery.
+    pub(super) names: Vec<String>,
+}
+
+impl Globals {
+    /// Fills unset flags from the environment.
+    pub(super) fn with_environment(self) -> Result<Self> {
+        let switch = |flag: bool, name| -> Result<bool> {
+            Ok(flag || parsed(None, name, parse_bool)? == Some(true))
+        };
+        let text = |flag: Option<String>, names: &[&str]| {
+            let flag = flag.filter(|value| !value.is_empty());
+            flag.or_else(|| names.iter().find_map(|name| variable(name)))
+        };
+        let path = |flag: Option<PathBuf>, names| {
+            let flag = flag.filter(|path| !path.as_os_str().is_empty());
+            flag.or_else(|| text(None, names).map(PathBuf::from))
+        };
+        let endpoints = Some(self.endpoints.join(","));
+        Ok(Self {
+            endpoints: Vec::from_iter(text(endpoints, &["ENDPOINTS", "ENDPOINT", "PEERS"])),
+            discovery_srv: text(self.discovery_srv, &["DISCOVERY_SRV"]),
+            discovery_srv_name: text(self.discovery_srv_name, &["DISCOVERY_SRV_NAME"]),
+            insecure_discovery: parsed(self.insecure_discovery, "INSECURE_DISCOVERY", parse_bool)?,
+            write_out: text(self.write_out, &["WRITE_OUT"]),
+            hex: switch(self.hex, "HEX")?,
+            ca_file: path(self.ca_file, &["CACERT", "CA_FILE"]),
+            cert_file: path(self.cert_file, &["CERT", "CERT_FILE"]),
+            key_file: path(self.key_file, &["KEY", "KEY_FILE"]),
+            insecure_transport: parsed(self.insecure_transport, "INSECURE_TRANSPORT", parse_bool)?,
+            insecure_skip_tls_verify: switch(
+                self.insecure_skip_tls_verify,
+                "INSECURE_SKIP_TLS_VERIFY",
+            )?,
+            username: text(self.username, &["USER", "USERNAME"]),
+            password: text(self.password, &["PASSWORD"]),
+            timeout: parsed(self.timeout, "DIAL_TIMEOUT", parse_timeout)?,
+            total_timeout: parsed(self.total_timeout, "COMMAND_TIMEOUT", parse_timeout)?,
+            keepalive_time: parsed(self.keepalive_time, "KEEPALIVE_TIME", parse_timeout)?,
+            keepalive_timeout: parsed(self.keepalive_timeout, "KEEPALIVE_TIMEOUT", parse_timeout)?,
+            debug: switch(self.debug, "DEBUG")?,
+            ..self
+        })
+    }
+
+    pub(super) fn into_context(self) -> Result<Context> {
+        let list = self
+            .endpoints
+            .first()
+            .map_or(DEFAULT_ENDPOINT, |it| it.as_str());
+        let names = list.split(',').map(str::trim).filter(|it| !it.is_empty());
+        let mut names: Vec<String> = names.map(str::to_owned).collect();
+        let uses_tls = self.ca_file.is_some()
+            || self.cert_file.is_some()
+            || self.insecure_skip_tls_verify
+            || self.insecure_transport == Some(false);
+        let url = |name: &String| match name.contains("://") {
+            true => name.clone(),
+            false => format!("{}://{name}", if uses_tls { "https" } else { "http" }),
+        };
+        let mut options = Options {
+            endpoints: Some(names.iter().map(url).collect::<Vec<_>>().join(",")),
+            discovery_srv: self.discovery_srv,
+            discovery_srv_name: self.discovery_srv_name,
+            insecure_discovery: self.insecure_discovery.unwrap_or(true),
+            no_sync: true,
+            json: self.json,
+            ca_file: self.ca_file,
+            cert_file: self.cert_file,
+            key_file: self.key_file,
+            username: self.username,
+            password: self.password,
+            timeout: self.timeout.unwrap_or(Duration::from_secs(2)),
+            total_timeout: self.total_timeout.unwrap_or(Duration::from_secs(5)),
+            debug: self.debug,
+            echoes_prompts: true,
+            allows_colon_in_user: true,
+            ..Options::default()
+        };
+        options.grpc.skips_verification = self.insecure_skip_tls_verify;
+        options.grpc.ping_interval = self
+            .keepalive_time
+            .unwrap_or_default()
+            .max(PING_INTERVAL_MIN);
+        options.grpc.ping_timeout = self.keepalive_timeout.unwrap_or(Duration::from_secs(6));
+        if options.discovery_srv.is_some() {
+            names.clear();
+        }
+        let format = match self.json {
+            true => Format::Json,
+            false => Format::parse(self.write_out.as_deref().unwrap_or("simple"))?,
+        };
+        let hex = self.hex;
+        Ok(Context {
+            options,
+            printer: Printer { format, hex },
+            names,
+        })
+    }
+}
+
+/// The flag's value, or else that of the variable.
+fn parsed<T>(
+    flag: Option<T>,
+    name: &str,
+    parse: fn(&str) -> std::result::Result<T, String>,
+) -> Result<Option<T>> {
+    match (flag, variable(name)) {
+        (None, Some(text)) => parse(&text)
+            .map(Some)
+            .map_err(|error| Error::new(format!("invalid ETCDCTL_{name} {text:?}: {error}"))),
+        (flag, _) => Ok(flag),
+    }
+}
+
+impl Context {
+    /// A client that has contacted no member yet.
+    pub(super) async fn client(&self) -> Result<Client> {
+        let options = &self.options;
+        for path in [&options.ca_file, &options.cert_file, &options.key_file] {
+            // Opening a pipe would consume it.
+            if let Some(path) = path
+                .as_ref()
+                .filter(|path| path.is_file() || !path.exists())
+                && let Err(error) = File::open(path)
+            {
+                return Err(Error::bad_arguments(format!("{}: {error}", path.display())));
+            }
+        }
+        let client = Client::new(options).await;
+        client.map_err(|error| error.with_exit(exit::v3::BAD_ARGUMENTS))
+    }
+
+    /// A client that has logged in, if there are credentials.
+    pub(super) async fn connect(&self) -> Result<Client> {
+        let client = self.client().await?;
+        let login = client.log_in().await;
+        login.map_err(|status| Error::from(status).with_exit(exit::NO_CONNECTION))?;
+        Ok(client)
+    }
+}

@@ -1,0 +1,338 @@
+//! `endpoint`, `defrag` and `alarm`: commands that examine or maintain each member.
+
+use std::path::PathBuf;
+use std::time::Instant;
+
+use clap::{Args, Subcommand};
+use futures_util::future::join_all;
+use quorate_proto as pb;
+use quorate_proto::alarm_request::AlarmAction;
+use serde::Serialize;
+use tonic::Code;
+
+use super::context::Context;
+use super::member::known_members;
+use super::print::{Format, Printer, Response, Text, go, to_json, unsupported};
+use crate::error::{Error, Result, exit};
+use crate::output::{self, errln, outln, printable};
+use crate::v3_client::{Client, KeyRange, Rpc};
+
+const STATUS_HEADINGS: [&str; 10] = [
+    "ENDPOINT",
+    "ID",
+    "VERSION",
+    "DB SIZE",
+    "IS LEADER",
+    "IS LEARNER",
+    "RAFT TERM",
+    "RAFT INDEX",
+    "RAFT APPLIED INDEX",
+    "ERRORS",
+];
+
+#[derive(Args)]
+pub(super) struct Endpoint {
+    /// Use the client URLs of all members instead of --endpoints
+    #[arg(long, global = true)]
+    cluster: bool,
+    #[command(subcommand)]
+    query: Query,
+}
+
+#[derive(Subcommand)]
+enum Query {
+    /// Check that each endpoint serves linearizable reads and has no alarm
+    Health,
+    /// Show the version, size, role and Raft position of each endpoint
+    Status,
+    /// Show the hash of each endpoint's keys
+    Hashkv {
+        /// The revision to hash; 0 means the current one
+        #[arg(long, value_name = "REVISION", default_value_t = 0)]
+        rev: i64,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct Defrag {
+    /// Use the client URLs of all members instead of --endpoints
+    #[arg(long)]
+    cluster: bool,
+    #[arg(long, hide = true)]
+    data_dir: Option<PathBuf>,
+}
+
+#[derive(Subcommand)]
+pub(super) enum Alarm {
+    /// List the active alarms
+    List,
+    /// Clear all alarms; quorate's clear themselves
+    Disarm,
+}
+
+/// An endpoint's name in the output, and a client for it alone.
+type Target = (String, Client);
+
+async fn targets(context: &Context, whole_cluster: bool) -> Result<Vec<Target>> {
+    let client = context.client().await?;
+    if !whole_cluster {
+        let names = context
+            .names
+            .iter()
+            .map(Some)
+            .chain(std::iter::repeat(None));
+        let urls = client.urls().iter().zip(names);
+        let targets = urls.map(|(url, name)| (name.unwrap_or(url).clone(), client.at(url)));
+        return Ok(targets.collect());
+    }
+    let list = known_members(&client).await.map_err(|error| {
+        Error::new(format!(
+            "failed to fetch endpoints from etcd cluster member list: {error}"
+        ))
+    })?;
+    let urls = list.members.iter().flat_map(|member| &member.client_ur_ls);
+    Ok(urls.map(|url| (printable(url), client.at(url))).collect())
+}
+
+impl Endpoint {
+    pub(super) async fn run(self, context: &Context) -> Result<()> {
+        let printer = context.printer;
+        printer.require(&[Format::Fields, Format::Table])?;
+        let targets = targets(context, self.cluster).await?;
+        match self.query {
+            Query::Health => health(printer, &targets).await,
+            Query::Status => {
+                let (results, outcome) = query(&targets, pb::StatusRequest {}, "status").await;
+                let layout = ("Status", &STATUS_HEADINGS[..]);
+                print(printer, &results, layout, status_row, status_fields);
+                outcome.map_err(|_| Error::silent(exit::FAILURE))
+            }
+            Query::Hashkv { rev } => {
+                let request = pb::HashKvRequest { revision: rev };
+                let (results, outcome) = query(&targets, request, "hash").await;
+                let row = |response: &pb::HashKvResponse| vec![response.hash.to_string()];
+                let layout = ("HashKV", &["ENDPOINT", "HASH"][..]);
+                print(printer, &results, layout, row, |text, name, response| {
+                    text.quoted_field("Endpoint", name);
+                    text.field("Hash", response.hash);
+                });
+                outcome
+            }
+        }
+    }
+}
+
+/// Sends a request to all targets at once, and reports the failures. Returns the responses, and the
+/// last failure.
+async fn query<'a, R: Rpc>(
+    targets: &'a [Target],
+    request: R,
+    subject: &str,
+) -> (Vec<(&'a str, R::Response)>, Result<()>) {
+    let calls = targets
+        .iter()
+        .map(|(_, client)| client.call(request.clone()));
+    let (mut responses, mut outcome) = (Vec::new(), Ok(()));
+    for ((name, _), result) in targets.iter().zip(join_all(calls).await) {
+        match result.map_err(Error::from) {
+            Ok(response) => responses.push((&**name, response)),
+            Err(error) => {
+                errln!("Failed to get the {subject} of endpoint {name} ({error})");
+                outcome = Err(error);
+            }
+        }
+    }
+    (responses, outcome)
+}
+
+/// `json_name` is the member of each JSON object that holds the response.
+fn print<R: Response>(
+    printer: Printer,
+    results: &[(&str, R)],
+    (json_name, headings): (&str, &[&str]),
+    row: fn(&R) -> Vec<String>,
+    fields: fn(&mut Text, &str, &R),
+) {
+    match printer.format {
+        Format::Json => {
+            let objects = results.iter().map(|(name, response)| {
+                let (name, response) = (output::to_json(name), to_json(response));
+                format!(r#"{{"Endpoint":{name},"{json_name}":{response}}}"#)
+            });
+            outln!("[{}]", Vec::from_iter(objects).join(","));
+        }
+        Format::Fields => printer.text(|text| {
+            for (name, response) in results {
+                text.header(response.header());
+                fields(text, name, response);
+                text.line("");
+            }
+        }),
+        Format::Simple | Format::Table | Format::Protobuf => {
+            let rows = results
+                .iter()
+                .map(|(name, response)| [vec![(*name).to_owned()], row(response)].concat());
+            printer.rows(headings, &Vec::from_iter(rows));
+        }
+    }
+}
+
+fn status_row(status: &pb::StatusResponse) -> Vec<String> {
+    let id = status.header.unwrap_or_default().member_id;
+    vec![
+        format!("{id:x}"),
+        status.version.clone(),
+        go::size(status.db_size.unsigned_abs()),
+        (status.leader == id).to_string(),
+        status.is_learner.to_string(),
+        status.raft_term.to_string(),
+        status.raft_index.to_string(),
+        status.raft_applied_index.to_string(),
+        status.errors.join(", "),
+    ]
+}
+
+fn status_fields(text: &mut Text, name: &str, status: &pb::StatusResponse) {
+    text.quoted_field("Version", &status.version);
+    text.field("DBSize", status.db_size);
+    text.field("Leader", status.leader);
+    text.field("IsLearner", status.is_learner);
+    text.field("RaftIndex", status.raft_index);
+    text.field("RaftTerm", status.raft_term);
+    text.field("RaftAppliedIndex", status.raft_applied_index);
+    text.field(
+        "Errors",
+        printable(&format!("[{}]", status.errors.join(" "))),
+    );
+    text.quoted_field("Endpoint", name);
+}
+
+#[derive(Serialize)]
+struct Health<'a> {
+    endpoint: &'a str,
+    health: bool,
+    took: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    error: String,
+}
+
+async fn check((endpoint, client): &Target) -> Health<'_> {
+    let started = Instant::now();
+    let read = client.call(KeyRange::single(b"health").request()).await;
+    let took = format!("{:?}", started.elapsed());
+    let error = match read {
+        // A refusal also proves that the member has reached a quorum.
+        Err(status) if status.code() != Code::PermissionDenied => Error::from(status).to_string(),
+        Ok(_) | Err(_) => match client.call(pb::AlarmRequest::default()).await {
+            Ok(response) if response.alarms.is_empty() => String::new(),
+            Ok(response) => {
+                let names = response.alarms.iter().map(|it| it.alarm().as_str_name());
+                format!("Active Alarm(s): {} ", Vec::from_iter(names).join(" "))
+            }
+            Err(_) => "Unable to fetch the alarm list".to_owned(),
+        },
+    };
+    Health {
+        endpoint,
+        health: error.is_empty(),
+        took,
+        error,
+    }
+}
+
+async fn health(printer: Printer, targets: &[Target]) -> Result<()> {
+    let results = join_all(targets.iter().map(check)).await;
+    match printer.format {
+        Format::Json => output::json(&results),
+        Format::Table => {
+            let row = |it: &Health<'_>| {
+                let (endpoint, health) = (it.endpoint.to_owned(), it.health.to_string());
+                vec![endpoint, health, it.took.clone(), it.error.clone()]
+            };
+            let headings = ["ENDPOINT", "HEALTH", "TOOK", "ERROR"];
+            printer.rows(&headings, &Vec::from_iter(results.iter().map(row)));
+        }
+        Format::Fields => printer.text(|text| {
+            for result in &results {
+                text.quoted_field("Endpoint", result.endpoint);
+                text.field("Health", result.health);
+                text.field("Took", &result.took);
+                text.field("Error", &result.error);
+                text.line("");
+            }
+        }),
+        Format::Simple | Format::Protobuf => {
+            for result in &results {
+                let (name, took, error) = (result.endpoint, &result.took, &result.error);
+                if result.health {
+                    outln!("{name} is healthy: successfully committed proposal: took = {took}");
+                } else {
+                    errln!("{name} is unhealthy: failed to commit proposal: {error}");
+                }
+            }
+        }
+    }
+    if results.iter().any(|result| !result.health) {
+        return Err(Error::new("unhealthy cluster"));
+    }
+    Ok(())
+}
+
+impl Defrag {
+    pub(super) async fn run(self, context: &Context) -> Result<()> {
+        if self.data_dir.is_some() {
+            return Err(unsupported(
+                "--data-dir is not supported: quorate's data needs no defragmentation, and \
+                 `etcdutl defrag` does it for etcd's",
+            ));
+        }
+        let mut outcome = Ok(());
+        // One at a time, because etcd stops serving meanwhile.
+        for (name, client) in targets(context, self.cluster).await? {
+            match client
+                .call(pb::DefragmentRequest {})
+                .await
+                .map_err(Error::from)
+            {
+                Ok(_) => outln!("Finished defragmenting etcd member[{name}]"),
+                Err(error) => {
+                    errln!("Failed to defragment etcd member[{name}] ({error})");
+                    outcome = Err(Error::silent(exit::FAILURE));
+                }
+            }
+        }
+        outcome
+    }
+}
+
+impl Alarm {
+    pub(super) async fn run(self, context: &Context) -> Result<()> {
+        context.printer.require(Format::USUAL)?;
+        let client = context.connect().await?;
+        let mut response = client.call(pb::AlarmRequest::default()).await?;
+        if matches!(self, Self::Disarm) {
+            for active in std::mem::take(&mut response).alarms {
+                let request = pb::AlarmRequest {
+                    action: AlarmAction::Deactivate.into(),
+                    member_id: active.member_id,
+                    alarm: active.alarm,
+                };
+                response.alarms.extend(client.call(request).await?.alarms);
+            }
+        }
+        let simple = |text: &mut Text| {
+            for alarm in &response.alarms {
+                let (id, name) = (alarm.member_id, alarm.alarm().as_str_name());
+                text.line(format_args!("memberID:{id} alarm:{name} "));
+            }
+        };
+        context.printer.response(&response, simple, |text| {
+            for alarm in &response.alarms {
+                text.field("MemberID", alarm.member_id);
+                text.field("AlarmType", alarm.alarm().as_str_name());
+                text.line("");
+            }
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,184 @@
+//! etcdctl's output formats. Commands supply the text of `simple` and `fields`.
+
+pub(super) mod go;
+mod json;
+mod table;
+
+use std::fmt::Display;
+use std::io::Write as _;
+
+use prost::Message;
+use quorate_proto as pb;
+
+pub(super) use json::{Response, header_members, to_json};
+
+use crate::error::{Error, Result, exit};
+use crate::output;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Format {
+    Simple,
+    Json,
+    Fields,
+    Protobuf,
+    Table,
+}
+
+impl Format {
+    /// The formats that most commands support.
+    pub(super) const USUAL: &[Self] = &[Self::Fields, Self::Protobuf];
+
+    const ALL: [Self; 5] = [
+        Self::Simple,
+        Self::Json,
+        Self::Fields,
+        Self::Protobuf,
+        Self::Table,
+    ];
+
+    pub(super) fn parse(name: &str) -> Result<Self> {
+        let format = Self::ALL.into_iter().find(|format| format.name() == name);
+        format.ok_or_else(|| unsupported("unsupported output format"))
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Simple => "simple",
+            Self::Json => "json",
+            Self::Fields => "fields",
+            Self::Protobuf => "protobuf",
+            Self::Table => "table",
+        }
+    }
+}
+
+/// An error with etcdctl's exit code for an unsupported value or feature.
+pub(super) fn unsupported(message: impl Display) -> Error {
+    Error::new(message).with_exit(exit::v3::UNSUPPORTED)
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Printer {
+    pub(super) format: Format,
+    pub(super) hex: bool,
+}
+
+impl Printer {
+    /// Fails unless the format is `simple`, `json` or one of `others`. Commands call this first, so
+    /// that a write is not applied without its result being shown.
+    pub(super) fn require(self, others: &[Format]) -> Result<()> {
+        if matches!(self.format, Format::Simple | Format::Json) || others.contains(&self.format) {
+            return Ok(());
+        }
+        let name = self.format.name();
+        Err(unsupported(format!(
+            "{name} not supported as output format"
+        )))
+    }
+
+    /// Prints what `write` produces, in one piece.
+    pub(super) fn text(self, write: impl FnOnce(&mut Text)) {
+        let mut text = Text {
+            bytes: Vec::new(),
+            hex: self.hex,
+        };
+        write(&mut text);
+        output::raw(&text.bytes);
+    }
+
+    /// Prints a response. `fields` writes the fields after the header.
+    pub(super) fn response(
+        self,
+        response: &impl Response,
+        simple: impl FnOnce(&mut Text),
+        fields: impl FnOnce(&mut Text),
+    ) {
+        self.text(|text| match self.format {
+            Format::Simple | Format::Table => simple(text),
+            Format::Json => text.line(to_json(response)),
+            Format::Protobuf => text.protobuf(response),
+            Format::Fields => {
+                text.header(response.header());
+                fields(text);
+            }
+        });
+    }
+
+    /// Prints a response that has only a header.
+    pub(super) fn confirmation(self, response: &impl Response, line: impl AsRef<[u8]>) {
+        self.response(response, |text| text.raw_line(line.as_ref()), |_| {});
+    }
+
+    /// Prints rows as a table, or for `simple` separated by commas.
+    pub(super) fn rows(self, headings: &[&str], rows: &[Vec<String>]) {
+        let printable = |row: &Vec<String>| row.iter().map(|it| output::printable(it)).collect();
+        let rows: Vec<Vec<String>> = rows.iter().map(printable).collect();
+        self.text(|text| match self.format == Format::Table {
+            true => table::write(text, headings, &rows),
+            false => rows.iter().for_each(|row| text.line(row.join(", "))),
+        });
+    }
+}
+
+/// Output under construction.
+pub(super) struct Text {
+    bytes: Vec<u8>,
+    hex: bool,
+}
+
+impl Text {
+    pub(super) fn line(&mut self, line: impl Display) {
+        writeln!(self.bytes, "{line}").expect("writing to memory");
+    }
+
+    pub(super) fn raw_line(&mut self, line: &[u8]) {
+        self.bytes.extend_from_slice(line);
+        self.bytes.push(b'\n');
+    }
+
+    /// A key or a value, in hexadecimal if `--hex` is set.
+    pub(super) fn data(&mut self, data: &[u8]) {
+        if !self.hex {
+            return self.raw_line(data);
+        }
+        for byte in data {
+            write!(self.bytes, "\\x{byte:02x}").expect("writing to memory");
+        }
+        self.bytes.push(b'\n');
+    }
+
+    pub(super) fn key_and_value(&mut self, kv: &pb::KeyValue) {
+        self.data(&kv.key);
+        self.data(&kv.value);
+    }
+
+    pub(super) fn protobuf(&mut self, message: &impl Message) {
+        self.bytes.extend(message.encode_to_vec());
+    }
+
+    pub(super) fn field(&mut self, name: &str, value: impl Display) {
+        self.line(format_args!("\"{name}\" : {value}"));
+    }
+
+    pub(super) fn quoted_field(&mut self, name: &str, value: impl AsRef<[u8]>) {
+        self.field(name, go::quote(value.as_ref()));
+    }
+
+    pub(super) fn header(&mut self, header: Option<pb::ResponseHeader>) {
+        let header = header.unwrap_or_default();
+        self.field("ClusterID", header.cluster_id);
+        self.field("MemberID", header.member_id);
+        self.field("Revision", header.revision);
+        self.field("RaftTerm", header.raft_term);
+    }
+
+    pub(super) fn kv_fields(&mut self, prefix: &str, kv: &pb::KeyValue) {
+        let name = |name| format!("{prefix}{name}");
+        self.quoted_field(&name("Key"), &kv.key);
+        self.field(&name("CreateRevision"), kv.create_revision);
+        self.field(&name("ModRevision"), kv.mod_revision);
+        self.field(&name("Version"), kv.version);
+        self.quoted_field(&name("Value"), &kv.value);
+        self.field(&name("Lease"), kv.lease);
+    }
+}

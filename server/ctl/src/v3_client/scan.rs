@@ -1,0 +1,77 @@
+//! Reads ranges of any size in pages, all at one revision.
+
+use std::collections::VecDeque;
+
+use prost::Message as _;
+use quorate_proto as pb;
+use tonic::{Code, Status};
+
+use super::{Client, KeyRange};
+
+/// The size that pages approach. A request can limit only the number of keys, so pages start small.
+const PAGE_BYTES: usize = 4 << 20;
+const FIRST_PAGE_KEYS: usize = 32;
+const PAGE_KEYS_MAX: usize = 2048;
+
+pub(crate) struct Scan<'a> {
+    client: &'a Client,
+    /// The parts of the ranges that have not been read.
+    ranges: VecDeque<KeyRange>,
+    page: std::vec::IntoIter<pb::KeyValue>,
+    limit: usize,
+    /// The revision to read at. If it is 0, the first page sets it to the current one.
+    pub(crate) revision: i64,
+    pub(crate) keys_only: bool,
+}
+
+impl<'a> Scan<'a> {
+    pub(crate) fn new(client: &'a Client, ranges: Vec<KeyRange>) -> Self {
+        Self {
+            client,
+            ranges: ranges.into(),
+            page: Vec::new().into_iter(),
+            limit: FIRST_PAGE_KEYS,
+            revision: 0,
+            keys_only: false,
+        }
+    }
+
+    /// The next key, or `None` after the last.
+    pub(crate) async fn next(&mut self) -> Result<Option<pb::KeyValue>, Status> {
+        loop {
+            if let Some(kv) = self.page.next() {
+                return Ok(Some(kv));
+            }
+            let Some(range) = self.ranges.pop_front() else {
+                return Ok(None);
+            };
+            // A user with access to `/app/` can read the subtree `/app`, except for its root.
+            let is_optional = range.end.is_empty() && !self.ranges.is_empty();
+            match self.read(range).await {
+                Err(status) if is_optional && status.code() == Code::PermissionDenied => {}
+                result => result?,
+            }
+        }
+    }
+
+    async fn read(&mut self, range: KeyRange) -> Result<(), Status> {
+        let request = pb::RangeRequest {
+            limit: self.limit.try_into().unwrap_or(i64::MAX),
+            revision: self.revision,
+            keys_only: self.keys_only,
+            ..range.clone().request()
+        };
+        let page = self.client.call(request).await?;
+        if self.revision == 0 {
+            self.revision = page.header.unwrap_or_default().revision;
+        }
+        if let Some(last) = page.kvs.last().filter(|_| page.more) {
+            let rest = KeyRange::new(&[&*last.key, b"\0"].concat(), &range.end);
+            self.ranges.push_front(rest);
+            let fitting = PAGE_BYTES / (page.encoded_len() / page.kvs.len()).max(1);
+            self.limit = fitting.clamp(1, PAGE_KEYS_MAX.min(4 * self.limit));
+        }
+        self.page = page.kvs.into_iter();
+        Ok(())
+    }
+}

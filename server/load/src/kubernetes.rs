@@ -1,0 +1,330 @@
+//! The requests of three Kubernetes API servers.
+//!
+//! Each update compares the object's revision. Of eight, five are pods or other objects of 1 to
+//! 8 KiB, one is an event with a lease, and two are node leases of 500 bytes. Each API server
+//! watches every resource with `prev_kv`, and one resource per second is listed in pages.
+
+use std::cell::{Cell, RefCell};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::io;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_proto as pb;
+use quorate_proto::request_op::Request;
+use quorate_proto::response_op::Response;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::plan::{Api, Plan, Target, require};
+use crate::report::{Failure, Report, record};
+use crate::session::Dialer;
+use crate::timeout::within;
+use crate::v3::Session;
+
+const API_SERVERS: usize = 3;
+const RESOURCES: [&str; 5] = ["pods", "nodes", "endpoints", "events", "leases"];
+const EVENTS: usize = 3;
+const LEASES: usize = 4;
+/// The resource of each object, by its number.
+const MIX: [usize; 8] = [0, LEASES, 0, 1, 0, LEASES, 2, EVENTS];
+const NODE_LEASE_BYTES: usize = 500;
+const OBJECT_BYTES_MIN: usize = 1 << 10;
+const OBJECT_BYTES_MAX: usize = 8 << 10;
+const OBJECTS_MAX: u64 = 10_000_000;
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
+/// Kubernetes compacts to the revision of five minutes ago. A short run needs a shorter interval.
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
+/// A prime, so that consecutive updates are spread over the objects.
+const STRIDE: u64 = 104_729;
+
+pub(super) struct ControlPlane {
+    /// The last known revision of each object.
+    revisions: RefCell<Vec<i64>>,
+    lease: i64,
+    noise: Vec<u8>,
+    /// A value starts with the nanoseconds from here until its update was due.
+    epoch: Instant,
+    /// Acknowledged updates, and the events that have arrived.
+    updates: Cell<usize>,
+    events: Cell<usize>,
+    /// The revision of the list in progress, which compaction must keep.
+    listing: Cell<i64>,
+    report: Rc<RefCell<Report>>,
+}
+
+/// Creates the objects of `plan`, and the lease for its events.
+pub(super) async fn fill(target: &Target, plan: &Plan, interrupted: &AtomicBool) -> io::Result<()> {
+    validate(plan)?;
+    require(target.api == Api::V3, "this workload needs the v3 API")?;
+    let session = Session::connect(&target.endpoints[0], target);
+    let (session, noise) = (within(target.timeout, session).await?, noise());
+    let grant = pb::LeaseGrantRequest {
+        ttl: 2 * Plan::DURATION_MAX.as_secs().cast_signed(),
+        id: lease_id(&session),
+    };
+    let granted = within(target.timeout, session.client.lease_grant(grant)).await;
+    granted.map_err(Failure::from)?;
+    let objects = (0..plan.keys).take_while(|_| !interrupted.load(Ordering::Relaxed));
+    let create = |object| {
+        let request = pb::PutRequest {
+            key: key(&session, object),
+            value: value(&noise, object, 0),
+            ..Default::default()
+        };
+        within(target.timeout, session.client.put(request))
+    };
+    let puts = stream::iter(objects).map(create).buffer_unordered(64);
+    let done = puts.try_for_each(async |_| Ok(())).await;
+    Ok(done.map_err(Failure::from)?)
+}
+
+/// Revokes the events' lease, if there is one.
+pub(super) async fn clean_up(session: &Session) {
+    let id = lease_id(session);
+    let _ = (session.client.lease_revoke(pb::LeaseRevokeRequest { id })).await;
+}
+
+/// All runs below one prefix share a lease.
+fn lease_id(session: &Session) -> i64 {
+    let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&session.prefix);
+    (hash >> 1 | 1).cast_signed()
+}
+
+impl ControlPlane {
+    /// Reads the objects' revisions, and adds the watches, lists and compactions to `tasks`.
+    pub(super) async fn start(
+        dialer: &Dialer,
+        plan: &Plan,
+        timeout: Duration,
+        report: &Rc<RefCell<Report>>,
+        tasks: &mut JoinSet<Result<(), Failure>>,
+    ) -> io::Result<Rc<Self>> {
+        validate(plan)?;
+        let session = Rc::clone(dialer.session(0).await?.v3()?);
+        let objects = usize::try_from(plan.keys).map_err(io::Error::other)?;
+        let this = Rc::new(Self {
+            revisions: RefCell::new(vec![0; objects]),
+            lease: lease_id(&session),
+            noise: noise(),
+            epoch: Instant::now(),
+            updates: Cell::new(0),
+            events: Cell::new(0),
+            listing: Cell::new(i64::MAX),
+            report: Rc::clone(report),
+        });
+        for resource in RESOURCES {
+            this.list(&session, resource, plan.limit, timeout).await?;
+            for server in 0..API_SERVERS {
+                let (key, range_end) = range(&session, resource);
+                let create = pb::WatchCreateRequest {
+                    key,
+                    range_end,
+                    prev_kv: true,
+                    ..Default::default()
+                };
+                let (session, this) = (dialer.session(server).await?, Rc::clone(&this));
+                let watch = session.v3()?.follow(create, move |it| this.on_event(it));
+                tasks.spawn_local(within(timeout, watch).await?);
+            }
+        }
+        report.borrow_mut().page_time.reset();
+        let (lister, limit) = (Rc::clone(&this), plan.limit);
+        if plan.compacts {
+            tasks.spawn_local(Rc::clone(&this).compact(Rc::clone(&session), timeout));
+        }
+        tasks.spawn_local(async move {
+            for resource in RESOURCES.iter().cycle() {
+                sleep(LIST_INTERVAL).await;
+                lister.list(&session, resource, limit, timeout).await?;
+            }
+            Ok(())
+        });
+        Ok(this)
+    }
+
+    /// Updates one object. After a conflict it tries again, as an API server does.
+    pub(super) async fn update(
+        &self,
+        session: &Session,
+        number: u64,
+        due: Instant,
+    ) -> Result<(), Failure> {
+        let object = number.wrapping_mul(STRIDE) % self.revisions.borrow().len() as u64;
+        let due = u64::try_from((due - self.epoch).as_nanos()).unwrap_or_default();
+        let put = pb::PutRequest {
+            key: key(session, object),
+            value: value(&self.noise, object, due),
+            lease: self.lease * i64::from(resource(object) == EVENTS),
+            ..Default::default()
+        };
+        let slot = usize::try_from(object).unwrap_or_default();
+        loop {
+            let known = self.revisions.borrow()[slot];
+            let response = session.client.txn(guarded(put.clone(), known)).await?;
+            let current = match response
+                .responses
+                .first()
+                .and_then(|it| it.response.as_ref())
+            {
+                Some(Response::ResponseRange(it)) => it.kvs.first().map(|it| it.mod_revision),
+                _ => response.header.map(|header| header.revision),
+            };
+            self.revisions.borrow_mut()[slot] = current.unwrap_or_default();
+            if response.succeeded {
+                self.updates.set(self.updates.get() + 1);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits until every API server has the events of the acknowledged updates.
+    pub(super) async fn drained(&self) {
+        while self.events.get() < API_SERVERS * self.updates.get() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    fn on_event(&self, event: &pb::Event) {
+        let Some(due) = event.kv.as_ref().and_then(|it| it.value.first_chunk()) else {
+            return;
+        };
+        let due = Duration::from_nanos(u64::from_le_bytes(*due));
+        let delay = self.epoch.elapsed().saturating_sub(due);
+        record(&mut self.report.borrow_mut().watch_delay, delay, 1);
+        self.events.set(self.events.get() + 1);
+    }
+
+    /// Lists a resource at one revision, and notes the revisions of its objects.
+    async fn list(
+        &self,
+        session: &Session,
+        resource: &str,
+        limit: u32,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        let (key, range_end) = range(session, resource);
+        let mut request = pb::RangeRequest {
+            key,
+            range_end,
+            limit: limit.into(),
+            ..Default::default()
+        };
+        self.listing.set(0);
+        loop {
+            let sent = Instant::now();
+            let page = within(timeout, session.client.range(request.clone())).await?;
+            record(&mut self.report.borrow_mut().page_time, sent.elapsed(), 1);
+            let mut revisions = self.revisions.borrow_mut();
+            for pair in &page.kvs {
+                if let Some(known) = number_in(&pair.key).and_then(|it| revisions.get_mut(it)) {
+                    *known = pair.mod_revision.max(*known);
+                }
+            }
+            let Some(last) = page.kvs.last().filter(|_| page.more) else {
+                self.listing.set(i64::MAX);
+                return Ok(());
+            };
+            request.key = [&last.key[..], b"\0"].concat().into();
+            if request.revision == 0 {
+                request.revision = page.header.unwrap_or_default().revision;
+                self.listing.set(request.revision);
+            }
+        }
+    }
+
+    /// Compacts to an earlier revision whose events have arrived, in each interval.
+    async fn compact(self: Rc<Self>, session: Rc<Session>, limit: Duration) -> Result<(), Failure> {
+        loop {
+            let revision = within(limit, session.revision()).await?;
+            let updates = self.updates.get();
+            sleep(COMPACTION_INTERVAL).await;
+            while self.events.get() < API_SERVERS * updates || self.listing.get() < revision {
+                sleep(COMPACTION_INTERVAL / 10).await;
+            }
+            let request = pb::CompactionRequest {
+                revision,
+                physical: false,
+            };
+            match within(limit, session.client.compact(request)).await {
+                Err(status) if status.code() != tonic::Code::OutOfRange => Err(status)?,
+                // It may be compacted already.
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+}
+
+fn validate(plan: &Plan) -> io::Result<()> {
+    let problem = format!("keys must be at most {OBJECTS_MAX} in this workload");
+    require(plan.keys <= OBJECTS_MAX, &problem)
+}
+
+/// Writes the object if it has the revision `known`, and otherwise reads it.
+fn guarded(put: pb::PutRequest, known: i64) -> pb::TxnRequest {
+    let only = |request| {
+        vec![pb::RequestOp {
+            request: Some(request),
+        }]
+    };
+    pb::TxnRequest {
+        compare: vec![pb::Compare {
+            key: put.key.clone(),
+            target: pb::compare::CompareTarget::Mod.into(),
+            target_union: Some(pb::compare::TargetUnion::ModRevision(known)),
+            ..Default::default()
+        }],
+        failure: only(Request::RequestRange(pb::RangeRequest {
+            key: put.key.clone(),
+            ..Default::default()
+        })),
+        success: only(Request::RequestPut(put)),
+    }
+}
+
+fn resource(object: u64) -> usize {
+    MIX[usize::try_from(object % MIX.len() as u64).unwrap_or_default()]
+}
+
+fn key(session: &Session, object: u64) -> Bytes {
+    let resource = RESOURCES[resource(object)];
+    format!("{}/{resource}/default/{object}", session.prefix).into()
+}
+
+fn number_in(key: &[u8]) -> Option<usize> {
+    str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
+}
+
+fn range(session: &Session, resource: &str) -> (Bytes, Bytes) {
+    let bound = |end| format!("{}/{resource}{end}", session.prefix).into();
+    (bound('/'), bound('0'))
+}
+
+/// Bytes that do not compress.
+fn noise() -> Vec<u8> {
+    let mut state = 1_u64;
+    let next = || {
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
+        state.to_be_bytes()[0]
+    };
+    std::iter::repeat_with(next)
+        .take(8 * OBJECT_BYTES_MAX)
+        .collect()
+}
+
+/// An object keeps its size, and its content depends on `due`.
+fn value(noise: &[u8], object: u64, due: u64) -> Bytes {
+    let below = |number: u64, end: usize| usize::try_from(number % end as u64).unwrap_or_default();
+    let length = match resource(object) {
+        LEASES => NODE_LEASE_BYTES,
+        EVENTS => OBJECT_BYTES_MIN,
+        _ => OBJECT_BYTES_MIN + below(object * STRIDE, OBJECT_BYTES_MAX - OBJECT_BYTES_MIN),
+    };
+    let content = &noise[below(due ^ object, noise.len() - length)..][..length - 8];
+    [&due.to_le_bytes(), content].concat().into()
+}

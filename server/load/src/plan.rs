@@ -1,0 +1,233 @@
+//! Describes a load: the cluster it goes to, and the requests it consists of.
+
+use std::time::Duration;
+use std::{fmt, io};
+
+use clap::ValueEnum;
+use quorate_client::Trust;
+
+/// The most clients, connections or watchers.
+const CLIENTS_MAX: usize = 50_000;
+
+/// The most bytes of values in flight.
+const IN_FLIGHT_BYTES_MAX: usize = 1 << 30;
+
+/// The protocol of a load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[non_exhaustive]
+pub enum Api {
+    /// The keys API over HTTP/1.1
+    V2,
+    /// gRPC
+    V3,
+}
+
+/// What the requests do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[non_exhaustive]
+pub enum Workload {
+    /// Write one key
+    Put,
+    /// Read one key
+    Get,
+    /// Compare a key's value and write it
+    Txn,
+    /// List keys: a directory in v2, a page with the total count in v3
+    Range,
+    /// Nine gets for each put
+    Mixed,
+    /// Write keys, and measure the delivery of each event to every watcher
+    Watch,
+    /// Guarded updates of 1 to 8 KiB objects and node leases, beside watches and lists (v3 only)
+    Kubernetes,
+}
+
+/// A cluster, and the part of its keyspace that the load may use.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Target {
+    /// Client URLs. Connections are spread evenly over them.
+    pub endpoints: Vec<String>,
+    /// The protocol.
+    pub api: Api,
+    /// Keys are `PREFIX/NUMBER`.
+    pub prefix: String,
+    /// TLS files for https endpoints.
+    pub trust: Trust,
+    /// User name and password.
+    pub credentials: Option<(String, String)>,
+    /// The time limit for a request or a connection attempt.
+    pub timeout: Duration,
+}
+
+impl Target {
+    /// A target without credentials.
+    #[must_use]
+    pub fn new(endpoints: Vec<String>, api: Api, prefix: &str) -> Self {
+        Self {
+            endpoints,
+            api,
+            prefix: prefix.to_owned(),
+            trust: Trust::default(),
+            credentials: None,
+            timeout: Duration::from_secs(30),
+        }
+    }
+
+    pub(super) fn validate(&self) -> io::Result<()> {
+        require(!self.endpoints.is_empty(), "no endpoint was given")?;
+        // The prefix goes into URLs unescaped, and must name the same keys in both APIs.
+        let is_plain = |name: &str| {
+            !matches!(name, "" | "." | "..")
+                && name
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        };
+        let path = self.prefix.strip_prefix('/');
+        require(
+            path.is_some_and(|path| path.split('/').all(is_plain)),
+            "the prefix must be a path such as /bench, of letters, digits, '-', '_' and '.'",
+        )
+    }
+}
+
+impl fmt::Debug for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Target")
+            .field("endpoints", &self.endpoints)
+            .finish_non_exhaustive()
+    }
+}
+
+/// One run. It ends after `requests` or `duration`, whichever comes first.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Plan {
+    /// What the requests do.
+    pub workload: Workload,
+    /// The most requests in flight. In v2, each client has its own connection.
+    pub clients: usize,
+    /// The gRPC connections per endpoint, which clients and watchers share.
+    pub connections: usize,
+    /// The number of watchers in [`Workload::Watch`].
+    pub watchers: usize,
+    /// The most events of [`Workload::Watch`] that have not reached every watcher.
+    pub window: u32,
+    /// Whether [`Workload::Kubernetes`] compacts the history, which concerns every key.
+    pub compacts: bool,
+    /// The most requests.
+    pub requests: u64,
+    /// The time after which no more requests are sent.
+    pub duration: Duration,
+    /// Requests per second for an open loop; `None` for a closed loop.
+    pub rate: Option<f64>,
+    /// Whether a client reconnects when it gets no response. Otherwise the run fails.
+    pub reconnects: bool,
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of the first key.
+    pub first_key: u64,
+    /// The distance between the keys of consecutive requests.
+    pub stride: u64,
+    /// The size of each value.
+    pub value_bytes: usize,
+    /// Appended to the path of v2 reads, such as `?quorum=true`.
+    pub query: &'static str,
+    /// Whether v3 reads may be stale.
+    pub serializable: bool,
+    /// The page size of v3 ranges.
+    pub limit: u32,
+    /// The revision of v3 reads; 0 for the current one.
+    pub revision: i64,
+}
+
+impl Plan {
+    /// The longest run.
+    pub const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
+
+    /// Ten seconds of a closed loop over 10,000 keys of 256 bytes.
+    #[must_use]
+    pub const fn new(workload: Workload, clients: usize) -> Self {
+        Self {
+            workload,
+            clients,
+            connections: 4,
+            watchers: 100,
+            // etcd's v2 API drops a watcher that is 100 events behind.
+            window: 20,
+            compacts: false,
+            requests: u64::MAX,
+            duration: Duration::from_secs(10),
+            rate: None,
+            reconnects: true,
+            keys: 10_000,
+            first_key: 0,
+            stride: 1,
+            value_bytes: 256,
+            query: "",
+            serializable: false,
+            limit: 500,
+            revision: 0,
+        }
+    }
+
+    /// Checks that every setting is in range.
+    ///
+    /// # Errors
+    /// The first setting that is not.
+    pub fn validate(&self) -> io::Result<()> {
+        for (name, count) in [
+            ("clients", self.clients),
+            ("connections", self.connections),
+            ("watchers", self.watchers),
+            ("window", self.window as usize),
+        ] {
+            let problem = format!("{name} must be from 1 to {CLIENTS_MAX}, not {count}");
+            require((1..=CLIENTS_MAX).contains(&count), &problem)?;
+        }
+        require(self.keys > 0, "keys must be at least 1")?;
+        require(
+            !self.duration.is_zero() && self.duration <= Self::DURATION_MAX,
+            "the duration must be above 0 and at most 24h",
+        )?;
+        require(
+            self.rate.is_none_or(|rate| (0.001..=1e9).contains(&rate)),
+            "the rate must be from 0.001 to 1e9 requests per second",
+        )?;
+        require(
+            self.value_bytes.saturating_mul(self.clients) <= IN_FLIGHT_BYTES_MAX,
+            "the value size times the number of clients must be at most 1 GiB",
+        )
+    }
+
+    /// The key that request `number` uses.
+    pub(super) const fn key(&self, number: u64) -> u64 {
+        self.first_key + number.wrapping_mul(self.stride) % self.keys
+    }
+
+    /// What request `number` does.
+    pub(super) const fn operation(&self, number: u64) -> Operation {
+        match self.workload {
+            Workload::Put | Workload::Watch => Operation::Put,
+            Workload::Mixed if number.is_multiple_of(10) => Operation::Put,
+            Workload::Get | Workload::Mixed => Operation::Get,
+            Workload::Txn | Workload::Kubernetes => Operation::Txn,
+            Workload::Range => Operation::Range,
+        }
+    }
+}
+
+/// What one request does.
+#[derive(Clone, Copy)]
+pub(super) enum Operation {
+    Put,
+    Get,
+    Txn,
+    Range,
+}
+
+pub(super) fn require(condition: bool, problem: &str) -> io::Result<()> {
+    condition
+        .then_some(())
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, problem))
+}
