@@ -26,12 +26,13 @@ gate_lint_scripts() {
     need_python 'ruff>=0.14,<0.15' 'mypy>=1.18,<2'
     need shellcheck shellcheck
     shellcheck --external-sources --check-sourced .ci/run
-    local file
+    local file mypy=(env MYPYPATH=server/tests mypy --strict --cache-dir "$scratch/mypy")
+    "${mypy[@]}" --package launcher
     git diff --name-only --diff-filter=A db3e498 -- ':!fuzz/corpus' | while read -r file; do
         case "$file:$(head -c 24 "$file" | tr -cd '[:print:]')" in
         *.py:* | *:#!*python*)
             ruff check --quiet --no-cache "$file"
-            [[ $file == */tests/* ]] || mypy --strict --cache-dir "$scratch/mypy" "$file"
+            [[ $file == */tests/* ]] || "${mypy[@]}" "$file"
             ;;
         *:#!/*sh*) shellcheck "$file" ;;
         esac
@@ -41,6 +42,37 @@ gate_lint_scripts() {
 gate_lint() {
     cargo clippy --version || rustup component add clippy
     cargo clippy --workspace --all-targets --locked -- -D warnings
+}
+
+# program_with PACKAGE DIRECTORY: writes a program that depends on the package without its default
+# features. In this workspace, other members would enable them.
+program_with() {
+    mkdir -p "$scratch/$1/src"
+    cp Cargo.lock "$scratch/$1"
+    echo 'fn main() {}' >"$scratch/$1/src/main.rs"
+    cat >"$scratch/$1/Cargo.toml" <<END
+[package]
+name = "program"
+edition = "2024"
+
+[dependencies]
+$1 = { path = "$PWD/$2", default-features = false }
+END
+}
+
+# excludes PACKAGE PATTERN: the program with that package depends on no crate that matches.
+excludes() {
+    cargo tree --prefix none --manifest-path "$scratch/$1/Cargo.toml" >"$scratch/tree"
+    grep -q "^$1 v" "$scratch/tree" || fail "unexpected tree: $(cat "$scratch/tree")"
+    ! grep -E "^($2) v" "$scratch/tree" || fail "$1 must not depend on these crates"
+}
+
+gate_dependencies() {
+    program_with quorate server
+    excludes quorate 'age|age-core|object_store|zstd|quorate-load|clap_complete|indicatif|rpassword'
+    program_with quorate-client server/client
+    excludes quorate-client 'quorate|quorate-runtime|fjall'
+    cargo check --manifest-path "$scratch/quorate/Cargo.toml" --target-dir target
 }
 
 # Builds everything that `cargo test` runs, and links the programs for `ignored_tests`.
@@ -141,7 +173,7 @@ need_mkfs() {
 
 # process_faults ARGUMENT...: runs as root, which power loss needs.
 process_faults() {
-    as_root target/debug/examples/process-faults --server "$quorate" "$@"
+    as_root target/debug/process-faults --server "$quorate" "$@"
 }
 
 # detects DEFECT PROPERTIES: the self-test must fail with a property that matches the pattern.
@@ -246,14 +278,16 @@ gate_install() {
     # Reuse the dependencies that the tests built, and skip optimization.
     install+=(--config 'profile.dev.debug="line-tables-only"')
     install+=(--config profile.dev.package.quorate-core.opt-level=0)
-    cargo package --no-verify -p quorate-core -p quorate-runtime -p quorate
-    for crate in quorate-core quorate-runtime quorate; do
+    local packages=(quorate-core quorate-runtime "${inner_crates[@]:?}" quorate) patches=()
+    cargo package --no-verify "${packages[@]/#/--package=}" --package=quorate-testing
+    for crate in "${packages[@]}"; do
         mkdir "$scratch/$crate"
         tar -xmf target/package/"$crate"-[0-9]*.crate -C "$scratch/$crate" --strip-components 1
+        [ "$crate" = quorate ] ||
+            patches+=(--config "patch.crates-io.$crate.path='$scratch/$crate'")
     done
     "${install[@]}" --locked --root "$scratch/from-package" --path "$scratch/quorate" \
-        --config "patch.crates-io.quorate-core.path='$scratch/quorate-core'" \
-        --config "patch.crates-io.quorate-runtime.path='$scratch/quorate-runtime'"
+        "${patches[@]}"
     "${install[@]}" --locked --root "$scratch/from-git" --git "file://$PWD" quorate
     for quorate in "$scratch"/from-{package,git}/bin/quorate; do
         start_cluster 1

@@ -4,15 +4,11 @@
 # The `build` gate builds this binary, with assertions on.
 quorate=${QUORATE_BINARY:-target/debug/quorate}
 scratch=$(mktemp -d)
-servers=()
 workers=()
 
 cleanup() {
     ((${#workers[@]} == 0)) || kill -- "${workers[@]/#/-}" 2>/dev/null || true
-    if ((${#servers[@]})); then
-        kill -KILL "${servers[@]}" 2>/dev/null || true
-        tail -n 50 "$cluster"/log-*
-    fi
+    [ -z "${launcher_PID:-}" ] || close_launcher || true
     rm -rf "$scratch"
 }
 trap cleanup EXIT
@@ -94,33 +90,28 @@ need_python() {
     PATH=$tools/$name/bin:$PATH
 }
 
+# launch COMMAND...: runs a command of server/tests/launcher, and sets $reply.
+launch() {
+    echo "$*" >&"${launcher[1]}"
+    read -r reply <&"${launcher[0]}" || fail "the launcher failed to run: $*"
+}
+
+close_launcher() {
+    local input=${launcher[1]} process=${launcher_PID:?}
+    exec {input}>&-
+    wait "$process"
+}
+
 # start_cluster SIZE: starts a new cluster and sets $url to a follower, or to the only member.
 start_cluster() {
-    local urls member peers="" free
-    cluster=$(mktemp -d -p "$scratch")
-    free=$(python3 .ci/cluster.py urls "$((2 * $1))")
-    read -ra urls <<<"$free"
-    for ((member = 0; member < $1; member++)); do
-        peers+="${peers:+,}m$member=${urls[member + $1]}"
-    done
-    for ((member = 0; member < $1; member++)); do
-        "$quorate" --name "m$member" --data-dir "$cluster/$member" \
-            --listen-client-urls "${urls[member]}" --advertise-client-urls "${urls[member]}" \
-            --listen-peer-urls "${urls[member + $1]}" \
-            --initial-advertise-peer-urls "${urls[member + $1]}" --initial-cluster "$peers" \
-            --history-events 1000 2>"$cluster/log-$member" &
-        servers+=("$!")
-    done
-    url=$(python3 .ci/cluster.py wait "${urls[@]:0:$1}")
+    coproc launcher { exec python3 server/tests/launcher "$quorate"; }
+    launch cluster "$1" --history-events=1000
+    launch follower
+    url=$reply
 }
 
 # Stops the cluster. Every member must exit cleanly and in time.
 stop_cluster() {
-    local server
-    kill -TERM "${servers[@]}"
-    for server in "${servers[@]}"; do
-        timeout 30 tail -s 0.1 --pid="$server" -f /dev/null || fail "process $server did not exit"
-        wait "$server"
-    done
-    servers=()
+    launch terminate
+    close_launcher
 }

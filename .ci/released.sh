@@ -3,6 +3,8 @@
 
 release=b0e18c17
 published=(quorate-core quorate-runtime quorate-sim quorate)
+# Published because those depend on them. Only what they re-export is stable.
+inner_crates=(quorate-{util,tls,proto,client,backup,load})
 # Hidden modules of the server that only quoratectl, the tests and the benchmarks use.
 internal=(backup client load proto v3)
 
@@ -63,12 +65,15 @@ gate_semver() {
     baseline=api-$release-$(rustc --version | cut -d ' ' -f 2)
     cached "cargo-semver-checks-$version" from_crates_io "cargo-semver-checks@$version"
     cached "$baseline" describe_released_api
-    describe_api cargo doc --locked
+    describe_api cargo doc --locked "${inner_crates[@]/#/--package=}"
+    local inner=("${inner_crates[@]//-/_}")
+    inner=("${inner[@]/#/target/doc/}")
     for crate in "${published[@]}"; do
         echo "$crate"
         file=${crate//-/_}.json
         python3 .ci/unhide.py "${internal[@]}" <"${tools:?}/$baseline/$file" >"$scratch/old.json"
-        python3 .ci/unhide.py <"target/doc/$file" >"$scratch/new.json"
+        python3 .ci/inline_crates.py "${inner[@]/%/.json}" <"target/doc/$file" |
+            python3 .ci/unhide.py >"$scratch/new.json"
         "$tools/cargo-semver-checks-$version/bin/cargo-semver-checks" semver-checks \
             --release-type minor --baseline-rustdoc "$scratch/old.json" \
             --current-rustdoc "$scratch/new.json" || status=1

@@ -4,12 +4,8 @@
 import asyncio
 import base64
 import json
-import pathlib
-import random
-import socket
-import subprocess
+import os
 import sys
-import tempfile
 import time
 
 from aioquic.asyncio import QuicConnectionProtocol, connect
@@ -17,6 +13,7 @@ from aioquic.h3.connection import H3_ALPN, ErrorCode, H3Connection
 from aioquic.h3.events import HeadersReceived
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.events import ConnectionTerminated, StreamReset
+from launcher import Member, free_url, new_directory
 
 CONCURRENT = 1000
 
@@ -173,7 +170,9 @@ async def check(port, certificate):
 
         (survivor,) = await client.watch("", 1)
         victim = await asyncio.create_subprocess_exec(
-            sys.executable, __file__, "--hold-watches", port, certificate
+            *(sys.executable, __file__, "--hold-watches", port, certificate),
+            # A killed script cannot remove its temporary directory.
+            env=os.environ | {"TMPDIR": str(new_directory())},
         )
         try:
             await client.until_watchers(51)
@@ -187,45 +186,16 @@ async def check(port, certificate):
         print(f"ok a killed client's watches ended after {time.monotonic() - killed:.0f} s")
 
 
-def free_port(ports):
-    while True:
-        address = ("127.0.0.1", random.choice(ports))
-        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-            try:
-                tcp.bind(address)
-                udp.bind(address)
-            except OSError:
-                continue
-        return str(address[1])
-
-
-def main(binary, directory):
-    port = free_port(range(15000, 23000))
-    flags = [
-        "--http3",
-        "--auto-tls",
-        f"--data-dir={directory}/data",
-        f"--listen-client-urls=https://127.0.0.1:{port}",
-        f"--advertise-client-urls=https://127.0.0.1:{port}",
-        f"--listen-peer-urls=http://127.0.0.1:{free_port(range(23000, 32000))}",
-    ]
-    log = pathlib.Path(directory, "log")
-    with log.open("w") as output, subprocess.Popen([binary, *flags], stderr=output) as server:
-        try:
-            deadline = time.monotonic() + 60
-            while "serving clients" not in log.read_text():
-                assert server.poll() is None and time.monotonic() < deadline, log.read_text()
-                time.sleep(0.05)
-            certificate = f"{directory}/data/fixtures/client/cert.pem"
-            asyncio.run(asyncio.wait_for(check(port, certificate), 180))
-        finally:
-            server.kill()
-    assert "panicked" not in log.read_text(), log.read_text()
+def main(binary):
+    with Member(binary, "default", None, "--http3", "--auto-tls", url=free_url("https")) as member:
+        member.until("the listener", lambda: "serving clients" in member.output())
+        certificate = f"{member.data_dir}/fixtures/client/cert.pem"
+        asyncio.run(asyncio.wait_for(check(member.url.rpartition(":")[2], certificate), 180))
+    assert "panicked" not in member.output(), member.output()
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "--hold-watches":
         asyncio.run(hold_watches(*sys.argv[2:]))
     else:
-        with tempfile.TemporaryDirectory() as scratch:
-            main(sys.argv[1], scratch)
+        main(sys.argv[1])

@@ -9,15 +9,11 @@ At 512 the member runs with default flags; other sizes scale the flags and the l
 
 import contextlib
 import errno
-import http.client
-import json
-import os
-import pathlib
 import re
 import subprocess
 import sys
-import tempfile
-import time
+
+from launcher import Cluster, enter_namespaces, eventually, new_directory, run
 
 VALUE = "value=" + "x" * (100 << 10)
 DEFAULT_MIB = {
@@ -30,79 +26,54 @@ DEFAULT_MIB = {
 
 
 def request(member, method, target, form=None):
-    connection = http.client.HTTPConnection("127.0.0.1", 23790 + member, timeout=60)
-    with contextlib.closing(connection):
-        headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        connection.request(method, target, form, headers)
-        response = connection.getresponse()
-        return response.status, response.read().decode()
+    response = member.send(method, target, form)
+    return response.status, response.text
 
 
-def eventually(what, condition):
-    deadline = time.monotonic() + 90
-    while time.monotonic() < deadline:
-        with contextlib.suppress(OSError):
-            if condition():
-                return
-        time.sleep(0.1)
-    raise AssertionError(f"timed out waiting for {what}")
+def wait_for(what, condition):
+    eventually(what, condition, 90)
 
 
-class Cluster:
-    def __init__(self, program, mib, volumes):
-        self.program, self.mib, self.volumes, self.processes = program, mib, volumes, []
-        self.members = range(len(volumes))
+class SmallCluster(Cluster):
+    """Each member's volume is named after it, in `parent`."""
 
-    def start(self):
-        peers = [f"http://127.0.0.1:{23800 + n}" for n in self.members]
-        for n, volume in enumerate(self.volumes):
-            flags = {name: (mib * self.mib) << 11 for name, mib in DEFAULT_MIB.items()}
-            flags |= {
-                "name": f"m{n}",
-                "data-dir": volume / "data",
-                "listen-client-urls": f"http://127.0.0.1:{23790 + n}",
-                "advertise-client-urls": f"http://127.0.0.1:{23790 + n}",
-                "listen-peer-urls": peers[n],
-                "initial-advertise-peer-urls": peers[n],
-                "initial-cluster": ",".join(f"m{i}={url}" for i, url in enumerate(peers)),
-                "log-level": "warn",
-            }
-            arguments = [f"--{name}={value}" for name, value in flags.items()]
-            self.processes.append(subprocess.Popen([self.program, *arguments]))
-        eventually("reads", lambda: self.all_respond("/v2/keys/none", 404))
+    def __init__(self, program, mib, parent, size):
+        flags = [f"--{name}={(default * mib) << 11}" for name, default in DEFAULT_MIB.items()]
+        flags += [f"--data-dir={parent}/{{name}}/data", "--log-level=warn"]
+        super().__init__(program, size, flags)
+        self.mib, self.volumes = mib, [member.data_dir.parent for member in self.members]
 
-    def kill(self):
-        while self.processes:
-            process = self.processes.pop()
-            process.kill()
-            process.wait()
+    def restart(self):
+        self.stop()
+        for member in self.members:
+            member.start()
+        wait_for("reads", lambda: self.all_respond("/v2/keys/none", 404))
 
     def all_respond(self, target, status):
         return all(request(n, "GET", target)[0] == status for n in self.members)
 
     def must(self, method, key, form=None):
-        status, body = request(0, method, f"/v2/keys/{key}", form)
+        status, body = request(self.members[0], method, f"/v2/keys/{key}", form)
         assert status < 300, (method, key, status, body)
 
     def fill_until_refused(self, directory):
         for n in range(self.mib * 20):
-            status, body = request(0, "PUT", f"/v2/keys/{directory}/{n}", VALUE)
+            status, body = request(self.members[0], "PUT", f"/v2/keys/{directory}/{n}", VALUE)
             if status == 503 and "full" in body:
                 return n
         raise AssertionError("the disk never filled up")
 
     def recovers(self):
-        eventually("readiness", lambda: self.all_respond("/readyz", 200))
-        eventually("a write", lambda: request(0, "PUT", "/v2/keys/key", VALUE)[0] < 300)
+        wait_for("readiness", lambda: self.all_respond("/readyz", 200))
+        wait_for("a write", lambda: self.members[0].send("PUT", "/v2/keys/key", VALUE).ok())
 
 
 def history_shrinks_before_writes_are_refused(cluster):
     for _ in range(cluster.mib * 8):
         cluster.must("PUT", "key?noValueOnSuccess=true", VALUE)
-    cluster.kill()
-    cluster.start()
+    cluster.restart()
     cluster.recovers()
-    error = json.loads(request(0, "GET", "/v2/keys/key?wait=true&waitIndex=1")[1])
+    error = cluster.members[0].send("GET", "/v2/keys/key?wait=true&waitIndex=1").json()
     assert error["errorCode"] == 401, error
     oldest = int(re.search(r"\[(\d+)/", error["cause"])[1])
     print(f"history starts at {oldest} of {error['index']}")
@@ -120,7 +91,7 @@ def fill(cluster, volumes):
 
 def full_followers_cause_refusals_and_keys_still_expire(cluster):
     [leader] = [n for n in cluster.members if request(n, "GET", "/v2/stats/leader")[0] == 200]
-    volumes = [cluster.volumes[n] for n in cluster.members if n != leader]
+    volumes = [member.data_dir.parent for member in cluster.members if member is not leader]
     cluster.must("PUT", "expiring", "value=x&ttl=20")
     fill(cluster, volumes)
     for _ in range(cluster.mib * 20):
@@ -129,7 +100,7 @@ def full_followers_cause_refusals_and_keys_still_expire(cluster):
             break
     assert status == 503 and "full" in body, (status, body)
     cluster.must("GET", "expiring")
-    eventually("expiry", lambda: cluster.all_respond("/v2/keys/expiring", 404))
+    wait_for("expiry", lambda: cluster.all_respond("/v2/keys/expiring", 404))
     status, body = request(leader, "GET", "/readyz")
     assert status == 503 and "other members' disks are full" in body, (status, body)
     for n in cluster.members:
@@ -159,10 +130,9 @@ def deleting_live_data_frees_the_disk(cluster):
         written = cluster.fill_until_refused("some")
         print(f"full after {written} values")
         cluster.must("DELETE", "some?recursive=true")
-        eventually("compaction", compacted)
+        wait_for("compaction", compacted)
         cluster.recovers()
-    cluster.kill()
-    cluster.start()
+    cluster.restart()
     cluster.must("GET", "key")
 
 
@@ -173,23 +143,17 @@ def table_bytes(volume):
 def main():
     if len(sys.argv) < 2:
         sys.exit(__doc__)
-    if not os.environ.get("SMALL_DISK_INSIDE"):
-        os.environ["SMALL_DISK_INSIDE"] = "1"
-        os.execvp("unshare", ["unshare", "-rmn", sys.executable, *sys.argv])
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    enter_namespaces()
     mib = int(sys.argv[2]) if len(sys.argv) > 2 else 512
     members = int(sys.argv[3]) if len(sys.argv) > 3 else 1
     with contextlib.ExitStack() as stack:
-        volumes = []
-        for _ in range(members):
-            volume = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-volume-"))
-            subprocess.run(["mount", "-t", "tmpfs", f"-osize={mib}m", "tmpfs", volume], check=True)
-            stack.callback(subprocess.run, ["umount", volume], check=True)
-            volumes.append(pathlib.Path(volume))
-        cluster = Cluster(sys.argv[1], mib, volumes)
-        stack.callback(cluster.kill)
-        stack.callback(subprocess.run, ["du", "-ahd2", "-t1M", *volumes], check=False)
-        cluster.start()
+        parent = new_directory()
+        for volume in (parent / f"m{n}" for n in range(members)):
+            volume.mkdir()
+            run("mount", "-t", "tmpfs", f"-osize={mib}m", "tmpfs", volume)
+            stack.callback(run, "umount", "--lazy", volume)
+        cluster = stack.enter_context(SmallCluster(sys.argv[1], mib, parent, members))
+        stack.callback(subprocess.run, ["du", "-ahd2", "-t1M", *cluster.volumes], check=False)
         for check in (
             *([full_followers_cause_refusals_and_keys_still_expire] if members > 1 else []),
             history_shrinks_before_writes_are_refused,

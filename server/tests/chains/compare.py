@@ -20,8 +20,8 @@ from aioquic.quic import events
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import QuicConnection
 
-sys.path.append(str(Path(__file__).resolve().parent.parent / "v3"))
-from cluster import TIMEOUT, Process, argument_parser, eventually, free_port, new_directory
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import TIMEOUT, Member, argument_parser, free_port, free_url, new_directory
 
 logging.getLogger("quic").setLevel(logging.ERROR)
 
@@ -107,12 +107,12 @@ def accepts_server(command, chain):
                 client.kill()
 
 
-class Member(Process):
+class TlsMember(Member):
     """A member that trusts the CAs of all `chains` on both ports."""
 
     def __init__(self, binary, chains, crl=None):
-        self.client, self.peer = free_port(), free_port()
-        client, peer = (f"https://127.0.0.1:{port}" for port in (self.client, self.peer))
+        self.ports = free_port(), free_port()
+        client, peer = (f"https://127.0.0.1:{port}" for port in self.ports)
         own = cases.chain("own", {}, {})
         pair, trusted = store_pair(own), store_trusted([own, *chains])
         flags = [f"--client-crl-file={store(crl)}", f"--peer-crl-file={store(crl)}"] if crl else []
@@ -120,32 +120,18 @@ class Member(Process):
             flags += [f"{side}cert-file={pair}", f"{side}key-file={pair}"]
             flags += [f"{side}trusted-ca-file={trusted}", f"{side}client-cert-auth"]
         # quorate opens its UDP port only if it has a peer, and serves /version without a quorum.
-        absent = "" if binary == "etcd" else f",absent=https://127.0.0.1:{free_port()}"
-        super().__init__(
-            binary,
-            f"--data-dir={new_directory() / 'data'}",
-            f"--listen-client-urls={client}",
-            f"--advertise-client-urls={client}",
-            f"--listen-peer-urls={peer}",
-            f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster=default={peer}{absent}",
-            *flags,
-        )
-
-        def is_ready():
-            assert self.child.poll() is None, self.output()
-            return admits_over_tcp(self.client, own) and admits_over_tcp(self.peer, own)
-
-        eventually(binary, is_ready)
+        peers = {"default": peer} | ({} if binary == "etcd" else {"absent": free_url("https")})
+        super().__init__(binary, "default", peers, *flags, url=client)
+        self.until(binary, lambda: all(admits_over_tcp(port, own) for port in self.ports))
 
 
 def compare_members(server, chains, crl=None):
-    with Member("etcd", chains, crl) as etcd, Member(server, chains, crl) as quorate:
+    with TlsMember("etcd", chains, crl) as etcd, TlsMember(server, chains, crl) as quorate:
         for chain in chains:
-            client, peer = (admits_over_tcp(port, chain) for port in (etcd.client, etcd.peer))
-            yield chain, "client port", client, admits_over_tcp(quorate.client, chain)
-            yield chain, "peer port, TCP", peer, admits_over_tcp(quorate.peer, chain)
-            yield chain, "peer port, QUIC", peer, admits_over_quic(quorate.peer, chain)
+            client, peer = (admits_over_tcp(port, chain) for port in etcd.ports)
+            yield chain, "client port", client, admits_over_tcp(quorate.ports[0], chain)
+            yield chain, "peer port, TCP", peer, admits_over_tcp(quorate.ports[1], chain)
+            yield chain, "peer port, QUIC", peer, admits_over_quic(quorate.ports[1], chain)
         assert "panicked" not in quorate.output()
 
 

@@ -1,11 +1,10 @@
-// Starts quorate clusters on loopback, and calls their APIs as another client would.
+// Starts quorate clusters through ../launcher, and calls their APIs as another client would.
 
 import assert from 'node:assert/strict';
-import { execFileSync, spawn } from 'node:child_process';
+import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdtempSync, rmSync } from 'node:fs';
-import { tmpdir } from 'node:os';
 import { join } from 'node:path';
+import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 const root = join(import.meta.dirname, '../../..');
@@ -25,31 +24,46 @@ export async function eventually(check) {
   }
 }
 
+/** Runs the launcher, whose `__main__.py` lists the commands. It serves one cluster. */
+export function openLauncher() {
+  const child = spawn('python3', [join(root, 'server/tests/launcher'), binary],
+    { stdio: ['pipe', 'pipe', 'inherit'] });
+  const exit = once(child, 'exit');
+  const replies = createInterface(child.stdout)[Symbol.asyncIterator]();
+  /** Returns the reply. @param {string[]} words */
+  async function launch(...words) {
+    assert.equal(child.exitCode, null, 'the launcher has failed');
+    child.stdin.write(`${words.map(word => JSON.stringify(word)).join(' ')}\n`);
+    const { value, done } = await replies.next();
+    assert.ok(!done, `the launcher failed to run: ${words.join(' ')}`);
+    return `${value}`;
+  }
+  async function stop() {
+    await launch('kill');
+    child.stdin.end();
+    assert.deepEqual(await exit, [0, null]);
+  }
+  return { launch, stop };
+}
+
 class Member {
-  /** @type {import('node:child_process').ChildProcess | undefined} */
-  #process;
-  #log = '';
+  #launch;
   token = '';
 
-  /** @param {string} name @param {string} url @param {string[]} flags */
-  constructor(name, url, flags) {
+  /** @param {(...words: string[]) => Promise<string>} launch */
+  constructor(launch, name = '', url = '') {
+    this.#launch = launch;
     this.name = name;
     this.url = url;
-    this.flags = flags;
   }
 
   /** @param {string[]} flags */
-  async start(flags = []) {
-    this.#process = spawn(binary, [...this.flags, ...flags]);
-    this.#process.stderr?.on('data', text => { this.#log = (this.#log + text).slice(-4000); });
-    await eventually(async () => {
-      const response = await fetch(`${this.url}/health`).catch(() => undefined);
-      assert.ok(response?.ok, `${this.name} did not start: ${this.#log}`);
-    });
+  start(flags = []) {
+    return this.#launch('start', this.url, ...flags);
   }
 
-  async kill() {
-    if (this.#process?.kill('SIGKILL')) await once(this.#process, 'exit');
+  kill() {
+    return this.#launch('kill', this.url);
   }
 
   /** @param {string} path @param {object} request */
@@ -106,41 +120,16 @@ class Member {
   }
 }
 
-/** @param {number} count */
-export const freeUrls = count =>
-  execFileSync('python3', [join(root, '.ci/cluster.py'), 'urls', `${count}`])
-    .toString().trim().split(' ');
-
 /** @param {number} size @param {string[]} flags */
 export async function startCluster(size, flags = []) {
-  const directory = mkdtempSync(join(tmpdir(), 'quorate-console-'));
-  const urls = freeUrls(2 * size);
-  const names = Array.from({ length: size }, (_, at) => `node-${at + 1}`);
-  const peers = ['--initial-cluster', names.map((name, at) => `${name}=${urls[at]}`).join()];
-  const members = names.map((name, at) => new Member(name, urls[size + at], [
-    '--name', name, '--data-dir', join(directory, name),
-    '--listen-client-urls', urls[size + at], '--advertise-client-urls', urls[size + at],
-    '--listen-peer-urls', urls[at], '--initial-advertise-peer-urls', urls[at], ...peers,
-  ]));
+  const { launch, stop } = openLauncher();
+  const urls = (await launch('cluster', `${size}`, ...flags)).split(' ');
+  const members = urls.map((url, at) => new Member(launch, `m${at}`, url));
   /** Adds a proxy to `members`. @param {'on' | 'readonly'} mode */
   async function startProxy(mode) {
-    const [url] = freeUrls(1);
-    const proxy = new Member('proxy', url, [
-      '--proxy', mode, '--data-dir', join(directory, mode), '--listen-client-urls', url, ...peers,
-    ]);
+    const proxy = new Member(launch, 'proxy', await launch('proxy', mode));
     members.push(proxy);
-    await proxy.start();
     return proxy;
-  }
-  async function stop() {
-    await Promise.all(members.map(member => member.kill()));
-    rmSync(directory, { recursive: true, force: true });
-  }
-  try {
-    await Promise.all(members.map(member => member.start(flags)));
-  } catch (error) {
-    await stop();
-    throw error;
   }
   return { members, startProxy, stop };
 }

@@ -2,15 +2,15 @@
 // certificate or cached password. Needs openssl, and certutil and pk12util from NSS.
 
 import assert from 'node:assert/strict';
-import { execFileSync, spawn } from 'node:child_process';
+import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer, request } from 'node:http';
 import { tmpdir } from 'node:os';
-import { join, resolve } from 'node:path';
+import { join } from 'node:path';
 import { after, test } from 'node:test';
 import { launchProfile } from '../console/browser.mjs';
-import { base64, binary, eventually, freeUrls } from '../console/cluster.mjs';
+import { base64, openLauncher } from '../console/cluster.mjs';
 
 const home = mkdtempSync(join(tmpdir(), 'quorate-cross-site-'));
 after(() => rmSync(home, { recursive: true, force: true }));
@@ -27,8 +27,8 @@ run(`mkdir -p .pki/nssdb && certutil -d sql:.pki/nssdb -N --empty-password &&
   openssl pkcs12 -export -in root.crt -inkey root.key -passout pass: -out root.p12 &&
   pk12util -d sql:.pki/nssdb -i root.p12 -W ''`);
 const TLS = [
-  '--cert-file=server.crt', '--key-file=server.key', '--trusted-ca-file=ca.crt',
-  '--client-cert-auth',
+  `--cert-file=${home}/server.crt`, `--key-file=${home}/server.key`,
+  `--trusted-ca-file=${home}/ca.crt`, '--client-cert-auth',
 ];
 
 /** Opens a browser that presents its certificate without asking, and resolves only to loopback. */
@@ -56,18 +56,18 @@ const servePages = t => listen(t, (_, response) => {
   response.setHeader('Content-Type', 'text/html').end('<!doctype html><body>');
 });
 
-/** Starts a member or proxy. `plain` is the test's own way in; `secure` needs the TLS flags. */
-async function start(t, flags) {
-  const [plain, tls, peer] = freeUrls(3);
-  const urls = flags.includes(TLS[0]) ? [plain, tls.replace('http', 'https')] : [plain];
-  const child = spawn(resolve(binary), [
-    `--data-dir=${mkdtempSync(join(home, 'data-'))}`, `--listen-client-urls=${urls}`,
-    `--advertise-client-urls=${plain}`, `--listen-peer-urls=${peer}`,
-    `--initial-advertise-peer-urls=${peer}`, ...flags,
-  ], { cwd: home, stdio: 'ignore' });
-  t.after(async () => child.kill('SIGKILL') && once(child, 'exit'));
-  await eventually(async () => assert.ok((await fetch(`${plain}/health`)).ok));
-  return { plain, peer, secure: urls[1]?.replace('127.0.0.1', 'db.test') };
+/** Starts a member. `plain` is the test's own way in; `secure` needs the TLS flags. */
+async function start(t, memberFlags) {
+  const { launch, stop } = openLauncher();
+  t.after(stop);
+  async function serve(command, flags) {
+    if (!flags.includes(TLS[0])) return { plain: await launch(...command, ...flags) };
+    const port = await launch('port');
+    const listen = `--listen-client-urls={url},https://127.0.0.1:${port}`;
+    return { plain: await launch(...command, listen, ...flags), secure: `https://db.test:${port}` };
+  }
+  const startProxy = flags => serve(['proxy', 'on'], flags);
+  return { ...await serve(['cluster', '1'], memberFlags), startProxy };
 }
 
 const ROOT = { Authorization: `Basic ${base64('root:rp')}` };
@@ -152,9 +152,7 @@ for (const [protocol, flags] of [['h2', []], ['http/1.1', ['--disable-http2']]])
     const [page, port] = await Promise.all([openBrowser(t, flags), servePages(t)]);
     const origins = [`http://other.test:${port}`, `http://db.test:${port}`];
     const db = await start(t, TLS);
-    const proxy = await start(t, [
-      ...TLS, '--proxy=on', `--initial-cluster=default=${db.peer}`, `--cors=${origins[0]}`,
-    ]);
+    const proxy = await db.startProxy([...TLS, `--cors=${origins[0]}`]);
     async function check({ secure }) {
       // A link from another site still opens the console, whose requests use the certificate.
       await page.goto(origins[0]);
@@ -208,8 +206,7 @@ test('--cors keeps out every site that it does not list', async t => {
   const [page, port] = await Promise.all([openBrowser(t), servePages(t)]);
   const [listed, other] = ['listed', 'other'].map(it => `http://${it}.test:${port}`);
   const db = await start(t, [`--cors=${listed}`]);
-  const flags = ['--proxy=on', `--initial-cluster=default=${db.peer}`, `--cors=${listed}`];
-  for (const { plain } of [db, await start(t, flags)]) {
+  for (const { plain } of [db, await db.startProxy([`--cors=${listed}`])]) {
     for (const url of [plain, plain.replace('127.0.0.1', 'db.test')]) {
       await assertHarmless(page, [other], url, db);
       await page.goto(listed);

@@ -2,13 +2,11 @@
 """Installs the Helm chart, and scales and damages its cluster under load."""
 
 import argparse
-import http.client
 import itertools
 import json
 import random
 import re
 import shutil
-import socket
 import ssl
 import subprocess
 import sys
@@ -16,8 +14,8 @@ import time
 
 from sandbox import DIST, Image, artifact  # isort: skip
 
-from cluster import b64, equal, eventually, new_directory, run, run_cases
 from kubelet import CORE, NAMESPACE, Kubernetes
+from launcher import b64, equal, eventually, new_directory, request, run, run_cases
 
 SET = f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/quorate"
 # Longer than a pod waits for its removal.
@@ -63,23 +61,11 @@ class Release:
         tls.load_cert_chain(directory / "tls.crt", directory / "tls.key")
         self.tls = tls
 
-    def call(self, pod, path, **request):
+    def call(self, pod, path, **fields):
         """Calls one pod under the Service's name."""
-        connection = http.client.HTTPConnection("quorate")
-        connection.sock = socket.create_connection((pod.host.address, 2379), 10)
-        try:
-            if self.tls:
-                name = f"quorate.{NAMESPACE}.svc"
-                connection.sock = self.tls.wrap_socket(connection.sock, server_hostname=name)
-            connection.request("POST", f"/v3/{path}", json.dumps(request))
-            response = connection.getresponse()
-            if response.status != 200:
-                raise OSError(response.read())
-            return json.load(response)
-        except http.client.HTTPException as error:
-            raise OSError(error) from error
-        finally:
-            connection.close()
+        url, name = f"http://{pod.host.address}:2379/v3/{path}", f"quorate.{NAMESPACE}.svc"
+        options = {"headers": {"Host": "quorate"}, "tls": self.tls, "server_name": name}
+        return request("POST", url, fields, timeout=10, **options).ok().json()
 
     def start_writers(self):
         self.connect()

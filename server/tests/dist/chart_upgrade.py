@@ -6,7 +6,7 @@ import argparse
 from sandbox import DIST  # isort: skip
 
 from chart import SET, Release, run_in_order
-from cluster import b64, equal, new_directory, run
+from launcher import b64, equal, new_directory, run
 
 RELEASED = "b0e18c17"
 

@@ -10,13 +10,12 @@ import json
 import re
 import shutil
 import ssl
-import urllib.request
 from pathlib import Path
 
 from sandbox import DIST, Container, Host, Image  # isort: skip
 
 import yaml
-from cluster import TIMEOUT, Process, equal, eventually, new_directory, run, run_cases
+from launcher import TIMEOUT, Process, equal, eventually, new_directory, request, run, run_cases
 
 VERSION = run("kubeadm", "version", "--output=short").stdout.strip().split("-")[0]
 ADMIN = "/etc/kubernetes/super-admin.conf"
@@ -63,12 +62,7 @@ class Node:
             probe = self.definition[kind]["httpGet"]
             url = f"http://{probe['host']}:{ports.get(probe['port'], probe['port'])}{probe['path']}"
             curl = [*self.host.enter, "curl", "--fail", "--max-time", "10", url]
-
-            def passes(curl=curl):
-                assert self.etcd.child.poll() is None, self.etcd.output()
-                return run(*curl, succeeds=None).returncode == 0
-
-            eventually(kind, passes)
+            self.etcd.until(kind, lambda curl=curl: run(*curl, succeeds=None).returncode == 0)
 
     def start_apiserver(self):
         [definition] = self.manifest("kube-apiserver")["spec"]["containers"]
@@ -98,10 +92,8 @@ class ControlPlane:
         self.tls.load_cert_chain(pair)
 
     def call(self, path, body=None, node=None):
-        url, headers = (node or self.first).url + path, {"Content-Type": "application/json"}
-        request = urllib.request.Request(url, body and json.dumps(body).encode(), headers)
-        with urllib.request.urlopen(request, timeout=TIMEOUT, context=self.tls) as response:
-            return response.read().decode()
+        url = (node or self.first).url + path
+        return request("POST" if body else "GET", url, body, tls=self.tls).ok().text
 
     def mirror(self, node, name="etcd"):
         """kubeadm finds the members through the annotations of these pods."""

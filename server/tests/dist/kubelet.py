@@ -13,14 +13,12 @@ import socket
 import threading
 import time
 import traceback
-import urllib.error
-import urllib.request
 from datetime import UTC, datetime
 
 from sandbox import GATEWAY, Container, Host, ip, start_dns  # isort: skip
 
 from apiserver import ApiServer, name_of
-from cluster import Cluster, Process, eventually, new_directory, run
+from launcher import Cluster, Process, eventually, new_directory, request, run
 
 NAMESPACE = "test"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
@@ -232,10 +230,7 @@ class Pod:
                 socket.create_connection(address, probe["timeoutSeconds"]).close()
                 return 200
             url = "http://{}:{}{}".format(*address, target["path"])
-            with urllib.request.urlopen(url, timeout=probe["timeoutSeconds"]) as response:
-                return response.status
-        except urllib.error.HTTPError as response:
-            return response.status
+            return request("GET", url, timeout=probe["timeoutSeconds"]).status
         except OSError:
             return None
 

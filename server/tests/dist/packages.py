@@ -3,17 +3,24 @@
 
 import argparse
 import functools
-import json
 import os
 import re
 import shutil
 import signal
-import urllib.request
 from pathlib import Path
 
 from sandbox import Container, Host, artifact, start_dns  # isort: skip
 
-from cluster import Process, equal, eventually, new_directory, run, run_cases
+from launcher import (
+    Process,
+    equal,
+    eventually,
+    member_flags,
+    new_directory,
+    request,
+    run,
+    run_cases,
+)
 
 BYTES_MAX = 30_000_000
 # From the range in which systemd allocates users.
@@ -21,8 +28,7 @@ SERVICE_USER = 61234
 
 
 def is_healthy(address):
-    with urllib.request.urlopen(f"http://{address}:2379/health", timeout=10) as response:
-        return json.load(response)["health"] == "true"
+    return request("GET", f"http://{address}:2379/health", timeout=10).json()["health"] == "true"
 
 
 def checksums_cover_all_artifacts(artifacts):
@@ -49,23 +55,16 @@ def tarball_needs_only_glibc(artifacts):
     hosts = {name: Host() for name in "abc"}
     records = "".join(f"{host.address} {name}.test\n" for name, host in hosts.items())
     start_dns(f"hosts /dev/null {{\n{records}}}")
-    containers, members = [], []
+    containers, members, peers = [], [], {it: f"http://{it}.test:2380" for it in hosts}
     for name, host in hosts.items():
         data = new_directory()
         shutil.chown(data, 65534)
         environment = {"PATH": "/usr/local/bin"}
         containers.append(Container(host, rootfs, environment, {"/data": data}, "65534:65534"))
-        command = containers[-1].command(
-            "quorate",
-            f"--name={name}",
-            "--data-dir=/data",
-            "--listen-client-urls=http://0.0.0.0:2379",
-            f"--advertise-client-urls=http://{name}.test:2379",
-            "--listen-peer-urls=http://0.0.0.0:2380",
-            f"--initial-advertise-peer-urls=http://{name}.test:2380",
-            "--initial-cluster=" + ",".join(f"{it}=http://{it}.test:2380" for it in hosts),
-        )
-        members.append(Process(*command))
+        flags = member_flags(name, "/data", f"http://{name}.test:2379", peers)
+        flags += ["--listen-client-urls=http://0.0.0.0:2379"]
+        flags += ["--listen-peer-urls=http://0.0.0.0:2380"]
+        members.append(Process(*containers[-1].command("quorate", *flags)))
     with members[0], members[1], members[2]:
         eventually("the cluster", lambda: all(is_healthy(it.address) for it in hosts.values()))
         client = ["quoratectl", "--no-sync", "--total-timeout=60s", "--endpoints"]
@@ -125,12 +124,7 @@ class System:
             *("chroot", f"--userspec={SERVICE_USER}:{SERVICE_USER}", self.root),
             *("env", "-i", *variables, settings["ExecStart"], *flags),
         )
-
-        def is_serving():
-            assert service.child.poll() is None, service.output()
-            return is_healthy("127.0.0.1")
-
-        eventually("the service", is_serving)
+        service.until("the service", lambda: is_healthy("127.0.0.1"))
         return service
 
     def start_backup(self):
@@ -187,8 +181,7 @@ def debian_package_keeps_data(artifacts):
 
 def service_finds_the_memory_size(_):
     with shared_system().start_service():
-        with urllib.request.urlopen("http://127.0.0.1:2379/metrics", timeout=10) as response:
-            metrics = response.read().decode()
+        metrics = request("GET", "http://127.0.0.1:2379/metrics").ok().text
         limit = re.search(r"(?m)^quorate_client_memory_limit_bytes (\d+)", metrics)[1]
     # The throwaway root has no cgroup files, so only the machine's size counts.
     total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

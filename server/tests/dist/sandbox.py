@@ -1,11 +1,10 @@
 """Hosts and containers for the tests in this directory, which need root.
 
 Importing this module restarts the test in its own network, mount and PID namespaces, so that it
-cannot reach or change the machine's own services. It also makes the helpers in ../v3 importable.
+cannot reach or change the machine's own services. It also makes ../launcher and ../v3 importable.
 """
 
 import copy
-import importlib
 import itertools
 import json
 import os
@@ -18,9 +17,8 @@ if os.getpid() != 1:
     os.execvp("unshare", [*isolate, sys.executable, "-B", *sys.argv])
 
 DIST = Path(__file__).resolve().parents[2] / "dist"
-sys.path.append(str(DIST.parent / "tests/v3"))
-cluster = importlib.import_module("cluster")
-run, new_directory = cluster.run, cluster.new_directory
+sys.path += [str(DIST.parent / "tests"), str(DIST.parent / "tests/v3")]
+from launcher import Process, new_directory, run  # noqa: E402
 
 GATEWAY = "10.244.0.1"
 _numbers = itertools.count(2)
@@ -126,6 +124,6 @@ def start_dns(plugin):
     """Runs CoreDNS as the name server of all containers."""
     corefile = new_directory() / "Corefile"
     corefile.write_text(f".:53 {{\nbind {GATEWAY}\n{plugin}\n}}\n")
-    dns = cluster.Process("coredns", "-conf", corefile)
+    dns = Process("coredns", "-conf", corefile)
     dns.expect("CoreDNS-")
     return dns

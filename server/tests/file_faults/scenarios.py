@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from disk import Image, read_image, write_image
-from trial import Exited, Point, Program, Promise, Trial
+from trial import Point, Program, Promise, Trial
 
-from cluster import TIMEOUT, b64, new_directory, run  # isort: skip
+from launcher import TIMEOUT, Exited, b64, member_flags, new_directory, run  # isort: skip
 
 FLAGS = [
     "--wal-segment-bytes=1MiB",
@@ -58,15 +58,9 @@ class Scenario:
 
     def placement(self, number: int) -> list[str]:
         url = f"http://127.0.0.1:{self.ports[2 * number]}"
-        return [
-            f"--name=m{number}",
-            f"--data-dir={self.others / str(number) if number else self.data}",
-            f"--listen-client-urls={url}",
-            f"--advertise-client-urls={url}",
-            f"--listen-peer-urls={self.peer(number)}",
-            f"--initial-advertise-peer-urls={self.peer(number)}",
-            "--initial-cluster=" + ",".join(f"m{it}={self.peer(it)}" for it in range(self.size)),
-        ]
+        directory = self.others / str(number) if number else self.data
+        peers = {f"m{it}": self.peer(it) for it in range(self.size)}
+        return member_flags(f"m{number}", directory, url, peers, self.peer(number))
 
     def start(self, *flags: str, trial: Trial | None = None, number: int = 0) -> Program:
         command = [str(self.server), *self.placement(number), *FLAGS, *flags]

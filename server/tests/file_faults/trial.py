@@ -2,8 +2,6 @@
 
 import atexit
 import errno
-import http.client
-import json
 import os
 import re
 import shutil
@@ -19,8 +17,8 @@ from typing import Any, NamedTuple
 from disk import Disk, Image
 from intercept import Operation, intercept
 
-sys.path.append(str(Path(__file__).resolve().parent.parent / "v3"))
-from cluster import TIMEOUT, Process, eventually  # noqa: E402
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import Process, request
 
 READS = {"open", "stat", "read", "lock"}
 
@@ -49,10 +47,6 @@ class Promise:
 
     def has(self, key: str) -> bool:
         return None not in self.values.get(key, [None])
-
-
-class Exited(Exception):
-    """The process has ended."""
 
 
 class Trial:
@@ -122,7 +116,7 @@ class Trial:
         return self.points[-1]
 
 
-class Program(Process):  # type: ignore[misc]
+class Program(Process):
     """A process whose file operations go to `trial`, if there is one."""
 
     def __init__(self, command: list[str], port: int = 0, trial: Trial | None = None) -> None:
@@ -155,14 +149,6 @@ class Program(Process):  # type: ignore[misc]
         last = "\n".join(output.splitlines()[-3:])
         assert status > 0 and (root in last or "WAL" in last), f"unclear exit {status}: {last}"
 
-    def until(self, what: str, probe: Callable[[], Any]) -> Any:
-        def probe_running() -> Any:
-            if self.child.poll() is not None:
-                raise Exited(f"exit status {self.child.returncode} before {what}")
-            return probe()
-
-        return eventually(what, probe_running)
-
     def await_output(self, pattern: str) -> None:
         self.until(f"the output {pattern!r}", lambda: re.search(pattern, self.output()))
 
@@ -170,20 +156,13 @@ class Program(Process):  # type: ignore[misc]
         """Returns the JSON and the headers. Waits while the member is unavailable or full."""
 
         def attempt() -> tuple[Any, Any]:
-            client = http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)
-            try:
-                kind = "json" if body.startswith("{") else "x-www-form-urlencoded"
-                client.request(method, target, body, {"Content-Type": f"application/{kind}"})
-                response = client.getresponse()
-                text = response.read()
-            except http.client.HTTPException as error:
-                raise ConnectionError(error) from error
-            finally:
-                client.close()
+            kind = "json" if body.startswith("{") else "x-www-form-urlencoded"
+            url = f"http://127.0.0.1:{self.port}{target}"
+            response = request(method, url, body, headers={"Content-Type": f"application/{kind}"})
             if response.status in (500, 503, 507):
-                raise ConnectionError(text)
-            assert response.status < 300, (method, target, response.status, text)
-            return json.loads(text), response.headers
+                raise ConnectionError(response.text)
+            assert response.status < 300, (method, target, response.status, response.text)
+            return response.json(), response.headers
 
         result: tuple[Any, Any] = self.until(f"{method} {target}", attempt)
         return result

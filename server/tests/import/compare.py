@@ -8,20 +8,20 @@ Needs etcd 3.4 on the PATH. BIN is the directory that holds quorate and quoratec
 """
 
 import argparse
-import base64
 import contextlib
 import hashlib
-import http.client
 import json
 import random
 import shutil
 import signal
-import socket
 import subprocess
+import sys
 import tempfile
-import time
 from pathlib import Path
 from urllib.parse import quote, urlencode
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import Member, Process, eventually, free_url
 
 NAMES = ["a", "b", "a!", "_h", "é x"]
 VALUES = ["", "1", "2", '<"\\\n\0>', "☃ & + %"]
@@ -30,66 +30,22 @@ ROOT = "root:secret"
 ALICE = "alice:wonder"
 
 
-def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
-
-
 def until(what, condition):
-    deadline = time.monotonic() + 90
-    while time.monotonic() < deadline:
-        with contextlib.suppress(OSError):
-            if condition():
-                return
-        time.sleep(0.05)
-    raise TimeoutError(what)
+    eventually(what, condition, 90)
 
 
-def spawn(stack, command, **streams):
-    process = stack.enter_context(subprocess.Popen(command, **streams))
-    stack.callback(process.kill)
-    return process
+class V2Member(Member):
+    """A member that is named after its directory, and runs until `stack` is closed."""
 
-
-class Server:
-    def __init__(self, directory):
-        self.directory, self.port = directory, free_port()
-        self.url = f"http://127.0.0.1:{self.port}"
-        self.peer = f"http://127.0.0.1:{free_port()}"
-
-    def start(self, stack, program, *flags):
-        command = [program, f"--name={self.directory.name}", f"--data-dir={self.directory}", *flags]
-        command += [f"--{flag}-client-urls={self.url}" for flag in ("listen", "advertise")]
-        command += [f"--{flag}-peer-urls={self.peer}" for flag in ("listen", "initial-advertise")]
-        self.process = spawn(stack, command, stderr=subprocess.DEVNULL)
-        return self
-
-    def wait(self):
-        until("a healthy server", lambda: self.call("GET", "/health")[0] == 200)
-        return self
-
-    def stop(self, how):
-        self.process.send_signal(how)
-        self.process.wait()
-
-    def call(self, method, target, document=None, form=None, user=None):
-        kind = "x-www-form-urlencoded" if form else "json"
-        headers = {"Content-Type": f"application/{kind}"}
-        if user:
-            headers["Authorization"] = "Basic " + base64.b64encode(user.encode()).decode()
-        body = urlencode(form) if form else document and json.dumps(document)
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
-        with contextlib.closing(connection):
-            connection.request(method, target, body, headers)
-            response = connection.getresponse()
-            return response.status, json.loads(response.read() or "{}")
+    def __init__(self, stack, program, directory, peers=None, *flags):
+        super().__init__(program, directory.name, peers, f"--data-dir={directory}", *flags)
+        stack.enter_context(self)
 
     def key(self, method, key, value=None, **query):
         target = f"/v2/keys{quote(key)}?{urlencode(query)}"
-        status, answer = self.call(method, target, form=value and {"value": value})
-        assert status < 500, answer
-        return answer.get("node")
+        response = self.send(method, target, value and urlencode({"value": value}))
+        assert response.status < 500, response
+        return response.json().get("node")
 
     def contents(self):
         """Every node by key. The workloads use only one hidden name."""
@@ -105,12 +61,19 @@ class Server:
         return found
 
 
-def start_etcd(stack, members, snapshot_count):
-    cluster = ",".join(f"{member.directory.name}={member.peer}" for member in members)
-    flags = ["--enable-v2", f"--initial-cluster={cluster}", f"--snapshot-count={snapshot_count}"]
+def start_etcd(stack, scratch, size, snapshot_count):
+    peers = {f"etcd{n}": free_url() for n in range(size)}
+    flags = ["--enable-v2", f"--snapshot-count={snapshot_count}"]
+    members = [V2Member(stack, "etcd", scratch / name, peers, *flags) for name in peers]
     for member in members:
-        member.start(stack, "etcd", *flags)
-    return [member.wait() for member in members][0]
+        member.wait_healthy()
+    return members
+
+
+def start_quorate(stack, scratch, binaries):
+    quorate = V2Member(stack, binaries / "quorate", scratch / "default")
+    quorate.wait_healthy()
+    return quorate
 
 
 def workload(etcd, rng, requests, ttls, names=NAMES, below=""):
@@ -145,9 +108,9 @@ def change_members(etcd):
     """Accepted changes take v2 indexes, and rejected ones do not."""
 
     def change(verb, **document):
-        return etcd.call("POST", f"/v3/cluster/member/{verb}", document)[1]
+        return etcd.send("POST", f"/v3/cluster/member/{verb}", document).json()
 
-    urls = [[f"http://127.0.0.1:{free_port()}"] for _ in range(2)]
+    urls = [[free_url()] for _ in range(2)]
     learner = change("add", peerURLs=urls[0], isLearner=True)["member"]["ID"]
     assert "error" in change("add", peerURLs=urls[1], isLearner=True)
     assert "error" in change("update", ID=learner, peerURLs=[etcd.peer])
@@ -166,21 +129,20 @@ def enable_auth(etcd):
         ("users/alice", {"user": "alice", "password": "wonder"}),
         ("enable", None),
     ]:
-        status, answer = etcd.call("PUT", f"/v2/auth/{path}", document)
-        assert status < 300, answer
+        etcd.send("PUT", f"/v2/auth/{path}", document).ok()
 
 
 def make_directory(stack, scratch, seed, requests):
     """Runs and stops etcd. Returns the leader and what it served. The seed selects the setup."""
     rng = random.Random(seed)
     snapshot_count = rng.randrange(requests // 2, requests) if seed & 2 else 100_000
-    members = [Server(scratch / f"etcd{n}") for n in range(3 if seed % 8 in (5, 6) else 1)]
-    etcd = start_etcd(stack, members, snapshot_count)
+    members = start_etcd(stack, scratch, 3 if seed % 8 in (5, 6) else 1, snapshot_count)
+    etcd = members[0]
     workload(etcd, rng, requests, [0, 1, CENTURY])
     await_expiry(etcd)
-    etcd.call("POST", "/v3/kv/put", {"key": "YQ==", "value": "YQ=="})
+    etcd.send("POST", "/v3/kv/put", {"key": "YQ==", "value": "YQ=="})
     if seed % 3:
-        etcd.call("POST", "/v3/kv/deleterange", {"key": "YQ=="})
+        etcd.send("POST", "/v3/kv/deleterange", {"key": "YQ=="})
     if len(members) == 1:
         change_members(etcd)
     if seed % 8 in (4, 7):
@@ -189,21 +151,22 @@ def make_directory(stack, scratch, seed, requests):
         for _ in range(70):
             etcd.key("PUT", "/large", "x" * 1_000_000)
         etcd.stop(signal.SIGKILL)
-        start_etcd(stack, members, snapshot_count)
+        etcd.start()
+        etcd.wait_healthy()
     enable_auth(etcd)
     workload(etcd, rng, requests, [CENTURY, CENTURY // 2])
     etcd.key("PUT", "/empty", dir="true", ttl=CENTURY)
     etcd.key("PUT", "/queue/_h", "hidden")
     etcd.key("POST", "/queue", "first")
     served = etcd.contents()
-    members.sort(key=lambda it: it.call("GET", "/v2/stats/leader")[0] != 200)
+    members.sort(key=lambda it: it.send("GET", "/v2/stats/leader").status != 200)
     # The commit index of this write is not on disk when etcd is killed.
     served["/last"] = members[0].key("PUT", "/last", "acknowledged")
     if seed % 8 == 6:
         # Without a quorum, this write reaches the leader's log and is never committed.
         for member in members[1:]:
             member.stop(signal.SIGKILL)
-        assert members[0].call("PUT", "/v2/keys/uncommitted")[0] >= 500
+        assert members[0].send("PUT", "/v2/keys/uncommitted").status >= 500
     for member in members:
         member.stop(signal.SIGKILL if seed & 1 else signal.SIGTERM)
     return members[0], served
@@ -232,16 +195,15 @@ def checksums(directory):
 
 def check_directory(stack, scratch, binaries, seed):
     etcd, served = make_directory(stack, scratch, seed, 200)
-    before, backup = checksums(etcd.directory), scratch / "backup"
+    before, backup = checksums(etcd.data_dir), scratch / "backup"
     flags = ["--include-uncommitted"] if seed % 8 == 5 else []
-    command = ["import", "--from-data-dir", etcd.directory, "--to-file", backup, *flags]
+    command = ["import", "--from-data-dir", etcd.data_dir, "--to-file", backup, *flags]
     said = ctl(binaries, *command, "--only=v2", "--dry-run")
     ctl(binaries, *command)
-    assert checksums(etcd.directory) == before
+    assert checksums(etcd.data_dir) == before
     assert ("leaves out" in said) == (seed % 3 == 0), said
-    quorate = Server(scratch / "default")
-    ctl(binaries, "snapshot", "restore", backup, "--data-dir", quorate.directory)
-    quorate.start(stack, binaries / "quorate").wait()
+    ctl(binaries, "snapshot", "restore", backup, "--data-dir", scratch / "default")
+    quorate = start_quorate(stack, scratch, binaries)
     assert_same(served, quorate.contents(), ["value", "dir", "createdIndex", "modifiedIndex"], 300)
     for user, path, status in [
         (ROOT, "auth/users", 200),
@@ -249,14 +211,14 @@ def check_directory(stack, scratch, binaries, seed):
         (ALICE, "keys/empty", 401),
         ("alice:old", "keys/last", 401),
     ]:
-        assert quorate.call("GET", f"/v2/{path}", user=user)[0] == status, (user, path)
+        assert quorate.send("GET", f"/v2/{path}", user=user).status == status, (user, path)
 
 
 def check_follow(stack, scratch, binaries, seed):
     rng = random.Random(seed)
-    etcd = start_etcd(stack, [Server(scratch / "etcd")], 100_000)
-    quorate = Server(scratch / "default").start(stack, binaries / "quorate").wait()
-    said = ctl(binaries, "import", "--from-data-dir", etcd.directory, "--dry-run", status=1)
+    [etcd] = start_etcd(stack, scratch, 1, 100_000)
+    quorate = start_quorate(stack, scratch, binaries)
+    said = ctl(binaries, "import", "--from-data-dir", etcd.data_dir, "--dry-run", status=1)
     assert "still running" in said, said
 
     def write(requests):
@@ -265,28 +227,28 @@ def check_follow(stack, scratch, binaries, seed):
 
     def catch_up(mark):
         etcd.key("PUT", mark)
-        until(mark, lambda: follow.poll() is not None or quorate.key("GET", mark))
+        follow.until(mark, lambda: quorate.key("GET", mark), 90)
 
     write(30)
     command = [binaries / "quoratectl", f"--endpoints={quorate.url}", "import", "--follow"]
     command += [f"--from={etcd.url}", "--hidden=/_h", "--hidden=/a/_h"]
-    follow = spawn(stack, command, stdout=subprocess.DEVNULL)
+    follow = stack.enter_context(Process(*command))
     write(30)
     catch_up("/started")
     write(60)
     # Fall out of etcd's history of 1,000 events.
-    follow.send_signal(signal.SIGSTOP)
+    follow.child.send_signal(signal.SIGSTOP)
     write(20)
     for number in range(1100):
         etcd.key("PUT", "/counter", str(number))
-    follow.send_signal(signal.SIGCONT)
+    follow.child.send_signal(signal.SIGCONT)
     catch_up("/resumed")
     write(30)
     await_expiry(etcd)
     last = etcd.key("POST", "/queue")["key"]
     catch_up("/finished")
-    follow.terminate()
-    assert follow.wait(120) == 0
+    follow.child.terminate()
+    assert follow.child.wait(120) == 0
     assert_same(etcd.contents(), quorate.contents(), ["value", "dir"], 20)
     assert quorate.key("POST", "/queue")["key"] > last
 
@@ -295,7 +257,7 @@ def write_fixture(stack, scratch, fixtures, seed):
     etcd, served = make_directory(stack, scratch, seed, 50)
     target = fixtures / ["stopped", "killed", "snapshot-stopped", "snapshot-killed"][seed]
     shutil.rmtree(target, ignore_errors=True)
-    shutil.copytree(etcd.directory, target, ignore=shutil.ignore_patterns("*.tmp"))
+    shutil.copytree(etcd.data_dir, target, ignore=shutil.ignore_patterns("*.tmp"))
     for old in sorted(target.rglob("*.snap"))[:-1]:
         old.unlink()
     # Drop most of the 64 MB that etcd preallocates.
@@ -305,7 +267,7 @@ def write_fixture(stack, scratch, fixtures, seed):
     (target / "served.jsonl").write_text("".join(lines))
 
 
-def run(check, directory, seeds):
+def run_seeds(check, directory, seeds):
     for seed in seeds:
         print(check.__name__, seed, flush=True)
         with tempfile.TemporaryDirectory() as scratch, contextlib.ExitStack() as stack:
@@ -320,11 +282,11 @@ def main():
     parser.add_argument("--first-seed", type=int, default=0)
     options = parser.parse_args()
     if options.write_fixtures:
-        run(write_fixture, options.directory, range(4))
+        run_seeds(write_fixture, options.directory, range(4))
     else:
         seeds = range(options.first_seed, options.first_seed + options.seeds)
-        run(check_directory, options.directory, seeds)
-        run(check_follow, options.directory, seeds[::4])
+        run_seeds(check_directory, options.directory, seeds)
+        run_seeds(check_follow, options.directory, seeds[::4])
         print("ok")
 
 

@@ -2,11 +2,9 @@
 
 import json
 import ssl
-import urllib.error
-import urllib.request
 from urllib.parse import urlencode
 
-from cluster import TIMEOUT, Process, eventually, free_port, new_directory, run
+from launcher import TIMEOUT, Process, free_port, new_directory, open_stream, run
 
 
 class ApiServer(Process):
@@ -32,25 +30,17 @@ class ApiServer(Process):
         )
 
         def is_ready():
-            assert self.child.poll() is None, self.output()[-5000:]
             self.tls = ssl.create_default_context(cafile=directory / "apiserver.crt")
             return self.status("GET", "/readyz") == 200
 
-        eventually("kube-apiserver", is_ready, 3 * TIMEOUT)
+        self.until("kube-apiserver", is_ready, 3 * TIMEOUT)
 
     def open(self, method, path, body=None, **query):
         """Returns the response, whatever its status."""
         media = "application/merge-patch+json" if method == "PATCH" else "application/json"
-        request = urllib.request.Request(
-            f"{self.url}{path}?{urlencode(query)}",
-            body and json.dumps(body).encode(),
-            {"Authorization": "Bearer token", "Content-Type": media},
-            method=method,
-        )
-        try:
-            return urllib.request.urlopen(request, timeout=TIMEOUT, context=self.tls)
-        except urllib.error.HTTPError as response:
-            return response
+        headers = {"Authorization": "Bearer token", "Content-Type": media}
+        url = f"{self.url}{path}?{urlencode(query)}"
+        return open_stream(method, url, body, headers=headers, tls=self.tls)
 
     def status(self, *request, **query):
         with self.open(*request, **query) as response:

@@ -2,12 +2,15 @@
 """Serves DNS records from three members through CoreDNS. Needs coredns and dnspython."""
 
 import json
-import urllib.request
+import sys
+from pathlib import Path
 
 import dns.message
 import dns.query
 import dns.rcode
-from cluster import (
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import (
     TIMEOUT,
     Cluster,
     Process,
@@ -58,9 +61,7 @@ def leased_record(cluster, port):
 
 def record_written_through_v2(cluster, port):
     """etcd fails this case, because its APIs have separate keys."""
-    url = f"{cluster.members[0].url}/v2/keys{ZONE}/old"
-    request = urllib.request.Request(url, b'value={"host":"192.0.2.4"}', method="PUT")
-    urllib.request.urlopen(request, timeout=TIMEOUT).close()
+    cluster.members[0].send("PUT", f"/v2/keys{ZONE}/old", 'value={"host":"192.0.2.4"}').ok()
     equal(resolve(port, "old"), ["192.0.2.4"])
 
 

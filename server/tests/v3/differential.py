@@ -7,8 +7,12 @@ Needs go and Debian's golang-etcd-server-dev. differential/exceptions.go lists w
 import os
 import subprocess
 import sys
+from pathlib import Path
 
-from cluster import Cluster, argument_parser, build_go, run
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import Cluster, argument_parser, build_go, run
+
+HERE = Path(__file__).resolve().parent
 
 
 def main():
@@ -19,7 +23,7 @@ def main():
     arguments = parser.parse_args()
     version = run("etcd", "--version").stdout
     assert "Version: 3.5." in version, f"the reference must be etcd 3.5, not {version}"
-    program = build_go("differential")
+    program = build_go(HERE / "differential")
     # Requests are sequential, so more threads would only cost the Go programs CPU time.
     os.environ |= {"GOMAXPROCS": "1", "GOGC": "400"}
     with (

@@ -4,8 +4,11 @@
 import json
 import shlex
 import signal
+import sys
+from pathlib import Path
 
-from cluster import (
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import (
     Cluster,
     Member,
     Process,
@@ -13,7 +16,7 @@ from cluster import (
     b64,
     equal,
     eventually,
-    free_port,
+    free_url,
     new_directory,
     run,
     run_cases,
@@ -197,7 +200,7 @@ def members(ctl):
     for member in cluster.members:
         entry = listed()[cluster.peers[member.name]]
         equal((entry["name"], entry["clientURLs"]), (member.name, [member.url]))
-    wrong, right = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
+    wrong, right = (free_url() for _ in range(2))
     ctl.retry(f"member add new --learner --peer-urls {wrong}")
     ctl.fails(f"member promote {listed()[wrong]['ID']:x}", "in sync with leader")
     ctl(f"member remove {listed()[wrong]['ID']:x}")

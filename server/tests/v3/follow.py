@@ -8,13 +8,16 @@ import re
 import select
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
-from cluster import HERE, TIMEOUT, Cluster, argument_parser, b64, equal, eventually, run_cases
-from routes import Follower, etcd_tool, restore, save, start, stop
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import TIMEOUT, Cluster, argument_parser, b64, equal, eventually, run_cases
+from routes import Follower, etcd_tool, restore, save, start
 from workload import ALL, ROOT_PASSWORD, Client
 
+HERE = Path(__file__).resolve().parent
 FAST = ["--bcrypt-cost=4"]
 AS_ROOT = f"--from-username=root:{ROOT_PASSWORD}"
 
@@ -182,17 +185,17 @@ def the_manual_keeps_the_revision_from_falling(server, etcd):
     flags = re.search(r"--bump-revision N --mark-compacted", section)[0]
     with Cluster(etcd, 1) as cluster:
         old = put(Client(cluster), "key", "old")
-        stop(cluster)
+        cluster.terminate()
         start(cluster, server, "--import-etcd-data")
         newest = put(Client(cluster), "key", "new")
-        stop(cluster)
+        cluster.terminate()
         start(cluster, etcd)
         assert Client(cluster).revision() == old < newest
         tool = etcd_tool(etcd)
         # As the manual says, older releases lack the flags.
         if tool.name == "etcdutl":
             file = save(etcd, cluster)
-            stop(cluster)
+            cluster.terminate()
             restore(cluster, tool, file, *flags.replace("N", str(newest)).split())
             start(cluster, etcd)
             assert Client(cluster).revision() > newest

@@ -2,17 +2,21 @@
 """Tests `quoratectl import --from-v3` with the etcd 3.5 on PATH. Needs etcdctl and openssl too."""
 
 import json
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 from apiserver import ApiServer, config_map, version_of
-from cluster import (
+from launcher import (
     Cluster,
     argument_parser,
     b64,
     equal,
     eventually,
     free_port,
+    free_url,
     new_directory,
     run,
     run_cases,
@@ -88,7 +92,7 @@ def refusals_change_nothing(server):
 
 
 def tls_and_authentication(server):
-    files, url = new_directory(), f"https://127.0.0.1:{free_port()}"
+    files, url = new_directory(), free_url("https")
     issue = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256"
     leaf = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
     for line in (
@@ -104,7 +108,7 @@ def tls_and_authentication(server):
         tls = [f"--from-{name}-file={files}/{name}" for name in ("ca", "cert", "key")]
         result = run_import(quorate, url, *tls, succeeds=False)
         assert "require client certificates" in result.stderr, result
-        secured_url = f"https://127.0.0.1:{free_port()}"
+        secured_url = free_url("https")
         with Cluster(server, 1, [flag.replace(url, secured_url) for flag in flags]) as secured:
             own = [flag.replace("--from-", "--") for flag in tls]
             quoratectl = [f"{server}ctl", f"--endpoints={secured_url}", *own]

@@ -3,11 +3,14 @@
 
 import itertools
 import re
+import sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 from apiserver import ApiServer, config_map, name_of, version_of
-from cluster import Cluster, argument_parser, b64, equal, eventually, run_cases
 from kubernetes_undo import undo_deleted_namespace
+from launcher import Cluster, argument_parser, b64, equal, eventually, run_cases
 
 
 def in_parallel(function, items):

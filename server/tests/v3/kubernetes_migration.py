@@ -2,10 +2,13 @@
 """Moves a kube-apiserver's data from three etcd 3.5 members to quorate and back, by each route."""
 
 import shutil
+import sys
+from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 from apiserver import ApiServer, config_map, name_of, version_of
-from cluster import Cluster, argument_parser, equal, run_cases
-from routes import Follower, etcd_tool, restore, save, start, stop
+from launcher import Cluster, argument_parser, equal, run_cases
+from routes import Follower, etcd_tool, restore, save, start
 
 ETCD = shutil.which("etcd")
 
@@ -63,7 +66,7 @@ def check(cluster, controller, expected):
 
 def go_back(cluster, controller, expected):
     file = save(ETCD, cluster)
-    stop(cluster)
+    cluster.terminate()
     restore(cluster, etcd_tool(ETCD), file, "--bump-revision=1000000000", "--mark-compacted")
     start(cluster, ETCD)
     check(cluster, controller, expected)
@@ -75,7 +78,7 @@ def swap(server):
         with ApiServer(cluster) as api:
             controller = Controller(api)
             expected = objects(api, controller)
-            stop(cluster)
+            cluster.terminate()
             start(cluster, server, "--import-etcd-data")
             equal(objects(api, controller), expected)
             controller.recover(api)
@@ -89,7 +92,7 @@ def snapshot(server):
             controller = Controller(api)
             expected = objects(api, controller)
         file = save(ETCD, cluster)
-        stop(cluster)
+        cluster.terminate()
         restore(cluster, f"{server}ctl", file)
         start(cluster, server)
         go_back(cluster, controller, check(cluster, controller, expected))
@@ -102,7 +105,7 @@ def follow(server):
             expected = objects(api, controller)
             follower.expect("Following changes")
         follower.cut_over()
-        stop(source)
+        source.terminate()
         go_back(target, controller, check(target, controller, expected))
 
 

@@ -10,18 +10,18 @@ import errno
 import json
 import os
 import sys
-import urllib.error
-import urllib.request
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 from apiserver import ApiServer, config_map, name_of
-from cluster import (
-    TIMEOUT,
+from launcher import (
     Cluster,
     argument_parser,
+    enter_namespaces,
     equal,
     eventually,
     new_directory,
+    open_stream,
     run,
     run_cases,
 )
@@ -31,14 +31,6 @@ FLAGS = ["--wal-segment-bytes=2MiB", "--disk-reserve-bytes=8MiB", "--checkpoint-
 PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT, WAIT_ALL = 17, 0x4206, 0x4207, 0x40000000
 # Each kind has a watch of its own, and so some of them are on the impaired member.
 KINDS = ["configmaps", "secrets", "serviceaccounts", "limitranges", "resourcequotas", "endpoints"]
-
-
-def get(member, path):
-    try:
-        with urllib.request.urlopen(member.url + path, timeout=TIMEOUT) as response:
-            return response.status, response.read().decode()
-    except urllib.error.HTTPError as response:
-        return response.status, response.read().decode()
 
 
 def follower(api):
@@ -52,7 +44,7 @@ def create_until_aside(api, maps, member):
 
     def is_aside():
         api.status("POST", maps, config_map(next(names)), timeout="1s")
-        return "quorate_stepped_aside 1" in get(member, "/metrics")[1]
+        return "quorate_stepped_aside 1" in member.send("GET", "/metrics").text
 
     eventually("the member to step aside", is_aside)
 
@@ -77,12 +69,12 @@ def assert_unaffected(api, namespace, member, value=""):
         run(*etcdctl, api.cluster.endpoints, "put", f"/{namespace}/{n}", "x")
     [status] = json.loads(run(*etcdctl, member.url, "endpoint", "status", "-wjson").stdout)
     equal(status["Endpoint"], member.url)
-    equal([get(member, path)[0] for path in ("/livez", "/admin/status")], [200, 200])
-    equal(get(member, "/readyz")[0], 503)
+    equal([member.send("GET", path).status for path in ("/livez", "/admin/status")], [200, 200])
+    equal(member.send("GET", "/readyz").status, 503)
 
 
 def assert_returns(member):
-    eventually("the member to serve again", lambda: get(member, "/readyz")[0] == 200)
+    eventually("the member to serve again", lambda: member.send("GET", "/readyz").status == 200)
     member.call("kv/put", key="eA==")
 
 
@@ -123,13 +115,14 @@ def stalled_disk(api, _volumes):
     maps, member = api.config_maps("stalled"), follower(api)
     with stopped_wal_thread(member):
         url = f"{member.url}/v2/keys/k?wait=true&stream=true"
-        stream = urllib.request.urlopen(url, timeout=TIMEOUT)
+        stream = open_stream("GET", url)
+        equal(stream.status, 200)
         create_until_aside(api, maps, member)
         assert b"watch again with waitIndex" in stream.read()
         for path in ("/v2/keys/k", "/v2/keys/k?wait=true"):
-            status, body = get(member, path)
-            assert status == 503 and "stepped aside" in body, (status, body)
-        equal(get(member, "/v2/keys/?quorum=false")[0], 200)
+            response = member.send("GET", path)
+            assert response.status == 503 and "stepped aside" in response.text, response
+        equal(member.send("GET", "/v2/keys/?quorum=false").status, 200)
         assert_unaffected(api, "stalled", member)
     assert_returns(member)
 
@@ -159,10 +152,7 @@ def partition(api, _volumes):
 
 def main():
     arguments = argument_parser(__doc__).parse_args()
-    if not os.environ.get("OUTAGES_INSIDE"):
-        os.environ["OUTAGES_INSIDE"] = "1"
-        os.execvp("unshare", ["unshare", "-rmn", sys.executable, *sys.argv])
-    run("ip", "link", "set", "lo", "up")
+    enter_namespaces()
     # Rules for loopback addresses take effect only ahead of the local table.
     run("ip", "rule", "add", "pref", "2", "lookup", "local")
     run("ip", "rule", "del", "pref", "0")

@@ -7,12 +7,14 @@ nodes, so the Pods stay pending.
 
 import json
 import signal
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 from apiserver import ApiServer, config_map, name_of
-from cluster import (
+from launcher import (
     TIMEOUT,
     Cluster,
     Process,

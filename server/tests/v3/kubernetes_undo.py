@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from apiserver import config_map, name_of, version_of
-from cluster import b64, equal, eventually, run
+from launcher import b64, equal, eventually, run
 
 NAMESPACE = "/api/v1/namespaces/shop"
 MAPS = f"{NAMESPACE}/configmaps"

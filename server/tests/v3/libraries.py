@@ -5,12 +5,17 @@ Needs go, Debian's golang-etcd-server-dev, node, and etcd3 in NODE_PATH.
 """
 
 import subprocess
+import sys
+from pathlib import Path
 
-from cluster import HERE, Cluster, argument_parser, build_go, run_cases
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import Cluster, argument_parser, build_go, run_cases
+
+HERE = Path(__file__).resolve().parent
 
 
 def clientv3(server):
-    program = build_go("clientv3")
+    program = build_go(HERE / "clientv3")
     with Cluster(server, flags=["--experimental-watch-progress-notify-interval=500ms"]) as cluster:
         members = [f"{member.child.pid}={member.url}" for member in cluster.members]
         subprocess.run([program, *members], check=True, timeout=500)

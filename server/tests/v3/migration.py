@@ -6,22 +6,22 @@ import json
 import os
 import shutil
 import signal
-import urllib.request
+import sys
 from pathlib import Path
 
-from cluster import (
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import (
     Cluster,
     Member,
     argument_parser,
     b64,
     equal,
     eventually,
-    free_port,
     new_directory,
     run,
     run_cases,
 )
-from routes import Follower, Only, ctl, data_dir, etcd_tool, restore, save, start, stop
+from routes import Follower, Only, ctl, etcd_tool, restore, save, start
 from workload import ROOT_PASSWORD, USERS, Client, Workload
 
 ROOT = f"--user=root:{ROOT_PASSWORD}"
@@ -47,8 +47,7 @@ def checksums(directory):
 def serves(server, file, expected):
     directory = new_directory() / "data"
     ctl(server, "snapshot", "restore", file, f"--data-dir={directory}")
-    peers = {"m0": f"http://127.0.0.1:{free_port()}"}
-    with Member(server, "m0", peers, f"--data-dir={directory}") as member:
+    with Member(server, "m0", None, f"--data-dir={directory}") as member:
         member.wait_healthy()
         same(Client(Only(member)).dump(), expected)
 
@@ -62,8 +61,8 @@ def killed_directories(server, etcd, seed):
                 client.enable_auth()
             workload.run(client, [150, 40, 60, 30][phase])
             expected, revision = client.dump(), client.revision()
-            stop(cluster, signal.SIGKILL)
-            directory, file = data_dir(cluster.members[0]), new_directory() / "backup"
+            cluster.stop(signal.SIGKILL)
+            directory, file = cluster.members[0].data_dir, new_directory() / "backup"
             command = ["--json", "import", f"--from-data-dir={directory}", f"--to-file={file}"]
             summary = json.loads(ctl(server, *command).stdout)
             serves(server, file, expected)
@@ -83,7 +82,7 @@ def snapshots_there_and_back(server, etcd, seed):
         for field in ("hash", "totalKey", "totalSize"):
             equal(ours[field], theirs[field])
         equal(ours["revision"], client.revision())
-        stop(cluster)
+        cluster.terminate()
         restore(cluster, f"{server}ctl", file)
         start(cluster, server)
         client = Client(cluster)
@@ -94,12 +93,12 @@ def snapshots_there_and_back(server, etcd, seed):
         expected, revision, file = client.dump(), client.revision(), save(etcd, cluster, ROOT)
         status = json.loads(run(tool, "snapshot", "status", file, "-w", "json").stdout)
         equal(status["revision"], revision)
-        stop(cluster)
+        cluster.terminate()
         # quorate also starts on a directory that etcd's tools have restored.
         restore(cluster, tool, file)
         start(cluster, server, "--import-etcd-data")
         same(Client(cluster).dump(), expected)
-        stop(cluster)
+        cluster.terminate()
         start(cluster, etcd)
         client = Client(cluster)
         same(client.dump(), expected)
@@ -122,7 +121,7 @@ def passwords_that_etcd_cannot_verify(server, etcd, _):
         flags = ["--to=etcd", f"--set-password=root:{ROOT_PASSWORD}"]
         said = ctl(server, "snapshot", "convert", file, converted, *flags).stderr
         assert f'"{USERS[0]}"' in said and '"root"' not in said, said
-        stop(cluster)
+        cluster.terminate()
         restore(cluster, etcd_tool(etcd), converted)
         start(cluster, etcd)
         client = Client(cluster)
@@ -144,15 +143,15 @@ def swap_three_members(server, etcd, seed):
         late.stop()
         eventually("a write", lambda: "error" not in client.call("kv/put", key=b64("newer")))
         expected = client.dump()
-        stop(cluster, signal.SIGKILL)
+        cluster.stop(signal.SIGKILL)
         start(cluster, server, "--import-etcd-data")
         assert "adopted the newest copy" in late.output()
         same(Client(Only(late)).dump(), expected)
-        stop(cluster)
+        cluster.terminate()
 
         # That was a rehearsal: etcd runs again, and is swapped a second time.
         for member in cluster.members:
-            shutil.rmtree(data_dir(member) / "quorate")
+            shutil.rmtree(member.data_dir / "quorate")
         start(cluster, etcd)
         client = Client(cluster)
         workload.run(client, 30)
@@ -160,8 +159,8 @@ def swap_three_members(server, etcd, seed):
         for member in cluster.members:
             client.cluster = Only(member)
             equal(client.revision(), revision)
-        stop(cluster, signal.SIGTERM if seed % 4 == 3 else signal.SIGKILL)
-        before = [checksums(data_dir(member)) for member in cluster.members]
+        cluster.stop(signal.SIGTERM if seed % 4 == 3 else signal.SIGKILL)
+        before = [checksums(member.data_dir) for member in cluster.members]
         start(cluster, server, "--import-etcd-data")
         client = Client(cluster)
         same(client.dump(), expected)
@@ -173,15 +172,15 @@ def swap_three_members(server, etcd, seed):
         for member in cluster.members:
             Client(Only(member)).ok("kv/put", token=token, key=b64("later"))
         expected = client.dump()
-        stop(cluster)
+        cluster.terminate()
         start(cluster, server)
         same(Client(cluster).dump(), expected)
-        stop(cluster)
-        equal([checksums(data_dir(member)) for member in cluster.members], before)
+        cluster.terminate()
+        equal([checksums(member.data_dir) for member in cluster.members], before)
 
         start(cluster, etcd)
         equal(Client(cluster).revision(), revision)
-        stop(cluster, signal.SIGKILL)
+        cluster.stop(signal.SIGKILL)
         assert "have diverged" in run(server, *first.command[1:], succeeds=False).stderr
 
 
@@ -200,7 +199,7 @@ def follow_through_failures(server, etcd, seed):
             follower.expect(f"Copied revision {Client(source).revision()}; lag 0")
             # The follower's watch ends, and what it misses is compacted.
             follower.child.send_signal(signal.SIGSTOP)
-            stop(source, signal.SIGKILL)
+            source.stop(signal.SIGKILL)
             start(source, etcd)
             client = Client(source)
             workload.run(client, 50, changes_users=False)
@@ -219,21 +218,19 @@ def follow_through_failures(server, etcd, seed):
 
 def v2_and_v3_together(server, etcd, _):
     def v2(method, path, body=None):
-        url = f"{cluster.members[0].url}/v2/keys{path}"
-        with urllib.request.urlopen(urllib.request.Request(url, body, method=method)) as response:
-            return json.load(response)["node"]
+        return cluster.members[0].send(method, f"/v2/keys{path}", body).ok().json()["node"]
 
     with Cluster(etcd, 1, ["--enable-v2=true"]) as cluster:
-        old = v2("PUT", "/shared/old", b"value=2&ttl=3600")
+        old = v2("PUT", "/shared/old", "value=2&ttl=3600")
         Client(cluster).ok("kv/put", key=b64("/shared/old/below"))
-        stop(cluster)
+        cluster.terminate()
         command = [server, *cluster.members[0].command[1:], "--import-etcd-data"]
         assert "collides" in run(*command, succeeds=False).stderr
         start(cluster, etcd)
         client = Client(cluster)
         client.ok("kv/deleterange", key=b64("/shared/old/below"))
         client.ok("kv/put", key=b64("/shared/new"), value=b64("3"))
-        stop(cluster)
+        cluster.terminate()
         start(cluster, server, "--import-etcd-data")
         new, found = v2("GET", "/shared?sorted=true")["nodes"]
         equal((new["value"], found["value"]), ("3", "2"))
@@ -251,8 +248,8 @@ def write_fixtures(etcd, directory):
         client.enable_auth()
         workload.run(client, 80)
         expected = client.dump() | {"revision": client.revision()}
-        stop(cluster, signal.SIGKILL)
-        shutil.copytree(data_dir(cluster.members[0]), directory)
+        cluster.stop(signal.SIGKILL)
+        shutil.copytree(cluster.members[0].data_dir, directory)
         start(cluster, etcd)
         Client(cluster).ok("maintenance/defragment")
         shutil.copy(save(etcd, cluster, ROOT), directory / "snapshot")

@@ -8,27 +8,30 @@ import json
 import math
 import re
 import subprocess
+import sys
 import threading
-import urllib.error
 import urllib.parse
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 
-from cluster import (
-    HERE,
-    TIMEOUT,
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import (
     Member,
     Process,
     argument_parser,
     equal,
     eventually,
     free_port,
+    free_url,
     new_directory,
+    open_stream,
+    request,
     run,
     run_cases,
 )
 
+HERE = Path(__file__).resolve().parent
 DIST = HERE.parents[1] / "dist"
 RULE_TESTS = HERE.parent / "alerts.yaml"
 PANELS = [
@@ -76,8 +79,8 @@ class Job:
         scheme = "https" if is_secure else "http"
         flags = [f"--quota-backend-bytes={QUOTA}", "--experimental-corrupt-check-time=500ms"]
         flags += ["--experimental-initial-corrupt-check"]
-        peers = {f"m{n}": f"{scheme}://127.0.0.1:{free_port()}" for n in range(3)}
-        urls = [f"{scheme}://127.0.0.1:{free_port()}" for _ in peers]
+        peers = {f"m{n}": free_url(scheme) for n in range(3)}
+        urls = [free_url(scheme) for _ in peers]
         self.etcdctl = ["etcdctl", "--endpoints=" + ",".join(urls), "--command-timeout=60s"]
         self.endpoint = f"--endpoints={urls[0]}"
         if is_secure:
@@ -103,8 +106,8 @@ class Job:
             run(*self.etcdctl, "user", "add", "root:secret")
             run(*self.etcdctl, "auth", "enable")
         else:
-            watch = f"{self.members[0].url}/v2/keys/idle?wait=true"
-            stack.enter_context(urllib.request.urlopen(watch, timeout=TIMEOUT))
+            watch = open_stream("GET", f"{self.members[0].url}/v2/keys/idle?wait=true")
+            equal(stack.enter_context(watch).status, 200)
         run("etcdctl", self.endpoint, *self.etcdctl[2:], "snapshot", "save", self.files / "saved")
         stack.enter_context(Process(*self.etcdctl, "watch", "--prefix", "load/"))
 
@@ -118,13 +121,8 @@ class Job:
             run(*self.etcdctl, "del", "load/a")
             run(*self.etcdctl, "lease", "revoke", "1", succeeds=False)
             if not self.is_secure:
-                keys = f"{self.members[0].url}/v2/keys"
-                put = urllib.request.Request(f"{keys}/a", b"value=1", method="PUT")
-                urllib.request.urlopen(put, timeout=TIMEOUT).close()
-                try:
-                    urllib.request.urlopen(f"{keys}/missing", timeout=TIMEOUT).close()
-                except urllib.error.HTTPError as error:
-                    equal(error.code, 404)
+                self.members[0].send("PUT", "/v2/keys/a", "value=1").ok()
+                equal(self.members[0].send("GET", "/v2/keys/missing").status, 404)
 
 
 class Prometheus(Process):
@@ -157,8 +155,7 @@ class Prometheus(Process):
 
     def get(self, path, **parameters):
         url = f"{self.url}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
-        with urllib.request.urlopen(url, timeout=TIMEOUT) as response:
-            return json.load(response)["data"]
+        return request("GET", url).ok().json()["data"]
 
     def values(self, expression, job):
         """Evaluates an expression of the dashboard, with its variables set as Grafana would."""

@@ -6,8 +6,11 @@ The driver uses the JSON gateway, and reads from a cache that it updates with a 
 """
 
 import logging
+import sys
+from pathlib import Path
 
-from cluster import Cluster, argument_parser, equal, eventually, run_cases
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import Cluster, argument_parser, equal, eventually, run_cases
 from patroni.dcs import get_dcs
 from patroni.exceptions import DCSError
 

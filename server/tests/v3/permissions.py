@@ -2,13 +2,13 @@
 """Gives etcd random permissions, and compares its decisions with quorate's after every route."""
 
 import itertools
-import json
 import random
-import urllib.error
-import urllib.request
+import sys
+from pathlib import Path
 
-from cluster import TIMEOUT, Cluster, argument_parser, b64, new_directory, run_cases
-from routes import Follower, ctl, data_dir, etcd_tool, restore, save, start, stop
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import Cluster, argument_parser, b64, new_directory, run_cases
+from routes import Follower, ctl, etcd_tool, restore, save, start
 from workload import ROOT_PASSWORD, Client
 
 ROOT = f"--user=root:{ROOT_PASSWORD}"
@@ -86,16 +86,10 @@ def compare(route, actual, expected):
 
 def v2(cluster, user, password, path, body=None):
     """Returns whether a request of the v2 API succeeds."""
-    headers = {"Authorization": "Basic " + b64(f"{user}:{password}")} if user else {}
-    data, method = (json.dumps(body).encode(), "PUT") if body else (None, "GET")
-    url = f"{cluster.members[0].url}/v2/{path}"
-    request = urllib.request.Request(url, data, headers, method=method)
-    try:
-        urllib.request.urlopen(request, timeout=TIMEOUT).close()
-    except urllib.error.HTTPError as response:
-        assert response.code == 401, response.read()
-        return False
-    return True
+    method, login = "PUT" if body else "GET", user and f"{user}:{password}"
+    response = cluster.members[0].send(method, f"/v2/{path}", body, user=login)
+    assert response.status < 300 or response.status == 401, response
+    return response.status < 300
 
 
 def check(route, cluster, ranges, expected):
@@ -131,11 +125,11 @@ def no_route_changes_a_decision(server, etcd, seed):
         assert all(f"user {role} could read /a" in said for role in void), said
 
         snapshot, backup = save(etcd, source, ROOT), new_directory() / "backup"
-        stop(source)
-        directory = data_dir(source.members[0])
+        source.terminate()
+        directory = source.members[0].data_dir
         ctl(server, "import", f"--from-data-dir={directory}", f"--to-file={backup}")
         for route, file in ("a restore", snapshot), ("an import", backup):
-            stop(target)
+            target.terminate()
             restore(target, f"{server}ctl", file)
             start(target, server)
             check(route, target, ranges, expected)
@@ -147,7 +141,7 @@ def no_route_changes_a_decision(server, etcd, seed):
         revocations.append(("twice", roles["twice"][-1]))
         revoke(source, revocations)
         actual = allowed(source, ranges)
-        stop(source)
+        source.terminate()
         start(source, etcd)
         revoke(source, revocations)
         compare("a revocation", actual, allowed(source, ranges))
@@ -160,7 +154,7 @@ def no_route_changes_a_decision(server, etcd, seed):
         patterns = {"role": "inverted", "grant": {"kv": {"read": ["/*"], "write": ["/a"]}}}
         assert v2(target, "root", ROOT_PASSWORD, "auth/roles/inverted", patterns)
         snapshot = save(etcd, target, ROOT)
-        stop(source)
+        source.terminate()
         restore(source, etcd_tool(etcd), snapshot)
         start(source, etcd)
         compare("the way back", allowed(source, ranges), expected)

@@ -13,7 +13,10 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from cluster import HERE, Cluster, argument_parser, free_port, new_directory
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import Cluster, argument_parser, free_port, new_directory
+
+HERE = Path(__file__).resolve().parent
 
 PRELUDE = """
 set -o pipefail

@@ -3,7 +3,7 @@
 import signal
 from pathlib import Path
 
-from cluster import TIMEOUT, Process, new_directory, run
+from launcher import Process, new_directory, run
 
 
 def ctl(server, *arguments, **options):
@@ -14,17 +14,6 @@ def etcd_tool(etcd):
     """The program that works on snapshot files. etcd 3.4 has only etcdctl."""
     etcdutl = Path(etcd).with_name("etcdutl")
     return etcdutl if etcdutl.exists() else Path(etcd).with_name("etcdctl")
-
-
-def data_dir(member):
-    return Path([it for it in member.command if it.startswith("--data-dir=")][-1].split("=")[1])
-
-
-def stop(cluster, how=signal.SIGTERM):
-    for member in cluster.members:
-        member.child.send_signal(how)
-    for member in cluster.members:
-        member.child.wait(TIMEOUT)
 
 
 def start(cluster, binary, *flags, wait=True):

@@ -6,12 +6,13 @@ import os
 import random
 import shutil
 import signal
+import sys
 import tarfile
 import threading
-import urllib.request
 from pathlib import Path
 
-from cluster import (
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import (
     TIMEOUT,
     Cluster,
     Member,
@@ -19,12 +20,12 @@ from cluster import (
     b64,
     equal,
     eventually,
-    free_port,
+    free_url,
     new_directory,
     run,
     run_cases,
 )
-from routes import Only, data_dir, etcd_tool, restore, save, start, stop
+from routes import Only, etcd_tool, restore, save, start
 
 SWAP = "--import-etcd-data"
 ADOPTED = "adopted the newest copy"
@@ -74,14 +75,14 @@ class Load:
         for n in range(1_000_000):
             key = b64(f"/kept/{name}/{n}")
             try:
-                if self.is_done or member.child.poll() is not None:
+                if self.is_done or not member.is_running():
                     return
                 header = member.call("kv/put", key=key, value=key)["header"]
                 self.revisions[key] = header["revision"]
                 lease = member.call("lease/grant", TTL=2 + n % 3)["ID"]
                 member.call("kv/put", key=b64(f"/leased/{name}/{n}"), lease=lease)
                 self.leases += 1
-            except (OSError, http.client.HTTPException):
+            except OSError:
                 # etcd is stopping, so this write is not acknowledged.
                 continue
 
@@ -109,7 +110,7 @@ def expiring_leases(server, etcd, seed):
 
             before = eventually("a leader", revision)
             eventually("a change", lambda: revision() > before or not keys(rest[0], "/leased"))
-        stop(cluster, how)
+        cluster.stop(how)
         load.end()
         start(cluster, server, SWAP)
         for member in cluster.members:
@@ -123,17 +124,9 @@ def expiring_leases(server, etcd, seed):
         print(f"{how.name}: {len(load.revisions)} writes kept, {adopted} member(s) adopted a copy")
 
 
-class AutoTlsCluster(Cluster):
-    def __init__(self, binary):
-        self.peers = {f"m{n}": f"https://127.0.0.1:{free_port()}" for n in range(3)}
-        self.members = [Member(binary, it, self.peers, "--peer-auto-tls") for it in self.peers]
-        for member in self.members:
-            member.wait_ready()
-
-
 def deposed_leader(server, etcd, _):
     """Its log is the longest and its revision the highest, but it lacks an acknowledged write."""
-    with AutoTlsCluster(etcd) as cluster:
+    with Cluster(etcd, 3, ["--peer-auto-tls"], peer_scheme="https") as cluster:
         leader = cluster.leader()
         others = [member for member in cluster.members if member is not leader]
         for n in range(8):
@@ -144,19 +137,19 @@ def deposed_leader(server, etcd, _):
         connections = [http.client.HTTPConnection(leader.url[len("http://") :]) for _ in range(30)]
         for connection in connections:
             connection.request("POST", "/v3/kv/put", body)
-        wal = next((data_dir(leader) / "member/wal").glob("*.wal"))
+        wal = next((leader.data_dir / "member/wal").glob("*.wal"))
         eventually("log entries", lambda: wal.read_bytes().count(b"/unacknowledged/key") >= 20)
         leader.stop()
         for member in others:
             member.start()
         put(others[0], "/acknowledged/key")
-        stop(cluster, signal.SIGKILL)
+        cluster.stop(signal.SIGKILL)
 
         # The agreement survives a restart of the members that wait.
         for member in (leader, others[1]):
             swapped(member, server)
         leader.expect(f"waiting for {others[0].name} ({cluster.peers[others[0].name]})")
-        stop(cluster, signal.SIGKILL)
+        cluster.stop(signal.SIGKILL)
         start(cluster, server, SWAP)
         assert ADOPTED in leader.output()
         for member in cluster.members:
@@ -167,14 +160,14 @@ def deposed_leader(server, etcd, _):
 def replaced_member(server, etcd, _):
     with Cluster(etcd, 3) as cluster:
         put(cluster, "/data/old")
-        stop(cluster, signal.SIGKILL)
+        cluster.stop(signal.SIGKILL)
         start(cluster, server, SWAP)
         put(cluster, "/data/new")
         # The second member also loses the record of its conversion, and learns from its peers.
         for member, lost in zip(cluster.members[1:], ["quorate", "quorate*"], strict=True):
             old_id = member.call("maintenance/status")["header"]["member_id"]
             member.stop()
-            for path in data_dir(member).glob(lost):
+            for path in member.data_dir.glob(lost):
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
             said = run(*member.command, succeeds=False).stderr
             assert "--initial-cluster-state existing" in said, said
@@ -192,17 +185,17 @@ def replaced_member(server, etcd, _):
 
 def unstarted_member(server, etcd, _):
     with Cluster(etcd, 3) as cluster:
-        url = f"http://127.0.0.1:{free_port()}"
+        url = free_url()
         # This member's copy does not even list the new one.
         stale = next(member for member in cluster.members if not member.is_leader())
         leader = cluster.leader()
         put(leader, "/data/old")
         stale.stop()
-        shutil.copytree(data_dir(stale), earlier := new_directory() / "data")
+        shutil.copytree(stale.data_dir, earlier := new_directory() / "data")
         stale.start()
         add_member(leader, url)
         put(leader, "/data/new")
-        stop(cluster, signal.SIGKILL)
+        cluster.stop(signal.SIGKILL)
         stale.command.append(f"--data-dir={earlier}")
         start(cluster, server, SWAP)
         equal(len(keys(stale, "/data")), 2)
@@ -214,8 +207,8 @@ def survivor_beside_a_learner(server, etcd, _):
     with Cluster(etcd, 2) as cluster:
         survivor = cluster.members[0]
         put(survivor, "/data/key")
-        add_member(survivor, f"http://127.0.0.1:{free_port()}", isLearner=True)
-        stop(cluster, signal.SIGKILL)
+        add_member(survivor, free_url(), isLearner=True)
+        cluster.stop(signal.SIGKILL)
         swapped(survivor, server, "--force-new-cluster")
         survivor.wait_healthy()
         equal((len(keys(survivor, "/data")), names(survivor)), (1, ["m0"]))
@@ -228,10 +221,10 @@ def different_snapshots(server, etcd, _):
         monday = save(etcd, cluster)
         put(cluster, "/data/tuesday")
         tuesday = save(etcd, cluster)
-        stop(cluster)
+        cluster.terminate()
         restore(cluster, etcd_tool(etcd), tuesday)
         second = cluster.members[1]
-        other = data_dir(second)
+        other = second.data_dir
         restore(cluster, etcd_tool(etcd), monday)
         second.command.append(f"--data-dir={other}")
         start(cluster, server, wait=False)
@@ -255,8 +248,7 @@ def write_fixtures(server, etcd, archive):
             member.wait_healthy()
             put(member, "/a", value)
             if name == "source":
-                url = f"{member.url}/v2/keys/{value}?dir=true"
-                urllib.request.urlopen(urllib.request.Request(url, method="PUT")).close()
+                member.send("PUT", f"/v2/keys/{value}?dir=true").ok()
             file = save(etcd, Only(member))
             member.stop(signal.SIGTERM)
             return file

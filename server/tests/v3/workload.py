@@ -2,10 +2,8 @@
 
 import json
 import random
-import urllib.error
-import urllib.request
 
-from cluster import TIMEOUT, b64
+from launcher import b64
 
 KEYS = [b"/a", b"/a/b", b"/a/b/c", b"/a//b", b"/a/", b"/", b"\0", b"\xff\xfe", b"/\xc3", b"plain"]
 KEYS += [b"/k/%d" % n for n in range(20)] + [b"/long/" + b"k" * 5000]
@@ -27,13 +25,8 @@ class Client:
         """Returns the response, which has the field `error` if the request was refused."""
         token = self.token if token is None else token
         headers = {"Authorization": token} if token else {}
-        url = f"{self.cluster.running()[0].url}/v3/{path}"
-        request = urllib.request.Request(url, json.dumps(request).encode(), headers)
-        try:
-            with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
-                return json.load(response)
-        except urllib.error.HTTPError as response:
-            return {"error": json.load(response)["message"]}
+        response = self.cluster.running()[0].send("POST", f"/v3/{path}", request, headers=headers)
+        return response.json() if response.status < 300 else {"error": response.json()["message"]}
 
     def ok(self, path, /, **request):
         response = self.call(path, **request)
