@@ -1,4 +1,5 @@
-//! `user`, `role` and `auth`.
+//! `user`, `role` and `auth` through the v2 API: manage users and roles, and turn authentication on
+//! or off.
 
 use clap::{Args, Subcommand};
 use http::Method;

@@ -219,7 +219,7 @@ fn measure(
 ) -> Result<(io::Result<Report>, io::Result<()>)> {
     let mut generator = Generator::new(target)?;
     generator.interrupted = interrupted;
-    // Nothing is written unless this user can also delete it.
+    // Deleting first proves that this user can remove the keys afterwards.
     generator.clean_up().map_err(request_failed)?;
     let mut setup = plan.clone();
     if matches!(plan.workload, Workload::Put | Workload::Watch) {

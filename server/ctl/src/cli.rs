@@ -1,4 +1,4 @@
-//! Lists the v2 commands and quorate's own.
+//! Defines the command line of the v2 commands and of quorate's own commands.
 
 use std::env;
 use std::path::Path;

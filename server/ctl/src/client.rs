@@ -86,11 +86,12 @@ pub(crate) struct Client {
     headers: HeaderMap,
     /// The endpoints from flags or DNS.
     seeds: Arc<[String]>,
-    /// Off until a member has responded, so that a wrong endpoint fails at once.
+    /// Whether failed requests are retried. False until a member has responded, so that a wrong
+    /// endpoint fails at once.
     retries: bool,
     /// Whether a member runs with `--enable-v2=false`.
     is_v2_disabled: Arc<AtomicBool>,
-    /// Whether neither route serves the member list, as in etcd without v2.
+    /// Whether neither `/v2/members` nor `/admin/members` exists, as in etcd without v2.
     lacks_members: Arc<AtomicBool>,
 }
 
@@ -126,8 +127,9 @@ impl Client {
         response.is_ok_and(|it| it.status != StatusCode::BAD_REQUEST)
     }
 
+    /// Whether the command must run through v3, because the server has v2 off.
     async fn needs_v3(&self, fallback: V3Fallback, is_synced: bool) -> bool {
-        // Without a sync, nothing has shown yet whether v2 is served.
+        // With `--no-sync`, no request has shown yet whether the server supports v2.
         if is_synced && self.options.no_sync {
             let _ = self.request_members().await;
         }
@@ -200,7 +202,8 @@ impl Client {
         Ok(response.json::<MemberList>()?.members)
     }
 
-    /// Requests the member list, and finds out which route serves it.
+    /// Requests the member list. After a 404, switches between `/v2/members` and `/admin/members`,
+    /// and tries again.
     async fn request_members(&self) -> Result<Response> {
         let response = self.send(self.members_request(Method::GET, "")).await?;
         if response.status != StatusCode::NOT_FOUND {
@@ -327,6 +330,7 @@ impl Client {
         })
     }
 
+    /// Returns the request with its timeout for one member, and the deadline for all attempts.
     fn prepare(&self, request: Request) -> Result<(Outgoing, Instant)> {
         if self.options.debug {
             errln!("cURL Command: {}", request.curl(&self.seeds[0]));
@@ -377,7 +381,7 @@ impl Client {
             if !may_retry || !self.retries || timeout_at(deadline, backoff.wait()).await.is_err() {
                 return last;
             }
-            // The members may be slow rather than dead.
+            // The members may be slow rather than down, so double the timeout.
             if let Some(limit) = &mut request.timeout
                 && started.elapsed() >= *limit
             {

@@ -1,4 +1,5 @@
-//! Keeps a command of many requests on one cluster, even if an endpoint now belongs to another.
+//! Ensures that all requests of one command go to the same cluster, by comparing cluster IDs. An
+//! endpoint's address may have been reused by another cluster.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -27,7 +28,7 @@ impl ClusterPin {
         id.map_or(Ok(()), |id| self.check(id)).map_err(Error::new)
     }
 
-    /// Checks the v3 endpoints that respond at once.
+    /// Checks the v3 endpoints that respond within [`PIN_TIMEOUT`].
     pub(crate) async fn check_endpoints(&self, clients: &[GrpcClient]) -> Result<()> {
         let ids = clients
             .iter()
@@ -42,9 +43,10 @@ impl ClusterPin {
         client: &GrpcClient,
     ) -> std::result::Result<(), Status> {
         let id = match cluster_id(client).await {
-            // Any user may list the members, so this client can read and write nothing there.
+            // Every user may list the members. A client that may not is not logged in, and can
+            // neither read nor write keys there.
             Err(status) if status.message().ends_with("user name is empty") => return Ok(()),
-            // Keys are refused too, and with the advice that fits.
+            // Key requests will fail too, and their error has the right advice.
             Err(status) if status.code() == Code::Unimplemented => return Ok(()),
             id => id?,
         };

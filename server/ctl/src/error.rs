@@ -51,7 +51,7 @@ enum Kind {
     Plain,
     /// No member could serve the request.
     Unavailable,
-    /// The line must run as a v3 command, and has done nothing yet.
+    /// The command line must be run as a v3 command instead. Nothing has been changed yet.
     NeedsV3,
     /// An error document of the keys API.
     Keys {

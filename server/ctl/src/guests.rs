@@ -1,4 +1,8 @@
-//! Decides whether an `auth enable` that selects no API may admit v2's guests.
+//! Decides whether `auth enable` without `--api` should use v2 or v3.
+//!
+//! After v2's `auth enable`, clients without credentials ("guests") keep the permissions of the
+//! role `guest`. In quorate, those also cover keys that v3 clients write. v3's command refuses
+//! guests.
 
 use quorate_backup::format::Reader;
 use quorate_core::store::backup::Record;
@@ -8,9 +12,10 @@ use crate::client::{Client, Request};
 use crate::error::Result;
 use crate::snapshot::download;
 
-/// Why guests must be refused, or `None` if the line keeps the meaning that it has in v2.
+/// Returns the reason to use v3 and so refuse guests, or `None` if the command should use v2.
 ///
-/// etcdctl has defaulted to v3 since 3.4, so under that name, only signs of v2's use keep guests.
+/// etcdctl has defaulted to v3 since 3.4. When run under that name against a cluster that uses v3,
+/// the command admits guests only if the cluster has v2 keys or guest permissions.
 pub(crate) async fn reason_to_refuse(client: &Client, is_etcdctl: bool) -> Result<Option<String>> {
     if !client.is_quorate() {
         return Ok(None);
@@ -47,8 +52,8 @@ pub(crate) async fn reason_to_refuse(client: &Client, is_etcdctl: bool) -> Resul
     reason.await
 }
 
-/// What the keys that the guest role reaches start with. A guest may list a directory recursively,
-/// so a pattern without `*` counts as a prefix too.
+/// The key prefixes that the guest role can access. A guest may list a directory recursively, so a
+/// pattern without `*` counts as a prefix too.
 async fn guest_prefixes(client: &Client) -> Result<Vec<String>> {
     let response = client.send(Request::get("/v2/auth/roles/guest")).await?;
     let role: Value = response.json().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `cluster-health`.
+//! `cluster-health`: requests `/health` from every member, and prints the results as etcdctl does.
 
 use std::time::Duration;
 

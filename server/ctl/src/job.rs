@@ -9,8 +9,9 @@ use tokio::process::{Child, Command};
 
 use crate::error::{Error, Result};
 
-/// Reads the command's process ID and waits for end of input, which comes even if quoratectl dies
-/// of SIGKILL. It then kills the command, any group the command has created, and its own group.
+/// The shell script of the guard process. It reads the command's process ID and waits for end of
+/// input, which comes even if quoratectl dies of SIGKILL. It then kills the command, any group the
+/// command has created, and its own group.
 const GUARD: &str = "trap '' INT TERM HUP TTIN TTOU; read id; read _; \
                      kill -s KILL -- $id ${id:+-$id} 0";
 

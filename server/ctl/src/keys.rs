@@ -250,7 +250,8 @@ fn conditional(request: Request, value: Option<&str>, index: Option<u64>) -> Req
         .query_if_set("prevIndex", index.unwrap_or_default())
 }
 
-/// Reads a value that v2 could not carry through v3, if the user may and it has not changed.
+/// Rereads through v3 a value whose non-UTF-8 bytes v2 has replaced. Returns `None` if the user may
+/// not, or if the value has changed since.
 async fn exact_value(client: &Client, event: &Event) -> Option<Bytes> {
     if !event.is_lossy || !client.is_quorate() {
         return None;

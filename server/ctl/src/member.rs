@@ -1,4 +1,4 @@
-//! `member` and `move-leader`.
+//! `member` and `move-leader` through the HTTP API: change the membership, and transfer leadership.
 
 use std::time::Duration;
 

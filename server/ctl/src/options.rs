@@ -49,13 +49,13 @@ impl Selection {
     }
 }
 
-/// When connecting fails with [`Error::needs_v3`], so that the caller can use v3 instead. It always
-/// does if the server is etcd without v2.
+/// The cases in which connecting fails with [`Error::needs_v3`], so that the caller can use v3
+/// instead. It always fails that way if the server is etcd without v2.
 #[derive(Clone, Copy)]
 pub(crate) struct V3Fallback {
-    /// Also if it is quorate with `--enable-v2=false`.
+    /// Also fall back if the server is quorate with `--enable-v2=false`.
     pub(crate) if_v2_disabled: bool,
-    /// Also if no endpoint responds, because v3 would connect with other TLS settings.
+    /// Also fall back if no endpoint responds, because v3 would connect with other TLS settings.
     pub(crate) if_failed: bool,
 }
 

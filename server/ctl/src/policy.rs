@@ -1,4 +1,5 @@
-//! Who may read and write the keys of a cluster, as far as quoratectl can find out.
+//! Reads a cluster's access rules (users, roles and required client certificates), as far as the
+//! current user may see them.
 
 use std::sync::Arc;
 
@@ -15,7 +16,8 @@ use crate::subtree;
 #[derive(Clone)]
 pub(crate) struct Policy {
     pub(crate) auth: Arc<Auth>,
-    /// False if only root could list the users and roles. `auth` then allows too little.
+    /// False if listing the users and roles needs root. `auth` may then allow less than the cluster
+    /// does.
     pub(crate) is_complete: bool,
     /// False for etcd's v3 store, which v2 clients cannot reach.
     pub(crate) serves_v2: bool,
@@ -82,7 +84,7 @@ impl Policy {
         policy.with_transport(client.options()).await
     }
 
-    /// The least that the rules allow, given that a client with `options` could read `listed`.
+    /// Infers the minimum access from the fact that a client with `options` could read `listed`.
     fn inferred(options: &Options, listed: &[Path]) -> Self {
         let paths = listed.iter().filter_map(|path| str::from_utf8(path).ok());
         let below = |path: &str| format!("{}/*", path.trim_end_matches('/'));

@@ -49,7 +49,7 @@ struct Committed {
     index: u64,
 }
 
-/// How far one member is.
+/// One member's progress with a purge.
 #[derive(Serialize)]
 struct Progress {
     name: String,
@@ -191,7 +191,8 @@ impl Progress {
     fn of(survey: &Survey, report: &Report, index: u64) -> Self {
         let member = &report.member;
         let (finished, detail) = match &report.state {
-            // A member receives data before it publishes its client URLs, but it is then a peer.
+            // A member receives data before it publishes its client URLs. It is then listed as a
+            // peer, so one that no member lists has nothing to purge.
             State::Unstarted if survey.links_to(member).is_empty() => {
                 let is_known = survey.running().next().is_some();
                 (is_known, "not started".to_owned())

@@ -1,7 +1,8 @@
 //! Decides whether a command line is meant for the v2 or the v3 commands.
 //!
-//! The two sets share names but not flags, so each has its own parser, and a line is tried with
-//! both. Unless v3 is selected, a line that version 0.1.0 could run keeps its meaning.
+//! The two command sets share names but not flags, so each has its own parser, and a command line
+//! is tried with both. Unless v3 is selected, a line that version 0.1.0 could run keeps its
+//! meaning.
 
 use std::ffi::OsString;
 
@@ -23,10 +24,11 @@ pub(crate) struct Invocation {
 
 /// Parses the arguments. Prints help or a usage error, in which case there is nothing to run.
 pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
-    // In a line such as `set /args --api=v2`, the word is a value.
-    let is_released_line = try_parse::<Cli>(&arguments)
+    // A line that already parses as v2 is left alone: in `set /args --api=v2`, the last word is a
+    // value, not the flag.
+    let is_valid_v2_line = try_parse::<Cli>(&arguments)
         .is_ok_and(|cli| !matches!(cli.command, Some(Command::Bench(_))));
-    let flag = match is_released_line {
+    let flag = match is_valid_v2_line {
         true => None,
         false => take_api_flag(&mut arguments),
     };
@@ -58,7 +60,7 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
         }
         (Err(_), Ok(v3)) => return invocation(None, Some(v3)),
         (Err(v2), Err(_)) if selection == Selection::V2 => (v2, false),
-        // The parser that has understood more has the more useful message.
+        // Report the error of the parser that got further, which is more useful.
         (Err(v2), Err(v3)) => match (progress(&v3), selection.is_v3()) > (progress(&v2), false) {
             true => (v3, true),
             false => (v2, false),
@@ -108,7 +110,8 @@ fn take_api_flag(arguments: &mut Vec<OsString>) -> Option<&'static str> {
 fn keeps_v2(v2: &Cli, selection: Selection) -> bool {
     match selection {
         Selection::None | Selection::V2 => true,
-        // Backup jobs set the variable, and a line with `--json` was not written for etcdctl.
+        // Existing backup jobs set `ETCDCTL_API=3` and must keep quorate's snapshot format. A line
+        // with `--json` was not written for etcdctl.
         Selection::V3ByVariable => {
             let is_snapshot = matches!(v2.command, Some(Command::Snapshot(_)));
             let replaces_etcdctl = program_name() == "etcdctl"
@@ -138,6 +141,7 @@ fn is_help(error: &clap::Error) -> bool {
     !error.use_stderr() || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
 }
 
+/// Ranks an error by how far parsing got: an unknown subcommand, an unknown argument, or further.
 fn progress(error: &clap::Error) -> usize {
     let early = [ErrorKind::InvalidSubcommand, ErrorKind::UnknownArgument];
     let position = early.iter().position(|&kind| kind == error.kind());

@@ -1,4 +1,4 @@
-//! `watch` and `exec-watch`.
+//! `watch` and `exec-watch` through the v2 API: print each change, or run a command for it.
 
 use std::process::Stdio;
 

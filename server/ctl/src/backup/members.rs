@@ -13,10 +13,12 @@ use crate::client::{Client, MemberList, Request};
 use crate::error::{Error, Result};
 use crate::snapshot::download::Download;
 
-/// A member is asked again once its retention has less than this left, which is after an hour.
+/// A member's log retention is renewed when less than this remains, which is an hour after the last
+/// renewal.
 const RENEW_BELOW: Duration = Duration::from_secs(23 * 3600);
 
-/// A member is told the age of the backup again once its own figure is off by this many seconds.
+/// The backup's age is sent to a member again when the age that the member reports is off by more
+/// than this many seconds.
 const AGE_ERROR_MAX: u64 = 30;
 
 /// How long a member may take to copy its store.
@@ -72,7 +74,8 @@ impl writer::Members for Members {
 }
 
 impl Members {
-    /// Sends only what has changed, because each `PUT` is synced to disk or audited.
+    /// Renews the member's log retention, and sends it the backup's `age` in seconds. Sends only
+    /// what has changed, because each `PUT` is synced to disk or audited.
     async fn update(&self, url: &str, age: Option<u64>) -> Result<()> {
         let status = self.0.send_to(url, Request::get("/admin/log")).await?;
         let status: Value = status.json()?;
@@ -81,7 +84,7 @@ impl Members {
             self.0.send_to(url, put()).await?.success()?;
         }
         let is_outdated = match status.get("restorableAgeSeconds").map(Value::as_u64) {
-            // An older member.
+            // An older member does not track the age.
             None => false,
             Some(known) => match known.zip(age) {
                 Some((known, age)) => known.abs_diff(age) > AGE_ERROR_MAX,

@@ -47,7 +47,7 @@ impl Metrics {
 
     fn registry(&self) -> Registry {
         let (status, now) = (*self.status(), self.clock.now());
-        // Until this process has reached the cluster, the archive's end is all that is known.
+        // Until this process has reached the cluster, it knows only when the archive ends.
         let archived = status.latest.map(|mark| seconds(mark.time_ms));
         let archived = archived.filter(|&time| time <= seconds(self.started.unix_ms));
         let time = |moment: Option<Moment>| {

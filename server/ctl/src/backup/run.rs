@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::signals::Signals;
 
-/// The pace of `backup full`, which ends with its first successful check.
+/// The write interval of `backup full`, which exits once a check has found its backup restorable.
 const FULL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Args)]

@@ -3,7 +3,8 @@
 use super::finding::Finding;
 use super::resources::samples;
 
-/// The members' figure is up to 45 s older than that of a healthy backup process.
+/// The oldest acceptable continuous backup. The age that members report is up to 45 s higher than
+/// the age that a healthy backup process reports.
 const CONTINUOUS_SECONDS_MAX: u64 = 300;
 
 /// A daily snapshot, with an hour to spare.
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_report_counts_and_a_snapshot_hides_no_stalled_backup() {
+    fn the_lowest_age_is_used_and_a_snapshot_does_not_hide_a_stalled_backup() {
         let cases: [(&[(&str, u64)], _); 5] = [
             (&[], Severity::Warning),
             (&[("continuous", 9000), ("continuous", 3)], Severity::Ok),

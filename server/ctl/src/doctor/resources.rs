@@ -49,7 +49,7 @@ pub(super) fn quota(name: &str, metrics: &str) -> Option<Finding> {
     })
 }
 
-/// Judges the WAL's fsync latency since the member started.
+/// Checks the WAL's fsync latency since the member started.
 pub(super) fn fsync(name: &str, metrics: &str) -> Option<Finding> {
     let buckets = || samples(metrics, "etcd_disk_wal_fsync_duration_seconds_bucket");
     let (_, total) = buckets().last().filter(|&(_, total)| total > 0)?;
@@ -72,7 +72,7 @@ pub(super) fn fsync(name: &str, metrics: &str) -> Option<Finding> {
 
 pub(super) fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
     let fix = "replace the file; the member reloads it without a restart";
-    let judge = |(flag, expiry): (&str, u64)| {
+    let check_expiry = |(flag, expiry): (&str, u64)| {
         let Some(days) = expiry.checked_sub(now).map(|left| left / DAY_SECONDS) else {
             return Finding::failure(
                 "certificate",
@@ -88,7 +88,7 @@ pub(super) fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> 
         }
     };
     samples(metrics, "quorate_certificate_expiry_seconds")
-        .map(judge)
+        .map(check_expiry)
         .collect()
 }
 

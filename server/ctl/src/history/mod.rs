@@ -134,7 +134,8 @@ pub(crate) fn set_bytes(object: &mut Value, name: &str, bytes: Option<&[u8]>) {
     }
 }
 
-/// A value for a line of text: its start if it is text, and its size unless that is all of it.
+/// Shortens a value for display. Long text is truncated and followed by its size. A binary value is
+/// shown only as its size.
 pub(crate) fn excerpt(value: &[u8]) -> String {
     let size = value.len();
     match str::from_utf8(value) {

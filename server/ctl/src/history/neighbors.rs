@@ -1,5 +1,5 @@
-//! Prints the changes just before and after the revision that a time means, so that the operator
-//! can see whether it is the intended one.
+//! Prints the changes just before and after the revision that a time resolves to, so that the
+//! operator can see whether it is the intended one.
 
 use quorate_backup::archive::{Neighbor, Restored};
 

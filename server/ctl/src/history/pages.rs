@@ -1,4 +1,4 @@
-//! The client side of `/admin/history`.
+//! Reads the changes to a key range from `/admin/history`, one page at a time.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -91,7 +91,8 @@ pub(crate) struct Pages<'a> {
     /// The last revision to read. The first page lowers it to the current one.
     pub(crate) to: i64,
     pub(crate) has_values: bool,
-    /// Whether to list the changes of v2 TTLs instead. An older member clears it, and ends them.
+    /// Whether to list changes to v2 TTLs instead of changes to keys. If the member is too old to
+    /// list them, this is reset to false and the listing ends.
     pub(crate) lists_directories: bool,
     /// The cluster's revision at the last page.
     pub(crate) current: Option<i64>,

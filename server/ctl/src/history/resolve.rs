@@ -1,4 +1,4 @@
-//! The client side of `/admin/revision`: turns points into revisions.
+//! Converts times to revisions, using `/admin/revision`.
 
 use std::pin::pin;
 
@@ -18,14 +18,16 @@ use crate::output::errln;
 /// A larger difference between the leader's clock and this machine's gets a warning.
 const SKEW_WARNING_MS: i64 = 2000;
 
-/// How far a time may be ahead of the leader's clock, or else of this machine's.
+/// How far a time may be ahead of the leader's clock before it counts as in the future. The second
+/// limit applies to this machine's clock, if the leader's is unknown.
 const AHEAD_OF_LEADER_MS: i64 = 1000;
 const AHEAD_OF_MACHINE_MS: i64 = 60_000;
 
 pub(crate) struct Resolver<'a> {
     client: &'a Client,
     keys: &'a KeyFilter,
-    /// The time by the clock that dates the changes, if the leader has reported it.
+    /// The leader's current time, if it has reported it. Changes get their timestamps from that
+    /// clock.
     leader_ms: Option<i64>,
     machine_ms: i64,
 }
@@ -109,7 +111,7 @@ impl<'a> Resolver<'a> {
         Ok(Ok(Resolved {
             revision,
             time_ms: Some(time_ms),
-            // A clock that was set back has already shown later times.
+            // If a later revision exists, the clock was set back and the time has passed.
             is_future: time_ms > limit && !has_next,
         }))
     }

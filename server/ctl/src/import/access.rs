@@ -41,7 +41,7 @@ impl AccessCheck {
             // Unknown rules may allow anything.
             target.auth = Arc::default();
         }
-        // Whoever administers the target can grant themselves any access.
+        // The target's administrators are skipped, because they can grant themselves any access.
         let is_administrator =
             |name: &str| name == Auth::ROOT || Some(name) == importer && target.auth.is_root(name);
         let users = target.auth.users().keys();
@@ -153,8 +153,8 @@ pub(super) fn values(nodes: &Tree) -> impl Iterator<Item = &[u8]> {
     keys.map(|(path, _)| &**path)
 }
 
-/// For a refusal before the first write.
-pub(super) fn unchanged(error: Error) -> Error {
+/// Adds "Nothing was changed" to an error that occurred before the first write.
+pub(super) fn note_nothing_changed(error: Error) -> Error {
     Error::new(format!("{error}. Nothing was changed"))
 }
 
@@ -184,6 +184,7 @@ impl<'a> Right<'a> {
         }
     }
 
+    /// Whether the client can access `key` through v3 or v2.
     fn covers(&mut self, key: Key<'_>) -> bool {
         let auth = &self.policy.auth;
         let through_v3 = self.user.is_some_and(|user| {
@@ -224,7 +225,7 @@ impl<'a> Right<'a> {
     }
 
     /// v2 matches patterns against a path as the client spells it, with or without a final slash.
-    fn allows(&self, path: &Path, recursive: bool, suffice: fn(NodeKinds) -> bool) -> bool {
+    fn allows(&self, path: &Path, recursive: bool, is_sufficient: fn(NodeKinds) -> bool) -> bool {
         let with_slash = [path.strip_suffix(b"/").unwrap_or(path), b"/"].concat();
         [&**path, &with_slash].into_iter().any(|key| {
             let access = Access {
@@ -232,7 +233,7 @@ impl<'a> Right<'a> {
                 write: self.write,
                 recursive,
             };
-            suffice(self.policy.auth.allowed_kinds(self.user, access))
+            is_sufficient(self.policy.auth.allowed_kinds(self.user, access))
         })
     }
 

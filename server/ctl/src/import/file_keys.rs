@@ -36,7 +36,7 @@ pub(super) struct KeyPlan<'a> {
 
 type Key<'a> = (&'a Vec<u8>, &'a Entry);
 
-/// The keys of a v2 tree. Each expires with the first of its directories.
+/// Converts a v2 tree to flat keys. Each key gets the shortest TTL of itself and its ancestors.
 pub(super) fn flatten(nodes: &Tree) -> impl Iterator<Item = (Vec<u8>, Entry)> {
     let keys = nodes.iter().filter(|(_, entry)| entry.value.is_some());
     keys.map(|(path, entry)| {

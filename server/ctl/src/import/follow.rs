@@ -1,7 +1,8 @@
 //! `import --follow`: applies the source's changes to the target until a signal arrives.
 //!
-//! Changes come from one watch for each root. Whenever the watches are not enough, the source is
-//! listed again and compared with what was copied.
+//! Changes come from one watch for each root (`--prefix` and each `--hidden` path). When the events
+//! are not enough, as after a gap in history or before a TTL runs out, the source is listed again
+//! and compared with what was copied.
 
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ const INDEX_CLEARED: u64 = 401;
 pub(super) struct Mirror<'a> {
     pub(super) source: &'a Source,
     pub(super) target: &'a Target,
-    /// What the target holds of the source.
+    /// The source's nodes that have been copied to the target.
     pub(super) copied: Tree,
     /// The source's index at the last listing or event of each root.
     pub(super) indexes: Vec<u64>,
@@ -71,6 +72,7 @@ impl Mirror<'_> {
         }
     }
 
+    /// Updates the target to match a new listing of the source.
     async fn reconcile(&mut self, (nodes, indexes): (Tree, Vec<u64>)) -> Result<()> {
         // A source that has lost its data keeps its cluster ID. The copy may be all that is left.
         let (index, reached) = (indexes.iter().max(), self.indexes.iter().max());
@@ -119,7 +121,7 @@ impl Mirror<'_> {
         let progress = output::count_progress("Following, at index", None);
         let mut ttl_check = interval(TTL_CHECK_INTERVAL);
         loop {
-            let is_in_step = tokio::select! {
+            let is_in_sync = tokio::select! {
                 _ = signals.recv() => return Ok(false),
                 _ = ttl_check.tick() => {
                     // This is cheap as long as the source has no authentication.
@@ -141,7 +143,7 @@ impl Mirror<'_> {
                     Err(error) => return Err(error),
                 },
             };
-            if !is_in_step {
+            if !is_in_sync {
                 return Ok(true);
             }
         }

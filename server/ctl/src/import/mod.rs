@@ -14,7 +14,7 @@ use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use access::{AccessCheck, unchanged, values};
+use access::{AccessCheck, note_nothing_changed, values};
 use clap::{ArgGroup, Args};
 use file_keys::KeyPlan;
 use follow::{Mirror, TTL_GRACE};
@@ -247,7 +247,9 @@ impl Import {
             false => source.access_check(&target.client).await?,
         };
         if let Some(access) = &access {
-            access.check(values(&copied)).map_err(unchanged)?;
+            access
+                .check(values(&copied))
+                .map_err(note_nothing_changed)?;
         }
         let highest = |indexes: &[u64]| indexes.iter().copied().max().unwrap_or(0);
         let index = highest(&indexes).saturating_add(headroom);
@@ -283,7 +285,8 @@ impl Import {
         Ok(())
     }
 
-    /// The writes that make the target hold `wanted`, and the index to raise it to first.
+    /// Returns the writes that make the target hold `wanted`, and the value to which the target's
+    /// v2 index must be raised before them.
     async fn plan(
         &self,
         target: &Target,
@@ -335,10 +338,14 @@ async fn check_access<'a>(
         }
     };
     if let Some(access) = AccessCheck::new(Policy::from_protection(protection), &client).await?
-        // A user who cannot read the rules may still put keys back under the same ones.
+        // A user who cannot read the rules may still import into the cluster that the file came
+        // from.
         && (access.knows_target() || client.cluster_id().await? != protection.cluster_id)
     {
-        access.without_users().check(keys).map_err(unchanged)?;
+        access
+            .without_users()
+            .check(keys)
+            .map_err(note_nothing_changed)?;
     }
     Ok(())
 }

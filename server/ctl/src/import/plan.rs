@@ -9,7 +9,8 @@ use quorate_core::store::{Path, Value};
 /// TTLs are rounded to seconds on every read and write.
 pub(super) const ROUNDING: u64 = 2;
 
-/// An import counts all TTLs from its start, so that trees read at different times compare.
+/// The time since the import started. TTLs are stored as expiry times on this clock, so that trees
+/// that were read at different times can be compared.
 #[derive(Clone, Copy)]
 pub(super) struct Clock(Instant);
 
@@ -23,7 +24,8 @@ impl Clock {
         self.0.elapsed().as_secs()
     }
 
-    /// Converts TTLs that were just read, and extends them by `grace`.
+    /// Converts TTLs that were just read to expiry times on this clock, and extends them by
+    /// `grace`.
     pub(super) fn rebase<'a>(
         self,
         entries: impl IntoIterator<Item = &'a mut Entry>,
@@ -36,7 +38,8 @@ impl Clock {
     }
 }
 
-/// The writes of one phase can run in any order.
+/// The writes of an import in three phases: `deletes`, `puts` and `directory_ttls`. Within a phase,
+/// they can run in any order.
 #[derive(Default)]
 pub(super) struct Plan {
     /// Deleted recursively, first.
@@ -44,7 +47,7 @@ pub(super) struct Plan {
     pub(super) puts: Vec<(Path, Write)>,
     /// Set last. A directory that expired earlier would be recreated by a child, without its TTL.
     pub(super) directory_ttls: Vec<(Path, Write)>,
-    /// Existing nodes that lose their value, type or permanence.
+    /// Existing nodes whose value or type would change, or that would gain or lose a TTL.
     pub(super) conflicts: Vec<Path>,
 }
 
@@ -64,7 +67,7 @@ impl Plan {
             let (conflict, delete) = match wanted.get(path) {
                 Some(new) => (
                     old.value != new.value || old.ttl.is_some() != new.ttl.is_some(),
-                    // An expired directory has taken its children with it.
+                    // An expired directory's children were deleted with it.
                     old.value.is_some() != new.value.is_some()
                         || old.ttl.is_some_and(|due| due <= now + ROUNDING),
                 ),

@@ -89,6 +89,7 @@ pub(super) fn is_visible(root: &Path, path: &Path) -> bool {
 }
 
 impl Source {
+    /// Whether a listing of one of the roots includes `path`.
     pub(super) fn sees(&self, path: &Path) -> bool {
         self.roots.iter().any(|root| is_visible(root, path))
     }

@@ -1,4 +1,5 @@
-//! A contender's status and its retries during an outage, for both APIs.
+//! Types and retries that the v2 and v3 lock queues share. A contender is a client that holds or
+//! waits for a lock or an election.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ pub(crate) struct Contender {
     pub(super) value: Bytes,
     /// The index or revision that created the key.
     pub(super) token: u64,
-    /// 0 in v2.
+    /// The ID of the key's lease, or 0 in v2.
     pub(super) lease: i64,
 }
 
@@ -28,7 +29,7 @@ pub(super) struct Position {
 }
 
 /// Repeats an operation until it succeeds or fails for good.
-pub(super) async fn persist<T>(mut operation: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub(super) async fn retry_transient<T>(mut operation: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     loop {
         match operation().await {
             Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,

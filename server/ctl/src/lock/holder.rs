@@ -1,4 +1,4 @@
-//! Waits for a turn, then runs a command only while the turn lasts.
+//! Acquires a lock, then runs a command and stops it if the lock is lost.
 
 use std::ffi::{OsStr, OsString};
 use std::future::pending;
@@ -51,15 +51,16 @@ impl Limits {
         Duration::from_secs(self.ttl.into())
     }
 
-    /// How long to wait for one member. A renewal needs time to get past one that hangs.
+    /// How long to wait for one member. A renewal must have time to try another if that one hangs.
     pub(crate) fn attempt_timeout(&self) -> Duration {
         self.ttl() / 5
     }
 }
 
 impl Holder {
-    /// Takes a turn in each queue, in order, and holds them all. The last one gives the token.
-    /// Without a command, `announce` gets the contender in the first.
+    /// Acquires the lock of each queue, in order, and holds them all. The last one supplies the
+    /// fencing token. If there is no command to run, calls `announce` with the contender in the
+    /// first queue.
     pub(crate) async fn run(
         &self,
         queues: &[Queue],
@@ -104,7 +105,8 @@ impl Holder {
                 lost = hold_all(tickets) => Err(lost),
             };
             match acquired {
-                // The v2 queue follows the v3 one, and this user cannot have contended in it.
+                // The v3 lock is held, and this user may not access the v2 queue. The user cannot
+                // hold the v2 lock elsewhere either, so skip it.
                 Err(error) if !tickets.is_empty() && error.code() == Some(UNAUTHORIZED) => {}
                 acquired => tickets.push(acquired?),
             }

@@ -1,4 +1,4 @@
-//! The operations on a line of contenders, in either API.
+//! The queue of clients that hold or wait for a lock, with one interface for v2 and v3.
 
 use std::fmt;
 use std::time::Duration;

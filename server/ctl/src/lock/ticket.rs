@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::contender::{Contender, persist};
+use super::contender::{Contender, retry_transient};
 use super::queue::Queue;
 use crate::error::{Error, Result};
 use crate::output::{errln, printable_bytes};
@@ -139,7 +139,7 @@ impl<'a> Ticket<'a> {
 
     /// Resets the TTL, and returns false if it has run out. Waits out outages.
     async fn renew(&self) -> Result<bool> {
-        persist(async || {
+        retry_transient(async || {
             let sent = Instant::now();
             let is_alive = self.queue.renew(&self.contender, self.ttl).await?;
             if is_alive {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::Method;
 use tokio::time::sleep;
 
-use super::contender::{Contender, Position, RETRY_PAUSE, persist};
+use super::contender::{Contender, Position, RETRY_PAUSE, retry_transient};
 use crate::client::{Client, Request};
 use crate::error::{KEY_NOT_FOUND, Result};
 use crate::event::Node;
@@ -42,7 +42,7 @@ impl Queue {
 
     /// The contenders, oldest first, and the index at which they were read. Waits out outages.
     async fn contenders(&self) -> Result<(Vec<Contender>, u64)> {
-        let listing = match persist(async || self.client.keys(self.listing()).await).await {
+        let listing = match retry_transient(async || self.client.keys(self.listing()).await).await {
             Err(error) if error.code() == Some(KEY_NOT_FOUND) => {
                 return Ok((Vec::new(), error.index()));
             }

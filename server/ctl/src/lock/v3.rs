@@ -11,7 +11,7 @@ use quorate_proto::request_op::Request;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
-use super::contender::{Contender, Position, RETRY_PAUSE, persist};
+use super::contender::{Contender, Position, RETRY_PAUSE, retry_transient};
 use crate::error::{Error, Result};
 use crate::v3_client::{Client, KeyRange, Watch, operation, range_results};
 
@@ -80,7 +80,7 @@ impl Queue {
             ..Default::default()
         };
         let read = async || Ok(self.client.call_idempotent(request.clone()).await?);
-        let response = persist(read).await?;
+        let response = retry_transient(read).await?;
         let index = response.header.unwrap_or_default().revision.cast_unsigned();
         let mut results = range_results(response);
         Ok(Position {
@@ -127,7 +127,7 @@ impl Queue {
         let mut announced = None;
         loop {
             let read = async || Ok(self.client.call(self.first(SortOrder::Ascend)).await?);
-            let mut response = persist(read).await?;
+            let mut response = retry_transient(read).await?;
             (response.count, response.more) = (0, false);
             if let Some(leader) = response.kvs.first()
                 && announced.replace(leader.mod_revision) != Some(leader.mod_revision)

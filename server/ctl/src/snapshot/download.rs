@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Download {
-    /// The age of a state that no quorum has confirmed.
+    /// The age of the state, if no quorum has confirmed it.
     pub(super) age: Option<Duration>,
     body: ResponseBody,
     unread: Bytes,

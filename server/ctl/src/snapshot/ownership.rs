@@ -16,7 +16,8 @@ use crate::atomic_file::in_file;
 use crate::error::{Error, Result};
 use crate::output::errln;
 
-/// The data directory if it existed before the restore, or else its nearest parent that did.
+/// The owner of the data directory if that existed before the restore, or else of its nearest
+/// existing ancestor.
 pub(crate) struct Owner {
     /// Held open, because its owner could replace a path below it with a link at any time.
     directory: File,
@@ -77,7 +78,8 @@ impl Owner {
         Ok(())
     }
 
-    /// Follows no link of either kind, so the owner cannot obtain another file of root.
+    /// Changes the owner of `name` and everything below it. Refuses symbolic and hard links, so
+    /// that the new owner cannot use one to obtain another of root's files.
     fn change(&self, parent: &File, name: &OsStr) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = File::from(openat(parent, name, flags, Mode::empty())?);

@@ -18,13 +18,14 @@ pub(super) fn temporary_file(data_dir: &Path) -> Result<NamedTempFile> {
     file.map_err(in_file(parent))
 }
 
+/// Copies standard input to a temporary file.
 pub(super) fn spool(data_dir: &Path) -> Result<NamedTempFile> {
     let mut file = temporary_file(data_dir)?;
     let path = file.path().to_owned();
     let copy = || {
         io::copy(&mut io::stdin().lock(), file.as_file_mut())?;
-        // An etcd snapshot's age is that of its file. Assuming the worst keeps the new index above
-        // all writes since then.
+        // An etcd snapshot's age is taken from the file's modification time. Assuming the oldest
+        // time keeps the restored index above that of any write since the snapshot.
         file.as_file().set_modified(UNIX_EPOCH)?;
         Ok(file)
     };

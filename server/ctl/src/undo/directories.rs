@@ -1,4 +1,5 @@
-//! Finds v2 directories that defeat an undo, which restores only keys.
+//! Finds v2 directories that would expire or hide restored keys. An undo restores only keys, so it
+//! reports such directories to the user.
 
 use bytes::Bytes;
 use http::{Method, StatusCode, header};
@@ -13,8 +14,9 @@ use crate::output::printable_bytes;
 use crate::request::{Request, clean_path};
 use crate::v3_client::{self, KeyRange};
 
-/// Describes each of the `expiring` directories that holds keys, with the command that keeps them.
-pub(super) async fn ending_keys(
+/// Returns a message for each of the `expiring` directories that holds keys, with the command that
+/// removes its TTL.
+pub(super) async fn check_expiring(
     client: &v3_client::Client,
     expiring: &[Bytes],
 ) -> Result<Vec<String>> {
@@ -31,8 +33,9 @@ pub(super) async fn ending_keys(
     Ok(problems)
 }
 
-/// Describes each key that was created again where v2 now shows a directory without keys.
-pub(super) async fn hiding_keys(
+/// Returns a message for each recreated key that v2 clients cannot see, because an empty directory
+/// has the same name.
+pub(super) async fn check_shadowed_keys(
     options: &Options,
     client: &v3_client::Client,
     writes: &[&Step],
@@ -43,7 +46,7 @@ pub(super) async fn hiding_keys(
     for path in names.filter(|&name| clean_path(name) == name) {
         let request = Request::key(Method::GET, path).query("quorum", true);
         let response = v2.send(request).await?;
-        // etcd keeps v2's keys apart.
+        // etcd has separate v2 and v3 stores, so a directory cannot hide a key there.
         let server = response.headers.get(header::SERVER);
         if !server.is_some_and(|it| it.as_bytes().starts_with(b"quorate/")) {
             break;

@@ -1,5 +1,5 @@
-//! What an undo must know about Kubernetes, whose controllers delete objects that they believe
-//! to be orphans.
+//! Warns if Kubernetes would delete restored objects again. Its controllers delete objects that
+//! they believe to be orphans.
 
 use std::time::Duration;
 
@@ -26,12 +26,13 @@ const RENEWAL_WAIT: Duration = Duration::from_secs(4);
 const LEASE_SECONDS_MAX: i64 = 60;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What an undo has to expect from Kubernetes.
+/// Whether Kubernetes controllers may interfere with an undo.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Controllers {
-    /// It restores no Kubernetes object.
+    /// The undo restores no Kubernetes object.
     Irrelevant,
-    /// None holds the Lease. One without leader election may still run.
+    /// No controller manager was seen to renew the Lease. One without leader election may still
+    /// run.
     NotSeen,
     Running,
 }
@@ -91,7 +92,8 @@ pub(super) fn is_terminating(value: &[u8]) -> bool {
     metadata.is_some_and(|it| it.deletion_timestamp.is_some())
 }
 
-/// Waits for a renewal of the Lease, since its times come from another machine's clock.
+/// Whether a controller manager is running. Waits to see a renewal of the Lease, because the times
+/// in the Lease come from another machine's clock.
 async fn is_running(client: &Client, object: &[u8]) -> Result<bool, Status> {
     let Some(lease) = find_lease(client, object).await? else {
         return Ok(false);

@@ -36,7 +36,7 @@ use report::{Report, keys};
 use sources::Comparison;
 use write::Outcome;
 
-/// The most keys of each kind that are listed before the question.
+/// The most keys of each kind that are listed before the confirmation prompt.
 const PREVIEW_LINES: usize = 100;
 
 #[derive(Args)]
@@ -138,9 +138,9 @@ impl Undo {
             return Err(Error::new(message).with_exit(exit::INCOMPLETE));
         }
         if !self.dry_run {
-            let mut problems = directories::ending_keys(&client, &expiring).await?;
+            let mut problems = directories::check_expiring(&client, &expiring).await?;
             if matches!(controllers, Controllers::Irrelevant) {
-                problems.extend(directories::hiding_keys(options, &client, &writes).await?);
+                problems.extend(directories::check_shadowed_keys(options, &client, &writes).await?);
             }
             if !problems.is_empty() {
                 return Err(Error::new(problems.join("\n")).with_exit(exit::INCOMPLETE));
@@ -169,7 +169,7 @@ impl Undo {
         let resolver = Resolver::new(&client, &self.keys, [Some(to), self.until]).await?;
         let resolve = async |flag, point| {
             let resolved = resolver.resolve(flag, point).await?;
-            resolved.map_err(|reason| sources::out_of_reach(&reason))
+            resolved.map_err(|reason| sources::history_unavailable(&reason))
         };
         let to = resolve("--to", to).await?;
         if to.is_future {
@@ -252,7 +252,8 @@ impl Undo {
         Input::from_file(file, from, true)
     }
 
-    /// How to finish an interrupted undo. A duration would mean another point by then.
+    /// Tells the user how to finish an interrupted undo. It names an absolute point, because a
+    /// duration such as `10m` would mean a later one by then.
     fn advice(&self, report: &Report) -> String {
         let flags = match (report.to, self.to) {
             (Some(to), _) => Some(format!("{to} --until {}", report.until)),

@@ -39,7 +39,7 @@ pub(super) struct Difference {
 
 pub(super) type Differences = BTreeMap<Bytes, Difference>;
 
-/// When v2 directories with a TTL end, and their keys with them.
+/// The expiry time of each v2 directory that has a TTL. Its keys expire with it.
 pub(super) type Directories = BTreeMap<Bytes, Instant>;
 
 /// The policy for a key whose lease or v2 TTL has ended since.
@@ -107,8 +107,8 @@ pub(super) fn is_restored(target: Option<&State>, current: Option<&State>) -> bo
         }
 }
 
-/// Whether a key is named as the contenders for a lock or an election are: in v3 after its lease,
-/// and in v2 in order.
+/// Whether a key looks like an entry in the queue of a lock or an election. In v3 its name is its
+/// lease ID, and in v2 it is an in-order key.
 fn is_contender(key: &[u8], state: &State) -> bool {
     let Some(slash) = key.iter().rposition(|&byte| byte == b'/') else {
         return false;
@@ -136,8 +136,8 @@ impl Difference {
         states.any(|state| is_contender(key, state))
     }
 
-    /// Records when the directories above the key end.
-    pub(super) fn limit_to(&mut self, key: &[u8], directories: &Directories) {
+    /// Sets `directory_end` to the earliest expiry among the key's ancestors.
+    pub(super) fn set_directory_end(&mut self, key: &[u8], directories: &Directories) {
         let slashes = (1..key.len()).filter(|&end| key[end] == b'/');
         let ends = slashes.filter_map(|end| directories.get(&key[..end]));
         self.directory_end = ends.min().copied();

@@ -20,7 +20,8 @@ pub(super) const fn default_wait(controllers: Controllers) -> Duration {
     })
 }
 
-/// Reads the keys again, and reports each one that has not stayed. An update is no loss.
+/// Reads the keys again, and reports each one that was deleted or has expired. A key that was only
+/// updated is not reported.
 pub(super) async fn check(
     client: &Client,
     restored: &[(&Step, Written)],

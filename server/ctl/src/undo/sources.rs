@@ -42,7 +42,7 @@ pub(super) async fn read_history(
     loop {
         let changes = match pages.next().await? {
             Next::Changes(changes) => changes,
-            Next::Gap(reason) => return Err(out_of_reach(&reason)),
+            Next::Gap(reason) => return Err(history_unavailable(&reason)),
             Next::End => break,
         };
         progress.inc(changes.len() as u64);
@@ -92,15 +92,18 @@ fn apply_ttl_changes(
     let (mut removed, mut expiring) = (Directories::new(), Vec::new());
     for (path, (first, has_ttl)) in changes {
         match (first.kind, first.prev_ttl) {
-            // One that still exists takes its restored keys along when it expires.
+            // A directory with a TTL was removed. Its restored keys get the expiry that it had,
+            // which has passed if it expired.
             (Kind::Delete, Some(ttl)) => {
                 let ttl = Duration::from_secs(if first.expired { 0 } else { ttl });
                 removed.extend(Instant::now().checked_add(ttl).map(|end| (path, end)));
             }
             (Kind::Put, None) if first.revision > until => {}
+            // A directory has gained a TTL.
             (Kind::Put, None) if first.kv.create_revision == 0 => {
                 expiring.extend(has_ttl.then_some(path));
             }
+            // A key has gained a TTL, and had this value at `to`. Restore it without one.
             (Kind::Put, None) if first.kv.mod_revision <= to && keys.contains(&path) => {
                 let changed_at = first.kv.mod_revision;
                 let current = state(first.kv, first.ttl);
@@ -117,32 +120,35 @@ fn apply_ttl_changes(
         }
     }
     for (key, difference) in differences.iter_mut().filter(|it| !it.1.is_empty()) {
-        difference.limit_to(key, &removed);
+        difference.set_directory_end(key, &removed);
     }
     expiring
 }
 
-/// For each path, the first change of its TTL after `to`, and whether the last one left it a TTL.
-/// These changes have no revision of their own, so only a time can precede those at `to`.
+/// Returns, for each path, the first change of its TTL after `to`, and whether it has a TTL after
+/// the last one. TTL changes have no revision of their own, so those at revision `to` count as
+/// later only if `--to` was an earlier time.
 async fn ttl_changes(
     client: &Client,
     keys: &KeyFilter,
     to: &Resolved,
     current: i64,
 ) -> Result<BTreeMap<Bytes, (Change, bool)>> {
-    let mut is_at_to = to.time_ms.is_some();
-    let from = to.revision.saturating_add(i64::from(!is_at_to));
+    let mut starts_at_to_revision = to.time_ms.is_some();
+    let from = to
+        .revision
+        .saturating_add(i64::from(!starts_at_to_revision));
     let mut pages = Pages::new(client, keys.range(), Some(from));
     (pages.to, pages.lists_directories) = (current, true);
     let is_later = |it: &Change| it.revision > to.revision || it.time_ms > to.time_ms;
     let mut found = BTreeMap::new();
     loop {
-        let may_be_gone = std::mem::take(&mut is_at_to);
+        let may_be_gone = std::mem::take(&mut starts_at_to_revision);
         let changes = match pages.next().await? {
             Next::Changes(changes) => changes,
             // The history may begin right after `to`.
             Next::Gap(_) if may_be_gone => continue,
-            Next::Gap(reason) => return Err(out_of_reach(&reason)),
+            Next::Gap(reason) => return Err(history_unavailable(&reason)),
             Next::End => break,
         };
         for change in changes.into_iter().filter(is_later) {
@@ -160,7 +166,7 @@ async fn ttl_changes(
     Ok(found)
 }
 
-pub(super) fn out_of_reach(reason: &Error) -> Error {
+pub(super) fn history_unavailable(reason: &Error) -> Error {
     let advice = "choose a later point from `quoratectl history`, or use --from with a backup";
     Error::new(format!("{reason}; {advice}")).with_exit(exit::REQUEST_FAILED)
 }
@@ -202,7 +208,7 @@ pub(super) fn read_backup(
         }
     }
     for (key, difference) in &mut differences {
-        difference.limit_to(key, &directories);
+        difference.set_directory_end(key, &directories);
     }
     Ok(differences)
 }
@@ -230,7 +236,8 @@ pub(super) async fn compare_with_cluster(
         {
             current.expiry = target.expiry;
         }
-        // A key that exists without a lease ends with its present directory.
+        // A key that exists without a lease expires with its current directory, so the backup's
+        // directory TTL does not apply.
         difference
             .directory_end
             .take_if(|_| !matches!(current.expiry, Expiry::Lease(_)));

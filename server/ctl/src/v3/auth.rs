@@ -1,4 +1,4 @@
-//! `user`, `role` and `auth`.
+//! `user`, `role` and `auth` through the v3 API, with etcdctl's arguments and output.
 
 use clap::Subcommand;
 use quorate_client::parse_bool;
@@ -108,7 +108,7 @@ where
 
 impl Prompt {
     fn new_password(&self, name: &str, options: &Options) -> Result<String> {
-        // The caller's own password comes first.
+        // Read the password of `--user` before the new one.
         options.credentials()?;
         if self.interactive == Some(false) {
             return Ok(std::io::stdin()

@@ -1,4 +1,4 @@
-//! `lease`.
+//! `lease`: grants, renews, inspects and revokes leases, with etcdctl's output.
 
 use std::time::Duration;
 
@@ -80,7 +80,8 @@ fn call_failed(status: tonic::Status) -> Error {
     Error::from(status).with_exit(exit::NO_CONNECTION)
 }
 
-/// Prints a lease response. In JSON, the fields of the header precede `members` in one object.
+/// Prints a lease response. `members` holds the JSON fields that follow the header's fields in the
+/// same object.
 fn print(
     printer: Printer,
     (response, header): (&impl Message, Option<pb::ResponseHeader>),

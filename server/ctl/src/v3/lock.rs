@@ -1,4 +1,5 @@
-//! `lock` and `elect` with etcdctl's keys and output, and the supervision of the v2 commands.
+//! `lock` and `elect` with etcdctl v3's keys and output. `crate::lock` runs and supervises the
+//! child command, as it does for v2.
 
 use std::ffi::{OsStr, OsString};
 
@@ -135,7 +136,8 @@ async fn v2_queue(
     let Some(queue) = client.map(|client| v2::Queue::new(client, directory)) else {
         return Ok(None);
     };
-    // A user of etcdctl's protocol gets no v2 keys for a name that v2 has never used.
+    // With `ETCDCTL_API=3`, join the v2 queue only if it exists, so that a client that uses only v3
+    // creates no v2 keys.
     let is_needed = options.selection != Selection::V3ByVariable || queue.exists().await?;
     Ok(is_needed.then_some(queue))
 }

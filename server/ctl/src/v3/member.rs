@@ -1,4 +1,4 @@
-//! `member` and `move-leader`.
+//! `member` and `move-leader` through the v3 API, with etcdctl's arguments and output.
 
 use clap::{Args, Subcommand};
 use quorate_proto as pb;

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A write that may have arrived is never sent again, unless the caller declares it idempotent.
-//!   A member first responds to a health check, so that a dead one costs no such doubt.
+//!   Each new connection is health-checked first, so that no write goes to a member that is down.
 //! - A [`Watch`] yields each event once and in order, or ends. It never skips one.
 //! - A [`Scan`] reads all its pages at one revision.
 
@@ -36,8 +36,8 @@ use crate::output::errln;
 use retry::{had_no_effect, is_temporary};
 use rpc::Kind;
 
-/// The head start of each endpoint over the next. A member that has stepped aside delays its
-/// handshakes for longer than this.
+/// The delay between connection attempts to successive endpoints. A member that has stepped aside
+/// (turns clients away because it cannot keep up) delays its handshakes for longer than this.
 const DIAL_STAGGER: Duration = Duration::from_millis(250);
 
 const PAUSE_MIN: Duration = Duration::from_millis(25);
@@ -106,7 +106,7 @@ impl Client {
         }
     }
 
-    /// Leaves a member that takes this long for a call that may be repeated.
+    /// Sets how long a repeatable call waits for one member before it tries another.
     pub(crate) fn with_attempt_timeout(self, attempt_timeout: Duration) -> Self {
         Self {
             attempt_timeout,
@@ -238,7 +238,7 @@ impl Client {
             return Ok(session.clone());
         }
         let (endpoint, mut grpc) = self.dial(state.preferred).await?;
-        // Whenever this session ends, even during the login, another member gets the next chance.
+        // Whenever this session ends, even during the login, the next endpoint is tried first.
         state.preferred = endpoint + 1;
         if let Some((name, password)) = self.credentials.clone() {
             let request = pb::AuthenticateRequest { name, password };

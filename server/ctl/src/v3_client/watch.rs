@@ -48,8 +48,8 @@ impl Watch {
         }
     }
 
-    /// The next response. One that has `created` comes from each new member, and one that has
-    /// `canceled` is the last. Cancel-safe.
+    /// Returns the next response. Each reconnection yields another one with `created` set, and one
+    /// with `canceled` set is the last. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
             let cause = match self.receive().await {
@@ -108,7 +108,7 @@ impl Watch {
         let start = &mut self.request.start_revision;
         let delivered = match response.events.last().and_then(|event| event.kv.as_ref()) {
             Some(kv) => kv.mod_revision,
-            // The changes since an earlier revision have yet to follow.
+            // The watch starts at a given revision, and its events have not arrived yet.
             None if response.created && *start != 0 => return response,
             None => response.header.unwrap_or_default().revision,
         };

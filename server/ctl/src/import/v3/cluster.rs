@@ -24,7 +24,8 @@ const PAGE_KEYS: i64 = 1000;
 /// The shortest time limit of one attempt, because a page can be large.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
-/// A frozen member is left after these two. etcd closes a connection that pings within 5 s.
+/// The client abandons a frozen member after the interval plus the timeout. etcd closes a
+/// connection whose pings are less than 5 s apart.
 const PING_INTERVAL: Duration = Duration::from_secs(6);
 const PING_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -41,8 +42,8 @@ pub(super) struct Cluster {
     session: Mutex<Session>,
     /// Each call in progress holds a clone.
     calls: Rc<()>,
-    /// The last response, or the start of the calls in progress if that is later.
-    heard_at: Cell<Instant>,
+    /// The time of the last response, or the start of the calls in progress if that is later.
+    waiting_since: Cell<Instant>,
     /// How often a member or its connection has failed.
     outages: Cell<u64>,
     /// Whether a refusal of the credentials counts as an outage.
@@ -85,7 +86,7 @@ impl Cluster {
             options,
             session: Mutex::default(),
             calls: Rc::default(),
-            heard_at: Cell::new(Instant::now()),
+            waiting_since: Cell::new(Instant::now()),
             outages: Cell::new(0),
             waits_for_access: Cell::new(false),
         })
@@ -104,7 +105,7 @@ impl Cluster {
     pub(super) fn silence(&self) -> Duration {
         match Rc::strong_count(&self.calls) {
             1 => Duration::ZERO,
-            _ => self.heard_at.get().elapsed(),
+            _ => self.waiting_since.get().elapsed(),
         }
     }
 
@@ -183,7 +184,7 @@ impl Cluster {
                     continue;
                 }
                 Ok(result) => {
-                    self.heard_at.set(Instant::now());
+                    self.waiting_since.set(Instant::now());
                     return result;
                 }
                 Err(_) => Status::unavailable("timed out; raise --total-timeout"),
@@ -236,7 +237,8 @@ impl Cluster {
         (session.number, session.client) = (session.number + 1, None);
     }
 
-    /// Concurrent calls fail together, and must move on by only one endpoint.
+    /// Ends session `number` and moves to the next endpoint, unless another call already has.
+    /// Concurrent calls fail together, and must advance by only one endpoint.
     async fn end_session(&self, number: usize) {
         let mut session = self.session.lock().await;
         if session.number == number {
@@ -246,7 +248,7 @@ impl Cluster {
 
     fn begin_call(&self) -> Rc<()> {
         if Rc::strong_count(&self.calls) == 1 {
-            self.heard_at.set(Instant::now());
+            self.waiting_since.set(Instant::now());
         }
         Rc::clone(&self.calls)
     }
@@ -309,7 +311,8 @@ impl Cluster {
     }
 }
 
-/// A client with one connection, so that every new one passes the check of the cluster's ID.
+/// Creates a client that never reconnects by itself, so that every new connection goes through the
+/// cluster ID check.
 fn new_client(url: &str, trust: &Trust) -> std::result::Result<GrpcClient, String> {
     let mut settings = GrpcSettings::default();
     (settings.ping_interval, settings.ping_timeout) = (PING_INTERVAL, PING_TIMEOUT);

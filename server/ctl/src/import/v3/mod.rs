@@ -19,7 +19,7 @@ use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_proto as pb;
 use serde_json::json;
 
-use super::access::{AccessCheck, unchanged};
+use super::access::{AccessCheck, note_nothing_changed};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::options::Options;
@@ -77,7 +77,7 @@ impl Migration<'_> {
             && let Some(access) = AccessCheck::new(rules, &client).await?
         {
             let keys = kvs.iter().map(|kv| &*kv.key);
-            access.check(keys).map_err(unchanged)?;
+            access.check(keys).map_err(note_nothing_changed)?;
         }
         let plan = Plan::new("Comparing", &target, self, &snapshot).await?;
         plan.check(self.overwrite)?;
@@ -99,7 +99,7 @@ impl Migration<'_> {
                     "Warning: the source has changed since revision {revision}; later writes were \
                      not copied"
                 );
-                // Its clients may have seen those revisions.
+                // The source's clients may have seen those revisions, so raise the target's too.
                 plan::store(&target, latest.revision, Vec::new()).await?;
             }
             Ok(_) => {}

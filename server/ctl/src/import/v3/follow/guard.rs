@@ -1,7 +1,7 @@
 //! Keeps the target from allowing a client more than the source does: by copying the users and
 //! roles, or else by comparing the rules of both sides for each key.
 
-use super::users::{Occasion, Users};
+use super::users::{SyncTrigger, Users};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::import::access::AccessCheck;
@@ -34,7 +34,7 @@ impl<'a> Guard<'a> {
             errln!("Note: only the cluster has authentication, so it keeps its users and roles");
             users = None;
         }
-        // If both sides get the same users, only the demand for a certificate can differ.
+        // If both sides get the same users, they can differ only in requiring client certificates.
         let needs_certificate = async |cluster: &Cluster| -> Result<bool> {
             let policy = Policy::new(&[]).with_transport(cluster.options()).await?;
             Ok(policy.needs_certificate)
@@ -58,7 +58,7 @@ impl<'a> Guard<'a> {
             access: None,
         };
         if guard.users.is_none() {
-            guard.sync(Occasion::Tick, []).await?;
+            guard.sync(SyncTrigger::Tick, []).await?;
         }
         Ok(guard)
     }
@@ -71,21 +71,23 @@ impl<'a> Guard<'a> {
         }
     }
 
-    /// Catches up with the source's rules. Fails if they now deny what the target allows for one of
-    /// the `copied` keys.
+    /// Copies or rereads the source's access rules. Fails if they now deny what the target allows
+    /// for one of the `copied` keys.
     pub(super) async fn sync<'k>(
         &mut self,
-        occasion: Occasion,
+        trigger: SyncTrigger,
         copied: impl IntoIterator<Item = &'k [u8]>,
     ) -> Result<()> {
         if let Some(users) = &mut self.users {
-            return users.sync(occasion).await;
+            return users.sync(trigger).await;
         }
-        let is_due = match occasion {
+        let is_due = match trigger {
             _ if self.allows_wider_access => false,
-            Occasion::Write => self.access.is_none() && policy::checks_logins(self.source).await?,
-            Occasion::Tick => self.access.is_none(),
-            Occasion::Cutover => true,
+            SyncTrigger::Write => {
+                self.access.is_none() && policy::checks_logins(self.source).await?
+            }
+            SyncTrigger::Tick => self.access.is_none(),
+            SyncTrigger::Cutover => true,
         };
         if !is_due {
             return Ok(());

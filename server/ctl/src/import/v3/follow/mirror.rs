@@ -1,4 +1,7 @@
 //! Writes the source's keys to the target, and tracks what the target holds without keeping values.
+//!
+//! An *audit* reads the target, to learn what it really holds. A *resync* lists the source, and
+//! writes what differs. A *foreign* write is one that another client has made to the target.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -15,7 +18,7 @@ use tokio::time::Instant;
 use super::guard::Guard;
 use super::target_leases::TargetLeases;
 use super::undone::Undone;
-use super::users::Occasion;
+use super::users::SyncTrigger;
 use crate::error::{Error, Result};
 use crate::import::FOLLOW_HEADROOM;
 use crate::import::v3::cluster::{Cluster, RANGE, prefix_range};
@@ -39,7 +42,7 @@ type Changes = BTreeMap<Bytes, Option<pb::KeyValue>>;
 struct Copied {
     mod_revision: i64,
     lease: i64,
-    /// Covers all fields.
+    /// A hash of the value, the revisions, the version and the lease.
     hash: u64,
     /// Whether it is known to have come from the source.
     is_confirmed: bool,
@@ -69,7 +72,7 @@ pub(super) struct Mirror<'a> {
     foreign_above: i64,
     /// The keys that a failed write may have deleted.
     uncertain: BTreeSet<Bytes>,
-    /// [`Cluster::outages`] of the source when its values were last distrusted.
+    /// [`Cluster::outages`] of the source when all copies were last marked as unconfirmed.
     source_outages: u64,
     pub(super) undone: Undone,
     /// All changes up to this revision of the source are copied.
@@ -78,12 +81,13 @@ pub(super) struct Mirror<'a> {
     pub(super) needs_audit: bool,
     /// Whether `keys` may differ from the source at `revision`.
     pub(super) needs_resync: bool,
-    /// When a change was last noticed that was not the end of a lease.
+    /// When a change by one of the source's clients was last seen. The end of a lease does not
+    /// count.
     pub(super) changed_at: Instant,
 }
 
 impl<'a> Mirror<'a> {
-    /// If it `replaces` the target's keys, those are not reported as another client's.
+    /// If `replaces` is set, the keys that the target already has are not reported as foreign.
     pub(super) fn new(
         source: &'a Cluster,
         target: &'a Cluster,
@@ -116,14 +120,15 @@ impl<'a> Mirror<'a> {
         self.keys.len()
     }
 
+    /// Whether neither an audit nor a resync is needed.
     pub(super) const fn is_settled(&self) -> bool {
         !self.needs_audit && !self.needs_resync && self.source_outages == self.source.outages()
     }
 
-    /// Catches up with the source's rules. Fails if the target exposes a key that was copied.
-    pub(super) async fn sync_access(&mut self, occasion: Occasion) -> Result<()> {
+    /// Copies or rereads the source's access rules. Fails if the target exposes a copied key.
+    pub(super) async fn sync_access(&mut self, trigger: SyncTrigger) -> Result<()> {
         let keys = self.keys.keys().map(|key| &**key);
-        self.guard.sync(occasion, keys).await
+        self.guard.sync(trigger, keys).await
     }
 
     pub(super) async fn sync_leases(&self) -> Result<()> {
@@ -137,7 +142,8 @@ impl<'a> Mirror<'a> {
         self.sync_leases().await
     }
 
-    /// Notices other writers, and keys that an expired lease has deleted.
+    /// Checks the target's revision, to detect other writers and keys that an expired lease has
+    /// deleted.
     pub(super) async fn check_target(&mut self) -> Result<()> {
         let revision = self.target.header(self.prefix).await?.revision;
         self.expect_revision(revision);
@@ -157,7 +163,7 @@ impl<'a> Mirror<'a> {
         }
     }
 
-    /// Runs the comparisons that are needed, and returns whether the source was listed again.
+    /// Runs an audit or a resync if one is needed. Returns whether it ran a resync.
     pub(super) async fn repair(&mut self) -> Result<bool> {
         if self.needs_audit {
             self.audit().await?;
@@ -307,6 +313,7 @@ impl<'a> Mirror<'a> {
         self.write_unverified(&changes).await
     }
 
+    /// Writes the changes, and leaves reading them back to the next audit.
     async fn write_unverified(&mut self, changes: &Changes) -> Result<()> {
         self.needs_audit |= !changes.is_empty();
         self.write(changes).await
@@ -337,7 +344,7 @@ impl<'a> Mirror<'a> {
             )));
         }
         if puts().next().is_some() {
-            self.sync_access(Occasion::Write).await?;
+            self.sync_access(SyncTrigger::Write).await?;
             self.guard.check(keys())?;
         }
         self.leases

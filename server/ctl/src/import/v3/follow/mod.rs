@@ -1,4 +1,5 @@
-//! `import --from-v3 --follow`: keeps the target equal to a running source, until a cutover.
+//! `import --from-v3 --follow`: keeps the target equal to a running source until the cutover, when
+//! the operator stops the writers and the import verifies the copy and exits.
 //!
 //! The loop applies the source's watch events. Anything unexpected on either side is repaired by
 //! one of two comparisons, neither of which depends on history:
@@ -25,14 +26,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::cluster::{Cluster, RANGE, prefix_range};
 use super::{Migration, leases, plan};
 use crate::error::{Error, Result};
-use crate::import::access::unchanged;
+use crate::import::access::note_nothing_changed;
 use crate::output::{self, errln, outln};
 use crate::signals::Signals;
 use guard::Guard;
 use mirror::Mirror;
 use source_watch::{SourceWatch, Update};
 use target_leases::TargetLeases;
-use users::{Occasion, Users};
+use users::{SyncTrigger, Users};
 
 /// How often leases and users are compared, and the lag is shown.
 const TICK: Duration = Duration::from_secs(2);
@@ -58,7 +59,7 @@ pub(super) async fn run(
     let can_log_in = copies_users && target.inherit_credentials(&source);
     let users = copies_users.then(|| Users::new(&source, &target, can_log_in));
     let guard = Guard::new(&source, &target, users, flags.allow_wider_access).await;
-    let guard = guard.map_err(unchanged)?;
+    let guard = guard.map_err(note_nothing_changed)?;
     let is_used = check_contents(flags, &source, &target, &guard).await?;
     // This comes first because it fails unless the target is quorate and the user is root.
     plan::store(&target, 0, Vec::new()).await?;
@@ -104,13 +105,13 @@ async fn check_contents(
         || has_keys(target).await?
         || flags.prefix.is_empty() && !leases::list(target).await?.is_empty();
     if is_used && !(flags.overwrite && flags.prune) {
-        return Err(unchanged(Error::new(format!(
+        return Err(note_nothing_changed(Error::new(format!(
             "the cluster already has keys, leases or users, and --follow replaces them with the \
              source's; to do so, or to resume, pass {RESUME}"
         ))));
     }
     if is_used && !has_keys(source).await? {
-        return Err(unchanged(Error::new(
+        return Err(note_nothing_changed(Error::new(
             "the source has no v3 keys with this prefix, so --prune would delete all of them",
         )));
     }
@@ -132,7 +133,7 @@ impl Follower<'_> {
         while !self
             .catch_up()
             .await
-            .or_else(|error| retry(error).map(|()| false))?
+            .or_else(|error| warn_if_transient(error).map(|()| false))?
         {
             sleep(RETRY_PAUSE).await;
         }
@@ -177,7 +178,8 @@ impl Follower<'_> {
     async fn follow(&mut self, signals: &mut Signals) -> Result<Signal> {
         let (mut tick, mut seen) = (Instant::now(), self.mirror.revision);
         loop {
-            // Only waiting is interrupted. A write that was dropped could still be applied later.
+            // A signal interrupts only the waiting, because the target could still apply a write
+            // whose future was dropped.
             let outcome = tokio::select! {
                 biased;
                 signal = signals.recv() => return Ok(signal),
@@ -193,7 +195,7 @@ impl Follower<'_> {
             };
             outcome.or_else(|error| {
                 self.watch = None;
-                retry(error)
+                warn_if_transient(error)
             })?;
             // The next tick opens the watch again.
             if self.watch.is_none() {
@@ -202,12 +204,13 @@ impl Follower<'_> {
         }
     }
 
-    /// Repairs whatever is known to differ. Returns whether the target has been read back since.
+    /// Runs any audit or resync that is needed. Returns whether no further one is needed.
     async fn catch_up(&mut self) -> Result<bool> {
-        self.mirror.sync_access(Occasion::Tick).await?;
+        self.mirror.sync_access(SyncTrigger::Tick).await?;
         let revision = self.mirror.revision;
         let repaired = self.mirror.repair().await;
-        // A listing misses a key that came and went. Under a prefix, the revision proves nothing.
+        // A resync misses a key that was created and deleted again, so any new revision counts as a
+        // change. With a prefix it does not, because other keys raise the revision too.
         if self.prefix.is_empty() && self.mirror.revision != revision {
             self.mirror.changed_at = Instant::now();
         }
@@ -217,7 +220,8 @@ impl Follower<'_> {
         Ok(self.mirror.is_settled())
     }
 
-    /// `seen` is the revision that had been copied at the previous tick.
+    /// Compares the two sides, and prints the lag. `seen` is the revision that had been copied at
+    /// the previous tick.
     async fn tick(&mut self, seen: i64) -> Result<()> {
         let (mut latest, began) = (self.source_revision().await?, Instant::now());
         self.mirror.check_target().await?;
@@ -273,14 +277,15 @@ impl Follower<'_> {
         Ok(header.revision)
     }
 
-    /// Fails with a transient error if a later cutover may succeed.
+    /// Verifies the copy and returns its revision. The error is transient if a later cutover may
+    /// succeed.
     async fn cut_over(&mut self) -> Result<i64> {
         let (began, mut has_rules) = (Instant::now(), false);
         let mut last = None;
         for _ in 0..CUTOVER_ATTEMPTS {
             let attempt = async {
                 if !has_rules {
-                    self.mirror.sync_access(Occasion::Cutover).await?;
+                    self.mirror.sync_access(SyncTrigger::Cutover).await?;
                     has_rules = true;
                 }
                 self.try_cut_over().await
@@ -392,8 +397,8 @@ async fn next(watch: &mut Option<SourceWatch>) -> Update {
     }
 }
 
-/// Reports an error that may pass, and returns any other.
-fn retry(error: Error) -> Result<()> {
+/// Prints a transient error as a warning, and returns any other error.
+fn warn_if_transient(error: Error) -> Result<()> {
     if !error.is_transient() {
         return Err(error);
     }

@@ -1,4 +1,4 @@
-//! A watch on the source that reports every revision, or that it cannot.
+//! A watch on the source that delivers the events of every revision, or else reports a gap.
 
 use futures_util::{FutureExt as _, stream};
 use prost::Message as _;
@@ -65,7 +65,7 @@ impl SourceWatch {
         }
     }
 
-    /// Cancelling the call loses nothing.
+    /// Waits for the next batch of events, or for the end of the watch. Cancel-safe.
     pub(super) async fn next(&mut self) -> Update {
         let (mut events, start) = (Vec::new(), self.revision);
         let mut bytes = 0;
@@ -78,7 +78,7 @@ impl SourceWatch {
                 break;
             };
             let before = events.len();
-            self.end = self.take(response, &mut events).err();
+            self.end = self.handle_response(response, &mut events).err();
             bytes += events[before..]
                 .iter()
                 .map(|it| it.encoded_len())
@@ -90,7 +90,7 @@ impl SourceWatch {
         }
     }
 
-    fn take(
+    fn handle_response(
         &mut self,
         response: std::result::Result<Option<pb::WatchResponse>, Status>,
         events: &mut Vec<pb::Event>,

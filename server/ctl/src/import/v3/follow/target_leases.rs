@@ -1,4 +1,5 @@
-//! Mirrors the source's leases, and renews them in the target until their owners have moved.
+//! Mirrors the source's leases, and renews them in the target until the clients that own them have
+//! moved there.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,8 @@ use crate::import::v3::leases::{self, Leases};
 use crate::import::v3::plan::name_keys;
 use crate::output::errln;
 
-/// For a lease that ended in the source before it could be read. The deletion of its keys follows.
+/// The TTL given to a lease that ended in the source before it could be read. The events that
+/// delete its keys arrive soon after.
 const ENDED_TTL: i64 = 60;
 const RENEWAL_CHECK: Duration = Duration::from_millis(100);
 
@@ -65,8 +67,8 @@ impl<'a> TargetLeases<'a> {
         Ok(())
     }
 
-    /// Makes the next [`sync`](Self::sync) read every TTL. An ID that was revoked and granted again
-    /// between two of them shows in no event and no list.
+    /// Makes the next [`sync`](Self::sync) read every TTL. If an ID is revoked and granted again
+    /// between two syncs, neither the events nor the lease list show it.
     pub(super) fn recheck_all(&self) {
         for held in self.held.borrow_mut().values_mut() {
             held.is_current = false;
@@ -118,8 +120,8 @@ impl<'a> TargetLeases<'a> {
         Ok(())
     }
 
-    /// Replaces a lease that the target has with another TTL. That deletes its keys, which the next
-    /// audit notices.
+    /// Grants the leases in the target. One that exists there with another TTL is revoked first.
+    /// That deletes its keys, which the next audit notices.
     async fn grant(&self, wanted: Leases) -> Result<()> {
         let mut others = leases::read(self.target, wanted.keys()).await?;
         self.check_keys(others.keys()).await?;

@@ -25,7 +25,8 @@ impl Undone {
         self.count
     }
 
-    /// The keys must not be changed unless this succeeds.
+    /// Saves the writes to a file, and prints a warning. The caller must not change the keys unless
+    /// this succeeds.
     pub(super) fn save(&mut self, kvs: &[pb::KeyValue]) -> Result<()> {
         let Some(names) = name_keys(kvs.iter().map(|kv| &kv.key)) else {
             return Ok(());

@@ -33,8 +33,8 @@ macro_rules! auth_call {
     };
 }
 
-/// A name that exists or is missing unexpectedly, as after a repeated request or a concurrent
-/// change, fails as transient. The next attempt lists the names again.
+/// Sends an auth request. "Already exists" and "not found" are transient errors here: they follow a
+/// repeated request or a concurrent change, and the next attempt lists the names again.
 async fn call<R: Message + Default + 'static>(
     cluster: &Cluster,
     path: &'static str,
@@ -51,7 +51,7 @@ async fn call<R: Message + Default + 'static>(
 
 /// Why the source's rules are read, which decides how much that may cost.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub(super) enum SyncTrigger {
     /// Keys are about to be written. They must not arrive before the rules that protect them.
     Write,
     Tick,
@@ -112,8 +112,8 @@ impl<'a> Users<'a> {
     }
 
     /// Copies the users and roles if they have changed.
-    pub(super) async fn sync(&mut self, occasion: Occasion) -> Result<()> {
-        if occasion == Occasion::Write {
+    pub(super) async fn sync(&mut self, trigger: SyncTrigger) -> Result<()> {
+        if trigger == SyncTrigger::Write {
             // With etcd 3.4, the version takes a request for each user and role.
             let is_due = if self.auth.is_enabled() {
                 self.detects_passwords
@@ -126,7 +126,7 @@ impl<'a> Users<'a> {
         }
         let version = self.version().await?;
         let may_miss_passwords =
-            occasion == Occasion::Cutover && self.auth.is_enabled() && !self.detects_passwords;
+            trigger == SyncTrigger::Cutover && self.auth.is_enabled() && !self.detects_passwords;
         if self.copied.as_ref() == Some(&version) && !may_miss_passwords {
             return Ok(());
         }
@@ -135,7 +135,7 @@ impl<'a> Users<'a> {
             true => Arc::default(),
             false => self.download().await?,
         };
-        // A write that fails may leave any part of it in the target.
+        // `copied` is cleared first, because a failed write may be partly applied in the target.
         let is_equal = self.copied.take().is_some() && auth == self.auth;
         if !auth.is_enabled() && policy::is_enabled(self.target).await? {
             errln!("Warning: the source has turned authentication off; the cluster keeps it on");
@@ -146,7 +146,8 @@ impl<'a> Users<'a> {
         Ok(())
     }
 
-    /// Changes with the source's users and roles. With etcd 3.4, it misses new passwords.
+    /// Returns a fingerprint of the source's users and roles. With etcd 3.4, it does not change
+    /// when a password does.
     async fn version(&mut self) -> Result<Vec<u8>> {
         let source = self.source;
         let status = source.retry("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {});
@@ -208,8 +209,9 @@ impl<'a> Users<'a> {
         read.await.map_err(Error::new)?
     }
 
-    /// Roles are deleted and added again, which also revokes them from all users. Users lose the
-    /// root role last, because this process may depend on it.
+    /// Replaces the target's users and roles with `auth`. Roles are deleted and added again, which
+    /// also revokes them from all users. Users lose the root role last, because this process may
+    /// depend on it.
     async fn write(&self, auth: &Auth) -> Result<()> {
         let target = self.target;
         let (old_users, old_roles) = names(target).await?;
@@ -264,7 +266,8 @@ impl<'a> Users<'a> {
         Ok(())
     }
 
-    /// A user that `exists` may be the one of this process, and is therefore changed in place.
+    /// Writes one user. If it `exists`, this process may be logged in as that user, so it is
+    /// changed in place.
     async fn write_user(&self, auth: &Auth, name: &str, user: &User, exists: bool) -> Result<()> {
         let target = self.target;
         let has_hash = user.password.starts_with('$');
