@@ -28,7 +28,7 @@ const SECONDS: f64 = 10.0;
 const GROWTH_MAX: f64 = 2.0;
 
 /// A follower has caught up when it is within this many entries of the leader.
-const NEAR: u64 = 2000;
+const LAG_MAX: u64 = 2000;
 
 /// After this the bench gives up.
 const CATCHUP_MAX: Duration = Duration::from_secs(300);
@@ -54,7 +54,7 @@ fn run(keys: usize, rate: Option<usize>) -> io::Result<bool> {
     let leader = leader(&cluster)?;
     let lagging_follower = (leader + 1) % cluster.members.len();
     cluster.members[lagging_follower].kill()?;
-    let at = [cluster.members[leader].address];
+    let addresses = [cluster.members[leader].address];
     let fill = Load {
         kind: Kind::Put(VALUE_BYTES),
         connections: 128,
@@ -62,36 +62,36 @@ fn run(keys: usize, rate: Option<usize>) -> io::Result<bool> {
         keys,
         first_key: 0,
     };
-    println!("load   {}", load::run(&at, fill)?);
+    println!("load   {}", load::run(&addresses, fill)?);
     let rate = match rate {
         Some(rate) => f64::from(u32::try_from(rate).map_err(io::Error::other)?),
-        None => load::run(&at, puts(20_000, keys))?.rate() / 2.0,
+        None => load::run(&addresses, puts(20_000, keys))?.rate() / 2.0,
     };
     println!("rate   {rate:.0}/s at {CONNECTIONS} connections");
-    let before = measure(at, keys, rate)?;
+    let before = measure(addresses, keys, rate)?;
     show("before", &before);
     let resident = cluster.members[leader].resident()?;
 
     let peak = Peak::watch(cluster.members[leader].process());
     let began = Instant::now();
     cluster.members[lagging_follower].revive()?;
-    let is_there = Arc::new(AtomicBool::new(false));
-    let told = Arc::clone(&is_there);
+    let is_caught_up = Arc::new(AtomicBool::new(false));
+    let stop_load = Arc::clone(&is_caught_up);
     let loading = thread::spawn(move || -> io::Result<Vec<Report>> {
         let mut reports = Vec::new();
-        while !told.load(Ordering::Relaxed) {
-            reports.push(measure_for(at, keys, rate, 2.0)?);
+        while !stop_load.load(Ordering::Relaxed) {
+            reports.push(measure_for(addresses, keys, rate, 2.0)?);
         }
         Ok(reports)
     });
-    let took = caught_up(&cluster, leader, lagging_follower, began);
-    is_there.store(true, Ordering::Relaxed);
+    let took = wait_until_caught_up(&cluster, leader, lagging_follower, began);
+    is_caught_up.store(true, Ordering::Relaxed);
     let reports = loading.join().map_err(|_| io::Error::other("panicked"))??;
     let took = took?;
-    let during = together(reports)?;
+    let during = merge_reports(reports)?;
     show("during", &during);
     let peak = peak.end();
-    let after = measure(at, keys, rate)?;
+    let after = measure(addresses, keys, rate)?;
     show("after", &after);
     let mib = |bytes: u64| bytes >> 20;
     println!("caught up after {took:.1?}");
@@ -130,21 +130,26 @@ fn puts(requests: usize, keys: usize) -> Load {
     }
 }
 
-fn measure(at: [SocketAddr; 1], keys: usize, rate: f64) -> io::Result<Report> {
-    measure_for(at, keys, rate, SECONDS)
+fn measure(addresses: [SocketAddr; 1], keys: usize, rate: f64) -> io::Result<Report> {
+    measure_for(addresses, keys, rate, SECONDS)
 }
 
-fn measure_for(at: [SocketAddr; 1], keys: usize, rate: f64, seconds: f64) -> io::Result<Report> {
+fn measure_for(
+    addresses: [SocketAddr; 1],
+    keys: usize,
+    rate: f64,
+    seconds: f64,
+) -> io::Result<Report> {
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         reason = "some ten thousands"
     )]
     let requests = (rate * seconds) as usize;
-    load::run_at(&at, puts(requests, keys), rate)
+    load::run_at(&addresses, puts(requests, keys), rate)
 }
 
-fn together(reports: Vec<Report>) -> io::Result<Report> {
+fn merge_reports(reports: Vec<Report>) -> io::Result<Report> {
     let mut all = reports.into_iter();
     let mut sum = all.next().ok_or_else(|| io::Error::other("no load"))?;
     for report in all {
@@ -159,50 +164,53 @@ fn show(when: &str, report: &Report) {
     println!("{when:<6} {report}");
 }
 
-fn caught_up(
+fn wait_until_caught_up(
     cluster: &Cluster,
     leader: usize,
     lagging_follower: usize,
     began: Instant,
 ) -> io::Result<Duration> {
-    let is_near = || {
+    let check_lag = || {
         // The follower does not respond while it starts.
         let reached = cluster.members[lagging_follower].applied().unwrap_or(0);
         match cluster.members[leader].applied() {
-            Ok(applied) if reached + NEAR < applied => None,
+            Ok(applied) if reached + LAG_MAX < applied => None,
             result => Some(result),
         }
     };
     let wait = Wait::up_to(CATCHUP_MAX.saturating_sub(began.elapsed()));
     let wait = wait.every(Duration::from_millis(100));
-    wait.blocking("the follower catches up", is_near)??;
+    wait.blocking("the follower catches up", check_lag)??;
     Ok(began.elapsed())
 }
 
 /// Samples the peak resident memory of a process.
 struct Peak {
-    most: Arc<AtomicU64>,
-    over: Arc<AtomicBool>,
+    max_bytes: Arc<AtomicU64>,
+    is_stopped: Arc<AtomicBool>,
 }
 
 impl Peak {
     fn watch(process: u32) -> Self {
-        let (most, over) = (
+        let (max_bytes, is_stopped) = (
             Arc::new(AtomicU64::new(0)),
             Arc::new(AtomicBool::new(false)),
         );
-        let (told, until) = (Arc::clone(&most), Arc::clone(&over));
+        let (sampled_max, should_stop) = (Arc::clone(&max_bytes), Arc::clone(&is_stopped));
         thread::spawn(move || {
-            while !until.load(Ordering::Relaxed) {
-                told.fetch_max(memory(process, "VmRSS:").unwrap_or(0), Ordering::Relaxed);
+            while !should_stop.load(Ordering::Relaxed) {
+                sampled_max.fetch_max(memory(process, "VmRSS:").unwrap_or(0), Ordering::Relaxed);
                 thread::sleep(Duration::from_millis(50));
             }
         });
-        Self { most, over }
+        Self {
+            max_bytes,
+            is_stopped,
+        }
     }
 
     fn end(self) -> u64 {
-        self.over.store(true, Ordering::Relaxed);
-        self.most.load(Ordering::Relaxed)
+        self.is_stopped.store(true, Ordering::Relaxed);
+        self.max_bytes.load(Ordering::Relaxed)
     }
 }

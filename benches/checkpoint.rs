@@ -1,4 +1,5 @@
-//! What a checkpoint costs at a million keys: the bytes it writes, and the longest pause it causes.
+//! Measures what a checkpoint (a write of the store's changes to disk) costs at a million keys: the
+//! bytes it writes, and the longest pause it causes.
 //!
 //! `cargo bench -p quorate-benches --bench checkpoint [-- --keys N]`. It first measures the store
 //! alone, where a checkpoint only extracts the changes. It then runs a whole member in the
@@ -33,19 +34,19 @@ fn main() -> Result<(), Box<dyn Error>> {
     let at = arguments.iter().position(|argument| argument == "--keys");
     let keys = at.and_then(|at| arguments.get(at + 1)?.parse().ok());
     let keys = keys.unwrap_or(1_000_000);
-    store_alone(keys);
+    measure_store(keys);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    runtime.block_on(member(keys))
+    runtime.block_on(measure_member(keys))
 }
 
 /// Only `take_changes` pauses the driver. Another thread does the encoding.
-fn store_alone(keys: usize) {
+fn measure_store(keys: usize) {
     let mut applier = Applier::new(keys, VALUE_BYTES);
     let mut rng = Rng::new(1);
     for changed in CHANGED {
-        for number in any_keys(&mut rng, keys, changed) {
+        for number in random_keys(&mut rng, keys, changed) {
             applier.apply(&put(key(number), VALUE_BYTES, None));
         }
         let began = Instant::now();
@@ -67,7 +68,7 @@ fn store_alone(keys: usize) {
 }
 
 /// Measures a member that checkpoints after each fixed number of changed keys.
-async fn member(keys: usize) -> Result<(), Box<dyn Error>> {
+async fn measure_member(keys: usize) -> Result<(), Box<dyn Error>> {
     // The weight that core gives an entry: key, value and 64 bytes of IDs.
     let weight = key(0).len() + VALUE_BYTES + 64;
     for changed in &CHANGED[1..] {
@@ -88,7 +89,7 @@ async fn member(keys: usize) -> Result<(), Box<dyn Error>> {
         let disk = disk_writes();
         for _ in 0..ROUNDS {
             node.metrics().reset_pause();
-            write(&node, any_keys(&mut rng, keys, *changed).collect()).await?;
+            write(&node, random_keys(&mut rng, keys, *changed).collect()).await?;
             settle(&node).await;
             pauses.push(node.metrics().longest_pause());
         }
@@ -112,18 +113,18 @@ async fn member(keys: usize) -> Result<(), Box<dyn Error>> {
 
 /// Puts these keys, many at a time.
 async fn write(node: &Node, keys: Vec<usize>) -> Result<(), Box<dyn Error>> {
-    let mut lanes = tokio::task::JoinSet::new();
-    for lane in keys.chunks(keys.len().div_ceil(IN_FLIGHT).max(1)) {
-        let (node, lane) = (node.clone(), lane.to_vec());
-        lanes.spawn(async move {
-            for number in lane {
+    let mut writers = tokio::task::JoinSet::new();
+    for chunk in keys.chunks(keys.len().div_ceil(IN_FLIGHT).max(1)) {
+        let (node, chunk) = (node.clone(), chunk.to_vec());
+        writers.spawn(async move {
+            for number in chunk {
                 node.propose(put(key(number), VALUE_BYTES, None)).await?;
             }
             Ok::<(), quorate_core::RequestError>(())
         });
     }
-    while let Some(lane) = lanes.join_next().await {
-        lane??;
+    while let Some(result) = writers.join_next().await {
+        result??;
     }
     Ok(())
 }
@@ -145,7 +146,7 @@ fn checkpoint_time(node: &Node) -> Duration {
     node.metrics().checkpoint_time()
 }
 
-fn any_keys(rng: &mut Rng, keys: usize, count: usize) -> impl Iterator<Item = usize> + '_ {
+fn random_keys(rng: &mut Rng, keys: usize, count: usize) -> impl Iterator<Item = usize> + '_ {
     (0..count)
         .map(move |_| usize::try_from(rng.below(keys as u64)).expect("a key number fits usize"))
 }

@@ -1,4 +1,5 @@
-//! Large operations and stalled readers: do they disturb other clients, the leader, or memory?
+//! Checks that large operations and stalled readers do not delay other clients, cause an election
+//! or use much memory.
 //!
 //! `cargo bench -p quorate-benches --bench large [-- --only TEXT --percent N --program PATH]`
 //!

@@ -1,5 +1,5 @@
-//! Times the routes from etcd and back: the cutover of `--follow`, saving and converting a
-//! snapshot, and the swap in place.
+//! Times the ways to migrate from etcd and back: the cutover of `import --follow`, saving and
+//! converting a snapshot, and starting quorate on etcd's data directory (the "swap").
 //!
 //! `cargo bench -p quorate-benches --bench migration [-- --mib N --value-bytes N]`, after
 //! `cargo build --release -p quorate`.

@@ -13,13 +13,14 @@ const VALUE_BYTES: usize = 100;
 const CHECKPOINT_PUTS: u64 = 100_000;
 
 fn sizes(criterion: &mut Criterion) {
-    // With --test everything runs once: a million keys would be most of it.
+    // With `--test`, each benchmark runs once, and loading a million keys would take most of the
+    // time.
     let is_test = std::env::args().any(|argument| argument == "--test");
     let sizes = [10_000, if is_test { 20_000 } else { 1_000_000 }];
     for keys in sizes {
         let mut applier = Applier::new(keys, VALUE_BYTES);
         let mut rng = Rng::new(1);
-        let mut any =
+        let mut random_key =
             move || usize::try_from(rng.below(keys as u64)).expect("a key number fits usize");
         let mut group = criterion.benchmark_group(format!("store/{keys} keys"));
         let mut count = 0;
@@ -28,7 +29,7 @@ fn sizes(criterion: &mut Criterion) {
             bencher.iter_custom(|times| {
                 let mut spent = Duration::ZERO;
                 for _ in 0..times {
-                    let command = put(key(any()), VALUE_BYTES, None);
+                    let command = put(key(random_key()), VALUE_BYTES, None);
                     let began = Instant::now();
                     applier.apply(&command);
                     spent += began.elapsed();

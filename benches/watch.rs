@@ -58,7 +58,7 @@ fn live(criterion: &mut Criterion) {
 }
 
 /// A watch that replays the whole history without finding a match.
-fn lagging_follower(criterion: &mut Criterion) {
+fn replay_history(criterion: &mut Criterion) {
     let mut applier = Applier::new(1, VALUE_BYTES);
     let first = applier.store.revision().next();
     for number in 0..5000 {
@@ -110,5 +110,5 @@ fn deliver_all(watches: &mut Watches, applier: &Applier) -> usize {
     delivered
 }
 
-criterion_group!(watch, live, lagging_follower);
+criterion_group!(watch, live, replay_history);
 criterion_main!(watch);

@@ -28,14 +28,15 @@ fn main() -> ExitCode {
     if !arguments.iter().any(|argument| argument == "--bench") {
         return ExitCode::SUCCESS;
     }
-    let number = |name: &str, usual: usize| {
+    let number = |name: &str, fallback: usize| {
         let at = arguments.iter().position(|argument| argument == name);
         let given = at.and_then(|at| arguments.get(at + 1)?.parse().ok());
-        given.unwrap_or(usual)
+        given.unwrap_or(fallback)
     };
     let stall = Duration::from_secs(number("--stall", 10) as u64);
     let server = Server::quorate("quorate", &[]);
-    match server.and_then(|server| local(stalled(&server, stall, number("--stalled", 1)))) {
+    match server.and_then(|server| run_local(measure_stall(&server, stall, number("--stalled", 1))))
+    {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("the bench failed: {error}");
@@ -48,7 +49,7 @@ fn nanos(nanos: u64) -> Duration {
     Duration::from_micros(nanos / 1000)
 }
 
-fn local<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+fn run_local<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -60,12 +61,12 @@ struct Tally {
     /// When each event was sent.
     sent: RefCell<Vec<Instant>>,
     /// How many watchers received each event.
-    got: RefCell<Vec<usize>>,
+    received: RefCell<Vec<usize>>,
     latency: RefCell<Histogram<u64>>,
     watchers: usize,
     /// The number of events that all watchers have received.
-    done: Cell<usize>,
-    more: Notify,
+    delivered: Cell<usize>,
+    changed: Notify,
     failure: RefCell<Option<String>>,
 }
 
@@ -73,48 +74,51 @@ impl Tally {
     fn new(watchers: usize) -> Rc<Self> {
         Rc::new(Self {
             sent: RefCell::default(),
-            got: RefCell::default(),
+            received: RefCell::default(),
             latency: RefCell::new(
                 Histogram::new(3).expect("three significant digits are supported"),
             ),
             watchers,
-            done: Cell::new(0),
-            more: Notify::new(),
+            delivered: Cell::new(0),
+            changed: Notify::new(),
             failure: RefCell::default(),
         })
     }
 
-    fn send(&self) -> usize {
+    /// Records the send time of a new event, and returns its sequence number.
+    fn record_send(&self) -> usize {
         self.sent.borrow_mut().push(Instant::now());
-        self.got.borrow_mut().push(0);
-        self.got.borrow().len() - 1
+        self.received.borrow_mut().push(0);
+        self.received.borrow().len() - 1
     }
 
     fn receive(&self, event: usize, now: Instant) {
-        let late = now.duration_since(self.sent.borrow()[event]);
-        let late = u64::try_from(late.as_nanos()).unwrap_or(u64::MAX);
-        let _ = self.latency.borrow_mut().record(late);
-        let got = &mut self.got.borrow_mut()[event];
-        *got += 1;
-        if *got == self.watchers {
-            self.done.set(self.done.get() + 1);
-            self.more.notify_one();
+        let delay = now.duration_since(self.sent.borrow()[event]);
+        let delay = u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX);
+        let _ = self.latency.borrow_mut().record(delay);
+        let received = &mut self.received.borrow_mut()[event];
+        *received += 1;
+        if *received == self.watchers {
+            self.delivered.set(self.delivered.get() + 1);
+            self.changed.notify_one();
         }
     }
 
     fn fail(&self, description: String) {
         self.failure.borrow_mut().get_or_insert(description);
-        self.more.notify_one();
+        self.changed.notify_one();
     }
 
-    async fn until(&self, done: usize) -> io::Result<()> {
-        while self.done.get() < done {
-            let woken = tokio::time::timeout(Duration::from_secs(30), self.more.notified()).await;
+    async fn wait_for_events(&self, done: usize) -> io::Result<()> {
+        while self.delivered.get() < done {
+            let woken =
+                tokio::time::timeout(Duration::from_secs(30), self.changed.notified()).await;
             if let Some(description) = self.failure.borrow().as_ref() {
                 return Err(io::Error::other(description.clone()));
             }
             if woken.is_err() {
-                let description = format!("only {} of {done} events reached all", self.done.get());
+                let description =
+                    format!("only {} of {done} events reached all", self.delivered.get());
                 return Err(io::Error::other(description));
             }
         }
@@ -160,7 +164,7 @@ fn event(line: &[u8]) -> Option<(usize, u64)> {
 }
 
 /// Measures the active watchers with and without `slow` stalled ones, which later resume reading.
-async fn stalled(server: &Server, span: Duration, slow: usize) -> io::Result<()> {
+async fn measure_stall(server: &Server, span: Duration, slow: usize) -> io::Result<()> {
     let address = server.address;
     let target = "/v2/keys/stall?wait=true&stream=true";
     for slow in [0, slow] {
@@ -188,7 +192,7 @@ async fn stalled(server: &Server, span: Duration, slow: usize) -> io::Result<()>
                         tokio::time::sleep(Duration::from_millis(1)).await;
                         continue;
                     }
-                    let number = tally.send();
+                    let number = tally.record_send();
                     let value = format!("{number:08}{:x<STALL_BYTES$}", "");
                     put(&mut stream, "stall", &value).await?;
                 }
@@ -199,7 +203,7 @@ async fn stalled(server: &Server, span: Duration, slow: usize) -> io::Result<()>
             writer.await.map_err(io::Error::other)??;
         }
         let events = tally.sent.borrow().len();
-        tally.until(events).await?;
+        tally.wait_for_events(events).await?;
         let grown = server.resident()?.saturating_sub(before) / 1024;
         let latency = tally.latency.borrow().clone();
         println!(
@@ -212,13 +216,13 @@ async fn stalled(server: &Server, span: Duration, slow: usize) -> io::Result<()>
             nanos(latency.max()),
         );
         for (stream, rest) in stalled.into_iter().take(1) {
-            let alone = Tally::new(1);
+            let resumed = Tally::new(1);
             for _ in 0..events {
-                alone.send();
+                resumed.record_send();
             }
             let began = Instant::now();
-            spawn_local(watch(stream, rest, Rc::clone(&alone)));
-            alone.until(events).await?;
+            spawn_local(watch(stream, rest, Rc::clone(&resumed)));
+            resumed.wait_for_events(events).await?;
             println!(
                 "one resumes: all {events} events in {:.1?}, none missing",
                 began.elapsed()
@@ -252,18 +256,18 @@ async fn put(stream: &mut TcpStream, key: &str, value: &str) -> io::Result<()> {
         value.len() + 6
     );
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::with_capacity(1024);
+    let mut response = Vec::with_capacity(1024);
     // The response ends with its single-line JSON body.
-    while !answer.ends_with(b"}\n") {
-        if stream.read_buf(&mut answer).await? == 0 {
+    while !response.ends_with(b"}\n") {
+        if stream.read_buf(&mut response).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
-    if answer.starts_with(b"HTTP/1.1 20") {
+    if response.starts_with(b"HTTP/1.1 20") {
         Ok(())
     } else {
         Err(io::Error::other(
-            String::from_utf8_lossy(&answer).into_owned(),
+            String::from_utf8_lossy(&response).into_owned(),
         ))
     }
 }

@@ -1,4 +1,4 @@
-//! Cases in which a client tries to take a member's time or memory.
+//! Cases in which a client tries to use up a member's CPU time or memory.
 
 use std::iter::{once, repeat_n};
 use std::time::{Duration, Instant};

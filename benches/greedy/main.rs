@@ -1,4 +1,5 @@
-//! Greedy clients: can one of them stall, depose or exhaust a member?
+//! Checks that a greedy client, one that misuses the API or demands too much, cannot stall a
+//! member, cause an election or exhaust a member's memory.
 //!
 //! `cargo bench -p quorate-benches --bench greedy [-- --only TEXT --mutual-tls --program PATH]`
 //!

@@ -1,4 +1,5 @@
-//! Three members, a well-behaved client, and the measurements around one case.
+//! Starts three members, and measures elections, memory, CPU time and the latency of a well-behaved
+//! client while one case runs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -68,7 +69,7 @@ pub(crate) struct Measured {
     /// The largest growth of a member's resident memory.
     pub(crate) added_mib: u64,
     budget_mib: u64,
-    /// Of all members together.
+    /// The CPU time of all members together.
     pub(crate) cpu: Duration,
     pub(crate) outcome: String,
 }

@@ -1,4 +1,5 @@
-//! Cases in which a user with a login holds events, reads or the audit log.
+//! Cases in which a logged-in user tries to pin events in memory, delay other reads or flood the
+//! audit log.
 
 use std::iter::repeat_n;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use crate::Result;
 use crate::clients::{Watches, fill, key, nest, put, put_each, range, tally, txn, watch};
 use crate::rig::{Measured, Rig};
 
-/// How long root's large read may take while a user's wait.
+/// How long root's large read may take while another user's reads are queued.
 const ROOT_READ_MAX: Duration = Duration::from_secs(1);
 
 /// A transaction of `size` bytes of tiny deletes is refused, since the user may not write its keys.

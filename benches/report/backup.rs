@@ -1,4 +1,4 @@
-//! The lag of a continuous backup, and what it costs three members, at a fixed rate of writes.
+//! Measures the lag of a continuous backup, and its cost to three members, at a fixed write rate.
 
 use std::io;
 use std::net::SocketAddr;

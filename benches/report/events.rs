@@ -1,4 +1,4 @@
-//! Watch delivery under several shapes of load, and lease keepalives.
+//! Measures watch delivery under several kinds of load, and lease keepalives.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! The highest rate of Kubernetes updates that stays within the latency limit.
+//! Searches for the highest rate of Kubernetes updates that stays within the latency limit.
 
 use std::io;
 use std::time::Duration;
@@ -15,7 +15,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let mut plan = settings.plan(Workload::Kubernetes, 256);
     (plan.compacts, plan.connections) = (true, 1);
     plan.duration *= 2;
-    // Large enough for deferred merges.
+    // Enough data that quorate defers the compaction of its tables, as it does for large stores.
     plan.keys = settings.keys / 20;
     let mut rows = Vec::new();
     for (members, size) in [(1, "1 member"), (3, "3 members")] {

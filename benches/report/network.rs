@@ -1,4 +1,4 @@
-//! Three members with the network and disk latency of real deployments.
+//! Measures three members with the network and disk latency of real deployments.
 
 use std::io;
 use std::process::Command;

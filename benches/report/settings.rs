@@ -1,4 +1,4 @@
-//! The command line.
+//! Defines the report's command line, and builds load plans from it.
 
 use std::path::PathBuf;
 use std::time::Duration;

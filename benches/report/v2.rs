@@ -1,4 +1,4 @@
-//! The v2 API beside etcd, a no-op server and optionally an earlier quorate.
+//! Compares quorate's v2 API with etcd, a no-op server and optionally an earlier quorate.
 
 use std::io;
 

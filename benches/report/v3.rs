@@ -1,4 +1,5 @@
-//! The v3 API: requests under etcd's own benchmark tool, and the cost of a page by store size.
+//! Measures the v3 API: requests under etcd's own benchmark tool, and the cost of reading one page
+//! of a range by store size.
 
 use std::io;
 

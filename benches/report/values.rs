@@ -1,4 +1,4 @@
-//! The time, disk writes and memory that values of 4 KiB cost one member.
+//! Measures the time, disk writes and memory that values of 4 KiB cost one member.
 
 use std::io;
 use std::time::Duration;

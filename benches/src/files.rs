@@ -30,12 +30,12 @@ impl Files for MemoryDirectory {
     }
 
     fn allocate(&mut self, name: &str, bytes: u64) -> Result<(), FileError> {
-        self.0.insert(name.into(), vec![0; place(bytes)]);
+        self.0.insert(name.into(), vec![0; to_usize(bytes)]);
         Ok(())
     }
 
     fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
-        let rest = self.file(name)?.get(place(offset)..).unwrap_or_default();
+        let rest = self.file(name)?.get(to_usize(offset)..).unwrap_or_default();
         let bytes = rest.get(..buffer.len());
         let bytes = bytes.ok_or_else(|| FileError::Other("the file ends before".into()))?;
         buffer.copy_from_slice(bytes);
@@ -44,7 +44,7 @@ impl Files for MemoryDirectory {
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
         let file = self.0.get_mut(name).ok_or(FileError::NotFound)?;
-        let begin = place(offset);
+        let begin = to_usize(offset);
         file[begin..begin + bytes.len()].copy_from_slice(bytes);
         Ok(())
     }
@@ -68,7 +68,7 @@ impl Files for MemoryDirectory {
     }
 }
 
-fn place(offset: u64) -> usize {
+fn to_usize(offset: u64) -> usize {
     usize::try_from(offset).expect("memory is addressable")
 }
 
@@ -134,7 +134,7 @@ impl Files for TempDirectory {
     fn allocate(&mut self, name: &str, bytes: u64) -> Result<(), FileError> {
         self.open.remove(name);
         // Write zeros as the runtime does, because blocks that were written before sync faster.
-        fs::write(self.path.join(name), vec![0; place(bytes)]).map_err(failed)?;
+        fs::write(self.path.join(name), vec![0; to_usize(bytes)]).map_err(failed)?;
         self.file(name)?.sync_all().map_err(failed)
     }
 

@@ -1,4 +1,4 @@
-//! Commands, stores and replicas to measure.
+//! Builds the commands, stores and in-memory clusters that the benchmarks of core measure.
 
 use std::collections::VecDeque;
 
@@ -73,7 +73,7 @@ pub fn short_history() -> Command {
     }
 }
 
-/// A store, and the log it applies.
+/// Applies commands to a store, giving each the next log index.
 #[derive(Clone, Debug)]
 pub struct Applier {
     /// The store.
