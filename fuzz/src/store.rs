@@ -52,7 +52,7 @@ enum Action {
     Progress { watch: u8 },
     /// A watch is closed.
     Unwatch { watch: u8 },
-    /// The pending reads of history slices succeed or fail.
+    /// The pending reads of slices (the chunks in which watch history is stored) succeed or fail.
     ReadHistory { succeeds: bool },
 }
 
@@ -99,6 +99,7 @@ struct Harness {
 #[derive(Debug)]
 struct Watcher {
     filter: Filter,
+    /// How many more events the store may send to this watch.
     credit: u64,
     /// The lowest index that the next event may have.
     next: V2Index,

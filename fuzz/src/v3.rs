@@ -25,9 +25,9 @@ const TXN_OPS_MAX: usize = 128;
 /// The input is a list of records, each a method name, a space and a message in JSON or protobuf.
 /// The methods `set` and `rm` take a path, and write through v2.
 ///
-/// A write has the same effect when it is applied in steps, and takes at most one revision. A
-/// refused one changes no key. Reads, watches, checkpoints and backups agree with the keys that
-/// each revision had.
+/// Checks that a write has the same effect when it is applied in steps, and uses at most one
+/// revision. A refused write changes no key. Reads, watches, checkpoints and backups must agree
+/// with the keys that each revision had.
 pub fn v3(data: &[u8]) {
     let mut harness = Harness::new();
     for record in data.split(|&byte| byte == SEPARATOR).take(RECORDS_MAX) {
@@ -232,7 +232,7 @@ impl Harness {
             };
             assert!(!is_filtered && event.kv.mod_revision >= start);
         }
-        // An import has no events, and takes the revision at the floor.
+        // An import has no events, and its revision becomes the oldest readable one (the floor).
         if watch.no_put || watch.no_delete || start <= store.v3_floor() {
             return;
         }

@@ -1,4 +1,5 @@
-//! The in-memory disk of a fuzzed member.
+//! The in-memory disk of a fuzzed member: its log, its checkpointed tables, and its slices (the
+//! chunks in which watch history is stored).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,8 @@ pub(super) struct Disk {
     /// The entry before the first one in `entries`.
     start: LogId,
     entries: Vec<Entry>,
-    /// After corruption, the highest index that the log once held.
+    /// After corruption, the highest index that the log once held. The member must get the entries
+    /// through it from the leader again.
     repair_target: Option<Index>,
     tables: BTreeMap<Vec<u8>, Vec<u8>>,
     pub(super) checkpointed: LogId,

@@ -1,4 +1,5 @@
-//! A replica with a minimal driver, which checks the replica's side of their contract.
+//! Runs one replica under a minimal driver (the code that performs its I/O), and checks that the
+//! replica's outputs follow the driver contract.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -50,12 +51,14 @@ pub(super) struct Member {
 
 #[derive(Debug, Default)]
 struct Watcher {
+    /// How many more events the replica may send to this watch.
     credit: u64,
     /// The watch has received every matching event up to this index.
     seen: V2Index,
 }
 
-/// Starts a replica. One start in four learns no peer formats, which postpones activation.
+/// Starts a replica. In one start in four, it does not learn which cluster formats its peers
+/// support, which postpones the activation of a newer format.
 fn start(recovered: RecoveredState, now: Instant) -> Replica {
     let bootstrap = recovered.birth.clone();
     let learns_peer_formats = recovered.seed % 4 != 1;

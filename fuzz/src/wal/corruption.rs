@@ -30,7 +30,7 @@ pub(super) enum Recovery {
 }
 
 /// Corrupts the log and checks its recovery. If that succeeds, appends `writes`, where `None` is a
-/// seal.
+/// seal: an empty write that records where the log ends.
 pub(super) fn corrupt_and_recover(
     harness: &mut Harness,
     corruptions: &[Corruption],

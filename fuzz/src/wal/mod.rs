@@ -1,4 +1,7 @@
 //! Fuzzes the WAL with crashes, full disks and corruption.
+//!
+//! A *seal* is an empty write that records where the log ends, so that recovery can tell the
+//! corruption of the last real write from a write that a crash interrupted.
 
 mod corruption;
 mod model;

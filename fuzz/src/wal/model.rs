@@ -13,7 +13,8 @@ pub(super) struct Model {
     entries: Vec<Entry>,
     hard_state: HardState,
     pub(super) seq: WriteSeq,
-    /// After corruption: the index through which the log needs repair.
+    /// After corruption, the highest index that the log once held. Cleared when the log reaches it
+    /// again.
     pub(super) repair_target: Option<Index>,
 }
 
@@ -79,7 +80,7 @@ impl Model {
         self.next_write(entries)
     }
 
-    /// Applies and returns an empty write, which seals the log.
+    /// Applies and returns a seal: an empty write that records where the log ends.
     pub(super) fn seal(&mut self) -> Write {
         self.next_write(Vec::new())
     }

@@ -1,4 +1,5 @@
-//! The clients of one round that use only v2, and the history of their requests.
+//! Runs the clients that use only v2 during one round (one injected fault), and records their
+//! requests for the checker.
 //!
 //! Each round has its own directories, which keeps the checker's search small. Every written value
 //! is unique. Half of the writes carry an idempotency key and are retried on other members.
@@ -177,10 +178,10 @@ impl Workload {
         let header = call
             .is_idempotent
             .then(|| format!("Idempotency-Key: {value}\r\n"));
-        let asked = call
+        let invocation = call
             .request
             .to_checker(&call.key, &value, call.is_idempotent);
-        self.history().asks(self.now(), call.id, &asked);
+        self.history().asks(self.now(), call.id, &invocation);
         let outcome = send(endpoint, &request, &header.unwrap_or_default(), "");
         if !matches!(outcome, Outcome::NotSent) {
             self.history().hands_in(call.id);

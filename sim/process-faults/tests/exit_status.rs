@@ -1,4 +1,4 @@
-//! The gates tell a broken guarantee from a broken run by the exit status.
+//! Tests the exit status, by which CI distinguishes a violated guarantee (1) from a failed run (2).
 
 use std::process::Command;
 

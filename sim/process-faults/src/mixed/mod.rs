@@ -1,4 +1,5 @@
-//! The clients of one round that use v3 and v2 on the same keys, and the history of their calls.
+//! Runs the clients that use v3 and v2 on the same keys during one round (one injected fault), and
+//! records their calls for the checker.
 //!
 //! Each round has its own prefix, every written value is unique, and no call is retried.
 
@@ -130,7 +131,8 @@ impl<'a> Mixed<'a> {
             }
             let (number, filtered) = (self.endpoints.len(), rng());
             watchers.push(scope.spawn(move || self.run_watcher(number, goal, filtered)));
-            // Clients keep to one member, so that both sides of a partition stay under load.
+            // Each client stays on one member, its `home`, so that both sides of a partition are
+            // under load.
             let mut homes = self.endpoints.iter().copied().cycle();
             for home in homes.by_ref().take(WRITERS) {
                 let rng = rng();

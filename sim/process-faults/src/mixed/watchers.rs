@@ -37,10 +37,15 @@ impl Goal {
         self.0.get_or_init(|| (position, Instant::now()));
     }
 
-    /// Fails if the watcher on `member` stays behind although the cluster is healthy.
-    fn is_ahead(&self, member: SocketAddr, of: impl Fn(Position) -> bool) -> Result<bool> {
+    /// Whether the watcher must continue: the goal is not known yet, or `is_unreached` holds for
+    /// it. Fails if the watcher on `member` stays behind although the cluster is healthy.
+    fn should_continue(
+        &self,
+        member: SocketAddr,
+        is_unreached: impl Fn(Position) -> bool,
+    ) -> Result<bool> {
         match self.0.get() {
-            Some(&(position, _)) if !of(position) => Ok(false),
+            Some(&(position, _)) if !is_unreached(position) => Ok(false),
             Some((_, since)) if since.elapsed() > RECOVERY_TIMEOUT => {
                 Err(format!("a watch on {member} did not catch up in {RECOVERY_TIMEOUT:?}").into())
             }
@@ -57,7 +62,8 @@ struct Watcher {
 }
 
 impl Mixed<'_> {
-    /// Each member has an unfiltered watcher. The one whose number follows theirs has a filter.
+    /// Runs v3 watcher `number`. Each member has one unfiltered watcher. One more, whose number
+    /// equals the number of members, has a filter.
     pub(super) fn run_watcher(
         &self,
         number: usize,
@@ -67,8 +73,9 @@ impl Mixed<'_> {
         let mut watcher = self.watcher();
         watcher.drops_an_event = number == 0 && self.self_test == Some(SelfTest::DroppedEvent);
         let home = if let Some(&home) = self.endpoints.get(number) {
-            // Events must also arrive without being prompted.
-            // A progress notification would reveal a dropped event as A5 instead of A4.
+            // Only some watchers request progress, because events must also arrive without it. One
+            // that drops an event never does: the checker must report a missing event (A4), not a
+            // progress notification that overtook it (A5).
             watcher.requests_progress = rng.random() && !watcher.drops_an_event;
             home
         } else {
@@ -112,7 +119,7 @@ impl Mixed<'_> {
         let id = self.history().watch(watcher.filter.clone());
         let next = &mut watcher.filter.start_revision;
         let mut requested = Instant::now();
-        while goal.is_ahead(member, |goal| goal.revision >= *next)? {
+        while goal.should_continue(member, |goal| goal.revision >= *next)? {
             let Some(stream) = &mut stream else {
                 return Ok(false);
             };
@@ -154,7 +161,7 @@ impl Mixed<'_> {
         };
         let mut stream = open(member, next);
         let mut events = Vec::new();
-        while goal.is_ahead(member, |goal| goal.index >= next)? {
+        while goal.should_continue(member, |goal| goal.index >= next)? {
             let Some(lines) = stream.as_mut().and_then(Lines::read) else {
                 member = self.next_member(home, &mut rng);
                 stream = open(member, next);
