@@ -109,7 +109,7 @@ impl Workload {
             }
         }
         let mut tally = Tally::default();
-        match blackbox::judge(&self.history(), &Clocks::default(), &[], false, &mut tally) {
+        match blackbox::check(&self.history(), &Clocks::default(), &[], false, &mut tally) {
             Ok(()) if tally.undecided > 0 => {
                 Err(format!("the checker gave up on round {}: {tally}", self.round).into())
             }
@@ -181,10 +181,10 @@ impl Workload {
         let invocation = call
             .request
             .to_checker(&call.key, &value, call.is_idempotent);
-        self.history().asks(self.now(), call.id, &invocation);
+        self.history().on_invoke(self.now(), call.id, &invocation);
         let outcome = send(endpoint, &request, &header.unwrap_or_default(), "");
         if !matches!(outcome, Outcome::NotSent) {
-            self.history().hands_in(call.id);
+            self.history().on_submit(call.id);
         }
         let Outcome::Response((..500, json)) = outcome else {
             return Ok(None);
