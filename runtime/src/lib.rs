@@ -11,6 +11,11 @@
 //!
 //! [`start`] starts a member, [`Node`] sends it requests, and [`Running`] stops it.
 //!
+//! "Core" is `quorate-core`, and its `Replica` holds one member's Raft state and store. The driver
+//! works in *rounds*: it passes a batch of *mail* (messages from other threads) to the replica,
+//! then carries out the outputs. A *checkpoint* saves the store's changes in the *tables* on disk.
+//! Past events are kept in immutable files, called history *slices*.
+//!
 //! Invariants:
 //! - Only the driver touches the replica. Every event reaches it through its inbox. Client
 //!   requests are bounded ([`Options::inbox_max`]); disk completions are never refused.

@@ -99,7 +99,7 @@ pub(crate) async fn start_in(
             .map_err(|e| StartError::io("start a thread for", &path, e))?;
         let runtime = (peer_thread.as_ref()).map_or_else(Handle::current, |it| it.handle().clone());
         move || {
-            let result = live(&options, &extended, space, &inbox, &runtime, started);
+            let result = member_main(&options, &extended, space, &inbox, &runtime, started);
             if let Some(mut thread) = peer_thread {
                 thread.stop();
             }
@@ -176,7 +176,7 @@ impl Drop for Running {
 }
 
 /// The member's main thread, from opening the directory to shutdown.
-fn live(
+fn member_main(
     options: &Options,
     extended: &ExtendedOptions,
     space: DiskSpace,
@@ -188,7 +188,7 @@ fn live(
     let metrics = Arc::new(Metrics::new());
     let last_write_before_start = last_write(&options.data_dir);
     let prepared = prepare(options, extended, space, inbox, &metrics, runtime, clock);
-    let (data_dir, start, peers) = match prepared {
+    let (data_dir, recovered, peers) = match prepared {
         Ok(Some(prepared)) => prepared,
         Ok(None) => {
             info!("stopped before this member was initialized");
@@ -200,24 +200,24 @@ fn live(
         }
     };
     let (changes, member_changes) = watch::channel(());
-    let recovered_auth = RecoveredAuth::new(&start.opening.store, &start.opening.entries);
+    let recovered_auth = RecoveredAuth::new(&recovered.opening.store, &recovered.opening.entries);
     let backup_log = BackupLog::open(
         data_dir.backup_log(),
-        start.opening.birth.cluster_id(),
+        recovered.opening.birth.cluster_id(),
         extended.backup_log_bytes,
         data_dir.space(),
     );
     metrics.register(|registry| backup_log.register_metrics(registry));
     let shared = Arc::new(Shared {
         inbox: Arc::clone(inbox),
-        id: start.opening.node,
-        bootstrap: start.opening.birth.clone(),
+        id: recovered.opening.node,
+        bootstrap: recovered.opening.birth.clone(),
         metrics,
         watch_credit: options.watch_credit,
         auth_changes: watch::Sender::new(()),
-        auth: ArcSwap::new(Arc::clone(start.opening.store.auth())),
+        auth: ArcSwap::new(Arc::clone(recovered.opening.store.auth())),
         recovered_auth: ArcSwapOption::from_pointee(recovered_auth),
-        membership: ArcSwap::from_pointee(start.membership.clone()),
+        membership: ArcSwap::from_pointee(recovered.membership.clone()),
         member_changes,
         is_removed: false.into(),
         space: SpaceState::new(extended.quota_bytes),
@@ -238,7 +238,7 @@ fn live(
     });
     let _ = started.send(Ok(Node::new(Arc::clone(&shared))));
     run(
-        data_dir, start, peers, clock, options, extended, &shared, changes, runtime,
+        data_dir, recovered, peers, clock, options, extended, &shared, changes, runtime,
     )
 }
 
@@ -267,14 +267,14 @@ fn prepare(
         runtime,
         clock,
     };
-    let begun = cluster::enter(&context, state)?;
-    Ok(begun.map(|(start, peers)| (data_dir, start, peers)))
+    let initialized = cluster::initialize_and_recover(&context, state)?;
+    Ok(initialized.map(|(recovered, peers)| (data_dir, recovered, peers)))
 }
 
 /// Spawns the workers, and runs the driver until it stops.
 fn run(
     data_dir: DataDir,
-    start: RecoveredState,
+    recovered: RecoveredState,
     peers: Peers,
     clock: Clock,
     options: &Options,
@@ -290,10 +290,10 @@ fn run(
         history: Arc::new(Inbox::new(usize::MAX)),
     };
     let layout = (*data_dir).clone();
-    let incoming = Incoming::new(layout, start.generation, Arc::clone(&shared.inbox));
+    let incoming = Incoming::new(layout, recovered.generation, Arc::clone(&shared.inbox));
     let incoming = Arc::new(incoming);
     let log = WalWriter::new(
-        start.log,
+        recovered.log,
         Arc::clone(&workers.log),
         Arc::clone(shared),
         Reserve::new(data_dir.reserve(), options.reserve_bytes, data_dir.space()),
@@ -301,9 +301,9 @@ fn run(
         Arc::clone(&workers.checkpoints),
     );
     let checkpoints = Checkpointer::new(
-        start.tables,
-        data_dir.tables(start.generation),
-        Summary::from(&start.opening.store),
+        recovered.tables,
+        data_dir.tables(recovered.generation),
+        Summary::from(&recovered.opening.store),
         data_dir.history(),
         data_dir.space(),
         Arc::clone(&incoming),
@@ -335,12 +335,16 @@ fn run(
 
     let result = {
         let (shared, workers) = (Arc::clone(shared), workers.clone());
-        caught("driver", || {
+        catch_panic("driver", || {
             let mut cluster = ClusterOptions::new(cluster_secret());
             cluster.format_max = peers.format_max();
-            cluster.ticket = start.ticket;
-            let mut replica =
-                Replica::with_cluster(options.core.clone(), start.opening, cluster, clock.now());
+            cluster.ticket = recovered.ticket;
+            let mut replica = Replica::with_cluster(
+                options.core.clone(),
+                recovered.opening,
+                cluster,
+                clock.now(),
+            );
             shared.membership.store(Arc::clone(replica.membership()));
             replica.handle_input(clock.now(), Input::SetPolicy(policy(options, extended)));
             if let Some(index) = data_dir.purged() {
@@ -379,7 +383,7 @@ fn run(
             workers.history.abandon();
         }
     }
-    if end_in_time(&threads, WORKER_STOP_TIMEOUT) {
+    if wait_for_threads(&threads, WORKER_STOP_TIMEOUT) {
         for thread in threads {
             thread.join().expect("a worker's panic is caught in it");
         }
@@ -415,7 +419,7 @@ fn close_transport(transport: Transport, runtime: &Handle) {
 }
 
 /// Waits up to `timeout` for all `threads` to finish, and returns whether they did.
-fn end_in_time(threads: &[JoinHandle<()>], timeout: Duration) -> bool {
+fn wait_for_threads(threads: &[JoinHandle<()>], timeout: Duration) -> bool {
     const PAUSE: Duration = Duration::from_millis(2);
     let end = Instant::now() + timeout;
     while threads.iter().any(|thread| !thread.is_finished()) {
@@ -435,7 +439,7 @@ fn spawn(
 ) -> JoinHandle<()> {
     let shared = Arc::clone(shared);
     let run = move || {
-        if let Err(fatal) = caught(name, body) {
+        if let Err(fatal) = catch_panic(name, body) {
             let _ = shared.inbox.send(Mail::Fatal(fatal));
         }
     };
@@ -445,20 +449,23 @@ fn spawn(
         .expect("the system gives a member its threads")
 }
 
-fn caught(thread: &'static str, body: impl FnOnce() -> Result<(), Fatal>) -> Result<(), Fatal> {
+fn catch_panic(
+    thread: &'static str,
+    body: impl FnOnce() -> Result<(), Fatal>,
+) -> Result<(), Fatal> {
     // Unwind safety: unwinding drops what the body owned, and the member then stops.
     panic::catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|panic| {
         Err(Fatal::Panic {
             thread,
-            message: words(&*panic),
+            message: panic_message(&*panic),
         })
     })
 }
 
-fn words(panic: &(dyn Any + Send)) -> String {
-    let words = panic.downcast_ref::<String>().map(String::as_str);
-    let words = words.or_else(|| panic.downcast_ref::<&str>().copied());
-    words.unwrap_or("no panic message").to_owned()
+fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let message = panic.downcast_ref::<String>().map(String::as_str);
+    let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
+    message.unwrap_or("no panic message").to_owned()
 }
 
 #[cfg(test)]
@@ -467,15 +474,15 @@ mod tests {
 
     #[test]
     fn a_thread_that_hangs_is_not_waited_for() {
-        let (let_go, held) = mpsc::channel::<()>();
+        let (release, released) = mpsc::channel::<()>();
         let threads = [
             thread::spawn(|| {}),
             thread::spawn(move || {
-                let _ = held.recv();
+                let _ = released.recv();
             }),
         ];
-        assert!(!end_in_time(&threads, Duration::from_millis(20)));
-        drop(let_go);
-        assert!(end_in_time(&threads, Duration::from_secs(60)));
+        assert!(!wait_for_threads(&threads, Duration::from_millis(20)));
+        drop(release);
+        assert!(wait_for_threads(&threads, Duration::from_secs(60)));
     }
 }

@@ -86,7 +86,7 @@ const SMALL_BYTES: u64 = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Corruption {
     Flip { at: u64, mask: u8 },
-    Cut { to: u64 },
+    Truncate { to: u64 },
     Delete,
 }
 
@@ -111,7 +111,7 @@ impl Corruption {
             });
         }
         if length > 0 {
-            all.extend([0, length / 2, length - 1].map(|to| Self::Cut { to }));
+            all.extend([0, length / 2, length - 1].map(|to| Self::Truncate { to }));
         }
         all.dedup();
         all
@@ -132,7 +132,7 @@ impl Corruption {
                 file.read_exact_at(&mut byte, at).expect("a byte");
                 file.write_all_at(&[byte[0] ^ mask], at).expect("flipped");
             }
-            Self::Cut { to } => open().set_len(to).expect("cut"),
+            Self::Truncate { to } => open().set_len(to).expect("cut"),
             Self::Delete if file.is_dir() => fs::remove_dir_all(file).expect("deleted"),
             Self::Delete => fs::remove_file(file).expect("deleted"),
         }

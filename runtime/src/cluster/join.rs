@@ -32,8 +32,9 @@ fn other_urls(options: &Options) -> impl Iterator<Item = &String> {
         .flat_map(|(_, urls)| urls)
 }
 
-/// Asks all other members until one returns a ticket, and stores it. Returns `None` if asked to
-/// stop. After a crash the same directory can claim its ID again.
+/// Sends join requests to all other members until one returns a ticket (this member's ID and first
+/// membership), and stores the ticket. Returns `None` if asked to stop. After a crash the same
+/// directory can claim its ID again.
 ///
 /// # Errors
 /// The cluster refuses this member, or the directory cannot be written.

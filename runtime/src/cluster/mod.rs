@@ -1,4 +1,5 @@
-//! This member's place in its cluster: bootstrapping or joining it, then following its membership.
+//! Bootstraps or joins a cluster at startup, and then keeps the peer connections up to date with
+//! its membership.
 
 mod bootstrap;
 mod join;
@@ -38,16 +39,18 @@ pub(crate) struct StartContext<'a> {
 
 /// Initializes the member if necessary, recovers its state and opens its peer port. Returns `None`
 /// if it is asked to stop first.
-pub(crate) fn enter(
+pub(crate) fn initialize_and_recover(
     context: &StartContext<'_>,
     state: BootstrapState,
 ) -> Result<Option<(RecoveredState, Peers)>, StartError> {
     let (data_dir, options, extended) = (context.data_dir, context.options, context.extended);
+    // `state.born` means that this member has finished bootstrapping or joining.
     let mut peers = None;
     if !state.born && extended.force_new_cluster && data_dir.is_restored()? {
         force_new::force_restored(data_dir, context.configured_self()?)?;
     } else if !state.born {
-        // Other members may rely on a stored record, so a bootstrap that got this far continues.
+        // Other members may rely on a stored bootstrap record, so a member that has one continues
+        // its bootstrap instead of joining.
         let is_new = state.record.is_none() && !data_dir.is_restored()?;
         peers = if is_new && extended.join && can_join(options) {
             join::join(context)?
@@ -92,7 +95,8 @@ impl StartContext<'_> {
         })
     }
 
-    /// Waits for the transport, before the driver runs. Returns `None` if asked to stop.
+    /// Waits for events from the transport during startup, when the driver does not run yet.
+    /// Returns `None` if asked to stop.
     fn receive(&self, until: Option<std::time::Instant>) -> Option<Vec<Arrival>> {
         let (mut batch, mut arrivals) = (Vec::new(), Vec::new());
         self.inbox.receive(&mut batch, until);

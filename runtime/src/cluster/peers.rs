@@ -35,9 +35,10 @@ pub(crate) struct Peers {
     transport: Option<Transport>,
     listen_retry_at: Option<Instant>,
     listen_errors: LogThrottle,
-    /// What the transport was last given.
+    /// The list of peers that the transport was last given.
     directory: Option<Arc<PeerDirectory>>,
-    /// Responds to members that are still bootstrapping, and reports wiped ones.
+    /// Responds to members that are still bootstrapping, and reports those whose data directory was
+    /// wiped.
     responder: Option<Bootstrap>,
 }
 

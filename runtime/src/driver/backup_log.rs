@@ -27,7 +27,8 @@ impl Cursor {
 }
 
 impl Driver {
-    /// Call it after each round, and before each checkpoint, which allows the log to be trimmed.
+    /// Queues the entries applied since the last call. Call it after each round, and also before
+    /// each checkpoint, because a checkpoint allows the Raft log to be trimmed.
     pub(super) fn retain_applied(&mut self, now: Instant) {
         let (cursor, store) = (&mut self.backup_cursor, self.replica.store());
         let applied = LogPosition::applied(store);
@@ -41,7 +42,8 @@ impl Driver {
             ..LogBatch::default()
         });
         for (time, entry) in &mut batch.entries {
-            // Cluster time does not count the downtime, so it would date these to the restart.
+            // Cluster time does not count the downtime, so entries from before the restart would
+            // get the time of the restart.
             if entry.id.term <= cursor.recovered.term && entry.id.index <= cursor.recovered.index {
                 *time = unix_millis(self.shared.last_write_before_start).min(*time);
             }

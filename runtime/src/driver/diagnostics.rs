@@ -8,15 +8,16 @@ use quorate_core::{Instant, MemberIdentity, NodeId};
 use super::Driver;
 use crate::status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
 
-/// Enough that members queried at about the same time share an index, even under load. The hash
-/// check also relies on that, and on members sampling the same indexes often.
+/// The number of state hashes kept. It is large enough that members queried at about the same time
+/// share an index, even under load. The hash check also relies on that, and on members sampling the
+/// same indexes often.
 const RECENT_HASHES: usize = 256;
 
 impl Driver {
     pub(super) fn record_hash(&mut self) {
         let store = self.replica.store();
         if store.has_backlog() {
-            // The hash is not final until a large operation has been worked off.
+            // The hash is not final until history has caught up with a large operation.
             return;
         }
         let applied = store.applied().index;
@@ -32,7 +33,7 @@ impl Driver {
         }
     }
 
-    /// Leaves out the file system's sizes, because querying them may block.
+    /// Builds the report without the file system's sizes, because querying them may block.
     pub(super) fn diagnostics(&self, now: Instant) -> Diagnostics {
         let (replica, metrics) = (&self.replica, &self.shared.metrics);
         let last = replica.status().last.index;

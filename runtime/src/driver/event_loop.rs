@@ -1,7 +1,9 @@
-//! Runs the driver's rounds, on a dedicated thread or as a tokio task.
+//! Runs the driver's rounds (iterations of its event loop), on a dedicated thread or as a tokio
+//! task.
 //!
-//! A dedicated thread works in parallel with the peer thread. With few cores, waking it costs more
-//! than that gains, and a task on the peer thread is faster.
+//! A dedicated thread works in parallel with the peer thread, which serves the connections to other
+//! members. With few cores, waking it costs more than that gains, and a task on the peer thread is
+//! faster.
 
 use std::future::{Future as _, poll_fn};
 use std::pin::pin;
@@ -18,6 +20,7 @@ use crate::transport::Transport;
 /// The longest sleep of the task. It stands in for a missing or very distant deadline.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
+/// After a wait shorter than this, the task yields once more to collect a larger batch.
 const BATCHING_WAIT_MAX: Duration = Duration::from_millis(5);
 
 impl Driver {
@@ -46,7 +49,9 @@ impl Driver {
             if wait.is_zero() || inbox.len() > 0 {
                 yield_now().await;
                 // Other tasks can delay heartbeats just as a long round does.
-                self.shared.metrics.paused(self.clock.now().since(now));
+                self.shared
+                    .metrics
+                    .record_pause(self.clock.now().since(now));
             } else {
                 // Moving the timer later is unnecessary: an early round is harmless.
                 let at = Instant::now() + wait.min(SLEEP_MAX);

@@ -1,4 +1,8 @@
 //! Reports when this member is unfit to vote or to serve clients.
+//!
+//! A member *steps aside* when it cannot serve clients well, and then sends them to other members.
+//! After a *rollback* (its disk lost acknowledged writes), it does not vote until the leader has
+//! sent it the lost entries again, which is the *repair*.
 
 use quorate_core::raft::Rollback;
 use quorate_core::replica::Impairment;

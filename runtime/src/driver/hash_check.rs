@@ -1,4 +1,5 @@
-//! Connects core's [`HashCheck`] to the transport, the replica and the log.
+//! Runs core's [`HashCheck`], which compares the members' state hashes to detect corruption. Sends
+//! its messages, logs its results and publishes the `CORRUPT` alarm.
 
 use quorate_core::hash_check::{Alarm, Comparison, HashCheck, Message, Output};
 use quorate_core::replica::Input;
@@ -12,7 +13,7 @@ use crate::mailbox::{HashCheckMail, Reply};
 /// The check, and the callers that wait for it.
 pub(super) struct HashCheckState {
     pub(super) check: HashCheck,
-    /// Signaled once the check is settled.
+    /// Signaled once the current check has finished for all peers that can respond.
     waiting: Vec<oneshot::Sender<()>>,
 }
 
@@ -26,7 +27,7 @@ impl HashCheckState {
 }
 
 impl Driver {
-    pub(super) fn take_hash_check(&mut self, now: Instant, mail: HashCheckMail) {
+    pub(super) fn handle_hash_check_mail(&mut self, now: Instant, mail: HashCheckMail) {
         let state = &mut self.hashes;
         match mail {
             HashCheckMail::Start => state.check.start(self.replica.store().applied().index),
@@ -72,7 +73,11 @@ impl Driver {
                 unknown => error!(?unknown, "quorate-core is newer than quorate-runtime"),
             }
         }
-        let can_respond = |id| self.peers.transport().is_some_and(|it| it.takes_hashes(id));
+        let can_respond = |id| {
+            self.peers
+                .transport()
+                .is_some_and(|it| it.supports_hashes(id))
+        };
         if !self.hashes.waiting.is_empty() && self.hashes.check.is_settled(can_respond) {
             for done in self.hashes.waiting.drain(..) {
                 let _ = done.send(());

@@ -18,7 +18,8 @@ use crate::transport::JoinReply;
 
 /// Membership state that only the driver uses.
 pub(super) struct MembershipState {
-    /// Claims in flight for joining members. The transport limits their number.
+    /// Proposals in flight by which joining members claim their IDs. The transport limits their
+    /// number.
     joins: BTreeMap<RequestId, (NodeId, oneshot::Sender<JoinReply>)>,
     /// The names and client URLs at the last notification.
     published: BTreeMap<NodeId, Arc<Member>>,
@@ -55,7 +56,8 @@ impl Driver {
         }
     }
 
-    /// The checks that are needed only once per iteration of the loop.
+    /// Publishes changed member attributes, and stops this member if it was removed. Runs once per
+    /// round.
     pub(super) fn check_membership(&mut self) {
         let published = self.replica.store().members();
         if *published != self.membership.published {
@@ -125,7 +127,8 @@ impl Driver {
     }
 }
 
-/// `urls` are the joiner's peer URLs, which only the refusal of unknown ones quotes.
+/// Converts a refusal to the reply for the joiner. `urls` are the joiner's peer URLs, and are used
+/// only for `UnknownUrls`.
 fn join_reply(refusal: JoinRefusal, urls: &[String]) -> JoinReply {
     match refusal {
         JoinRefusal::NoLeader => JoinReply::Unavailable("the member has no leader".to_owned()),

@@ -1,4 +1,6 @@
 //! The event loop that owns the replica: feeds it the inbox and dispatches its outputs.
+//!
+//! One iteration of the loop is called a *round*.
 
 mod backup_log;
 mod diagnostics;
@@ -49,10 +51,10 @@ const OUTPUTS_PER_ROUND: usize = 1024;
 
 /// The timeout for a graceful shutdown. If it expires, only the final checkpoint is missing, and
 /// the WAL holds its changes.
-const STOP_MAX: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Minimum interval between warnings about invalid peer messages.
-const FAULT_PAUSE: Duration = Duration::from_secs(10);
+const FAULT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Owns the replica, and works in rounds; see [`event_loop`].
 pub(crate) struct Driver {
@@ -67,8 +69,8 @@ pub(crate) struct Driver {
     diagnostics_requests: Vec<oneshot::Sender<Diagnostics>>,
     /// When the checkpoint in flight began, and when to warn next that it is slow.
     checkpoint: Option<(Instant, Instant)>,
-    checkpoint_patience: Duration,
-    /// The store's count of displaced bytes after the previous round.
+    checkpoint_warning_interval: Duration,
+    /// The store's count of displaced (overwritten or removed) bytes after the previous round.
     displaced_bytes: u64,
     /// A round ends after this long even if there are more outputs, so that timers fire on time.
     round_max: Duration,
@@ -113,7 +115,7 @@ impl Driver {
             recent_hashes: VecDeque::new(),
             hashes: hash_check::HashCheckState::new(shared.id),
             backup_cursor: backup_log::Cursor::new(&replica),
-            fault_log: LogThrottle::new(1, FAULT_PAUSE),
+            fault_log: LogThrottle::new(1, FAULT_LOG_INTERVAL),
             quota_log: LogThrottle::new(1, store::QUOTA_WARNING_INTERVAL),
             leader: (None, clock.now()),
             replica,
@@ -126,7 +128,7 @@ impl Driver {
             workers,
             checkpoint: None,
             displaced_bytes: 0,
-            checkpoint_patience: options.checkpoint_patience,
+            checkpoint_warning_interval: options.checkpoint_patience,
             round_max: options.core.heartbeat_interval / 2,
             has_outputs: true,
             stop: None,
@@ -141,7 +143,7 @@ impl Driver {
     fn round(&mut self, batch: &mut Vec<Mail>) -> Result<bool, Fatal> {
         let now = self.clock.now();
         for mail in batch.drain(..) {
-            self.take(now, mail)?;
+            self.handle_mail(now, mail)?;
         }
         self.send_reports(now);
         if self.replica.deadline().is_some_and(|at| at <= now) {
@@ -157,9 +159,9 @@ impl Driver {
         self.record_times(now);
         self.retain_applied(now);
         self.step_hash_check(now);
-        self.watch_leader(now);
+        self.report_leader_change(now);
         self.report_rollback();
-        self.watch_checkpoint(now);
+        self.report_slow_checkpoint(now);
         self.publish_store_stats();
         let heartbeat_interval = self
             .replica
@@ -168,11 +170,12 @@ impl Driver {
             .then_some(2 * self.round_max);
         let took = self.clock.now().since(now);
         self.shared.metrics.round_ended(took, heartbeat_interval);
-        self.is_over(now)
+        self.is_shutdown_complete(now)
     }
 
-    /// Makes each report once per round, because probes and scrapes need no login and no limit
-    /// applies to their requests.
+    /// Builds each kind of report at most once per round, and sends it to all who requested it.
+    /// Health probes and metrics scrapes are unauthenticated and not limited, so there may be many
+    /// requests.
     fn send_reports(&mut self, now: Instant) {
         fn send<T: Clone>(mut requests: Vec<oneshot::Sender<T>>, make: impl FnOnce() -> T) {
             requests.retain(|reply| !reply.is_closed());
@@ -195,8 +198,8 @@ impl Driver {
         if self.has_outputs {
             return Some(Instant::default());
         }
-        let checkpoint = self.checkpoint.map(|(_, complain)| complain);
-        let stop = self.stop.map(|since| since + STOP_MAX);
+        let checkpoint = self.checkpoint.map(|(_, warn_at)| warn_at);
+        let stop = self.stop.map(|since| since + STOP_TIMEOUT);
         let replica = self.replica.deadline();
         [
             replica,
@@ -212,7 +215,7 @@ impl Driver {
         .min()
     }
 
-    fn take(&mut self, now: Instant, mail: Mail) -> Result<(), Fatal> {
+    fn handle_mail(&mut self, now: Instant, mail: Mail) -> Result<(), Fatal> {
         let input = match mail {
             Mail::Propose { command, reply } => Input::Propose {
                 request: self.pending.add(now, reply, false),
@@ -237,7 +240,7 @@ impl Driver {
                 }
             }
             Mail::V3(mail) => {
-                self.take_v3(now, mail);
+                self.handle_v3_mail(now, mail);
                 return Ok(());
             }
             Mail::Credit { watch, events } => Input::Credit { watch, events },
@@ -251,10 +254,10 @@ impl Driver {
                 return Ok(());
             }
             Mail::Arrival(arrival) => {
-                self.arrive(now, arrival);
+                self.handle_arrival(now, arrival);
                 return Ok(());
             }
-            Mail::Held { to, source } => self.send_snapshot(to, source),
+            Mail::SnapshotPinned { to, source } => self.send_snapshot(to, source),
             Mail::TransferLeadership { to, reply } => Input::TransferLeadership {
                 request: self.pending.add(now, reply, false),
                 to,
@@ -274,15 +277,15 @@ impl Driver {
                     let (name, peers) = (self.name_of(*to), &self.shared.metrics.peers);
                     peers.snapshot_ended(*to, &name, *delivered);
                 }
-                let over = matches!(
+                let ends_checkpoint = matches!(
                     input,
                     Input::Checkpointed { .. } | Input::CheckpointFailed { .. }
                 );
-                self.checkpoint = self.checkpoint.filter(|_| !over);
+                self.checkpoint = self.checkpoint.filter(|_| !ends_checkpoint);
                 input
             }
             Mail::HashCheck(mail) => {
-                self.take_hash_check(now, mail);
+                self.handle_hash_check_mail(now, mail);
                 return Ok(());
             }
             Mail::Inspect(read) => {
@@ -299,7 +302,7 @@ impl Driver {
         Ok(())
     }
 
-    fn arrive(&mut self, now: Instant, arrival: Arrival) {
+    fn handle_arrival(&mut self, now: Instant, arrival: Arrival) {
         match arrival {
             Arrival::Message {
                 from,
@@ -362,7 +365,7 @@ impl Driver {
             }
             Arrival::Removed => self.replica.handle_input(now, Input::Removed),
             Arrival::Join { joiner, reply } => self.on_join(now, joiner, reply),
-            // Another member responded first.
+            // A late reply to a join request: this member has already joined through another one.
             Arrival::JoinReply { .. } => {}
         }
     }
@@ -398,12 +401,12 @@ impl Driver {
         for _ in 0..OUTPUTS_PER_ROUND {
             let output = self.replica.poll_output(now);
             self.publish_auth();
-            self.show_v3_header();
+            self.publish_v3_header();
             self.follow_membership(now);
             let Some(output) = output else {
                 return false;
             };
-            self.handle(now, output);
+            self.handle_output(now, output);
             if self.clock.now().since(now) > self.round_max {
                 break;
             }
@@ -425,7 +428,7 @@ impl Driver {
         }
     }
 
-    fn handle(&mut self, now: Instant, output: Output) {
+    fn handle_output(&mut self, now: Instant, output: Output) {
         if matches!(output, Output::Persist(_) | Output::Checkpoint(_)) {
             self.shared
                 .format_gate
@@ -436,7 +439,7 @@ impl Driver {
             Output::TrimLog { below } => self.workers.write(LogMail::Trim(below)),
             Output::Checkpoint(changes) => {
                 assert!(self.checkpoint.is_none(), "two checkpoints in flight");
-                self.checkpoint = Some((now, now + self.checkpoint_patience));
+                self.checkpoint = Some((now, now + self.checkpoint_warning_interval));
                 self.report_row_bytes();
                 self.retain_applied(now);
                 self.workers.checkpoint(changes);
@@ -445,7 +448,7 @@ impl Driver {
                 self.workers.write(LogMail::Purge { index, below })
             }
             Output::PurgeTables { index } => self.workers.purge(index),
-            Output::SendSnapshot { to } => self.workers.hold(to),
+            Output::SendSnapshot { to } => self.workers.pin_snapshot(to),
             Output::DropSnapshot { last } => self.workers.discard(last),
             Output::ReadHistory { slice } => self.workers.read(slice),
             Output::Reply { request, result } => {
@@ -460,14 +463,14 @@ impl Driver {
                 }
                 self.report_quota_refusal(&result);
                 let age = || self.replica.raft().age(now);
-                self.pending.answer(request, result, age);
+                self.pending.respond(request, result, age);
             }
             Output::Watching { watch, header } => self.streams.begin(watch, header),
             Output::Notify { watches, event } => {
                 let time = self.replica.raft().cluster_time(now).max(event.at);
                 self.streams.notify(now, &watches, Notice::new(event, time));
             }
-            Output::Progress { watch, next } => self.streams.mark(watch, next),
+            Output::Progress { watch, next } => self.streams.queue_progress(watch, next),
             Output::WatchEnd {
                 watch,
                 reason,
@@ -506,7 +509,7 @@ impl Driver {
     }
 
     /// Logs, counts and publishes a change of leader.
-    fn watch_leader(&mut self, now: Instant) {
+    fn report_leader_change(&mut self, now: Instant) {
         let leader = self.replica.raft().leader();
         if leader == self.leader.0 {
             return;
@@ -532,15 +535,15 @@ impl Driver {
         let is_full = self.shared.space.is_full.load(Ordering::Relaxed);
         let view = View::of(&self.replica, now, since, is_full, &self.traffic);
         let status = &view.status;
-        metrics.raft.show(status, self.shared.inbox.len());
+        metrics.raft.publish(status, self.shared.inbox.len());
         metrics.v3.publish(now, &self.replica);
         let (keys, _, _) = view.counts;
         let watchers = self.streams.len();
         metrics
             .store
-            .show(&view.stats, keys, status.revision, watchers);
+            .publish(&view.stats, keys, status.revision, watchers);
         let peers = &self.replica.peer_directory().peers;
-        metrics.peers.show(peers, status.id);
+        metrics.peers.publish(peers, status.id);
         // A joiner knows its role before its log does.
         let is_learner = self.replica.membership().is_learner(status.id);
         metrics.raft.is_learner.set(is_learner.into());
@@ -549,30 +552,30 @@ impl Driver {
             matched.filter_map(|(node, &index)| Some((peers.get(node)?.name.clone(), index)));
         metrics
             .peers
-            .show_lag(status.last.index, &matched.collect());
+            .publish_lag(status.last.index, &matched.collect());
         view
     }
 
     /// Logs a checkpoint that takes too long, since the WAL grows meanwhile.
-    fn watch_checkpoint(&mut self, now: Instant) {
-        if let Some((since, complain)) = self.checkpoint
-            && complain <= now
+    fn report_slow_checkpoint(&mut self, now: Instant) {
+        if let Some((since, warn_at)) = self.checkpoint
+            && warn_at <= now
         {
             let seconds = now.since(since).as_secs();
             error!(seconds, "checkpoint is taking too long; check the disk");
-            self.checkpoint = Some((since, now + self.checkpoint_patience));
+            self.checkpoint = Some((since, now + self.checkpoint_warning_interval));
         }
     }
 
-    /// Whether shutdown is complete.
-    fn is_over(&self, now: Instant) -> Result<bool, Fatal> {
+    /// Whether shutdown is complete. Fails if it has taken longer than [`STOP_TIMEOUT`].
+    fn is_shutdown_complete(&self, now: Instant) -> Result<bool, Fatal> {
         let Some(since) = self.stop else {
             return Ok(false);
         };
         let seconds = now.since(since).as_secs();
         if self.replica.is_finished() {
             Ok(true)
-        } else if now.since(since) < STOP_MAX {
+        } else if now.since(since) < STOP_TIMEOUT {
             Ok(false)
         } else {
             Err(Fatal::Stuck { seconds })

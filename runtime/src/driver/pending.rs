@@ -23,7 +23,7 @@ pub(crate) struct PendingRequests {
 struct PendingRequest {
     reply: Reply,
     is_read: bool,
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl PendingRequests {
@@ -39,39 +39,39 @@ impl PendingRequests {
     /// Registers a request, starts its timeout and returns its ID.
     pub(crate) fn add(&mut self, now: Instant, reply: Reply, is_read: bool) -> RequestId {
         self.last = self.last.next();
-        let until = now + self.timeout;
-        let caller = PendingRequest {
+        let expires_at = now + self.timeout;
+        let entry = PendingRequest {
             reply,
             is_read,
-            until,
+            expires_at,
         };
-        self.waiting.insert(self.last, caller);
+        self.waiting.insert(self.last, entry);
         self.last
     }
 
     /// Whether `request` is a pending read.
     pub(crate) fn is_read(&self, request: RequestId) -> bool {
-        let caller = self.waiting.get(&request);
-        caller.is_some_and(|caller| caller.is_read)
+        let entry = self.waiting.get(&request);
+        entry.is_some_and(|entry| entry.is_read)
     }
 
     /// Sends the reply, if the request is still pending.
-    pub(crate) fn answer(
+    pub(crate) fn respond(
         &mut self,
         request: RequestId,
         result: Result<replica::Reply, RequestError>,
         age: impl FnOnce() -> Option<Duration>,
     ) {
-        if let Some(caller) = self.waiting.remove(&request) {
-            caller.reply.send(result, age);
+        if let Some(entry) = self.waiting.remove(&request) {
+            entry.reply.send(result, age);
         }
     }
 
     /// Returns the requests that have timed out since the last call. They stay pending until core,
     /// notified of the timeout, replies to them.
     pub(crate) fn time_out(&mut self, now: Instant) -> Vec<RequestId> {
-        let waiting = self.patient();
-        let timed_out = waiting.take_while(|(_, caller)| caller.until <= now);
+        let waiting = self.not_timed_out();
+        let timed_out = waiting.take_while(|(_, entry)| entry.expires_at <= now);
         let timed_out: Vec<_> = timed_out.map(|(&request, _)| request).collect();
         if let Some(&last) = timed_out.last() {
             self.timed_out = last;
@@ -81,11 +81,13 @@ impl PendingRequests {
 
     /// When the next request times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.patient().next().map(|(_, caller)| caller.until)
+        self.not_timed_out()
+            .next()
+            .map(|(_, entry)| entry.expires_at)
     }
 
     /// The requests not yet reported as timed out, oldest first.
-    fn patient(&self) -> impl Iterator<Item = (&RequestId, &PendingRequest)> {
+    fn not_timed_out(&self) -> impl Iterator<Item = (&RequestId, &PendingRequest)> {
         let after = (Bound::Excluded(self.timed_out), Bound::Unbounded);
         self.waiting.range(after)
     }
@@ -98,10 +100,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_runs_out_of_time_first() {
+    fn the_oldest_request_times_out_first() {
         let mut pending = PendingRequests::new(Duration::from_nanos(10));
-        let (first, mut first_answer) = oneshot::channel();
-        let (second, mut second_answer) = oneshot::channel();
+        let (first, mut first_response) = oneshot::channel();
+        let (second, mut second_response) = oneshot::channel();
         let first = pending.add(Instant(0), Reply::Plain(first), true);
         let second = pending.add(Instant(5), Reply::Plain(second), false);
         assert!(pending.is_read(first) && !pending.is_read(second));
@@ -109,12 +111,12 @@ mod tests {
         assert_eq!(pending.time_out(Instant(10)), [first]);
         assert_eq!(pending.time_out(Instant(11)), [], "reported only once");
         assert_eq!(pending.deadline(), Some(Instant(15)));
-        pending.answer(first, Err(RequestError::Dropped), || None);
-        assert_eq!(first_answer.try_recv(), Ok(Err(RequestError::Dropped)));
-        pending.answer(second, Err(RequestError::Busy), || None);
-        assert_eq!(second_answer.try_recv(), Ok(Err(RequestError::Busy)));
+        pending.respond(first, Err(RequestError::Dropped), || None);
+        assert_eq!(first_response.try_recv(), Ok(Err(RequestError::Dropped)));
+        pending.respond(second, Err(RequestError::Busy), || None);
+        assert_eq!(second_response.try_recv(), Ok(Err(RequestError::Busy)));
         assert_eq!(pending.deadline(), None);
         // A second reply is ignored.
-        pending.answer(second, Err(RequestError::Busy), || None);
+        pending.respond(second, Err(RequestError::Busy), || None);
     }
 }

@@ -38,7 +38,8 @@ impl Driver {
         let space = &self.shared.space;
         let was_live = space.live_bytes.swap(store.live_bytes(), Relaxed);
         space.alarm().on_size(store.live_bytes(), space.quota_bytes);
-        // The count restarts when a received snapshot displaces the whole store.
+        // The count of displaced (overwritten or removed) bytes restarts when a received snapshot
+        // replaces the whole store. All previously live bytes then count as displaced.
         let displaced = store.displaced_bytes().checked_sub(self.displaced_bytes);
         let displaced = displaced.unwrap_or(was_live);
         space.displaced_bytes.fetch_add(displaced, Relaxed);

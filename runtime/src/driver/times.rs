@@ -1,4 +1,7 @@
 //! Maintains the [`Timeline`]: reads the leader's wall clock, and exchanges spans with peers.
+//!
+//! Log entries are stamped with *cluster time*, a monotonic clock that stops during outages. A
+//! [`Span`] records its offset to the leader's wall clock for a range of entries.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -13,11 +16,13 @@ use crate::util::timeline::{Span, Timeline};
 /// How far the offset between the clocks may move before the leader starts a new span.
 const DRIFT_MAX_MS: u64 = 100;
 
-/// A longer pause between reading the two clocks would look like a step, so they are read again.
-const READING_MAX: Duration = Duration::from_millis(5);
-const READINGS_MAX: usize = 3;
+/// A longer pause between reading the two clocks would look like a step of the wall clock, so they
+/// are read again.
+const CLOCK_READ_GAP_MAX: Duration = Duration::from_millis(5);
+const CLOCK_READ_ATTEMPTS_MAX: usize = 3;
 
-/// A span lasts about this part of the history's age, so that one begins in every long idle period.
+/// A span lasts about the history's retention time divided by this, so that a new span begins in
+/// every long idle period.
 const SPANS_PER_HISTORY: u32 = 16;
 const SPAN_LENGTH_MIN: Duration = Duration::from_secs(1);
 
@@ -30,9 +35,9 @@ pub(super) struct TimesState {
     clock: ClusterTime,
     revision: i64,
     /// The last span that this member started.
-    own: Option<Span>,
+    own_span: Option<Span>,
     /// When each peer was last sent the timeline, unless it is known to need it again.
-    sent: BTreeMap<NodeId, Instant>,
+    sent_at: BTreeMap<NodeId, Instant>,
 }
 
 impl TimesState {
@@ -42,8 +47,8 @@ impl TimesState {
             applied: store.applied(),
             clock: store.clock(),
             revision: store.v3_revision(),
-            own: None,
-            sent: BTreeMap::new(),
+            own_span: None,
+            sent_at: BTreeMap::new(),
         }
     }
 }
@@ -59,12 +64,13 @@ impl Driver {
         }
         let mut timeline = self.shared.times.lock();
         if let Some(span) = span {
-            state.own = Some(span);
+            state.own_span = Some(span);
             timeline.insert(span);
         }
         let is_new_term = applied.term != state.applied.term;
         if is_new_term {
-            // The round may have applied the ends of earlier terms, unless it took a snapshot.
+            // Confirm the last entries of earlier terms that this round has applied. They are not
+            // in the log if the round installed a snapshot.
             let first = state.applied.index.max(raft.log_start().index).next();
             for entry in (first.0..applied.index.0).map_while(|index| raft.entry(Index(index))) {
                 timeline.confirm(entry.id.term.0, entry.stamp);
@@ -76,7 +82,7 @@ impl Driver {
         state.revision = store.v3_revision();
         if span.is_some() || is_new_term {
             self.shared.times.save_soon();
-            self.times.sent.clear();
+            self.times.sent_at.clear();
             let members = self.replica.membership().configuration().members();
             for peer in members.collect::<Vec<_>>() {
                 self.share_times(now, peer);
@@ -88,25 +94,27 @@ impl Driver {
     fn next_span(&self, now: Instant) -> Option<Span> {
         let (raft, store) = (self.replica.raft(), self.replica.store());
         let (state, term) = (&self.times, raft.hard_state().term);
-        let own = state.own.filter(|span| span.term == term.0);
+        let own_span = state.own_span.filter(|span| span.term == term.0);
         let has_applied = store.applied().term == term && store.clock() > state.clock;
-        if !raft.is_leader() || own.is_some() && !has_applied {
+        if !raft.is_leader() || own_span.is_some() && !has_applied {
             return None;
         }
         let origin_ms = self.read_origin()?;
-        let start = match own {
+        let start = match own_span {
             // The leader's first entry, which this round has appended, has this stamp.
             None => raft.cluster_time(now),
-            Some(own) => {
+            Some(own_span) => {
                 let length = store.settings().history_age / SPANS_PER_HISTORY;
-                let is_old = store.clock().since(own.start) > length.max(SPAN_LENGTH_MIN);
-                // A purge removes the change that would date the state after it.
-                let is_purged = (store.last_purge())
-                    .is_some_and(|it| own.revision < it.revision && it.revision <= state.revision);
-                if !is_old && !is_purged && own.origin_ms.abs_diff(origin_ms) <= DRIFT_MAX_MS {
+                let is_old = store.clock().since(own_span.start) > length.max(SPAN_LENGTH_MIN);
+                // A purge (an erasure of history) removes the change that would give the time of
+                // the state after it, so a new span must record that time.
+                let is_purged = (store.last_purge()).is_some_and(|it| {
+                    own_span.revision < it.revision && it.revision <= state.revision
+                });
+                if !is_old && !is_purged && own_span.origin_ms.abs_diff(origin_ms) <= DRIFT_MAX_MS {
                     return None;
                 }
-                state.clock.max(own.start) + Duration::from_nanos(1)
+                state.clock.max(own_span.start) + Duration::from_nanos(1)
             }
         };
         Some(Span {
@@ -121,12 +129,12 @@ impl Driver {
     /// The time of cluster time zero by this member's wall clock.
     fn read_origin(&self) -> Option<i64> {
         let mut origin_ms = None;
-        for _ in 0..READINGS_MAX {
+        for _ in 0..CLOCK_READ_ATTEMPTS_MAX {
             let (start, wall_clock, end) = (self.clock.now(), SystemTime::now(), self.clock.now());
             let unix = wall_clock.duration_since(UNIX_EPOCH).ok()?;
             let unix_ms = i64::try_from(unix.as_millis()).ok()?;
             origin_ms = Some(origin(self.replica.raft().cluster_time(end), unix_ms));
-            if end.since(start) <= READING_MAX {
+            if end.since(start) <= CLOCK_READ_GAP_MAX {
                 break;
             }
         }
@@ -135,14 +143,14 @@ impl Driver {
 
     /// Sends the timeline to a connected peer if it is due.
     pub(super) fn share_times(&mut self, now: Instant, peer: NodeId) {
-        let sent = &mut self.times.sent;
-        if sent
+        let sent_at = &mut self.times.sent_at;
+        if sent_at
             .get(&peer)
             .is_none_or(|&at| now.since(at) > RESEND_INTERVAL)
             && let Some(transport) = self.peers.transport()
             && transport.send_times(peer, self.shared.times.lock().clone())
         {
-            sent.insert(peer, now);
+            sent_at.insert(peer, now);
         }
     }
 
@@ -153,7 +161,7 @@ impl Driver {
         }
         timeline.confirm(store.applied().term.0, store.clock());
         if received.len() < timeline.len() {
-            self.times.sent.remove(&from);
+            self.times.sent_at.remove(&from);
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::mailbox::Reply;
 use crate::mailbox::v3::{V3Header, V3Mail};
 
 impl Driver {
-    pub(super) fn take_v3(&mut self, now: Instant, mail: V3Mail) {
+    pub(super) fn handle_v3_mail(&mut self, now: Instant, mail: V3Mail) {
         let input = match mail {
             V3Mail::Call {
                 call,
@@ -45,8 +45,9 @@ impl Driver {
         self.replica.handle_input(now, input);
     }
 
-    /// Runs before each output, so that no header is older than a response already sent.
-    pub(super) fn show_v3_header(&self) {
+    /// Publishes the revision and term for v3 response headers. Runs before each output, so that no
+    /// header is older than a response already sent.
+    pub(super) fn publish_v3_header(&self) {
         self.shared.v3.set_header(V3Header {
             revision: self.replica.store().v3_revision(),
             term: self.replica.raft().hard_state().term.0,

@@ -1,4 +1,6 @@
 //! The sending ends of open v2 watches and v3 streams. Core's [`Pacer`] decides when to deliver.
+//!
+//! Flow control uses *credit*: the number of events or bytes that a client may have unread.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,13 +16,14 @@ use crate::mailbox::v3::Update;
 use crate::mailbox::watcher::{CREDIT_BYTES, Notice, QueuedItem, WatchEnd, WatchItem, Watcher};
 use crate::mailbox::{Shared, Started};
 
-/// A v2 watch's fixed charge covers a queue of about this size.
+/// The fixed memory charge of a v2 watch covers a queue of about this size. Larger queues are
+/// recorded as unread, and charged to the client.
 const V2_UNRECORDED_BYTES: usize = 8 << 10;
 
-/// A v3 watch's fixed charge covers one batch of this size.
+/// The fixed memory charge of a v3 watch covers one batch of this size.
 const V3_UNRECORDED_BYTES: usize = 2 << 10;
 
-/// Open watches and streams by ID. Looked up, never walked.
+/// Open watches and streams by ID. The maps are never iterated, so their order does not matter.
 pub(crate) struct WatchStreams {
     shared: Arc<Shared>,
     dispatch: Dispatch,
@@ -121,7 +124,7 @@ impl WatchStreams {
     }
 
     /// Queues the report that a watch has received all its events below `next`.
-    pub(crate) fn mark(&mut self, watch: WatchId, next: V2Index) {
+    pub(crate) fn queue_progress(&mut self, watch: WatchId, next: V2Index) {
         self.queue(watch, WatchItem::Progress(next), 0);
     }
 
@@ -208,7 +211,8 @@ impl Dispatch {
     ) {
         for notification in notifications {
             let mut unread = None;
-            // The stream itself accounts for its credit.
+            // The stream is already charged for its credit, so record only a batch that may exceed
+            // it.
             if let WatchUpdate::Events(batch) = &notification.update
                 && let Some(ends) = batch.overdraft()
                 && batch.credit() as usize > V3_UNRECORDED_BYTES

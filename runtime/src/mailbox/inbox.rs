@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_bounded_and_the_disk_is_not() {
+    fn offer_enforces_the_limit_and_send_does_not() {
         let inbox = Inbox::new(2);
         assert_eq!(inbox.offer(1, 0), Ok(()));
         assert_eq!(inbox.offer(2, 0), Ok(()));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_bounded_in_bytes() {
+    fn offer_enforces_the_byte_limit() {
         let inbox = Inbox::new(9);
         assert_eq!(inbox.offer(1, BYTES_MAX - 1), Ok(()));
         assert_eq!(inbox.offer(2, 2), Err(Refused::Full));

@@ -104,25 +104,25 @@ pub(crate) enum Mail {
     View { reply: oneshot::Sender<View> },
     /// Starts a leadership transfer, and reports whether it could.
     TransferLeadership { to: NodeId, reply: Reply },
-    /// From an operator.
+    /// An operator's change to the membership.
     ChangeMembership {
         change: MembershipChange,
         reply: Reply,
     },
-    /// From an operator.
+    /// An operator's request for diagnostics.
     Diagnostics { reply: oneshot::Sender<Diagnostics> },
     /// Controls the comparison of state hashes.
     HashCheck(HashCheckMail),
     /// From the transport.
     Arrival(Arrival),
     /// The checkpoint pinned for sending to the member `to`, or why that failed.
-    Held {
+    SnapshotPinned {
         to: NodeId,
         source: Result<SnapshotSource, String>,
     },
     /// An input that goes to the replica unchanged.
     Input(Input),
-    /// Reads the replica, on the driver.
+    /// Runs a function with read access to the replica, on the driver.
     Inspect(Inspection),
     /// A worker thread failed.
     Fatal(Fatal),

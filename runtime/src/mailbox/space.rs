@@ -1,4 +1,5 @@
-//! The sizes and the disk state that threads share. Metrics only mirror them.
+//! The store's sizes and the disk-full state, shared between threads. The metrics are only copies
+//! of these values.
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,5 @@
-//! The timeline that the driver maintains, the times thread saves, and history reads copy.
+//! Shares the [`Timeline`], which holds the wall-clock times of history. The driver updates it, a
+//! worker thread saves it, and history reads copy it.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

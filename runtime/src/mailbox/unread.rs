@@ -1,4 +1,5 @@
-//! Measures the events that wait for a watch's reader, so that they can be charged to its client.
+//! Measures the events that wait for a watch's reader, so that their memory can be charged to its
+//! client.
 //!
 //! A reader that has stalled is not polled, so it cannot do this itself. The driver records what it
 //! queues, and one task reports the sums. An event that several readers wait for is divided between
@@ -20,8 +21,9 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// Reporting takes at most this fraction of a thread's time.
 const REPORT_DUTY_DIVISOR: u32 = 20;
 
-/// A huge revision goes to every lagging watch unfiltered. It counts in full only after a delay, so
-/// that it does not disconnect the readers that are merely busy.
+/// The most bytes that a delivery counts for during its first [`FRESH_FOR`]. A huge revision goes
+/// to every lagging watch unfiltered, and counting all of it at once would disconnect readers that
+/// are merely busy.
 const FRESH_BYTES_MAX: usize = 4 << 20;
 const FRESH_FOR: Duration = Duration::from_secs(5);
 
@@ -47,6 +49,7 @@ struct BacklogState {
     unread: VecDeque<Arc<Delivery>>,
     /// Weak, so that the driver never runs its destructor.
     meter: Option<Weak<dyn Fn(usize) + Send + Sync>>,
+    /// Whether [`Backlogs`] already has this backlog among those that it reports.
     is_listed: bool,
 }
 
@@ -57,7 +60,7 @@ struct Delivery {
     since: Instant,
 }
 
-/// Accompanies queued events, and counts them until it is dropped.
+/// A guard that is queued with events. They count as unread until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Unread(Arc<Backlog>, Weak<Delivery>);
 
@@ -69,7 +72,7 @@ pub(crate) struct BacklogReader {
     meter: Option<UnreadMeter>,
 }
 
-/// The driver's record of recent deliveries. Looked up, never walked.
+/// The driver's record of recent deliveries. It is never iterated, so its order does not matter.
 #[derive(Debug, Default)]
 pub(crate) struct Deliveries(HashMap<DeliveryKey, Weak<Delivery>>);
 
@@ -97,7 +100,8 @@ impl Backlogs {
 }
 
 impl Backlog {
-    /// Returns whether any event is unread.
+    /// Reports this reader's share of its unread bytes to its meter. Returns whether any event is
+    /// unread.
     fn report(&self, now: Instant) -> bool {
         let mut state = lock(&self.0);
         let shares = state.unread.iter().map(|delivery| {
@@ -123,7 +127,7 @@ impl Backlog {
 impl Drop for Unread {
     fn drop(&mut self) {
         let unread = &mut lock(&self.0.0).unread;
-        // It is the first, unless the reader is gone.
+        // This delivery is at the front of the queue, unless the reader was dropped.
         let is_own = |it: &Arc<Delivery>| Arc::as_ptr(it) == self.1.as_ptr();
         if let Some(position) = unread.iter().position(is_own) {
             unread.remove(position);

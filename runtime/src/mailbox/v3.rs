@@ -13,14 +13,16 @@ use crate::storage::files::Directory;
 use crate::storage::slice_cache::SliceCache;
 use crate::util::fair_semaphore::FairSemaphore;
 
-/// Concurrent evaluations on blocking threads, without and with history from disk.
+/// The most scans (large reads, evaluated on blocking threads) of memory that run at once.
 const SCANS_MAX: usize = 8;
+/// The same for scans that read history from disk.
 const DISK_SCANS_MAX: usize = 2;
-/// Further ones of either kind, for owners that have none running.
+/// Extra scans of either kind, for users or connections that have none running.
 const SPARE_SCANS: usize = 2;
-/// Concurrent reads of the log for backups, which therefore never wait for a client's read.
+/// The most concurrent reads for backups. They have their own limit, so they never wait for a
+/// client's read.
 const BACKUP_READS_MAX: usize = 2;
-/// Evaluations that wait, each with a snapshot.
+/// The most scans that may wait. Each holds a snapshot of the store.
 pub(crate) const QUEUED_SCANS_MAX: usize = 4096;
 /// v3 watches are numbered from here, and v2 watches from 1.
 const FIRST_ID: u64 = 1 << 63;
@@ -36,7 +38,7 @@ pub struct V3Header {
 
 pub(crate) type V3Reply = oneshot::Sender<Result<(Term, Outcome), RequestError>>;
 
-/// A notification, and its record if it counts as unread.
+/// A notification and, if its memory is charged to the client, the guard that counts it.
 pub(crate) type Update = (Notification, Option<Unread>);
 
 pub(crate) enum V3Mail {
@@ -78,7 +80,7 @@ pub(crate) struct V3Shared {
     pub(crate) scans: FairSemaphore,
     pub(crate) history_scans: FairSemaphore,
     /// For backups only.
-    pub(crate) disk_scans: Arc<Semaphore>,
+    pub(crate) backup_reads: Arc<Semaphore>,
     pub(crate) queued_scans: Semaphore,
 }
 
@@ -92,7 +94,7 @@ impl V3Shared {
             slices: SliceCache::default(),
             scans: FairSemaphore::new(SCANS_MAX, SPARE_SCANS),
             history_scans: FairSemaphore::new(DISK_SCANS_MAX, SPARE_SCANS),
-            disk_scans: Arc::new(Semaphore::new(BACKUP_READS_MAX)),
+            backup_reads: Arc::new(Semaphore::new(BACKUP_READS_MAX)),
             queued_scans: Semaphore::new(QUEUED_SCANS_MAX),
         }
     }

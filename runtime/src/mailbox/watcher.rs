@@ -36,8 +36,9 @@ impl Notice {
         }
     }
 
-    /// Cluster time and the wall clock when the event was queued. An outage shifts one against the
-    /// other, so a watch cannot date its events by a reading from its start.
+    /// Cluster time and the wall clock when the event was queued. Cluster time, which stamps log
+    /// entries, stops during an outage. A watch therefore cannot convert it with an offset that it
+    /// measured at its start.
     #[must_use]
     pub const fn queued_at(&self) -> (ClusterTime, SystemTime) {
         self.queued_at
@@ -67,7 +68,7 @@ pub enum WatchItem {
     End(WatchEnd),
 }
 
-/// An item, and its record if it counts as unread.
+/// An item and, if its memory is charged to the client, the guard that counts it.
 pub(crate) type QueuedItem = (WatchItem, Option<Unread>);
 
 /// How a watch ended.
@@ -92,7 +93,7 @@ pub struct Watcher {
     shared: Arc<Shared>,
     credit: Credit,
     /// A progress notification has been requested and has not arrived yet.
-    asks: bool,
+    awaits_progress: bool,
 }
 
 impl Watcher {
@@ -110,13 +111,13 @@ impl Watcher {
             events,
             shared,
             credit: Credit::new(credit.div_ceil(2)),
-            asks: false,
+            awaits_progress: false,
         }
     }
 
     /// Requests a [`WatchItem::Progress`], which follows the events already in flight.
     pub fn ask_progress(&mut self) {
-        if !std::mem::replace(&mut self.asks, true) {
+        if !std::mem::replace(&mut self.awaits_progress, true) {
             // If the driver has stopped, the watch has ended anyway.
             let _ = self.shared.inbox.send(Mail::Progress { watch: self.id });
         }
@@ -132,17 +133,18 @@ impl Watcher {
         self.backlog.current = None;
         let (item, unread) = ready!(self.events.poll_recv(context)).unzip();
         self.backlog.current = unread.flatten();
-        self.account(item.as_ref());
+        self.return_credit(item.as_ref());
         Poll::Ready(item)
     }
 
-    /// Has [`Node::report_unread_events`](crate::Node::report_unread_events) tell `meter` how much
-    /// memory the unread events take. The last item counts until the next one is requested.
+    /// Sets the callback to which [`Node::report_unread_events`](crate::Node::report_unread_events)
+    /// reports the memory of the unread events. The last item counts until the next one is
+    /// requested.
     pub fn set_meter(&mut self, meter: UnreadMeter) {
         self.backlog.set_meter(meter);
     }
 
-    /// Cancels the watch, but keeps its last item on the meter until `encoded` is dropped.
+    /// Cancels the watch, but counts its last item as unread until `encoded` is dropped.
     #[must_use]
     pub fn finish(mut self, encoded: Bytes) -> Bytes {
         struct Metered<T> {
@@ -164,8 +166,8 @@ impl Watcher {
 
     /// Returns credit in batches of half the total, so that a reader that keeps up never stalls and
     /// the driver gets one message for many events.
-    fn account(&mut self, item: Option<&WatchItem>) {
-        self.asks &= !matches!(item, Some(WatchItem::Progress(_)));
+    fn return_credit(&mut self, item: Option<&WatchItem>) {
+        self.awaits_progress &= !matches!(item, Some(WatchItem::Progress(_)));
         let Some(WatchItem::Event(notice)) = item else {
             return;
         };

@@ -187,7 +187,7 @@ impl RaftMetrics {
     }
 
     /// Updates the metrics from core's status.
-    pub(crate) fn show(&self, status: &Status, inbox: usize) {
+    pub(crate) fn publish(&self, status: &Status, inbox: usize) {
         let server_id = status.id.to_string();
         self.id.get_or_create(&IdLabel { server_id }).set(1);
         self.has_leader.set(status.leader.is_some().into());
@@ -251,7 +251,13 @@ impl StoreMetrics {
     }
 
     /// Updates the metrics from the store's counters.
-    pub(crate) fn show(&self, stats: &StoreStats, keys: usize, revision: V2Index, watchers: usize) {
+    pub(crate) fn publish(
+        &self,
+        stats: &StoreStats,
+        keys: usize,
+        revision: V2Index,
+        watchers: usize,
+    ) {
         self.watchers.set(gauge(watchers));
         self.keys.set(gauge(keys));
         self.revision.set(gauge(revision.0));

@@ -120,7 +120,7 @@ impl Metrics {
 
     /// Counts a round of the driver that was slow enough to delay requests or heartbeats.
     pub(crate) fn round_ended(&self, took: Duration, heartbeat_interval: Option<Duration>) {
-        self.paused(took);
+        self.record_pause(took);
         if took > SLOW_ROUND {
             self.raft.slow_rounds.inc();
         }
@@ -130,7 +130,7 @@ impl Metrics {
     }
 
     /// Records a period in which the driver did not read its inbox.
-    pub(crate) fn paused(&self, pause: Duration) {
+    pub(crate) fn record_pause(&self, pause: Duration) {
         let nanos = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
         // Only the driver raises this value, so the load and store can race only with a reset.
         if nanos > self.longest_pause.load(Ordering::Relaxed) {
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_and_gauges_are_written_as_0_0_4_wants() {
+    fn counters_and_gauges_use_text_format_0_0_4() {
         let metrics = Metrics::new();
         metrics.raft.leader_changes.inc();
         metrics.raft.committed.set(7);
@@ -176,7 +176,7 @@ mod tests {
         assert!(!text.contains("EOF"));
         // Every name in a `TYPE` line has a sample.
         let stats = StoreStats::default();
-        metrics.store.show(&stats, 0, V2Index::ZERO, 0);
+        metrics.store.publish(&stats, 0, V2Index::ZERO, 0);
         let text = metrics.encode();
         for name in text.lines().filter_map(|l| l.strip_prefix("# TYPE ")) {
             let (name, _) = name.split_once(' ').expect("a kind");
@@ -185,9 +185,9 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_are_shown_with_their_fractions() {
+    fn maximum_durations_keep_fractions_of_a_second() {
         let metrics = Metrics::new();
-        metrics.paused(Duration::from_millis(5));
+        metrics.record_pause(Duration::from_millis(5));
         metrics.checkpoint.count(7, Duration::from_millis(250));
         metrics.checkpoint.count(7, Duration::from_millis(3));
         let text = metrics.encode();
@@ -213,8 +213,8 @@ mod tests {
     #[test]
     fn the_longest_pause_stays_until_it_is_reset() {
         let metrics = Metrics::new();
-        metrics.paused(Duration::from_millis(5));
-        metrics.paused(Duration::from_millis(2));
+        metrics.record_pause(Duration::from_millis(5));
+        metrics.record_pause(Duration::from_millis(2));
         assert_eq!(metrics.longest_pause(), Duration::from_millis(5));
         metrics.reset_pause();
         assert_eq!(metrics.longest_pause(), Duration::ZERO);

@@ -28,7 +28,7 @@ pub(crate) struct PeerMetrics {
     pub(crate) dropped: Family<DropLabel, Counter>,
     pub(crate) refused: Family<RefusalLabel, Counter>,
     pub(crate) dials_failed: Family<PeerLabel, Counter>,
-    shown: ExportedMetrics,
+    exported: ExportedMetrics,
 }
 
 /// The metrics that are exported under etcd's names and labels, and replication lag.
@@ -39,8 +39,8 @@ struct ExportedMetrics {
     sent_bytes: Family<Labels<2>, Counter>,
     send_failures: Family<Labels<2>, Counter>,
     received_bytes: Family<Labels<2>, Counter>,
-    round_trip: Times,
-    snapshots_under_way: Family<Labels<2>, Gauge>,
+    round_trip: RoundTripTimes,
+    snapshots_in_flight: Family<Labels<2>, Gauge>,
     snapshots_sent: Family<Labels<2>, Counter>,
     snapshots_failed: Family<Labels<2>, Counter>,
     lag: Family<PeerLabel, Gauge>,
@@ -51,9 +51,9 @@ type Labels<const N: usize> = [(&'static str, String); N];
 
 /// Round trip times, in etcd's buckets.
 #[derive(Debug)]
-struct Times(Family<Labels<2>, Histogram, fn() -> Histogram>);
+struct RoundTripTimes(Family<Labels<2>, Histogram, fn() -> Histogram>);
 
-impl Default for Times {
+impl Default for RoundTripTimes {
     fn default() -> Self {
         Self(Family::new_with_constructor(|| {
             Histogram::new(exponential_buckets(0.0001, 2.0, 16))
@@ -115,47 +115,47 @@ impl PeerMetrics {
             "Peer connections refused, by reason and refusing side",
             all.refused.clone(),
         );
-        all.shown.register(registry);
+        all.exported.register(registry);
         all
     }
 
     /// Copies the counts by name into etcd's series, which are labeled by ID.
-    pub(crate) fn show(&self, peers: &BTreeMap<NodeId, MemberIdentity>, me: NodeId) {
-        let shown = &self.shown;
+    pub(crate) fn publish(&self, peers: &BTreeMap<NodeId, MemberIdentity>, me: NodeId) {
+        let exported = &self.exported;
         for (&node, member) in peers {
             let peer = PeerLabel {
                 peer: member.name.clone(),
             };
             let both = pair_labels(me, node, &member.name);
             let connected = self.connected.get_or_create(&peer).get();
-            shown.connected.get_or_create(&both).set(connected);
+            exported.connected.get_or_create(&both).set(connected);
             let counters = [
-                ("To", &self.sent_bytes, &shown.sent_bytes),
-                ("To", &self.send_failures, &shown.send_failures),
-                ("From", &self.received_bytes, &shown.received_bytes),
+                ("To", &self.sent_bytes, &exported.sent_bytes),
+                ("To", &self.send_failures, &exported.send_failures),
+                ("From", &self.received_bytes, &exported.received_bytes),
             ];
-            for (side, kept, family) in counters {
+            for (side, by_name, family) in counters {
                 let labels = labels(side, node, &member.name);
-                copy(kept, &peer, &family.get_or_create(&labels));
+                copy(by_name, &peer, &family.get_or_create(&labels));
             }
-            let disconnected = shown.disconnected.get_or_create(&both);
+            let disconnected = exported.disconnected.get_or_create(&both);
             copy(&self.disconnected, &peer, &disconnected);
         }
     }
 
     /// Removes the series labeled with the ID of a former member.
     pub(crate) fn remove_member(&self, me: NodeId, node: NodeId, name: &str) {
-        let shown = &self.shown;
+        let exported = &self.exported;
         let (pair, to) = (pair_labels(me, node, name), labels("To", node, name));
-        shown.connected.remove(&pair);
-        shown.disconnected.remove(&pair);
-        shown.received_bytes.remove(&labels("From", node, name));
-        shown.sent_bytes.remove(&to);
-        shown.send_failures.remove(&to);
-        shown.round_trip.0.remove(&to);
-        shown.snapshots_under_way.remove(&to);
-        shown.snapshots_sent.remove(&to);
-        shown.snapshots_failed.remove(&to);
+        exported.connected.remove(&pair);
+        exported.disconnected.remove(&pair);
+        exported.received_bytes.remove(&labels("From", node, name));
+        exported.sent_bytes.remove(&to);
+        exported.send_failures.remove(&to);
+        exported.round_trip.0.remove(&to);
+        exported.snapshots_in_flight.remove(&to);
+        exported.snapshots_sent.remove(&to);
+        exported.snapshots_failed.remove(&to);
     }
 
     /// Removes the series labeled only with a name that no member has any more.
@@ -179,18 +179,18 @@ impl PeerMetrics {
 
     /// Publishes how many entries each follower is behind. Only the leader knows this, so other
     /// members export no such series.
-    pub(crate) fn show_lag(&self, last: Index, matched: &BTreeMap<String, Index>) {
-        self.shown.lag.clear();
+    pub(crate) fn publish_lag(&self, last: Index, matched: &BTreeMap<String, Index>) {
+        self.exported.lag.clear();
         for (name, matched) in matched {
             let peer = PeerLabel { peer: name.clone() };
             let lag = last.0.saturating_sub(matched.0);
-            self.shown.lag.get_or_create(&peer).set(gauge(lag));
+            self.exported.lag.get_or_create(&peer).set(gauge(lag));
         }
     }
 
     /// Records a sample of the round-trip time to a member.
-    pub(crate) fn measured(&self, to: NodeId, name: &str, seconds: f64) {
-        let times = &self.shown.round_trip.0;
+    pub(crate) fn record_round_trip(&self, to: NodeId, name: &str, seconds: f64) {
+        let times = &self.exported.round_trip.0;
         times
             .get_or_create(&labels("To", to, name))
             .observe(seconds);
@@ -199,18 +199,18 @@ impl PeerMetrics {
     /// Records the start of a snapshot transfer to a member.
     pub(crate) fn snapshot_begun(&self, to: NodeId, name: &str) {
         let to = labels("To", to, name);
-        self.shown.snapshots_under_way.get_or_create(&to).set(1);
+        self.exported.snapshots_in_flight.get_or_create(&to).set(1);
     }
 
     /// Records the outcome of a snapshot transfer.
     pub(crate) fn snapshot_ended(&self, to: NodeId, name: &str, delivered: bool) {
         let to = labels("To", to, name);
-        let shown = &self.shown;
-        shown.snapshots_under_way.get_or_create(&to).set(0);
+        let exported = &self.exported;
+        exported.snapshots_in_flight.get_or_create(&to).set(0);
         let count = if delivered {
-            &shown.snapshots_sent
+            &exported.snapshots_sent
         } else {
-            &shown.snapshots_failed
+            &exported.snapshots_failed
         };
         count.get_or_create(&to).inc();
     }
@@ -236,7 +236,7 @@ impl ExportedMetrics {
         registry.register(
             "etcd_network_snapshot_send_inflights_total",
             "Snapshots being sent to the peer",
-            self.snapshots_under_way.clone(),
+            self.snapshots_in_flight.clone(),
         );
         registry.register(
             "quorate_follower_lag_entries",
@@ -285,7 +285,7 @@ fn pair_labels(me: NodeId, node: NodeId, name: &str) -> Labels<3> {
     [("Local", me.to_string()), remote, peer]
 }
 
-fn copy(kept: &Family<PeerLabel, Counter>, peer: &PeerLabel, shown: &Counter) {
-    let count = kept.get_or_create(peer).get();
-    shown.inner().store(count, Ordering::Relaxed);
+fn copy(by_name: &Family<PeerLabel, Counter>, peer: &PeerLabel, exported: &Counter) {
+    let count = by_name.get_or_create(peer).get();
+    exported.inner().store(count, Ordering::Relaxed);
 }

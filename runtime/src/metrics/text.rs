@@ -10,7 +10,7 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 const TOTAL: &str = "_total";
 
 /// Counters that etcd names without that suffix.
-const BARE: &[&str] = &[
+const COUNTERS_WITHOUT_SUFFIX: &[&str] = &[
     "etcd_network_snapshot_send_failures",
     "etcd_network_snapshot_send_success",
     "etcd_server_health_failures",
@@ -22,40 +22,40 @@ const BARE: &[&str] = &[
 pub fn encode(registry: &Registry) -> String {
     let mut open_metrics = String::new();
     text::encode(&mut open_metrics, registry).expect("a String takes everything");
-    classic(&open_metrics)
+    convert_to_text_format(&open_metrics)
 }
 
 /// Converts `OpenMetrics` text to text format 0.0.4, in which a counter's `HELP` and `TYPE` lines
 /// use the sample's full name, and there are no `UNIT` or `EOF` lines.
-fn classic(open_metrics: &str) -> String {
-    let mut classic = String::with_capacity(open_metrics.len());
+fn convert_to_text_format(open_metrics: &str) -> String {
+    let mut output = String::with_capacity(open_metrics.len());
     let mut help = None;
-    let mut is_bare = false;
+    let mut omits_suffix = false;
     for line in open_metrics.lines() {
         if line.starts_with("# HELP ") {
             // The name in this line depends on the metric's type, which is on the next line.
             help = Some(line);
         } else if let Some(described) = line.strip_prefix("# TYPE ") {
             let (name, kind) = described.split_once(' ').expect("a name and a kind");
-            is_bare = BARE.contains(&name);
-            let suffix = if kind == "counter" && !is_bare {
+            omits_suffix = COUNTERS_WITHOUT_SUFFIX.contains(&name);
+            let suffix = if kind == "counter" && !omits_suffix {
                 TOTAL
             } else {
                 ""
             };
             if let Some(text) = help.take().and_then(|help| help.splitn(4, ' ').nth(3)) {
-                classic.push_str(&format!("# HELP {name}{suffix} {text}\n"));
+                output.push_str(&format!("# HELP {name}{suffix} {text}\n"));
             }
-            classic.push_str(&format!("# TYPE {name}{suffix} {kind}\n"));
+            output.push_str(&format!("# TYPE {name}{suffix} {kind}\n"));
         } else if !line.starts_with("# ") {
             let (name, rest) = match line.split_once(TOTAL) {
-                Some((name, rest)) if is_bare => (name, rest),
+                Some((name, rest)) if omits_suffix => (name, rest),
                 Some(_) | None => (line, ""),
             };
-            classic.push_str(name);
-            classic.push_str(rest);
-            classic.push('\n');
+            output.push_str(name);
+            output.push_str(rest);
+            output.push('\n');
         }
     }
-    classic
+    output
 }

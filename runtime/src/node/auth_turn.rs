@@ -1,4 +1,4 @@
-//! Lets changes to users and roles take turns, with pauses in which other writes get through.
+//! Serializes changes to users and roles, and pauses between them so that other writes can commit.
 
 use std::pin::pin;
 
@@ -8,11 +8,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Node;
 
-/// The pause after a turn, as a multiple of its duration. A change outdates every write in flight
-/// at any member, and the pause must let those be refused, resubmitted and committed.
+/// The pause after a turn, as a multiple of its duration. A change invalidates the authorization of
+/// every write in flight at any member. The pause must be long enough for those writes to be
+/// refused, resubmitted and committed.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// The exclusive right to change users or roles. Dropping it starts the pause.
 struct Turn<'a> {
     /// When the next turn may begin.
     next: MutexGuard<'a, Instant>,

@@ -64,9 +64,9 @@ impl Node {
     /// # Errors
     /// The member is overloaded or stopping.
     pub async fn backup_log(&self, after: LogPosition) -> Result<LogPage, RequestError> {
-        let place = self.shared.v3.queued_scans.try_acquire();
-        let _place = place.or(Err(RequestError::Busy))?;
-        // In a task, so that a caller that is no longer polled cannot keep a slot.
+        let queue_permit = self.shared.v3.queued_scans.try_acquire();
+        let _queue_permit = queue_permit.or(Err(RequestError::Busy))?;
+        // In a task, so that a caller that is no longer polled cannot keep a permit.
         let (node, mut task) = (self.clone(), JoinSet::new());
         task.spawn(async move { node.read_backup_log(after).await });
         match timeout(self.shared.request_timeout, task.join_next()).await {
@@ -76,7 +76,9 @@ impl Node {
     }
 
     async fn read_backup_log(&self, after: LogPosition) -> Result<LogPage, RequestError> {
-        let slot = Arc::clone(&self.shared.v3.disk_scans).acquire_owned().await;
+        let slot = Arc::clone(&self.shared.v3.backup_reads)
+            .acquire_owned()
+            .await;
         // The driver has queued all entries through this one before it runs the closure.
         let applied = self.inspect(|replica, _| LogPosition::applied(replica.store()));
         let applied = applied.await?;
@@ -89,11 +91,13 @@ impl Node {
             let is_full = shared.space.is_full.load(Ordering::Relaxed);
             let frames = shared.backup_log.read(after.index, is_full);
             let timeline = shared.times.lock().clone();
-            (frames.map(|it| redate(it, &timeline)), slot)
+            (frames.map(|it| correct_times(it, &timeline)), slot)
         });
         let (mut frames, _slot) = read.await.map_err(|_| RequestError::Stopping)?;
         if frames.is_none()
-            && let Some(mut batch) = self.inspect(move |it, now| recent(it, now, after)).await?
+            && let Some(mut batch) = self
+                .inspect(move |it, now| batch_from_raft_log(it, now, after))
+                .await?
         {
             batch.adopt_times(&self.shared.times.lock());
             let encode = spawn_blocking(move || {
@@ -126,9 +130,10 @@ impl Node {
     }
 }
 
-/// Gives retained entries the times that history shows. A follower may have applied them before it
-/// learned of a new leader's clock, or of a step.
-fn redate(frames: Vec<u8>, timeline: &Timeline) -> Vec<u8> {
+/// Replaces the times of retained entries with those in the timeline, which history queries also
+/// use. A follower may have applied the entries before it learned of a new leader's clock, or of a
+/// step in that clock.
+fn correct_times(frames: Vec<u8>, timeline: &Timeline) -> Vec<u8> {
     let (mut rest, mut redated) = (&frames[..], Vec::with_capacity(frames.len()));
     loop {
         match LogBatch::read(&mut rest) {
@@ -144,7 +149,7 @@ fn redate(frames: Vec<u8>, timeline: &Timeline) -> Vec<u8> {
 }
 
 /// The entries after `after` from the Raft log, for a member that retains none on its disk.
-fn recent(replica: &Replica, now: Instant, after: LogPosition) -> Option<LogBatch> {
+fn batch_from_raft_log(replica: &Replica, now: Instant, after: LogPosition) -> Option<LogBatch> {
     let (store, raft) = (replica.store(), replica.raft());
     if store.applied().index.0.saturating_sub(after.index) > RECENT_ENTRIES_MAX {
         return None;

@@ -12,7 +12,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{Node, refused};
+use super::{Node, request_error};
 use crate::identity::seed;
 use crate::mailbox::{Mail, Reply};
 use crate::status::diagnostics::Diagnostics;
@@ -52,7 +52,8 @@ impl Node {
         self.shared.leader.subscribe()
     }
 
-    /// Why clients should use another member, if they should.
+    /// Why this member has stepped aside, that is, sends its clients to other members. `None` if it
+    /// serves them.
     #[must_use]
     pub fn impairment(&self) -> Option<Impairment> {
         *self.shared.impairment.borrow()
@@ -145,7 +146,7 @@ impl Node {
         self.shared
             .inbox
             .send(Mail::Diagnostics { reply })
-            .map_err(refused)?;
+            .map_err(request_error)?;
         let mut report = response.await.map_err(|_| RequestError::Stopping)?;
         let path = self.shared.data_dir.clone();
         let query = spawn_blocking(move || rustix::fs::statvfs(path));

@@ -1,4 +1,7 @@
 //! Reads the retained changes with their wall-clock times, outside the driver.
+//!
+//! A *stamp* is an entry's cluster time, which the timeline converts to wall-clock time. Older
+//! changes are read from *slices*, the history files on disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,8 +60,8 @@ pub enum UnknownRevision {
 }
 
 impl Node {
-    /// Calls `read` on a blocking thread, with the history of every write that was acknowledged
-    /// before.
+    /// Calls `read` on a blocking thread, with a history that includes every write acknowledged
+    /// before this call.
     ///
     /// # Errors
     /// As [`Node::v3`] for a read.
@@ -69,7 +72,8 @@ impl Node {
         self.read_history_for(Owner::Client(None), read).await
     }
 
-    /// Like [`Node::read_history`], taking turns with the reads of other owners.
+    /// Like [`Node::read_history`], but shares the threads fairly between `owner` and other users
+    /// or connections.
     ///
     /// # Errors
     /// As [`Node::v3`] for a read.
@@ -114,6 +118,7 @@ impl Node {
         time.await.ok()?
     }
 
+    /// Captures the history, once it includes `revision`.
     async fn history_through(&self, revision: i64) -> Result<History, RequestError> {
         loop {
             let shared = Arc::clone(&self.shared);
@@ -121,7 +126,8 @@ impl Node {
                 let store = replica.store();
                 let now = replica.raft().cluster_time(now).max(store.clock());
                 let mut timeline = shared.times.lock().clone();
-                // Only in this copy, since the next entry may be of another term.
+                // Extend the current span to now. Do that only in this copy, since the next entry
+                // may be of another term.
                 timeline.confirm(store.applied().term.0, store.clock());
                 timeline.confirm(store.applied().term.0, now);
                 History {

@@ -1,6 +1,6 @@
 //! Reads what a member holds, including its unapplied log, without a quorum.
 //!
-//! The applied state would not do. After a restart it is only the last checkpoint, which may lack
+//! The applied state is not enough. After a restart it is only the last checkpoint, which may lack
 //! acknowledged writes and even the entry that enabled authentication.
 
 use std::sync::Arc;
@@ -22,7 +22,9 @@ impl Node {
     /// The member is overloaded or stopping.
     pub async fn local_state(&self) -> Result<Option<LocalState>, RequestError> {
         // Each call holds a copy of the store's indexes, so few may run at once.
-        let slot = Arc::clone(&self.shared.v3.disk_scans).acquire_owned().await;
+        let slot = Arc::clone(&self.shared.v3.backup_reads)
+            .acquire_owned()
+            .await;
         let copy = self.inspect(|replica, now| {
             let log: Vec<Entry> = unapplied(replica).cloned().collect();
             (replica.store().clone(), log, replica.raft().age(now))

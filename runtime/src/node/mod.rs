@@ -51,10 +51,12 @@ impl Node {
     /// After `Dropped` (leadership was lost, the request timed out, or the member failed), the
     /// outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Response, RequestError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response_receiver) = oneshot::channel();
         let reply = Reply::Plain(reply);
         self.offer(Mail::Propose { command, reply })?;
-        answer.await.unwrap_or(Err(RequestError::Dropped))
+        response_receiver
+            .await
+            .unwrap_or(Err(RequestError::Dropped))
     }
 
     /// Reads with the consistency that the query specifies.
@@ -97,10 +99,12 @@ impl Node {
     /// # Errors
     /// As [`Node::read`].
     pub async fn read_lazy(&self, query: Query) -> Result<LazyRead, RequestError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response_receiver) = oneshot::channel();
         let reply = Reply::Read(reply);
         self.offer(Mail::Read { query, reply })?;
-        answer.await.unwrap_or(Err(RequestError::Dropped))
+        response_receiver
+            .await
+            .unwrap_or(Err(RequestError::Dropped))
     }
 
     /// A snapshot of what this member has applied. It is linearizable after [`Node::catch_up`].
@@ -191,13 +195,13 @@ impl Node {
     ///
     /// [`RequestError::Stopping`] once the member has stopped.
     pub async fn view(&self) -> Result<View, RequestError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response_receiver) = oneshot::channel();
         // Exempt from the inbox's limit, so that it works under overload.
         self.shared
             .inbox
             .send(Mail::View { reply })
-            .map_err(refused)?;
-        answer.await.map_err(|_| RequestError::Stopping)
+            .map_err(request_error)?;
+        response_receiver.await.map_err(|_| RequestError::Stopping)
     }
 
     /// Asks this leader to transfer leadership to `to`, without waiting. [`Node::view`] shows
@@ -269,7 +273,7 @@ impl Node {
         since: Option<V2Index>,
         credit: u32,
     ) -> Result<(Header, Watcher), WatchError> {
-        let (started, answer) = oneshot::channel();
+        let (started, response_receiver) = oneshot::channel();
         let mail = Mail::Watch {
             filter,
             since,
@@ -277,8 +281,8 @@ impl Node {
             started,
         };
         self.offer(mail).map_err(WatchError::Refused)?;
-        match answer.await {
-            Ok(Ok(standing)) => Ok(standing),
+        match response_receiver.await {
+            Ok(Ok(established)) => Ok(established),
             Ok(Err(end)) => Err(WatchError::Ended(end)),
             Err(_) => Err(WatchError::Refused(RequestError::Stopping)),
         }
@@ -290,7 +294,7 @@ impl Node {
             if why == Refused::Full {
                 self.shared.metrics.raft.busy.inc();
             }
-            refused(why)
+            request_error(why)
         })
     }
 }
@@ -306,7 +310,7 @@ pub enum WatchError {
     Ended(WatchEnd),
 }
 
-fn refused(why: Refused) -> RequestError {
+fn request_error(why: Refused) -> RequestError {
     match why {
         Refused::Full => RequestError::Busy,
         Refused::Closed => RequestError::Stopping,

@@ -1,4 +1,5 @@
-//! The preview of a purge. The purge itself is a v3 request, and diagnostics report its progress.
+//! Previews a purge, which erases history from the disks. The purge itself is a v3 request, and
+//! diagnostics report its progress.
 
 use quorate_core::RequestError;
 

@@ -53,9 +53,9 @@ impl Node {
         self.v3_for(reader, call, admitted).await
     }
 
-    /// Like [`Node::v3`]. If the request turns out to be a large read, it takes turns with those of
-    /// other owners. `reader` then gives the owner, and a function that reserves the bytes for the
-    /// evaluation or refuses them.
+    /// Like [`Node::v3`]. Large reads share the blocking threads fairly between owners (users or
+    /// connections). `reader` is called only for such a read. It returns the owner, and a function
+    /// that reserves the memory for the evaluation or returns `None` to refuse it.
     ///
     /// # Errors
     /// As [`Node::v3`].

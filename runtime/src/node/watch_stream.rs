@@ -15,7 +15,8 @@ use crate::mailbox::Mail;
 use crate::mailbox::unread::{BacklogReader, UnreadMeter};
 use crate::mailbox::v3::{Update, V3Mail};
 
-/// Connects a machine from [`quorate_core::session`] to the member. Dropping it closes its watches.
+/// Connects a state machine from [`quorate_core::session`] to the member. Dropping it closes its
+/// watches.
 #[derive(Debug)]
 pub struct WatchChannel {
     node: Node,
@@ -63,8 +64,8 @@ impl Node {
 }
 
 impl WatchChannel {
-    /// Has [`Node::report_unread_events`] tell `meter` how much memory the unread events take
-    /// beyond their watches' credit.
+    /// Sets the callback to which [`Node::report_unread_events`] reports the memory that unread
+    /// events take beyond their watches' flow-control credit.
     pub fn set_meter(&mut self, meter: UnreadMeter) {
         self.backlog.set_meter(meter);
     }

@@ -1,4 +1,6 @@
 //! Builds and verifies new tables from a snapshot, on a blocking thread.
+//!
+//! A snapshot consists of *slices* (history files), followed by the rows of the tables.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -54,7 +56,7 @@ impl BuildPaths {
         header: &SnapshotHeader,
         mut parts: mpsc::Receiver<Part>,
     ) -> Result<VerifiedSnapshot, BuildError> {
-        let built = self.prepare().map_err(disk).and_then(|()| {
+        let built = self.prepare().map_err(disk_error).and_then(|()| {
             let first = self.write_slices(&mut parts)?;
             let tables = self.write_tables(first, &mut parts)?;
             self.verify(header, tables)
@@ -91,19 +93,19 @@ impl BuildPaths {
         let mut open: Option<(SliceId, File)> = None;
         while let Some(part) = parts.blocking_recv() {
             let Part::Slice { id, bytes, is_last } = part else {
-                sync_directory(&self.incoming).map_err(disk)?;
+                sync_directory(&self.incoming).map_err(disk_error)?;
                 return Ok(Some(part));
             };
-            if open.as_ref().is_none_or(|(of, _)| *of != id) {
+            if open.as_ref().is_none_or(|(open_id, _)| *open_id != id) {
                 let path = self.incoming.join(slice::file_name(id));
                 let mut options = OpenOptions::new();
                 let options = options.write(true).create_new(true).mode(OWNER_ONLY);
-                open = Some((id, options.open(path).map_err(disk)?));
+                open = Some((id, options.open(path).map_err(disk_error)?));
             }
             let (_, file) = open.as_mut().expect("the file was just opened");
-            file.write_all(&bytes).map_err(disk)?;
+            file.write_all(&bytes).map_err(disk_error)?;
             if is_last {
-                file.sync_all().map_err(disk)?;
+                file.sync_all().map_err(disk_error)?;
                 open = None;
             }
         }
@@ -121,13 +123,13 @@ impl BuildPaths {
             parts,
             next: first,
             batch: Vec::new().into_iter(),
-            is_whole: false,
+            is_complete: false,
         };
         tables.ingest(&mut rows)?;
-        if rows.is_whole {
+        if rows.is_complete {
             Ok(tables)
         } else {
-            Err(damaged("snapshot is incomplete"))
+            Err(corruption_error("snapshot is incomplete"))
         }
     }
 
@@ -136,21 +138,21 @@ impl BuildPaths {
         header: &SnapshotHeader,
         tables: Tables,
     ) -> Result<VerifiedSnapshot, BuildError> {
-        let store = load(&tables).map_err(damaged)?;
+        let store = load(&tables).map_err(corruption_error)?;
         header
             .verify(&store, |id| self.sum_of(id))
-            .map_err(damaged)?;
+            .map_err(corruption_error)?;
         let mut slices = Vec::new();
         for file in &header.slices {
             let name = slice::file_name(file.id);
             if file.bytes.is_none() {
-                history::evict(&self.incoming, file.id).map_err(disk)?;
-                slices.push(history::lost(&name));
-            } else if fs::exists(self.incoming.join(&name)).map_err(disk)? {
+                history::evict(&self.incoming, file.id).map_err(disk_error)?;
+                slices.push(history::lost_marker(&name));
+            } else if fs::exists(self.incoming.join(&name)).map_err(disk_error)? {
                 slices.push(name);
             }
         }
-        sync_directory(&self.incoming).map_err(disk)?;
+        sync_directory(&self.incoming).map_err(disk_error)?;
         Ok(VerifiedSnapshot {
             store: Box::new(store),
             tables,
@@ -158,7 +160,8 @@ impl BuildPaths {
         })
     }
 
-    /// Reads a slice. One that was received takes the place of this member's own.
+    /// Reads a slice and summarizes it for verification. A received slice takes precedence over
+    /// this member's own copy.
     fn sum_of(&self, id: SliceId) -> Option<SliceSum> {
         let is_new = fs::exists(self.incoming.join(slice::file_name(id))).ok()?;
         let directory = if is_new {
@@ -177,7 +180,7 @@ struct Rows<'a> {
     next: Option<Part>,
     batch: std::vec::IntoIter<(Value, Value)>,
     /// The `End` part has arrived.
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl Iterator for &mut Rows<'_> {
@@ -191,7 +194,7 @@ impl Iterator for &mut Rows<'_> {
             match self.next.take().or_else(|| self.parts.blocking_recv())? {
                 Part::Rows(rows) => self.batch = rows.into_iter(),
                 Part::End => {
-                    self.is_whole = true;
+                    self.is_complete = true;
                     return None;
                 }
                 Part::Slice { .. } => return None,
@@ -200,14 +203,14 @@ impl Iterator for &mut Rows<'_> {
     }
 }
 
-fn damaged(description: impl Into<String>) -> BuildError {
+fn corruption_error(description: impl Into<String>) -> BuildError {
     BuildError {
         refusal: SnapshotRefusal::Damaged,
         what: description.into(),
     }
 }
 
-fn disk(error: impl std::fmt::Display) -> BuildError {
+fn disk_error(error: impl std::fmt::Display) -> BuildError {
     BuildError {
         refusal: SnapshotRefusal::Disk,
         what: error.to_string(),
@@ -216,6 +219,6 @@ fn disk(error: impl std::fmt::Display) -> BuildError {
 
 impl From<TablesError> for BuildError {
     fn from(error: TablesError) -> Self {
-        disk(error.what)
+        disk_error(error.what)
     }
 }

@@ -1,4 +1,7 @@
-//! Connects core's snapshot receiver to streams, the builder thread and the data directory.
+//! Receives snapshots from peers, and installs them in the data directory.
+//!
+//! Core's [`Receiver`] decides what to accept. A builder thread writes the snapshot's history files
+//! (*slices*) and a new *generation* (numbered directory) of tables.
 
 use std::fmt;
 use std::fs;
@@ -51,13 +54,13 @@ struct State {
     generation: u64,
     receiver: Receiver,
     /// The builder of an interrupted snapshot. Dropping it makes its thread remove what it wrote.
-    interrupted: Option<Job>,
+    interrupted: Option<BuildJob>,
     /// The verified snapshot, unless its files are being moved or removed.
     verified: Option<Verified>,
 }
 
 /// A snapshot that is being built.
-struct Job {
+struct BuildJob {
     last: LogId,
     parts: mpsc::Sender<Part>,
     built: oneshot::Receiver<Result<VerifiedSnapshot, BuildError>>,
@@ -145,7 +148,7 @@ impl Incoming {
         let SnapshotFrame::Header(header) = self.next_frame(read).await? else {
             return Err(StreamError::invalid("snapshot header is missing"));
         };
-        let (reply, job) = self.offer(header).await?;
+        let (reply, job) = self.handle_header(header).await?;
         let Some(job) = job else {
             return Ok((reply, "snapshot header is invalid".to_owned()));
         };
@@ -173,10 +176,10 @@ impl Incoming {
     }
 
     /// Gives the receiver a header. Returns its reply, and the builder if frames are to follow.
-    async fn offer(
+    async fn handle_header(
         &self,
         header: SnapshotHeader,
-    ) -> Result<(SnapshotReply, Option<Job>), StreamError> {
+    ) -> Result<(SnapshotReply, Option<BuildJob>), StreamError> {
         let (history, space) = (self.layout.history().path().to_owned(), self.layout.space());
         let survey = task::spawn_blocking(move || {
             let length = |id| Some(fs::metadata(history.join(slice::file_name(id))).ok()?.len());
@@ -202,7 +205,7 @@ impl Incoming {
         })
     }
 
-    fn spawn_builder(&self, generation: u64, header: SnapshotHeader) -> io::Result<Job> {
+    fn spawn_builder(&self, generation: u64, header: SnapshotHeader) -> io::Result<BuildJob> {
         let (paths, last) = (self.paths(generation), header.last);
         info!(%last, slices = header.slices.len(), "receiving snapshot");
         let (parts, receiver) = mpsc::channel(PARTS_AHEAD);
@@ -211,7 +214,7 @@ impl Incoming {
         // At normal priority: on a busy machine, a slower builder would never catch up.
         let builder = thread::Builder::new().name("quorate-build".to_owned());
         builder.spawn(move || {
-            let _turn = building.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = building.lock().unwrap_or_else(PoisonError::into_inner);
             // A later builder may have run first, and its files must stay.
             if done.is_closed() {
                 return;
@@ -221,7 +224,7 @@ impl Incoming {
                 paths.clear();
             }
         })?;
-        Ok(Job { last, parts, built })
+        Ok(BuildJob { last, parts, built })
     }
 
     /// Passes the frames of a stream to the builder, through the last one.
@@ -260,7 +263,7 @@ impl Incoming {
     }
 
     /// Keeps an interrupted snapshot until the receiver's deadline.
-    fn suspend(self: &Arc<Self>, job: Job) {
+    fn suspend(self: &Arc<Self>, job: BuildJob) {
         let (mut state, now) = (self.lock(), self.clock.now());
         state.receiver.on_interrupted(now);
         state.interrupted = Some(job);
@@ -277,7 +280,7 @@ impl Incoming {
     }
 
     /// Waits for the builder to verify the snapshot, and gives its store to the replica.
-    async fn complete(&self, job: Job) -> Response {
+    async fn complete(&self, job: BuildJob) -> Response {
         let built = job.built.await.unwrap_or_else(|_| {
             Err(BuildError {
                 refusal: SnapshotRefusal::Disk,
@@ -302,11 +305,11 @@ impl Incoming {
     }
 
     /// Takes the verified snapshot as of `last`, and the generation of the tables in use. The
-    /// receiver refuses other snapshots until it hears what became of this one.
+    /// receiver refuses other snapshots until this one is reported as installed or discarded.
     fn take_verified(&self, last: LogId) -> Option<(Verified, u64)> {
         let mut state = self.lock();
-        let is_it = state.receiver.ready() == Some(last);
-        Some((state.verified.take_if(|_| is_it)?, state.generation))
+        let is_ready = state.receiver.ready() == Some(last);
+        Some((state.verified.take_if(|_| is_ready)?, state.generation))
     }
 
     /// Installs the snapshot on disk: moves its slices into place, then atomically switches to its
@@ -320,10 +323,10 @@ impl Incoming {
     ///
     /// That snapshot has not been received. Core installs only snapshots that it was given.
     pub(crate) fn install(&self, last: LogId) -> Result<Installed, StartError> {
-        let Some((snapshot, before)) = self.take_verified(last) else {
+        let Some((snapshot, previous_generation)) = self.take_verified(last) else {
             panic!("{last} never arrived");
         };
-        let generation = before + 1;
+        let generation = previous_generation + 1;
         let paths = self.paths(generation);
         let switched = self.switch(&paths, &snapshot.slices, generation);
         let mut state = self.lock();
@@ -337,7 +340,7 @@ impl Incoming {
             tables: snapshot.tables,
             directory: paths.tables,
             summary: snapshot.summary,
-            superseded: self.layout.tables(before),
+            superseded: self.layout.tables(previous_generation),
         })
     }
 
@@ -362,18 +365,18 @@ impl Incoming {
         self.lock().receiver.on_discarded();
     }
 
-    /// Refuses snapshots from before the purge at `index`, and drops an interrupted one. Runs
-    /// `clean` while no snapshot has files in use and `tables` are the current ones, or returns
-    /// `None` if that is not so yet.
+    /// Prepares for the purge (erasure of history) at `index`: refuses older snapshots, and drops
+    /// an interrupted one. Then runs `clean`, provided that no snapshot has files in use and
+    /// `tables` are the current ones. Otherwise returns `None`, and the caller retries.
     pub(crate) fn purge<T>(
         &self,
         index: Index,
         tables: &Path,
         clean: impl FnOnce(&Layout) -> T,
     ) -> Option<T> {
-        let turn = match self.building.try_lock() {
-            Ok(turn) => Some(turn),
-            Err(TryLockError::Poisoned(turn)) => Some(turn.into_inner()),
+        let guard = match self.building.try_lock() {
+            Ok(guard) => Some(guard),
+            Err(TryLockError::Poisoned(guard)) => Some(guard.into_inner()),
             Err(TryLockError::WouldBlock) => None,
         };
         let mut state = self.lock();
@@ -383,7 +386,7 @@ impl Incoming {
         state.interrupted = None;
         let is_current = self.layout.tables(state.generation) == tables;
         drop(state);
-        (turn.is_some() && is_current).then(|| clean(&self.layout))
+        (guard.is_some() && is_current).then(|| clean(&self.layout))
     }
 
     /// Drops an interrupted snapshot, because the member stops.

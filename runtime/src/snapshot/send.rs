@@ -1,4 +1,4 @@
-//! Carries out the steps of core's snapshot sender on streams to a peer.
+//! Sends a snapshot to a peer. Core's [`Sender`] decides when to stream, retry or give up.
 
 use std::future::Future;
 use std::pin::pin;
@@ -189,7 +189,7 @@ fn read_ahead(
     framer: Framer,
 ) -> mpsc::Receiver<Result<Vec<u8>, String>> {
     let (sender, receiver) = mpsc::channel(FRAMES_AHEAD);
-    let told = sender.clone();
+    let error_sender = sender.clone();
     let reading = background::spawn("quorate-read", move || {
         for frame in source.frames(framer) {
             let frame = frame.map(|frame| codec::encode_snapshot(&frame));
@@ -200,7 +200,7 @@ fn read_ahead(
         }
     });
     if let Err(error) = reading {
-        let _ = told.try_send(Err(error.to_string()));
+        let _ = error_sender.try_send(Err(error.to_string()));
     }
     receiver
 }

@@ -167,13 +167,13 @@ impl Receiver {
 }
 
 /// Streams to a receiver, each of which breaks after `after` bytes.
-struct Cut {
+struct BreakingStreams {
     incoming: Arc<Incoming>,
     after: u64,
     sent: Arc<AtomicU64>,
 }
 
-impl Cut {
+impl BreakingStreams {
     fn never(receiver: &Receiver) -> Self {
         Self::after(receiver, u64::MAX)
     }
@@ -191,7 +191,7 @@ impl Cut {
     }
 }
 
-impl Streams for Cut {
+impl Streams for BreakingStreams {
     type Read = ReadHalf<DuplexStream>;
     type Write = FailingWriter;
 
@@ -245,7 +245,7 @@ impl AsyncWrite for FailingWriter {
     }
 }
 
-async fn send(sender: &Sender, streams: &Cut) -> bool {
+async fn send(sender: &Sender, streams: &BreakingStreams) -> bool {
     send::send(Arc::new(sender.source()), streams, "receiver").await
 }
 
@@ -264,14 +264,18 @@ fn runtime() -> tokio::runtime::Runtime {
 fn a_snapshot_arrives_intact_and_is_installed() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
     assert!(sender.summary.last() == at(601) && sender.source().header().slices.len() > 3);
-    assert!(runtime().block_on(send(&sender, &Cut::never(&receiver))));
+    assert!(runtime().block_on(send(&sender, &BreakingStreams::never(&receiver))));
     let store = receiver.arrived().expect("the driver was notified");
     assert_eq!(
         (store.applied(), store.hash()),
         (at(601), sender.store.hash())
     );
 
-    assert_eq!(receiver.data_dir.generation().expect("there"), 1, "not yet");
+    assert_eq!(
+        receiver.data_dir.generation().expect("there"),
+        1,
+        "the snapshot is not installed yet"
+    );
     let installed = receiver.incoming.install(at(601)).expect("installed");
     assert_eq!(receiver.data_dir.generation().expect("there"), 2);
     assert_eq!(installed.summary.last(), at(601));
@@ -283,7 +287,7 @@ fn a_snapshot_arrives_intact_and_is_installed() {
 
 /// An operator has marked a slice `.lost`, and left its corrupt file in place.
 #[test]
-fn a_slice_that_may_be_lost_keeps_no_snapshot_from_arriving() {
+fn a_slice_marked_lost_does_not_prevent_a_transfer() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
     let history = sender.data_dir.history().path().to_owned();
     let name = slice::file_name(sender.source().header().slices[1].id);
@@ -291,8 +295,8 @@ fn a_slice_that_may_be_lost_keeps_no_snapshot_from_arriving() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(history.join(&name), bytes).expect("damaged");
-    std::fs::write(history.join(history::lost(&name)), b"").expect("decided");
-    assert!(runtime().block_on(send(&sender, &Cut::never(&receiver))));
+    std::fs::write(history.join(history::lost_marker(&name)), b"").expect("decided");
+    assert!(runtime().block_on(send(&sender, &BreakingStreams::never(&receiver))));
     let store = receiver.arrived().expect("the driver was notified");
     assert_eq!(store.hash(), sender.store.hash());
 }
@@ -301,7 +305,7 @@ fn a_slice_that_may_be_lost_keeps_no_snapshot_from_arriving() {
 fn a_receiver_with_a_small_disk_takes_only_the_newest_history() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
     receiver.space.report_available(|| 100_000);
-    assert!(runtime().block_on(send(&sender, &Cut::never(&receiver))));
+    assert!(runtime().block_on(send(&sender, &BreakingStreams::never(&receiver))));
     let store = receiver.arrived().expect("the driver was notified");
     receiver.incoming.install(at(601)).expect("installed");
     let files = receiver.data_dir.history();
@@ -332,41 +336,41 @@ fn a_transfer_releases_tables_that_must_reopen() {
 }
 
 #[test]
-fn a_stream_that_breaks_off_is_gone_on_with() {
+fn an_interrupted_transfer_resumes() {
     let (sender, receiver) = (Sender::new(3000), Receiver::new());
-    let whole = Cut::never(&Receiver::new());
+    let unbroken = BreakingStreams::never(&Receiver::new());
     let runtime = runtime();
     // Measure an uninterrupted transfer, to a throwaway receiver.
-    assert!(runtime.block_on(send(&sender, &whole)));
-    let cut = Cut::after(&receiver, whole.sent() / 3);
-    assert!(runtime.block_on(send(&sender, &cut)));
+    assert!(runtime.block_on(send(&sender, &unbroken)));
+    let breaking = BreakingStreams::after(&receiver, unbroken.sent() / 3);
+    assert!(runtime.block_on(send(&sender, &breaking)));
     assert!(receiver.arrived().is_some());
-    let more = cut.sent() as f64 / whole.sent() as f64;
+    let more = breaking.sent() as f64 / unbroken.sent() as f64;
     // Only the header and the interrupted frame are sent again.
     assert!(more < 1.5, "{more} times as much as without a break");
 }
 
 #[test]
-fn streams_that_get_nowhere_are_given_up() {
+fn a_transfer_without_progress_is_abandoned() {
     let (sender, receiver) = (Sender::new(10), Receiver::new());
-    let cut = Cut::after(&receiver, 5);
+    let breaking = BreakingStreams::after(&receiver, 5);
     let delivered = runtime().block_on(async {
-        tokio::time::timeout(std::time::Duration::from_secs(60), send(&sender, &cut)).await
+        tokio::time::timeout(std::time::Duration::from_secs(60), send(&sender, &breaking)).await
     });
     assert_eq!(delivered, Ok(false));
     assert!(receiver.arrived().is_none());
 }
 
 #[test]
-fn slices_that_are_here_are_not_sent_again() {
+fn slices_that_the_receiver_has_are_not_sent_again() {
     let (sender, mut receiver) = (Sender::new(600), Receiver::new());
     let runtime = runtime();
-    let first = Cut::never(&receiver);
+    let first = BreakingStreams::never(&receiver);
     assert!(runtime.block_on(send(&sender, &first)));
     receiver.arrived().expect("arrived");
     receiver.incoming.install(at(601)).expect("installed");
     receiver.restart();
-    let second = Cut::never(&receiver);
+    let second = BreakingStreams::never(&receiver);
     assert!(runtime.block_on(send(&sender, &second)));
     let header = sender.source().header().clone();
     let slices: u64 = header
@@ -388,8 +392,8 @@ fn slices_that_are_here_are_not_sent_again() {
     let mut bytes = std::fs::read(&path).expect("there");
     bytes[100] ^= 1;
     std::fs::write(&path, bytes).expect("written");
-    assert!(!runtime.block_on(send(&sender, &Cut::never(&receiver))));
-    assert!(runtime.block_on(send(&sender, &Cut::never(&receiver))));
+    assert!(!runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
+    assert!(runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
 }
 
 /// A leader may send another snapshot before it learns that the first was installed.
@@ -397,10 +401,10 @@ fn slices_that_are_here_are_not_sent_again() {
 fn an_installed_snapshot_is_not_sent_again() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
     let runtime = runtime();
-    assert!(runtime.block_on(send(&sender, &Cut::never(&receiver))));
+    assert!(runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
     receiver.arrived().expect("arrived");
     receiver.incoming.install(at(601)).expect("installed");
-    let again = Cut::never(&receiver);
+    let again = BreakingStreams::never(&receiver);
     assert!(runtime.block_on(send(&sender, &again)), "it is there");
     assert!(again.sent() < 2000, "{} bytes", again.sent());
     assert!(receiver.arrived().is_none());
@@ -412,14 +416,14 @@ fn an_unusable_snapshot_leaves_no_files() {
     let (sender, receiver) = (Sender::new(100), Receiver::new());
     let runtime = runtime();
     for _ in 0..2 {
-        assert!(runtime.block_on(send(&sender, &Cut::never(&receiver))));
+        assert!(runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
         receiver.arrived().expect("arrived");
         assert_ne!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
         receiver.incoming.discard(at(7));
         assert_ne!(
             receiver.leftovers(),
             [] as [std::path::PathBuf; 0],
-            "another one"
+            "discarding another snapshot keeps this one's files"
         );
         receiver.incoming.discard(at(101));
         assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
@@ -427,21 +431,21 @@ fn an_unusable_snapshot_leaves_no_files() {
 }
 
 #[test]
-fn a_full_disk_refuses_and_a_new_start_sweeps() {
+fn a_full_disk_refuses_snapshots_and_a_restart_removes_leftovers() {
     let (sender, mut receiver) = (Sender::new(100), Receiver::new());
-    receiver.space.set(false);
+    receiver.space.set_has_space(false);
     let runtime = runtime();
     let source = sender.source();
     let frames = source.frames(from_start(&source));
     let mut frames: Vec<_> = frames.map(|frame| frame.expect("readable")).collect();
     frames.insert(0, SnapshotFrame::Header(source.header().clone()));
     let frames = frames.iter().map(codec::encode_snapshot).collect();
-    let replies = runtime.block_on(converse(&receiver, frames));
+    let replies = runtime.block_on(send_raw_frames(&receiver, frames));
     let refused = SnapshotReply::Refused(SnapshotRefusal::Disk);
     assert_eq!(replies.last(), Some(&refused));
     assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
-    receiver.space.set(true);
-    assert!(runtime.block_on(send(&sender, &Cut::never(&receiver))));
+    receiver.space.set_has_space(true);
+    assert!(runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
     // Simulate the exit of the process that has the files open.
     drop(runtime);
     receiver.incoming = Receiver::new().incoming;
@@ -450,7 +454,7 @@ fn a_full_disk_refuses_and_a_new_start_sweeps() {
 }
 
 /// Sends raw frames to the receiver, and returns its replies.
-async fn converse(receiver: &Receiver, frames: Vec<Vec<u8>>) -> Vec<SnapshotReply> {
+async fn send_raw_frames(receiver: &Receiver, frames: Vec<Vec<u8>>) -> Vec<SnapshotReply> {
     let (ours, theirs) = tokio::io::duplex(1 << 20);
     let (read, write) = tokio::io::split(theirs);
     let serving = tokio::spawn(Arc::clone(&receiver.incoming).serve("liar".into(), read, write));
@@ -478,21 +482,21 @@ fn falsified_snapshots_are_refused() {
         .frames(from_start(&source))
         .map(|frame| frame.expect("readable"))
         .collect();
-    let whole = |change: &dyn Fn(usize, SnapshotFrame) -> Option<SnapshotFrame>| {
+    let encode_with = |change: &dyn Fn(usize, SnapshotFrame) -> Option<SnapshotFrame>| {
         let frames = frames.iter().cloned().enumerate();
         let changed = frames.filter_map(|(at, frame)| change(at, frame));
         let mut all = vec![first.clone()];
         all.extend(changed.map(|frame| codec::encode_snapshot(&frame)));
         all
     };
-    let mut lying = header.clone();
-    lying.hash ^= 1;
-    let mut other_hash = whole(&|_, frame| Some(frame));
-    other_hash[0] = codec::encode_snapshot(&SnapshotFrame::Header(lying));
-    let mut flipped = whole(&|_, frame| Some(frame));
+    let mut wrong_header = header.clone();
+    wrong_header.hash ^= 1;
+    let mut other_hash = encode_with(&|_, frame| Some(frame));
+    other_hash[0] = codec::encode_snapshot(&SnapshotFrame::Header(wrong_header));
+    let mut flipped = encode_with(&|_, frame| Some(frame));
     let middle = flipped[2].len() / 2;
     flipped[2][middle] ^= 1;
-    let changed_row = whole(&|_, frame| match frame {
+    let changed_row = encode_with(&|_, frame| match frame {
         SnapshotFrame::Rows(mut rows) => {
             let position = rows.len() / 2;
             rows[position].1 = Value::from("another");
@@ -502,7 +506,7 @@ fn falsified_snapshots_are_refused() {
             Some(frame)
         }
     });
-    let changed_slice = whole(&|_, frame| match frame {
+    let changed_slice = encode_with(&|_, frame| match frame {
         SnapshotFrame::Slice {
             place: 1,
             offset,
@@ -517,8 +521,11 @@ fn falsified_snapshots_are_refused() {
         | SnapshotFrame::Rows(_)
         | SnapshotFrame::End { .. } => Some(frame),
     });
-    let lies = [
-        ("no header", whole(&|_, frame| Some(frame)).split_off(1)),
+    let cases = [
+        (
+            "no header",
+            encode_with(&|_, frame| Some(frame)).split_off(1),
+        ),
         ("a header twice", vec![first.clone(), first.clone()]),
         ("another hash", other_hash),
         ("a flipped bit", flipped),
@@ -526,23 +533,27 @@ fn falsified_snapshots_are_refused() {
         ("a changed slice", changed_slice),
         (
             "a slice missing",
-            whole(&|at, frame| (at != 1).then_some(frame)),
+            encode_with(&|at, frame| (at != 1).then_some(frame)),
         ),
         ("noise", vec![b"GET / HTTP/1.1\r\n\r\n".to_vec()]),
     ];
     let runtime = runtime();
-    for (lie, frames) in lies {
+    for (case, frames) in cases {
         let receiver = Receiver::new();
-        let replies = runtime.block_on(converse(&receiver, frames));
+        let replies = runtime.block_on(send_raw_frames(&receiver, frames));
         let refused = SnapshotReply::Refused(SnapshotRefusal::Damaged);
-        assert_eq!(replies.last(), Some(&refused), "{lie}");
-        assert!(receiver.arrived().is_none(), "{lie}");
-        assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0], "{lie}");
+        assert_eq!(replies.last(), Some(&refused), "{case}");
+        assert!(receiver.arrived().is_none(), "{case}");
+        assert_eq!(
+            receiver.leftovers(),
+            [] as [std::path::PathBuf; 0],
+            "{case}"
+        );
     }
 }
 
 #[test]
-fn one_at_a_time() {
+fn a_second_concurrent_transfer_is_refused_as_busy() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
     let header = sender.source().header().clone();
     let first = codec::encode_snapshot(&SnapshotFrame::Header(header));
@@ -555,12 +566,12 @@ fn one_at_a_time() {
         write.write_all(&first).await.expect("taken");
         let reply = read_reply(&mut read).await;
         assert!(matches!(reply, Ok(SnapshotReply::From { .. })));
-        let replies = converse(&receiver, vec![first.clone()]).await;
+        let replies = send_raw_frames(&receiver, vec![first.clone()]).await;
         assert_eq!(replies, [SnapshotReply::Refused(SnapshotRefusal::Busy)]);
         drop((read, write));
         serving.await.expect("no panic");
         // After the interruption, another stream resumes the snapshot.
-        assert!(send(&sender, &Cut::never(&receiver)).await);
+        assert!(send(&sender, &BreakingStreams::never(&receiver)).await);
     });
     assert!(receiver.arrived().is_some());
 }

@@ -31,7 +31,7 @@ pub struct Diagnostics {
     pub purge: Option<PurgeStatus>,
 }
 
-/// A member's progress with a purge.
+/// A member's progress with a purge, which erases history from its disk.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PurgeStatus {

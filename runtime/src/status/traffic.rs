@@ -27,7 +27,7 @@ pub struct Follower {
     pub failed: u64,
     /// The time from the oldest unacknowledged append to the next response, in milliseconds.
     pub latency: Latency,
-    asked: Option<Instant>,
+    unacknowledged_since: Option<Instant>,
 }
 
 /// The times and approximate sizes of the latest appends in one direction.
@@ -63,7 +63,7 @@ impl Traffic {
             self.sent += 1;
             self.sending.add(now, entries);
             let follower = self.followers.entry(to).or_default();
-            follower.asked.get_or_insert(now);
+            follower.unacknowledged_since.get_or_insert(now);
         }
     }
 
@@ -76,7 +76,7 @@ impl Traffic {
             && let Some(follower) = self.followers.get_mut(&from)
         {
             follower.answered += 1;
-            if let Some(sent_at) = follower.asked.take() {
+            if let Some(sent_at) = follower.unacknowledged_since.take() {
                 follower.latency.add(now.since(sent_at));
             }
         }
@@ -85,7 +85,7 @@ impl Traffic {
     pub(crate) fn on_unreachable(&mut self, peer: NodeId) {
         if let Some(follower) = self.followers.get_mut(&peer) {
             follower.failed += 1;
-            follower.asked = None;
+            follower.unacknowledged_since = None;
         }
     }
 
@@ -96,13 +96,13 @@ impl Traffic {
 
 impl Flow {
     /// The number of appends that a rate covers, as in etcd.
-    const MOST: usize = 200;
+    const APPENDS_MAX: usize = 200;
 
     /// The estimated size of an append without its entries.
     const FIXED_BYTES: usize = 48;
 
     fn add(&mut self, now: Instant, entries: &[Entry]) {
-        if self.0.len() == Self::MOST {
+        if self.0.len() == Self::APPENDS_MAX {
             self.0.pop_front();
         }
         let bytes = entries.iter().map(Entry::weight).sum::<usize>();
@@ -161,23 +161,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_that_of_the_last_ones() {
+    fn the_rate_covers_only_the_latest_appends() {
         let mut flow = Flow::default();
         let at = |millis: u64| Instant(millis * 1_000_000);
         assert_eq!(flow.rate(at(0)), Rate::default());
         flow.add(at(0), &[]);
-        assert_eq!(flow.rate(at(0)), Rate::default(), "one is no rate");
+        assert_eq!(
+            flow.rate(at(0)),
+            Rate::default(),
+            "one append gives no rate"
+        );
         for count in 1..=300 {
             flow.add(at(count * 10), &[]);
         }
         let rate = flow.rate(at(3_500));
         assert!((100.0..101.0).contains(&rate.messages), "{rate:?}");
         assert!((4_800.0..4_848.0).contains(&rate.bytes), "{rate:?}");
-        assert_eq!(flow.rate(at(4_001)), Rate::default(), "it is over");
+        assert_eq!(
+            flow.rate(at(4_001)),
+            Rate::default(),
+            "the rate is zero after an idle second"
+        );
     }
 
     #[test]
-    fn times_are_summed_up() {
+    fn latency_statistics_summarize_the_samples() {
         let mut latency = Latency::default();
         assert_eq!((latency.average(), latency.deviation()), (0.0, 0.0));
         for millis in [2, 4, 6] {

@@ -37,10 +37,11 @@ const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 /// A read ends with the first batch beyond this size.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// The log takes at most one part in this many of the space that would be free without it.
+/// The log takes at most the space that would be free without it, divided by this.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
-/// How long a purge lets the backup fetch the entries that it is about to delete.
+/// How long a purge (an erasure of history) waits, so that the backup can fetch the entries that
+/// the purge will delete.
 const PURGE_GRACE: Duration = Duration::from_secs(5);
 
 /// The file whose modification time is that of the last request.
@@ -63,7 +64,8 @@ pub(crate) struct BackupLog {
 #[derive(Debug)]
 struct Segments {
     directory: PathBuf,
-    /// Names the format and the cluster, since `--force-new-cluster` keeps the directory.
+    /// The start of each segment's file name. It names the format and the cluster, since
+    /// `--force-new-cluster` keeps the directory.
     prefix: String,
     requested_at: Option<SystemTime>,
     list: VecDeque<Segment>,
@@ -156,8 +158,8 @@ impl BackupLog {
         requested_at.map_or(Duration::ZERO, |at| RETENTION.saturating_sub(age(at)))
     }
 
-    /// Writes the queue, and enforces the limits. If disk space `is_short`, nothing is kept.
-    pub(crate) fn flush(&self, is_short: bool, syncs: bool) {
+    /// Writes the queue, and enforces the limits. If `is_low_on_space`, nothing is kept.
+    pub(crate) fn flush(&self, is_low_on_space: bool, should_sync: bool) {
         let mut files = lock(&self.files);
         if files.requested_at.is_some_and(|at| age(at) >= RETENTION) {
             info!("no continuous backup has run for a day; deleting the log retained for it");
@@ -166,7 +168,7 @@ impl BackupLog {
             files.clear();
             let _ = fs::remove_dir_all(&files.directory);
         }
-        self.write(&mut files, is_short, syncs);
+        self.write(&mut files, is_low_on_space, should_sync);
     }
 
     /// Deletes the entries through `index`, and returns whether that is done yet.
@@ -186,9 +188,9 @@ impl BackupLog {
     }
 
     /// Frames from the one that holds the entry after `index`; `None` if it is not retained.
-    pub(crate) fn read(&self, index: u64, is_short: bool) -> Option<Vec<u8>> {
+    pub(crate) fn read(&self, index: u64, is_low_on_space: bool) -> Option<Vec<u8>> {
         let mut files = lock(&self.files);
-        self.write(&mut files, is_short, false);
+        self.write(&mut files, is_low_on_space, false);
         let first = files.list.partition_point(|it| it.after <= index);
         let (mut page, mut last) = (Vec::new(), index);
         for segment in files.list.range(first.checked_sub(1)?..) {
@@ -208,16 +210,16 @@ impl BackupLog {
         (last > index).then_some(page)
     }
 
-    fn write(&self, files: &mut Segments, is_short: bool, syncs: bool) {
+    fn write(&self, files: &mut Segments, is_low_on_space: bool, should_sync: bool) {
         let batches = mem::take(&mut *lock(&self.queue));
         if files.requested_at.is_some() {
             let volume = self.space.volume(&files.directory);
             let free = volume.map_or(u64::MAX, |it| it.available.saturating_add(files.bytes()));
-            let limit = match is_short {
+            let limit = match is_low_on_space {
                 true => 0,
                 false => self.bytes_max.min(free / FREE_SPACE_DIVISOR),
             };
-            if let Err(error) = files.append(batches, limit, syncs) {
+            if let Err(error) = files.append(batches, limit, should_sync) {
                 files.clear();
                 if self.warnings.admit(Instant::now()).is_some() {
                     let path = files.directory.display();
@@ -275,7 +277,7 @@ impl Segments {
         Ok(())
     }
 
-    fn append(&mut self, batches: Vec<LogBatch>, limit: u64, syncs: bool) -> io::Result<()> {
+    fn append(&mut self, batches: Vec<LogBatch>, limit: u64, should_sync: bool) -> io::Result<()> {
         let segment_bytes = SEGMENT_BYTES_MAX.min(limit / 8);
         let mut buffer = Vec::new();
         for mut batch in batches.into_iter().filter(|_| limit > 0) {
@@ -301,7 +303,7 @@ impl Segments {
             batch.encode(&mut buffer);
             self.end = Some(batch.last());
         }
-        self.write(&mut buffer, syncs)?;
+        self.write(&mut buffer, should_sync)?;
         self.trim(limit)
     }
 
@@ -315,14 +317,18 @@ impl Segments {
         sync_directory(&self.directory)
     }
 
-    fn write(&mut self, buffer: &mut Vec<u8>, syncs: bool) -> io::Result<()> {
+    fn write(&mut self, buffer: &mut Vec<u8>, should_sync: bool) -> io::Result<()> {
         let Some((file, segment)) = self.open.as_mut().zip(self.list.back_mut()) else {
             return Ok(());
         };
         file.write_all(buffer)?;
         segment.bytes += buffer.len() as u64;
         buffer.clear();
-        if syncs { file.sync_data() } else { Ok(()) }
+        if should_sync {
+            file.sync_data()
+        } else {
+            Ok(())
+        }
     }
 
     fn trim(&mut self, limit: u64) -> io::Result<()> {
@@ -341,7 +347,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Keeps the later entries, so that a backup which is up to date gets no gap.
+    /// Deletes the entries through `index`. Rewrites the segment that also has later entries, so
+    /// that a backup which is up to date gets no gap.
     fn delete_through(&mut self, index: u64) -> io::Result<()> {
         let mut bytes = Vec::new();
         while let Some(first) = self.list.front().filter(|it| it.after < index) {
@@ -482,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn it_yields_to_its_limit_to_a_short_disk_to_a_gap_and_to_time() {
+    fn entries_are_dropped_at_the_size_limit_on_low_space_after_a_gap_and_on_expiry() {
         let directory = tempfile::tempdir().unwrap();
         let log = open(directory.path(), 7, 4096);
         log.request().unwrap();

@@ -13,7 +13,7 @@
 //! purged         the log index of the last purge that this member has finished
 //! tables.<gen>/  the table store: the last checkpoint
 //! wal/           the log, from that checkpoint or earlier
-//! history/       closed slices of history
+//! history/       past events, in immutable files called slices
 //! times          the wall-clock times of history; optional
 //! incoming/      slices of an incoming snapshot, whose tables are the next generation
 //! reserve        disk space that is released when the disk is full
@@ -130,7 +130,8 @@ impl Layout {
         &self.path
     }
 
-    /// The last purge that this member has finished. If the file is unreadable, it is repeated.
+    /// The log index of the last purge (erasure of history) that this member has finished. If the
+    /// file is unreadable, the purge is repeated.
     pub(crate) fn purged(&self) -> Option<Index> {
         self.load(PURGED).ok()
     }
@@ -143,9 +144,11 @@ impl Layout {
     /// Durably deletes the incoming slices and all tables but `current`, including corrupt ones
     /// that were set aside. No snapshot may be arriving.
     pub(crate) fn remove_leftovers(&self, current: &Path) -> Result<(), StartError> {
-        for name in names(&self.path)? {
+        for name in list_names(&self.path)? {
             let path = self.path.join(&name);
-            if (name == INCOMING || name.starts_with(TABLES) && is_ours(&name)) && path != current {
+            if (name == INCOMING || name.starts_with(TABLES) && is_reserved_name(&name))
+                && path != current
+            {
                 fs::remove_dir_all(&path).map_err(|e| StartError::io("remove", &path, e))?;
             }
         }
@@ -160,7 +163,7 @@ impl Layout {
         self.store(VERSION, &directory_format(format))
     }
 
-    /// Whether the file `name` exists. Unlike `Path::exists`, this does not take an error for a no.
+    /// Whether the file `name` exists. Unlike `Path::exists`, this reports I/O errors.
     pub(super) fn has(&self, name: &str) -> Result<bool, StartError> {
         let path = self.path.join(name);
         fs::exists(&path).map_err(|e| StartError::io("stat", &path, e))
@@ -206,12 +209,12 @@ pub(crate) struct DataDir {
 }
 
 /// The state of a directory, judged by its file names alone.
-enum Contents {
+enum DirectoryContents {
     /// No member data. There may be unrelated files and empty directories.
-    Nothing,
+    Unformatted,
     /// Formatting was interrupted. No write was ever acknowledged, so it can start over.
-    HalfMade,
-    Ours,
+    PartlyFormatted,
+    Formatted,
 }
 
 impl DataDir {
@@ -224,12 +227,14 @@ impl DataDir {
     pub(crate) fn open(options: &Options, space: DiskSpace) -> Result<Self, StartError> {
         let path = &options.data_dir;
         // Check before creating the lock file: the directory may belong to another program.
-        match look(path)? {
-            Contents::Ours => {}
-            Contents::Nothing | Contents::HalfMade if options.format => {
+        match classify(path)? {
+            DirectoryContents::Formatted => {}
+            DirectoryContents::Unformatted | DirectoryContents::PartlyFormatted
+                if options.format =>
+            {
                 create_directory(path)?;
             }
-            Contents::Nothing | Contents::HalfMade => {
+            DirectoryContents::Unformatted | DirectoryContents::PartlyFormatted => {
                 return Err(StartError::Unformatted { path: path.clone() });
             }
         }
@@ -241,11 +246,11 @@ impl DataDir {
             _lock: lock(path)?,
         };
         // Check again under the lock: another process may have formatted it in between.
-        match look(path)? {
-            Contents::Ours if data_dir.is_restored()? => {}
-            Contents::Ours => data_dir.check_version()?,
-            Contents::Nothing => data_dir.format(options)?,
-            Contents::HalfMade => {
+        match classify(path)? {
+            DirectoryContents::Formatted if data_dir.is_restored()? => {}
+            DirectoryContents::Formatted => data_dir.check_version()?,
+            DirectoryContents::Unformatted => data_dir.format(options)?,
+            DirectoryContents::PartlyFormatted => {
                 data_dir.clear()?;
                 data_dir.format(options)?;
             }
@@ -295,7 +300,7 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(StartError::io("remove", &incoming, error)),
         }
-        for name in names(&self.path)? {
+        for name in list_names(&self.path)? {
             let generation = name
                 .strip_prefix(TABLES)
                 .and_then(|n| n.parse::<u64>().ok());
@@ -309,8 +314,8 @@ impl DataDir {
 
     fn format(&self, options: &Options) -> Result<(), StartError> {
         info!(directory = %self.path.display(), "creating data directory");
-        let mut unrelated = names(&self.path)?;
-        unrelated.retain(|name| !is_ours(name) && name != LOST_AND_FOUND);
+        let mut unrelated = list_names(&self.path)?;
+        unrelated.retain(|name| !is_reserved_name(name) && name != LOST_AND_FOUND);
         if let Some(first) = unrelated.first() {
             warn!(
                 directory = %self.path.display(),
@@ -352,14 +357,17 @@ impl DataDir {
 
     /// Removes what an interrupted formatting left behind, and nothing else.
     fn clear(&self) -> Result<(), StartError> {
-        for name in names(&self.path)? {
+        for name in list_names(&self.path)? {
             let path = self.path.join(&name);
-            if !is_ours(&name) || [LOCK, FORMATTING].contains(&&*name) {
+            if !is_reserved_name(&name) || [LOCK, FORMATTING].contains(&&*name) {
                 continue;
             }
             if [WAL, HISTORY].contains(&&*name) {
                 // The operator may have prepared these as mount points or symbolic links.
-                for file in names(&path)?.iter().filter(|file| *file != LOST_AND_FOUND) {
+                for file in list_names(&path)?
+                    .iter()
+                    .filter(|file| *file != LOST_AND_FOUND)
+                {
                     self.remove_file(&format!("{name}/{file}"))?;
                 }
             } else if path.is_dir() {
@@ -442,18 +450,18 @@ pub fn disk_id(options: &Options) -> Result<DiskId, StartError> {
     Ok(identity.disk)
 }
 
-fn look(path: &Path) -> Result<Contents, StartError> {
+fn classify(path: &Path) -> Result<DirectoryContents, StartError> {
     let names = match fs::exists(path) {
-        Ok(false) => return Ok(Contents::Nothing),
-        Ok(true) => names(path)?,
+        Ok(false) => return Ok(DirectoryContents::Unformatted),
+        Ok(true) => list_names(path)?,
         Err(error) => return Err(StartError::io("stat", path, error)),
     };
     let has = |name: &str| names.iter().any(|found| found == name);
     if has(VERSION) || has(RESTORED) {
-        return Ok(Contents::Ours);
+        return Ok(DirectoryContents::Formatted);
     }
     if has(FORMATTING) {
-        return Ok(Contents::HalfMade);
+        return Ok(DirectoryContents::PartlyFormatted);
     }
     // etcd 2 and 3 keep a member's data in `member`. Their proxies, like quorate's, use `proxy`.
     if has("member") {
@@ -477,19 +485,19 @@ fn look(path: &Path) -> Result<Contents, StartError> {
                 found: name.clone(),
             });
         }
-        if is_ours(name) && name != LOCK && !is_empty_directory(&entry) {
+        if is_reserved_name(name) && name != LOCK && !is_empty_directory(&entry) {
             return Err(Damage::missing(&path.join(VERSION)).into());
         }
     }
-    Ok(Contents::Nothing)
+    Ok(DirectoryContents::Unformatted)
 }
 
 fn is_empty_directory(path: &Path) -> bool {
-    names(path).is_ok_and(|names| names.iter().all(|name| name == LOST_AND_FOUND))
+    list_names(path).is_ok_and(|names| names.iter().all(|name| name == LOST_AND_FOUND))
 }
 
 /// Whether quorate uses this file name in a data directory.
-fn is_ours(name: &str) -> bool {
+fn is_reserved_name(name: &str) -> bool {
     let known = [
         LOCK, VERSION, FORMATTING, IDENTITY, BOOTSTRAP, TICKET, FORCE_NEW, FORCED, CURRENT, WAL,
         HISTORY, RESERVE, INCOMING, FIXTURES, RESTORED, TIMES, PURGED, BACKUP_LOG,
@@ -499,7 +507,7 @@ fn is_ours(name: &str) -> bool {
     known.contains(&name) || generation.is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
-fn names(path: &Path) -> Result<Vec<String>, StartError> {
+fn list_names(path: &Path) -> Result<Vec<String>, StartError> {
     let at = |error| StartError::io("list", path, error);
     let mut names = Vec::new();
     for entry in fs::read_dir(path).map_err(at)? {

@@ -46,7 +46,7 @@ pub(crate) struct Directory {
 /// refuses writes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DiskSpace {
-    gone: Arc<AtomicBool>,
+    is_full: Arc<AtomicBool>,
     /// Simulates a disk with space for everything except checkpoints.
     is_scarce: Arc<AtomicBool>,
     #[cfg(test)]
@@ -78,8 +78,8 @@ impl DiskSpace {
     }
 
     #[cfg(test)]
-    pub(crate) fn set(&self, space: bool) {
-        self.gone.store(!space, Ordering::SeqCst);
+    pub(crate) fn set_has_space(&self, space: bool) {
+        self.is_full.store(!space, Ordering::SeqCst);
     }
 
     #[cfg(test)]
@@ -105,7 +105,7 @@ impl DiskSpace {
     ///
     /// `StorageFull` while a test simulates a full disk.
     pub(crate) fn check(&self) -> io::Result<()> {
-        if self.gone.load(Ordering::SeqCst) {
+        if self.is_full.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(())
@@ -415,10 +415,10 @@ mod tests {
     #[test]
     fn a_full_disk_leaves_no_file_behind() {
         let (_scratch, mut files, space) = directory();
-        space.set(false);
+        space.set_has_space(false);
         assert_eq!(files.allocate("a", 9), Err(FileError::Full));
         assert_eq!(files.list(), Ok(vec![]));
-        space.set(true);
+        space.set_has_space(true);
         assert_eq!(files.allocate("a", 9), Ok(()));
     }
 }

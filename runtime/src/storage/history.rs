@@ -1,4 +1,5 @@
-//! Writes, verifies, reads and removes history slices, which are immutable files.
+//! Writes, verifies, reads and removes history slices, which are immutable files that each hold a
+//! run of past events.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,7 +19,7 @@ use crate::storage::directory::wal_error;
 use crate::storage::files::{Directory, OWNER_ONLY, sync_directory};
 
 /// The advice for a corrupt or missing slice.
-const LOST: &str = "Nothing was changed. Restore this file from a backup, or create an empty \
+const LOST_HINT: &str = "Nothing was changed. Restore this file from a backup, or create an empty \
     file with the same name plus .lost to start without this part of the history \
     (no key is lost; watches that need it get an error)";
 
@@ -30,7 +31,7 @@ pub(crate) fn write(files: &Directory, closed: &ClosedSlice) -> Result<u64, WalE
     match files.replace(&name, slice::encode(closed.info.id, records)) {
         Ok(()) => Ok(closed.info.bytes),
         Err(FileError::Full) => Err(WalError::Full),
-        Err(error) => Err(failed(&name, error)),
+        Err(error) => Err(file_error(&name, error)),
     }
 }
 
@@ -52,7 +53,7 @@ pub(crate) fn erase_others<'a>(
     kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
 ) -> Result<(), WalError> {
     try_remove_others(files, kept)?;
-    files.sync_dir().map_err(|e| failed("", e))
+    files.sync_dir().map_err(|e| file_error("", e))
 }
 
 /// Continues past a failed removal, and returns the first error.
@@ -66,19 +67,21 @@ fn try_remove_others<'a>(
         .collect();
     let mut result = Ok(());
     let mut is_changed = false;
-    for name in files.list().map_err(|e| failed("", e))? {
+    for name in files.list().map_err(|e| file_error("", e))? {
         // Remove only slices, their `.lost` markers and the leftovers of interrupted writes.
         let stem = name.strip_suffix(".new").or(name.strip_suffix(".lost"));
         let is_slice = slice::id_of(stem.unwrap_or(&name)).is_some();
-        let is_kept = kept.iter().any(|kept| *kept == name || name == lost(kept));
+        let is_kept = kept
+            .iter()
+            .any(|kept| *kept == name || name == lost_marker(kept));
         if is_slice && !is_kept {
-            let removed = files.remove(&name).map_err(|e| failed(&name, e));
+            let removed = files.remove(&name).map_err(|e| file_error(&name, e));
             is_changed |= removed.is_ok();
             result = result.and(removed);
         }
     }
     if is_changed {
-        result = result.and(files.sync_dir().map_err(|e| failed("", e)));
+        result = result.and(files.sync_dir().map_err(|e| file_error("", e)));
     }
     result
 }
@@ -94,7 +97,7 @@ pub(crate) type Survey = BTreeMap<SliceId, Result<Option<SliceSum>, WalError>>;
 /// The directory cannot be read.
 pub(crate) fn survey(files: &Directory) -> Result<Survey, StartError> {
     let names = files.list();
-    let names = names.map_err(|error| wal_error(files.path(), failed("", error)))?;
+    let names = names.map_err(|error| wal_error(files.path(), file_error("", error)))?;
     let ids = names.iter().filter_map(|name| slice::id_of(name));
     let sum = |id| slice::read(files, id).map(|records| SliceSum::of(records.iter()));
     Ok(ids.map(|id| (id, sum(id))).collect())
@@ -115,7 +118,7 @@ pub(crate) fn verify<'a>(
         if is_evicted(files, info.id) {
             continue;
         }
-        if files.len(&lost(&name)).is_ok() {
+        if files.len(&lost_marker(&name)).is_ok() {
             warn!(slice = %info.id, "skipping a history slice marked .lost");
             continue;
         }
@@ -127,7 +130,7 @@ pub(crate) fn verify<'a>(
             None => Damage::missing(&path).into(),
         };
         if let StartError::Damaged(damage) = &mut error {
-            damage.advice = LOST;
+            damage.advice = LOST_HINT;
         }
         return Err(error);
     }
@@ -164,7 +167,7 @@ fn decode(records: &slice::SliceRecords) -> Option<Vec<Arc<Event>>> {
     records.iter().map(decode).collect()
 }
 
-fn failed(file: &str, error: FileError) -> WalError {
+fn file_error(file: &str, error: FileError) -> WalError {
     WalError::File {
         file: file.to_owned(),
         error,
@@ -172,11 +175,12 @@ fn failed(file: &str, error: FileError) -> WalError {
 }
 
 /// The name of the marker file that lets the member start without this slice.
-pub(crate) fn lost(name: &str) -> String {
+pub(crate) fn lost_marker(name: &str) -> String {
     format!("{name}.lost")
 }
 
-/// The length of a `.lost` marker that stands for an eviction. An operator's marker is empty.
+/// The length of a `.lost` marker for a slice that was evicted, that is, deleted early to free disk
+/// space. An operator's marker is empty.
 const EVICTED_MARKER_BYTES: u64 = 1;
 
 /// Replaces a slice, which need not exist, by a durable marker. The marker is a sparse file, so
@@ -188,7 +192,7 @@ pub(crate) fn evict(directory: &Path, id: SliceId) -> io::Result<()> {
         .create(true)
         .truncate(false)
         .mode(OWNER_ONLY)
-        .open(directory.join(lost(&name)))?;
+        .open(directory.join(lost_marker(&name)))?;
     marker.set_len(EVICTED_MARKER_BYTES)?;
     marker.sync_all()?;
     sync_directory(directory)?;
@@ -199,5 +203,5 @@ pub(crate) fn evict(directory: &Path, id: SliceId) -> io::Result<()> {
 }
 
 pub(crate) fn is_evicted(files: &Directory, id: SliceId) -> bool {
-    files.len(&lost(&slice::file_name(id))) == Ok(EVICTED_MARKER_BYTES)
+    files.len(&lost_marker(&slice::file_name(id))) == Ok(EVICTED_MARKER_BYTES)
 }

@@ -87,7 +87,8 @@ impl LogBatch {
         })
     }
 
-    /// Replaces this member's times with the leader's, which history shows, where they are known.
+    /// Replaces this member's estimated times with the leader's, where `timeline` has them. History
+    /// queries report the same times.
     pub(crate) fn adopt_times(&mut self, timeline: &Timeline) {
         for (time, entry) in &mut self.entries {
             let known = timeline.time_of(entry.id.term.0, entry.stamp);
@@ -102,7 +103,8 @@ impl LogBatch {
         last.map_or(self.after, |(_, entry)| LogPosition::of(entry))
     }
 
-    /// Drops the entries up to `position`, and returns whether the rest continues that entry.
+    /// Drops the entries up to `position`, and returns whether the rest directly follows that
+    /// position.
     #[must_use]
     pub fn skip_to(&mut self, position: LogPosition) -> bool {
         let entries = &mut self.entries;

@@ -23,7 +23,9 @@ use crate::storage::tables::{Tables, TablesError, verify};
 /// The rows that pass between the two threads of [`load`] at a time.
 const BATCH_BYTES: usize = 256 << 10;
 
+/// Everything that a member loads from its data directory.
 pub(crate) struct RecoveredState {
+    /// The replica's initial state.
     pub(crate) opening: Opening,
     /// The latest membership on disk, which may be uncommitted.
     pub(crate) membership: Membership,
@@ -76,7 +78,7 @@ pub(crate) fn recover(
     let hard_state = recovered.hard_state;
     let is_alone =
         Membership::recovered(&bootstrap, &store, &recovered.entries).is_sole_voter(node);
-    let tail = beside(data_dir, is_alone, applied, recovered)?;
+    let tail = reconcile_log(data_dir, is_alone, applied, recovered)?;
     let mut membership = Membership::recovered(&bootstrap, &store, &tail.entries);
     if let Some(ticket) = &ticket
         && ticket.membership.version() > membership.version()
@@ -121,11 +123,11 @@ pub(crate) fn recover(
 /// Verifies the table files, opens them, and loads and checks the store.
 fn open_tables(directory: &Path) -> Result<(Store, Tables), StartError> {
     verify(directory)?;
-    let refused = |what: String| StartError::Tables {
+    let tables_error = |what: String| StartError::Tables {
         path: directory.to_owned(),
         what,
     };
-    let tables = Tables::open(directory).map_err(|error| refused(error.what))?;
+    let tables = Tables::open(directory).map_err(|error| tables_error(error.what))?;
     let store = load(&tables).map_err(|what| Damage::new(directory, None, what))?;
     Ok((store, tables))
 }
@@ -159,11 +161,11 @@ pub(crate) fn load(tables: &Tables) -> Result<Store, String> {
 fn load_rows(
     rows: impl Iterator<Item = Result<(Slice, Slice), TablesError>>,
 ) -> Result<Store, String> {
-    let mut broken = None;
+    let mut read_error = None;
     let rows = rows.map_while(|row| match row {
         Ok(row) => Some(row),
         Err(error) => {
-            broken = Some(error.what);
+            read_error = Some(error.what);
             None
         }
     });
@@ -174,7 +176,7 @@ fn load_rows(
     } else {
         Store::load(rows)
     };
-    match broken {
+    match read_error {
         Some(description) => Err(description),
         None => loaded.map_err(|error| error.to_string()),
     }
@@ -188,11 +190,11 @@ fn rebuild(
     recovered: &Recovered,
     damage: Damage,
 ) -> Result<(Store, Tables, u64), StartError> {
-    let whole = recovered.start == LogId::ZERO
+    let is_log_complete = recovered.start == LogId::ZERO
         && recovered.damage.is_none()
         && recovered.held.is_none()
         && !recovered.entries.is_empty();
-    if !whole {
+    if !is_log_complete {
         return Err(damage.into());
     }
     warn!(%damage, "tables are corrupt; rebuilding them from the complete WAL");
@@ -211,7 +213,7 @@ fn rebuild(
 }
 
 /// Matches the recovered WAL against a checkpoint at `applied`, and returns the part to keep.
-fn beside(
+fn reconcile_log(
     data_dir: &DataDir,
     is_alone: bool,
     applied: LogId,
@@ -227,7 +229,7 @@ fn beside(
     let damage = recovered.damage.clone();
     let tail = recovered
         .beside(applied, is_alone)
-        .map_err(|mismatch| unfit(data_dir, mismatch, damage.as_ref()))?;
+        .map_err(|mismatch| mismatch_error(data_dir, mismatch, damage.as_ref()))?;
     if let Some(damage) = damage {
         warn!(
             file = damage.file,
@@ -244,7 +246,11 @@ fn beside(
 }
 
 /// The error for a WAL that does not match the checkpoint. Points at `damage` if that is the cause.
-fn unfit(data_dir: &DataDir, mismatch: LogMismatch, damage: Option<&wal::Damage>) -> Damage {
+fn mismatch_error(
+    data_dir: &DataDir,
+    mismatch: LogMismatch,
+    damage: Option<&wal::Damage>,
+) -> Damage {
     let wal = data_dir.wal();
     let path = wal.path();
     match (mismatch, damage) {

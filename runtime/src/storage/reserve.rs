@@ -111,7 +111,7 @@ mod tests {
             .expect("nothing to hold");
         assert!(!path.exists());
 
-        space.set(false);
+        space.set_has_space(false);
         assert!(reserve.hold().is_err());
         assert!(!path.exists());
     }

@@ -1,4 +1,4 @@
-//! Keeps the history slices that reads of past revisions loaded last.
+//! Caches the history slices (files of past events) most recently used by reads of past revisions.
 //!
 //! Clients tend to read several keys at one revision, and decoding a slice costs far more than
 //! searching it.

@@ -11,7 +11,7 @@ use quorate_core::store::{Changes, SliceInfo, Store, Value};
 use quorate_core::wal::{Files, slice};
 
 use crate::storage::files::Directory;
-use crate::storage::history::lost;
+use crate::storage::history::lost_marker;
 use crate::storage::tables::{View, ViewRows};
 
 /// A checkpoint's last entry, state hash and history slices.
@@ -78,7 +78,7 @@ impl SnapshotSource {
             let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
             let (bytes, file) = match opened {
                 // The slice is marked `.lost`, so its file may be corrupt.
-                Ok(_) if history.len(&lost(&name)).is_ok() => (None, None),
+                Ok(_) if history.len(&lost_marker(&name)).is_ok() => (None, None),
                 Ok((bytes, file)) => (Some(bytes), Some(file)),
                 // It was evicted or marked `.lost`; otherwise the member would not have started.
                 Err(error) if error.kind() == ErrorKind::NotFound => (None, None),
@@ -103,7 +103,8 @@ impl SnapshotSource {
         &self.header
     }
 
-    /// The frames that `framer` cuts from it. Ends after `End`, or after an error.
+    /// Reads the checkpoint as the frames that `framer` produces. Ends after `End`, or after an
+    /// error.
     pub(crate) fn frames(
         &self,
         mut framer: Framer,

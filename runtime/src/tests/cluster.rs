@@ -83,7 +83,7 @@ impl ThreeMembers {
         let (a, b, c) = tokio::time::timeout(TIMEOUT, all)
             .await
             .expect("bootstrap completes");
-        [a, b, c].map(|member| member.expect("born"))
+        [a, b, c].map(|member| member.expect("the member bootstraps"))
     }
 }
 
@@ -136,7 +136,7 @@ async fn write(members: &[Member], key: &str, value: &str) {
 }
 
 /// Waits until all `members` have the same applied index and state hash.
-async fn agree(members: &[Member]) {
+async fn wait_for_agreement(members: &[Member]) {
     let end = StdInstant::now() + TIMEOUT;
     loop {
         let mut states = BTreeSet::new();
@@ -152,7 +152,7 @@ async fn agree(members: &[Member]) {
     }
 }
 
-async fn local(node: &Node, key: &str) -> (Option<String>, Option<Duration>) {
+async fn read_local(node: &Node, key: &str) -> (Option<String>, Option<Duration>) {
     let query = Query {
         path: path(key),
         recursive: false,
@@ -178,9 +178,9 @@ async fn three_members_bootstrap_agree_and_restart() {
     assert_eq!(bootstraps.len(), 1, "one cluster");
     let ids: Vec<_> = members.iter().map(|(node, _)| node.id()).collect();
     write(&members, "/k", "one").await;
-    agree(&members).await;
+    wait_for_agreement(&members).await;
     for (node, _) in &members {
-        let (value, age) = local(node, "/k").await;
+        let (value, age) = read_local(node, "/k").await;
         assert_eq!(value.as_deref(), Some("one"));
         assert!(age.expect("the member has had contact with a leader") < TIMEOUT);
     }
@@ -207,8 +207,11 @@ async fn three_members_bootstrap_agree_and_restart() {
             .await
             .expect("the member is already initialized"),
     ];
-    agree(&members).await;
-    assert_eq!(local(&members[2].0, "/k").await.0.as_deref(), Some("two"));
+    wait_for_agreement(&members).await;
+    assert_eq!(
+        read_local(&members[2].0, "/k").await.0.as_deref(),
+        Some("two")
+    );
 
     // Stop all members in turn, then restart them.
     for (_, running) in members {
@@ -218,8 +221,11 @@ async fn three_members_bootstrap_agree_and_restart() {
     let again: Vec<_> = members.iter().map(|(node, _)| node.id()).collect();
     assert_eq!(again, ids);
     write(&members, "/k", "three").await;
-    agree(&members).await;
-    assert_eq!(local(&members[1].0, "/k").await.0.as_deref(), Some("three"));
+    wait_for_agreement(&members).await;
+    assert_eq!(
+        read_local(&members[1].0, "/k").await.0.as_deref(),
+        Some("three")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -238,7 +244,7 @@ async fn bootstrap_waits_for_a_missing_or_wiped_member() {
     }
     let members = three.start_all().await;
     write(&members, "/k", "v").await;
-    agree(&members).await;
+    wait_for_agreement(&members).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -258,7 +264,7 @@ async fn a_member_wiped_after_bootstrap_gets_advice() {
     }
     let two = [a, b];
     write(&two, "/k", "v").await;
-    agree(&two).await;
+    wait_for_agreement(&two).await;
 }
 
 #[tokio::test]

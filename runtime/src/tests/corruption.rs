@@ -24,14 +24,14 @@ async fn sample(kill: bool) -> Sample {
     let scratch = Scratch::new();
     let mut expected = Contents::new();
     let (node, running) = open(scratch.path()).await;
-    slice_finely(&node).await;
+    use_small_slices(&node).await;
     fill(&node, 0, 150, &mut expected).await;
     running.stop().await.expect("a clean shutdown");
     let (node, running) = open(scratch.path()).await;
     fill(&node, 1, 40, &mut expected).await;
     let history = history(&node).await;
     if kill {
-        sealed(scratch.path()).await;
+        wait_until_sealed(scratch.path()).await;
         running.kill().await;
     } else {
         running.stop().await.expect("a clean shutdown");
@@ -43,21 +43,28 @@ async fn sample(kill: bool) -> Sample {
     }
 }
 
-/// Waits until the WAL is sealed. Before that, corruption of its last batch is indistinguishable
-/// from a torn write that was never acknowledged.
-async fn sealed(directory: &FilePath) {
+/// Waits until the WAL is sealed, that is, until it has recorded that its last batch is complete.
+/// Before that, corruption of its last batch is indistinguishable from a torn write that was never
+/// acknowledged.
+async fn wait_until_sealed(directory: &FilePath) {
     let seals = directory.join("wal/wal.seals");
     let read = || fs::read(&seals).expect("readable");
     let mut before = read();
-    let mut quiet = 0;
-    while quiet < 10 {
+    let mut unchanged_polls = 0;
+    while unchanged_polls < 10 {
         tokio::time::sleep(StdDuration::from_millis(10)).await;
         let now = read();
-        quiet = if now == before { quiet + 1 } else { 0 };
+        unchanged_polls = if now == before {
+            unchanged_polls + 1
+        } else {
+            0
+        };
         before = now;
     }
 }
 
+/// Starts a member on a corrupted copy of the sample. Returns the error if it refuses to start, and
+/// otherwise checks that it has all data.
 async fn check(sample: &Sample, file: &PathBuf, damage: Corruption) -> Option<String> {
     let copy = Scratch::copy_of(sample.scratch.path());
     damage.apply(&copy.path().join(file));
@@ -87,13 +94,13 @@ async fn check_all(sample: &Sample) {
         for damage in Corruption::of(&sample.scratch.path().join(&file), SAMPLED) {
             match check(sample, &file, damage).await {
                 None => survived += 1,
-                Some(words) => {
+                Some(message) => {
                     // For a corrupt pointer file, the error may name the file that it points to.
-                    let pointed = name == "current" && words.contains("/v")
-                        || name == "CURRENT" && words.contains("tables.");
+                    let pointed = name == "current" && message.contains("/v")
+                        || name == "CURRENT" && message.contains("tables.");
                     assert!(
-                        words.contains(&name) || pointed,
-                        "{file:?} {damage:?}: {words}"
+                        message.contains(&name) || pointed,
+                        "{file:?} {damage:?}: {message}"
                     );
                     refused += 1;
                 }
@@ -105,12 +112,12 @@ async fn check_all(sample: &Sample) {
 }
 
 #[tokio::test]
-async fn of_a_stopped_member() {
+async fn corruption_after_a_clean_stop_is_reported_or_repaired() {
     check_all(&sample(false).await).await;
 }
 
 #[tokio::test]
-async fn of_a_killed_member() {
+async fn corruption_after_a_kill_is_reported_or_repaired() {
     check_all(&sample(true).await).await;
 }
 
@@ -157,7 +164,7 @@ async fn a_lost_slice_is_reported_to_the_watches_that_need_it() {
     };
     let (_, mut watcher) = node.watch(filter, Some(V2Index(1))).await.expect("begun");
     let Some(WatchItem::End(end)) = watcher.next().await else {
-        panic!("events out of nothing");
+        panic!("the watch did not end at the lost slice");
     };
     assert_eq!(end.reason, EndReason::HistoryLost);
 }
@@ -178,6 +185,6 @@ async fn an_old_copy_of_the_log_is_refused() {
     let error = try_open(scratch.path())
         .await
         .map(drop)
-        .expect_err("two times in one");
+        .expect_err("the WAL is older than the tables");
     assert!(error.to_string().contains("wal"), "{error}");
 }

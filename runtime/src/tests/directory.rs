@@ -27,7 +27,7 @@ async fn a_directory_in_use_is_refused() {
 }
 
 #[tokio::test]
-async fn empty_directories_are_formatted_if_that_is_wanted() {
+async fn empty_directories_are_formatted_only_if_the_options_allow_it() {
     let scratch = Scratch::new();
     for name in ["there", "missing", "mounted"] {
         let directory = scratch.path().join(name);
@@ -51,7 +51,7 @@ async fn empty_directories_are_formatted_if_that_is_wanted() {
         running.stop().await.expect("a clean shutdown");
         let (node, running) = open_with(existing, DiskSpace::default())
             .await
-            .expect("it is one now");
+            .expect("the directory is formatted now");
         assert_eq!(node.id(), id);
         running.stop().await.expect("a clean shutdown");
     }
@@ -113,7 +113,7 @@ async fn another_version_is_refused() {
 
 /// After a crash during formatting, the next start formats the directory again.
 #[tokio::test]
-async fn formatting_that_was_cut_off_begins_again() {
+async fn interrupted_formatting_starts_over() {
     let scratch = Scratch::new();
     let (_node, running) = open(scratch.path()).await;
     running.stop().await.expect("a clean shutdown");
@@ -157,7 +157,7 @@ async fn other_users_cannot_read_a_data_directory() {
 async fn leftovers_are_removed() {
     let scratch = Scratch::new();
     let (node, running) = open(scratch.path()).await;
-    slice_finely(&node).await;
+    use_small_slices(&node).await;
     fill(&node, 0, 50, &mut Contents::new()).await;
     running.stop().await.expect("a clean shutdown");
     let slice = files_below(&scratch.path().join("history"))

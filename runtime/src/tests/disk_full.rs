@@ -6,7 +6,7 @@ use super::*;
 use crate::testing::Scratch;
 
 #[tokio::test]
-async fn a_full_disk_refuses_writes_and_heals() {
+async fn a_full_disk_refuses_writes_until_space_is_freed() {
     let scratch = Scratch::new();
     let space = DiskSpace::default();
     let mut options = options(scratch.path());
@@ -17,7 +17,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
     let mut expected = Contents::new();
     fill(&node, 0, 20, &mut expected).await;
 
-    space.set(false);
+    space.set_has_space(false);
     // Writes succeed until the preallocated segments are used up.
     let mut written = 0;
     let mut unknown = BTreeSet::new();
@@ -44,7 +44,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
     assert_eq!(contents(&node).await, expected, "reads go on");
     assert!(node.metrics().encode().contains("quorate_disk_full 1"));
 
-    space.set(true);
+    space.set_has_space(true);
     while put(&node, "/after", "again").await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -58,17 +58,17 @@ async fn a_full_disk_refuses_writes_and_heals() {
 }
 
 #[tokio::test]
-async fn checkpoints_that_fail_are_made_up_for() {
+async fn failed_checkpoints_are_retried_and_lose_nothing() {
     let scratch = Scratch::new();
     let space = DiskSpace::default();
     let options = options(scratch.path());
     let (node, running) = open_with(options, space.clone())
         .await
         .expect("the member starts");
-    slice_finely(&node).await;
+    use_small_slices(&node).await;
     let mut expected = Contents::new();
     fill(&node, 0, 50, &mut expected).await;
-    space.set(false);
+    space.set_has_space(false);
     let failed = || {
         let text = node.metrics().encode();
         !text.contains("quorate_checkpoints_failed_total 0")
@@ -90,7 +90,7 @@ async fn checkpoints_that_fail_are_made_up_for() {
             Ok(_) | Err(_) => {}
         }
     }
-    space.set(true);
+    space.set_has_space(true);
     while put(&node, "/after", "again").await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -147,7 +147,7 @@ async fn a_stop_without_a_last_checkpoint_loses_nothing() {
         .expect("the member starts");
     let mut expected = Contents::new();
     fill(&node, 0, 20, &mut expected).await;
-    space.set(false);
+    space.set_has_space(false);
     running.stop().await.expect("a clean shutdown");
 
     let (node, _running) = open(scratch.path()).await;
@@ -155,7 +155,7 @@ async fn a_stop_without_a_last_checkpoint_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_member_that_starts_on_a_full_disk_answers_reads_and_heals() {
+async fn a_member_that_starts_on_a_full_disk_serves_reads_and_recovers() {
     let scratch = Scratch::new();
     let (node, running) = open(scratch.path()).await;
     let mut expected = Contents::new();
@@ -163,7 +163,7 @@ async fn a_member_that_starts_on_a_full_disk_answers_reads_and_heals() {
     running.stop().await.expect("a clean shutdown");
 
     let space = DiskSpace::default();
-    space.set(false);
+    space.set_has_space(false);
     // Changing the reserve's size forces a new allocation, which fails on the full disk.
     let mut options = options(scratch.path());
     options.reserve_bytes += 1;
@@ -174,7 +174,7 @@ async fn a_member_that_starts_on_a_full_disk_answers_reads_and_heals() {
     while put(&node, "/n", "no").await != Err(RequestError::DiskFull) {
         tokio::task::yield_now().await;
     }
-    space.set(true);
+    space.set_has_space(true);
     while put(&node, "/after", "again").await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

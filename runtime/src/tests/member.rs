@@ -40,7 +40,7 @@ async fn acknowledged_writes_survive_a_kill() {
 async fn history_is_read_back_from_its_slices() {
     let scratch = Scratch::new();
     let (node, running) = open(scratch.path()).await;
-    slice_finely(&node).await;
+    use_small_slices(&node).await;
     fill(&node, 0, 300, &mut Contents::new()).await;
     let before = history(&node).await;
     assert_eq!(before.len(), 300);
@@ -80,7 +80,7 @@ async fn checkpoints_write_changed_rows_and_trim_the_log() {
 async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
     let scratch = Scratch::new();
     let (node, running) = open(scratch.path()).await;
-    slice_finely(&node).await;
+    use_small_slices(&node).await;
     let filter = Filter {
         path: path("/d1"),
         recursive: true,

@@ -116,7 +116,7 @@ impl Host {
         .await;
     }
 
-    async fn stops_as_removed(&mut self) {
+    async fn expect_stop_after_removal(&mut self) {
         let (node, mut running) = self.member.take().expect("the member was running");
         assert_eq!(timeout(TIMEOUT, running.ended()).await, Ok(Ok(())));
         assert!(node.is_removed());
@@ -126,7 +126,7 @@ impl Host {
         eventually("a write", async || put(self.node(), key, "v").await.ok()).await;
     }
 
-    async fn has(&self, key: &str) {
+    async fn wait_for_key(&self, key: &str) {
         eventually(key, async || get(self.node(), key).await.ok()).await;
     }
 
@@ -138,7 +138,7 @@ impl Host {
         metadata_file::load(&self.files(), "version").expect("readable")
     }
 
-    async fn sees_error(&self, peer: NodeId, kind: PeerErrorKind) -> String {
+    async fn wait_for_peer_error(&self, peer: NodeId, kind: PeerErrorKind) -> String {
         eventually("a peer error", async || {
             let mut report = self
                 .node()
@@ -183,7 +183,7 @@ async fn a_cluster_outlives_its_first_member() {
     assert!(mentions_a().await);
     let changes = b.node().member_changes();
     b.remove(id).await;
-    a.stops_as_removed().await;
+    a.expect_stop_after_removal().await;
     assert!(changes.has_changed().expect("the member is running"));
     eventually("metrics", async || (!mentions_a().await).then_some(())).await;
 
@@ -191,9 +191,9 @@ async fn a_cluster_outlives_its_first_member() {
         host.kill().await;
         host.start().await;
     }
-    c.has("/first").await;
+    c.wait_for_key("/first").await;
     a.start().await;
-    a.stops_as_removed().await;
+    a.expect_stop_after_removal().await;
 }
 
 #[tokio::test]
@@ -204,11 +204,11 @@ async fn a_member_rejoins_after_all_its_peers_were_replaced() {
     let e = a.add(Host::new("e")).await;
     for old in [&mut a, &mut b] {
         d.remove(old.node().id()).await;
-        old.stops_as_removed().await;
+        old.expect_stop_after_removal().await;
     }
     e.write("/later").await;
     c.start().await;
-    c.has("/later").await;
+    c.wait_for_key("/later").await;
     assert_eq!(c.node().member_named("e"), Some(e.node().id()));
     assert_eq!(c.node().member_named("a"), None);
 }
@@ -221,11 +221,11 @@ async fn a_member_removed_while_down_stops_when_it_returns() {
     c.kill().await;
     a.remove(id).await;
     a.remove(b.node().id()).await;
-    b.stops_as_removed().await;
+    b.expect_stop_after_removal().await;
     a.kill().await;
     a.start().await;
     c.start().await;
-    c.stops_as_removed().await;
+    c.expect_stop_after_removal().await;
 }
 
 #[tokio::test]
@@ -241,7 +241,7 @@ async fn a_wiped_member_must_be_removed_and_added_again() {
     assert!(error.to_string().contains("`member add` first"), "{error}");
     let c = a.add(c).await;
     assert_ne!(c.node().id(), id);
-    c.has("/first").await;
+    c.wait_for_key("/first").await;
 }
 
 #[tokio::test]
@@ -257,7 +257,7 @@ async fn peers_follow_a_new_url_and_explain_its_failure() {
     let address = c.options.peer_listen[0];
     let bind = async || std::net::TcpListener::bind(address).ok();
     let _tcp_only = eventually("the TCP port", bind).await;
-    let message = a.sees_error(id, PeerErrorKind::UdpBlocked).await;
+    let message = a.wait_for_peer_error(id, PeerErrorKind::UdpBlocked).await;
     assert!(message.contains(&address.to_string()), "{message}");
     c.start().await;
     c.write("/moved").await;
@@ -306,10 +306,10 @@ async fn a_forced_cluster_keeps_the_data_and_refuses_the_old_members() {
     a.start().await;
     b.start().await;
     a.write("/old").await;
-    let message = a.sees_error(old_id, PeerErrorKind::Refused).await;
+    let message = a.wait_for_peer_error(old_id, PeerErrorKind::Refused).await;
     assert!(message.contains("cluster ID mismatch"), "{message}");
-    d.has("/first").await;
-    d.has("/before").await;
+    d.wait_for_key("/first").await;
+    d.wait_for_key("/before").await;
     d.write("/new").await;
     assert!(!contents(c.node()).await.contains_key("/old"));
 }
@@ -327,7 +327,7 @@ async fn a_force_flag_left_in_place_does_not_split_the_regrown_cluster() {
         a.extended.force_new_cluster = is_set;
         a.start().await;
         assert_eq!(a.node().cluster_id() == b.node().cluster_id(), stays);
-        a.has("/first").await;
+        a.wait_for_key("/first").await;
     }
 }
 
@@ -347,7 +347,7 @@ async fn an_interrupted_force_is_finished_by_the_next_start() {
     a.extended.force_new_cluster = false;
     a.start().await;
     assert_ne!(a.node().birth(), &old);
-    a.has("/first").await;
+    a.wait_for_key("/first").await;
 }
 
 #[tokio::test]

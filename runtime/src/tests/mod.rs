@@ -94,7 +94,7 @@ async fn propose(node: &Node, operation: Operation) -> Result<Response, RequestE
 }
 
 /// Sets the size of history slices to 1 KiB.
-async fn slice_finely(node: &Node) {
+async fn use_small_slices(node: &Node) {
     let settings = Settings {
         slice_bytes: 1 << 10,
         ..Settings::default()

@@ -61,7 +61,7 @@ async fn overwriting_a_key_never_fills_the_disk() {
     let space = DiskSpace::default();
     let opened = open_with(options(scratch.path()), space.clone()).await;
     let (node, running) = opened.expect("the member starts");
-    slice_finely(&node).await;
+    use_small_slices(&node).await;
     let history = scratch.path().join("history");
     let available = move || (1_u64 << 20).saturating_sub(disk_usage(&history));
     space.report_available(available.clone());
@@ -82,7 +82,7 @@ async fn deleted_rows_are_compacted_away_when_space_is_short() {
     let space = DiskSpace::default();
     let opened = open_with(options(scratch.path()), space.clone()).await;
     let (node, running) = opened.expect("the member starts");
-    slice_finely(&node).await;
+    use_small_slices(&node).await;
     put(&node, "/kept", "value").await.expect("written");
     for n in 0..16 {
         put_and_checkpoint(&node, &format!("/big/{n}")).await;

@@ -10,7 +10,7 @@ use crate::testing::Scratch;
 async fn past_revisions_are_read_and_watched_after_a_restart() {
     let directory = Scratch::new();
     let (node, running) = open(directory.path()).await;
-    slice_finely(&node).await;
+    use_small_slices(&node).await;
     // Together the events exceed the credit of a watch.
     let value = |revision: i64| revision.to_string().repeat(40_000);
     for revision in 2..=20 {

@@ -1,4 +1,8 @@
-//! Submits a verified hello to core's roster, and words its refusals. Computes vouchers.
+//! Decides whether the sender of a verified hello (the peer handshake message) may connect.
+//!
+//! Core's roster of known peers makes the decision, and this module turns its rejections into error
+//! messages. It also computes *vouchers*: MACs of a member's identity under the cluster secret, by
+//! which a member that has missed a membership change can recognize a new peer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,7 +39,7 @@ impl Network {
                 let peer = roster.find(|peer| peer.handle == handle);
                 peer.ok_or_else(|| Failure::Lost("the membership changed".to_owned()))
             }
-            Err(rejection) => Err(self.explain(rejection, hello, dialed, &roster)),
+            Err(rejection) => Err(self.rejection_failure(rejection, hello, dialed, &roster)),
         };
         drop(roster);
         if admission.concerns_bootstrap {
@@ -64,7 +68,7 @@ impl Network {
         handshake
     }
 
-    fn explain(
+    fn rejection_failure(
         &self,
         rejection: Rejection,
         hello: &Hello,

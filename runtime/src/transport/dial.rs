@@ -25,9 +25,10 @@ pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
     let mut pause = min;
     loop {
         let mut began = Instant::now();
-        peer.vacant().await;
+        peer.wait_until_disconnected().await;
         if !peer.is_listed() {
-            // A peer admitted by its voucher needs a moment to register its connection.
+            // A peer that the membership does not list was admitted by proving that it knows the
+            // cluster secret. Give it time to register its connection before dropping it.
             sleep(max).await;
             if network.release(&peer) {
                 return;
@@ -72,7 +73,7 @@ async fn dial_all(network: &Arc<Network>, peer: &Arc<Peer>) -> Option<Arc<Link>>
                     debug!(peer = %peer.name, %address, %failure, "dial failed");
                     network
                         .refusals
-                        .hear(RemoteName::Peer(peer.name.clone()), &failure);
+                        .record(RemoteName::Peer(peer.name.clone()), &failure);
                     errors.push(PeerError::of_dial(url, address, &failure).await);
                 }
             }
@@ -170,8 +171,8 @@ pub(super) async fn resolve_with<'a>(
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
     };
-    let asking = names.addresses(&address);
-    let description = match timeout(limits.dial_timeout, asking).await {
+    let lookup = names.addresses(&address);
+    let description = match timeout(limits.dial_timeout, lookup).await {
         Ok(Ok(found)) => return Ok((host, found)),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "DNS lookup timed out".to_owned(),
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_never_longer_and_never_less_than_half() {
+    fn jitter_keeps_a_pause_between_half_and_all_of_its_length() {
         for millis in [0, 1, 50, 1000] {
             let pause = Duration::from_millis(millis);
             for _ in 0..100 {

@@ -20,7 +20,7 @@ use super::dial::close;
 use super::hello::{self, Hello, Role};
 use super::isolation::{Isolation, Promotion};
 use super::link::{
-    Link, RECEIVE_BYTES, SEND_BYTES, STREAM_BYTES, STREAMS_BOTH_WAYS, STREAMS_ONE_WAY,
+    BIDI_STREAMS_MAX, Link, RECEIVE_BYTES, SEND_BYTES, STREAM_BYTES, UNI_STREAMS_MAX,
 };
 use super::network::Network;
 use super::options::Limits;
@@ -29,7 +29,7 @@ use super::{join, rendezvous, socket};
 use crate::error::StartError;
 
 /// The receive window of a connection until it is authenticated. Large enough for a hello.
-const UNPROVED_BYTES: u32 = 128 << 10;
+const UNAUTHENTICATED_WINDOW_BYTES: u32 = 128 << 10;
 /// The limit on connections queued for the accept loop, which never blocks.
 const INCOMING_MAX: usize = 1024;
 /// The limits on bytes buffered for one queued connection, and for all of them.
@@ -42,11 +42,11 @@ const INITIAL_ROUND_TRIP_MILLIS: u64 = 20;
 const INITIAL_WINDOW_BYTES: u64 = 64 << 10;
 /// Time for a removed member to verify this member's hello, without which it would not believe
 /// the refusal that follows.
-const HELLO_DELIVERY: Duration = Duration::from_millis(500);
+const HELLO_DELIVERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The only supported QUIC version: RFC 9000.
 const QUIC_VERSION: u32 = 1;
 
-const _: () = assert!(UNPROVED_BYTES < RECEIVE_BYTES);
+const _: () = assert!(UNAUTHENTICATED_WINDOW_BYTES < RECEIVE_BYTES);
 
 /// The settings for both incoming and outgoing connections.
 pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
@@ -55,10 +55,10 @@ pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
     cubic.initial_window(INITIAL_WINDOW_BYTES);
     let idle = IdleTimeout::try_from(limits.idle_max).ok();
     config
-        .max_concurrent_uni_streams(VarInt::from_u32(STREAMS_ONE_WAY))
-        .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS_BOTH_WAYS))
+        .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX))
+        .max_concurrent_bidi_streams(VarInt::from_u32(BIDI_STREAMS_MAX))
         .stream_receive_window(VarInt::from_u32(STREAM_BYTES))
-        .receive_window(VarInt::from_u32(UNPROVED_BYTES))
+        .receive_window(VarInt::from_u32(UNAUTHENTICATED_WINDOW_BYTES))
         .send_window(SEND_BYTES)
         .max_idle_timeout(idle)
         .keep_alive_interval(Some(limits.keep_alive))
@@ -160,14 +160,14 @@ fn admit(network: &Network, incoming: Incoming) -> Option<Admitted> {
     let permit = Arc::clone(permits).try_acquire_owned().ok();
     if permit.is_none() {
         network.count_drop("handshake", "full");
-        if !network.unproved.evict_for(address) {
+        if !network.unauthenticated.evict_for(address) {
             incoming.refuse();
             return None;
         }
     }
     Some(Admitted {
         incoming,
-        evicted: network.unproved.insert(address),
+        evicted: network.unauthenticated.insert(address),
         permit,
     })
 }
@@ -198,12 +198,13 @@ async fn serve(network: Arc<Network>, admitted: Admitted) {
                 drop(promoted);
             });
         }
-        // Anybody who knows a member's name can get this far.
+        // Any host that knows a member's name can get this far, so this connection stays on the
+        // handshake thread.
         Ok(Some((link, _))) => link.run().await,
         Ok(None) => {}
         Err(failure) => {
             debug!(%about, %failure, "incoming peer connection failed");
-            network.refusals.hear(about, &failure);
+            network.refusals.record(about, &failure);
         }
     }
 }
@@ -222,7 +223,7 @@ async fn accept(
             .map_err(|_| Failure::refused(Reason::HelloTimeout, "handshake timed out"))??;
     if rendezvous::status_in(&hello).is_some() {
         // The peer only wants this member's hello, which closing first could discard.
-        let _ = timeout(HELLO_DELIVERY, connection.closed()).await;
+        let _ = timeout(HELLO_DELIVERY_TIMEOUT, connection.closed()).await;
         return Ok(None);
     }
     if hello.is_joining() {
@@ -236,7 +237,7 @@ async fn accept(
         .and_then(register);
     if let Err(failure) = &result {
         if matches!(failure, Failure::Refused(refusal) if refusal.reason == Reason::Removed) {
-            let _ = timeout(HELLO_DELIVERY, connection.closed()).await;
+            let _ = timeout(HELLO_DELIVERY_TIMEOUT, connection.closed()).await;
         }
         close(&connection, failure);
     }
@@ -277,11 +278,11 @@ pub(super) async fn reload_tls_loop(network: Arc<Network>, endpoints: Vec<Endpoi
         ticks.tick().await;
         let reading = Arc::clone(&network);
         let refreshed = spawn_blocking(move || reading.credentials.refresh()).await;
-        let Ok(Some(sides)) = refreshed else {
+        let Ok(Some(configs)) = refreshed else {
             continue;
         };
         for endpoint in &endpoints {
-            let config = server_config(Arc::clone(&sides.server), &network.limits);
+            let config = server_config(Arc::clone(&configs.server), &network.limits);
             endpoint.set_server_config(Some(config));
         }
     }

@@ -1,4 +1,4 @@
-//! The handshake in which each side of a connection proves its identity.
+//! The handshake in which each side of a connection proves its identity with a signed *hello*.
 //!
 //! ```text
 //! stream kind: u8 | length of the hello: u32 | hello, extension: postcard | signature: 64 bytes
@@ -18,10 +18,11 @@ use super::link::Kind;
 use super::refusal::{Failure, Reason};
 use crate::identity::Identity;
 
-/// The newest version of what travels between members, streams and hello included.
+/// The newest version of the peer protocol, which covers the streams and the hello.
 const PROTOCOL: u8 = 4;
 
-/// The first version whose members can decode a reminder.
+/// The first version whose members can decode a reminder, the message by which a member detects
+/// that its disk was rolled back.
 const PROTOCOL_REMINDERS: u8 = 2;
 
 /// The first version whose members compare state hashes.
@@ -83,15 +84,15 @@ impl Hello {
         matches!(&self.extension, Some(extension) if extension.is_joining)
     }
 
-    pub(super) const fn takes_reminders(&self) -> bool {
+    pub(super) const fn supports_reminders(&self) -> bool {
         self.protocol.highest >= PROTOCOL_REMINDERS
     }
 
-    pub(super) const fn takes_hashes(&self) -> bool {
+    pub(super) const fn supports_hashes(&self) -> bool {
         self.protocol.highest >= PROTOCOL_HASHES
     }
 
-    pub(super) const fn takes_times(&self) -> bool {
+    pub(super) const fn supports_times(&self) -> bool {
         self.protocol.highest >= PROTOCOL_TIMES
     }
 
@@ -179,7 +180,7 @@ pub(super) async fn exchange(
     own: &Hello,
     identity: &Identity,
 ) -> Result<Hello, Failure> {
-    let own = seal(connection, role, own, identity)?;
+    let own = encode_and_sign(connection, role, own, identity)?;
     match role {
         Role::Dialer => {
             let (mut send, mut receive) = connection.open_bi().await?;
@@ -196,14 +197,14 @@ pub(super) async fn exchange(
 }
 
 /// Encodes and signs a hello.
-pub(super) fn seal(
+pub(super) fn encode_and_sign(
     connection: &Connection,
     role: Role,
     hello: &Hello,
     identity: &Identity,
 ) -> Result<Vec<u8>, Failure> {
     let hello = hello.encode().map_err(|e| Failure::Lost(e.to_string()))?;
-    let signed = signed(connection, role, &hello)?;
+    let signed = signed_bytes(connection, role, &hello)?;
     let signature = identity.sign(&signed);
     let signature = signature.ok_or_else(|| Failure::Lost("no identity key".to_owned()))?;
     let length = u32::try_from(hello.len()).unwrap_or(u32::MAX);
@@ -215,7 +216,7 @@ pub(super) fn seal(
 }
 
 /// The bytes that the signature covers.
-fn signed(connection: &Connection, role: Role, hello: &[u8]) -> Result<Vec<u8>, Failure> {
+fn signed_bytes(connection: &Connection, role: Role, hello: &[u8]) -> Result<Vec<u8>, Failure> {
     let mut exporter = [0; EXPORTER_BYTES];
     connection
         .export_keying_material(&mut exporter, EXPORTER_LABEL, &[])
@@ -251,7 +252,7 @@ async fn read(
     stream.read_exact(&mut bytes).await?;
     let (bytes, signature) = bytes.split_at(length);
     let hello = parse(bytes)?;
-    let signed = signed(connection, role, bytes)?;
+    let signed = signed_bytes(connection, role, bytes)?;
     let key = UnparsedPublicKey::new(&ED25519, hello.founder.key);
     if key.verify(&signed, signature).is_err() {
         let reason = "the hello is not signed with its sender's key for this connection";
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_come_first_and_decide_first() {
+    fn versions_are_encoded_and_checked_first() {
         let bytes = postcard::to_allocvec(&hello()).expect("the value encodes");
         assert_eq!(parse(&bytes), Ok(hello()));
         assert_eq!(bytes[..2], [1, PROTOCOL]);
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_bytes_are_malformed() {
+    fn a_truncated_hello_is_malformed() {
         let bytes = postcard::to_allocvec(&hello()).expect("the value encodes");
         for length in 2..bytes.len() {
             assert_eq!(

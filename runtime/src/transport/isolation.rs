@@ -1,7 +1,8 @@
-//! Keeps the work that unknown parties cause on the peer port away from the peer thread.
+//! Runs unauthenticated connections on a separate *handshake thread*, so that they cannot delay the
+//! *peer thread*, which serves the connections to members.
 //!
-//! One UDP socket serves everybody, so the peer thread reads it and routes each datagram to its
-//! connection. All further work on a connection runs on the handshake thread until
+//! All connections share one UDP socket, so the peer thread reads it and routes each datagram to
+//! its connection. All further work on a connection runs on the handshake thread until
 //! [`Isolation::promote`] moves it.
 //!
 //! quinn signs a new handshake while it holds the lock that routing needs. The peer thread must not
@@ -28,8 +29,9 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::sleep_until;
 
-/// The datagrams from unknown addresses that are routed for each turn of the handshake thread.
-/// Further ones are dropped, because quinn's queue for a connection has no limit.
+/// The most datagrams from unknown addresses that are routed before the handshake thread has had a
+/// turn to process them. Further ones are dropped, because quinn's queue for a connection has no
+/// limit.
 const DATAGRAMS_PER_TURN: usize = 128;
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -51,7 +53,7 @@ pub(super) struct Isolation {
     /// The earliest time of the next accept.
     next_accept: tokio::sync::Mutex<Instant>,
     filter: Mutex<Filter>,
-    credit_used: Notify,
+    datagrams_routed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -62,7 +64,7 @@ struct Filter {
     routed: usize,
 }
 
-/// The means to promote one connection.
+/// The handle with which [`Isolation::promote`] moves one connection to the peer thread.
 pub(super) struct Promotion(oneshot::Sender<()>, SocketAddr);
 
 /// Exempts a promoted connection's datagrams from the limit, until it is dropped.
@@ -77,10 +79,10 @@ impl Isolation {
             paused: Mutex::default(),
             next_accept: tokio::sync::Mutex::new(Instant::now()),
             filter: Mutex::default(),
-            credit_used: Notify::new(),
+            datagrams_routed: Notify::new(),
         });
-        let renewal = Arc::clone(&isolation).renew_credit();
-        isolation.handshake_thread.spawn(renewal);
+        let resetting = Arc::clone(&isolation).reset_datagram_count();
+        isolation.handshake_thread.spawn(resetting);
         isolation
     }
 
@@ -118,9 +120,9 @@ impl Isolation {
         Promoted(Arc::clone(self), address)
     }
 
-    async fn renew_credit(self: Arc<Self>) {
+    async fn reset_datagram_count(self: Arc<Self>) {
         loop {
-            self.credit_used.notified().await;
+            self.datagrams_routed.notified().await;
             // The connections that have received those datagrams run first.
             yield_now().await;
             lock(&self.filter).routed = 0;
@@ -139,12 +141,12 @@ impl Isolation {
             }
             // The kernel may have combined several datagrams.
             filter.routed += meta.len.div_ceil(meta.stride.max(1));
-            self.credit_used.notify_one();
+            self.datagrams_routed.notify_one();
         }
     }
 
     fn poll_endpoint(&self, endpoint: &mut Task, context: &mut Context<'_>) -> Poll<()> {
-        // Holding this excludes the wake-up, which therefore cannot be missed.
+        // `accept` needs this lock to wake the paused endpoints, so the wake-up cannot be missed.
         let mut paused = lock(&self.paused);
         let _routing = match self.routing.try_lock() {
             Ok(guard) => guard,

@@ -43,18 +43,18 @@ pub(super) const STREAM_BYTES: u32 = 8 << 20;
 pub(super) const RECEIVE_BYTES: u32 = 32 << 20;
 /// The send window: bytes sent and not yet acknowledged.
 pub(super) const SEND_BYTES: u64 = 32 << 20;
-/// Streams of forwarded messages at a time, plus `p` and `r`.
-pub(super) const STREAMS_ONE_WAY: u32 = 515;
+/// The limit on unidirectional streams: those of forwarded messages, plus `p` and `r`.
+pub(super) const UNI_STREAMS_MAX: u32 = 515;
 /// The limit on bidirectional streams, which carry the hello and snapshots.
-pub(super) const STREAMS_BOTH_WAYS: u32 = 4;
+pub(super) const BIDI_STREAMS_MAX: u32 = 4;
 
 /// The most forwarded messages in flight. On a slow network, that can be one for each client.
-const FORWARDS: usize = 512;
+const FORWARDS_IN_FLIGHT_MAX: usize = 512;
 /// The most bytes of forwarded messages in flight. It is far below [`SEND_BYTES`], so appends
 /// always have send window.
-const FORWARD_BYTES: usize = 4 << 20;
-/// The size limit for a control frame, and for all of one peer's that wait for the driver. The
-/// largest holds a bootstrap record.
+const FORWARD_WINDOW_BYTES: usize = 4 << 20;
+/// The size limit for a control frame, and for all control frames from one peer that wait for the
+/// driver. The largest holds a bootstrap record.
 pub(super) const CONTROL_BYTES: usize = 1 << 20;
 /// The most confirmations from one peer that may wait for the driver, however small they are.
 const CONFIRMATIONS_MAX: usize = 16;
@@ -77,7 +77,7 @@ const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
 
 const TAG_CONTROL: u8 = b'c';
 
-const _: () = assert!(STREAMS_ONE_WAY as usize > FORWARDS);
+const _: () = assert!(UNI_STREAMS_MAX as usize > FORWARDS_IN_FLIGHT_MAX);
 // Stalled appends, proposals and a snapshot together must leave window for the priority stream.
 const _: () = assert!(3 * (STREAM_BYTES as u64) < SEND_BYTES);
 const _: () = assert!(3 * STREAM_BYTES < RECEIVE_BYTES);
@@ -123,11 +123,12 @@ pub(super) enum Control {
     Initialized {
         cluster: u128,
     },
-    /// Lets a member that missed the activation of format 2 verify vouchers.
+    /// Lets a member that missed the activation of format 2 verify vouchers, the proofs that a peer
+    /// knows the cluster secret.
     Secret(ClusterSecret),
-    /// Only for peers that [take it](Link::takes_hashes).
+    /// Only for peers that [support it](Link::supports_hashes).
     Hashes(hash_check::Message),
-    /// Only for peers that [take it](Link::takes_times).
+    /// Only for peers that [support it](Link::supports_times).
     Times(Timeline),
 }
 
@@ -150,17 +151,18 @@ pub(super) struct Link {
     pub(super) run: u64,
     /// Whether this member dialed.
     pub(super) dialed: bool,
+    /// The sequence number of this connection's handshake. A later one has a higher number.
     pub(super) challenge: u64,
     /// The hash of the peer's bootstrap record, once it is initialized.
     pub(super) cluster: OnceLock<u128>,
     pub(super) format_max: ClusterFormat,
     /// Whether the peer's hello had the extension.
     is_extended: bool,
-    takes_reminders: bool,
+    supports_reminders: bool,
     /// An older peer would close the connection on [`Control::Hashes`].
-    pub(super) takes_hashes: bool,
+    pub(super) supports_hashes: bool,
     /// The same for [`Control::Times`].
-    pub(super) takes_times: bool,
+    pub(super) supports_times: bool,
     priority: Channel,
     raft: Channel,
     forwards: Queue<PeerMessage>,
@@ -173,7 +175,7 @@ struct Channel {
     /// An overflow was reported, and the queue has not drained since.
     has_overflowed: AtomicBool,
     /// The peer has opened its stream. It may do so only once.
-    is_read: AtomicBool,
+    has_incoming_stream: AtomicBool,
 }
 
 impl Link {
@@ -189,7 +191,7 @@ impl Link {
         let channel = || Channel {
             queue: Queue::new(items, bytes),
             has_overflowed: AtomicBool::new(false),
-            is_read: AtomicBool::new(false),
+            has_incoming_stream: AtomicBool::new(false),
         };
         // Until now the window was only large enough for a hello.
         connection.set_receive_window(VarInt::from_u32(RECEIVE_BYTES));
@@ -205,9 +207,9 @@ impl Link {
             cluster: hello.cluster.map(OnceLock::from).unwrap_or_default(),
             format_max: ClusterFormat(hello.formats.highest),
             is_extended: hello.extension.is_some(),
-            takes_reminders: hello.takes_reminders(),
-            takes_hashes: hello.takes_hashes(),
-            takes_times: hello.takes_times(),
+            supports_reminders: hello.supports_reminders(),
+            supports_hashes: hello.supports_hashes(),
+            supports_times: hello.supports_times(),
             priority: channel(),
             raft: channel(),
             forwards: Queue::new(items, bytes),
@@ -233,7 +235,7 @@ impl Link {
         // An older peer would close the connection on a message that it cannot decode.
         if let PeerMessage::Raft(message) = &message
             && let MessageBody::Membership(MembershipMessage::Reminder(_)) = message.body
-            && !self.takes_reminders
+            && !self.supports_reminders
         {
             return;
         }
@@ -306,25 +308,25 @@ impl Link {
             tasks.spawn(Arc::clone(&self).write_channel(Kind::Priority, PRIORITY_CONTROL));
         }
         tasks.spawn(Arc::clone(&self).write_channel(Kind::Raft, PRIORITY_RAFT));
-        tasks.spawn(Arc::clone(&self).write_forwards());
-        tasks.spawn(Arc::clone(&self).accept_one_way());
-        tasks.spawn(Arc::clone(&self).accept_both_ways());
+        tasks.spawn(Arc::clone(&self).write_forwarded_messages());
+        tasks.spawn(Arc::clone(&self).accept_uni_streams());
+        tasks.spawn(Arc::clone(&self).accept_bidi_streams());
         let failure = tokio::select! {
             failure = first_failure(&mut tasks) => failure,
             error = self.connection.closed() => error.into(),
-            failure = self.measure() => failure,
+            failure = self.sample_round_trips() => failure,
         };
         match &failure {
             Failure::Refused(refusal) => refusal.close(&self.connection),
             Failure::RefusedByPeer(_) | Failure::Duplicate | Failure::Lost(_) => {}
         }
         let about = RemoteName::Peer(self.peer.name.clone());
-        self.network.refusals.hear(about, &failure);
+        self.network.refusals.record(about, &failure);
         self.network.unregister(&self, &failure);
     }
 
     /// Samples the round-trip time. Never returns.
-    async fn measure(&self) -> Failure {
+    async fn sample_round_trips(&self) -> Failure {
         let metrics = &self.network.metrics;
         let mut ticks = interval(ROUND_TRIP_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -332,7 +334,7 @@ impl Link {
             ticks.tick().await;
             if let Some(node) = self.network.member(self).filter(|_| self.peer.is_listed()) {
                 let seconds = self.connection.rtt().as_secs_f64();
-                metrics.measured(node, &self.peer.name, seconds);
+                metrics.record_round_trip(node, &self.peer.name, seconds);
                 // The smoothed time would grow with the load, which is when batching matters most.
                 let time = self.connection.stats().path.min_rtt;
                 let arrival = Arrival::RoundTrip { peer: node, time };
@@ -385,14 +387,17 @@ impl Link {
     }
 
     /// Sends each forwarded message on its own stream, with limits on their number and size.
-    async fn write_forwards(self: Arc<Self>) -> Result<(), Failure> {
-        let permits = Arc::new(Semaphore::new(FORWARD_BYTES));
+    async fn write_forwarded_messages(self: Arc<Self>) -> Result<(), Failure> {
+        let permits = Arc::new(Semaphore::new(FORWARD_WINDOW_BYTES));
         let mut tasks = JoinSet::new();
         loop {
             for message in self.forwards.take(WRITE_BYTES).await {
                 let frame = codec::encode_peer_message(&message);
-                let bytes = frame.len().clamp(FORWARD_BYTES / FORWARDS, FORWARD_BYTES);
-                let permit = acquire(&permits, bytes, FORWARD_BYTES).await?;
+                let bytes = frame.len().clamp(
+                    FORWARD_WINDOW_BYTES / FORWARDS_IN_FLIGHT_MAX,
+                    FORWARD_WINDOW_BYTES,
+                );
+                let permit = acquire(&permits, bytes, FORWARD_WINDOW_BYTES).await?;
                 self.peer.counts.sent.inc();
                 self.peer.counts.sent_bytes.inc_by(count(frame.len()));
                 tasks.spawn(forward(self.connection.clone(), frame, permit));
@@ -403,22 +408,26 @@ impl Link {
         }
     }
 
-    async fn accept_one_way(self: Arc<Self>) -> Result<(), Failure> {
+    async fn accept_uni_streams(self: Arc<Self>) -> Result<(), Failure> {
         let mut tasks = JoinSet::new();
         loop {
             tokio::select! {
                 stream = self.connection.accept_uni() => {
-                    tasks.spawn(Arc::clone(&self).serve_one_way(stream?));
+                    tasks.spawn(Arc::clone(&self).serve_uni_stream(stream?));
                 }
-                Some(ended) = tasks.join_next() => flat(ended)?,
+                Some(ended) = tasks.join_next() => flatten_task_result(ended)?,
             }
         }
     }
 
-    async fn serve_one_way(self: Arc<Self>, mut stream: RecvStream) -> Result<(), Failure> {
-        match kind(&mut stream).await? {
+    async fn serve_uni_stream(self: Arc<Self>, mut stream: RecvStream) -> Result<(), Failure> {
+        match read_kind(&mut stream).await? {
             Some(kind @ (Kind::Priority | Kind::Raft)) => {
-                if self.channel(kind).is_read.swap(true, Ordering::Relaxed) {
+                if self
+                    .channel(kind)
+                    .has_incoming_stream
+                    .swap(true, Ordering::Relaxed)
+                {
                     return Err(Failure::malformed("duplicate message stream"));
                 }
                 self.read_channel(stream).await
@@ -434,25 +443,25 @@ impl Link {
         }
     }
 
-    async fn accept_both_ways(self: Arc<Self>) -> Result<(), Failure> {
+    async fn accept_bidi_streams(self: Arc<Self>) -> Result<(), Failure> {
         let mut tasks = JoinSet::new();
         loop {
             tokio::select! {
                 streams = self.connection.accept_bi() => {
                     let (send, receive) = streams?;
-                    tasks.spawn(Arc::clone(&self).serve_both_ways(send, receive));
+                    tasks.spawn(Arc::clone(&self).serve_bidi_stream(send, receive));
                 }
-                Some(ended) = tasks.join_next() => flat(ended)?,
+                Some(ended) = tasks.join_next() => flatten_task_result(ended)?,
             }
         }
     }
 
-    async fn serve_both_ways(
+    async fn serve_bidi_stream(
         self: Arc<Self>,
         write: SendStream,
         mut read: RecvStream,
     ) -> Result<(), Failure> {
-        match kind(&mut read).await? {
+        match read_kind(&mut read).await? {
             Some(Kind::Snapshot) => {
                 if let Some(from) = self.network.member(&self) {
                     let arrival = Arrival::Snapshot { from, read, write };
@@ -471,8 +480,8 @@ impl Link {
     async fn read_channel(&self, mut stream: RecvStream) -> Result<(), Failure> {
         let mut buffer = BytesMut::new();
         loop {
-            while let Some(frame) = cut(&mut buffer)? {
-                self.take_frame(&frame).await?;
+            while let Some(frame) = split_frame(&mut buffer)? {
+                self.handle_frame(&frame).await?;
             }
             match stream.read_chunk(READ_BYTES, true).await? {
                 Some(chunk) => buffer.extend_from_slice(&chunk.bytes),
@@ -482,7 +491,7 @@ impl Link {
     }
 
     /// Delivers one frame. Waiting for the peer's receive budget applies backpressure.
-    async fn take_frame(&self, frame: &[u8]) -> Result<(), Failure> {
+    async fn handle_frame(&self, frame: &[u8]) -> Result<(), Failure> {
         self.peer.counts.received_bytes.inc_by(count(frame.len()));
         match codec::frame_tag(frame) {
             // Skip decoding: a message can take far more memory than its frame.
@@ -495,28 +504,28 @@ impl Link {
                 Ok(())
             }
             Some(tag) if codec::is_peer_message(tag) => {
-                let message = codec::decode_peer_message(frame).map_err(wrong)?;
-                let all = self.network.limits.waiting_bytes;
+                let message = codec::decode_peer_message(frame).map_err(invalid_frame)?;
+                let capacity = self.network.limits.receive_budget_bytes;
                 let budget = match lane(&message) {
-                    Lane::Priority => &self.peer.waiting_priority,
-                    Lane::Raft | Lane::Forward => &self.peer.waiting,
+                    Lane::Priority => &self.peer.priority_budget,
+                    Lane::Raft | Lane::Forward => &self.peer.append_budget,
                 };
-                let permit = acquire(budget, weight(&message), all).await?;
+                let permit = acquire(budget, weight(&message), capacity).await?;
                 self.deliver(message, permit);
                 Ok(())
             }
             Some(TAG_CONTROL) => {
-                let control = codec::decode_frame(TAG_CONTROL, frame).map_err(wrong)?;
-                self.take_control(control, frame.len()).await
+                let control = codec::decode_frame(TAG_CONTROL, frame).map_err(invalid_frame)?;
+                self.handle_control(control, frame.len()).await
             }
             Some(_) | None => Err(Failure::malformed("unknown frame type")),
         }
     }
 
-    async fn take_control(&self, control: Control, bytes: usize) -> Result<(), Failure> {
+    async fn handle_control(&self, control: Control, bytes: usize) -> Result<(), Failure> {
         match control {
             Control::Confirm(confirmation) => {
-                let permits = &self.peer.waiting_controls;
+                let permits = &self.peer.control_budget;
                 // Charge a minimum size, because even a small confirmation costs the driver work.
                 let bytes = bytes.max(CONTROL_BYTES / CONFIRMATIONS_MAX);
                 let permit = acquire(permits, bytes, CONTROL_BYTES).await?;
@@ -531,7 +540,7 @@ impl Link {
             Control::Hashes(message) => {
                 if let Some(from) = self.network.member(self) {
                     let bytes = bytes.max(CONTROL_BYTES / CONFIRMATIONS_MAX);
-                    let permit = acquire(&self.peer.waiting_controls, bytes, CONTROL_BYTES).await?;
+                    let permit = acquire(&self.peer.control_budget, bytes, CONTROL_BYTES).await?;
                     self.network.receiver.receive(Arrival::Hashes {
                         from,
                         message,
@@ -541,7 +550,7 @@ impl Link {
                 Ok(())
             }
             Control::Times(timeline) => {
-                let controls = Arc::clone(&self.peer.waiting_controls);
+                let controls = Arc::clone(&self.peer.control_budget);
                 let bytes = bytes.max(CONTROL_BYTES / CONFIRMATIONS_MAX);
                 // Waiting would delay heartbeats, and the peer sends its timeline again.
                 if let Some(from) = self.network.member(self)
@@ -592,7 +601,7 @@ impl Link {
     async fn read_forward(&self, mut stream: RecvStream) -> Result<(), Failure> {
         let mut header = [0; HEADER_BYTES];
         stream.read_exact(&mut header).await?;
-        let length = codec::frame_bytes(&header).map_err(wrong)?;
+        let length = codec::frame_bytes(&header).map_err(invalid_frame)?;
         let length = length.ok_or_else(|| Failure::malformed("truncated frame header"))?;
         if length > FORWARD_BYTES_MAX {
             let reason = format!("forwarded message is too large: {length} bytes");
@@ -604,9 +613,9 @@ impl Link {
             self.network.count_drop("received", "not_a_member");
             return Ok(());
         }
-        let permits = permits(length, self.network.limits.waiting_bytes);
-        let waiting = Arc::clone(&self.peer.waiting_forwards);
-        let Ok(permit) = waiting.try_acquire_many_owned(permits) else {
+        let permits = permits(length, self.network.limits.receive_budget_bytes);
+        let budget = Arc::clone(&self.peer.forward_budget);
+        let Ok(permit) = budget.try_acquire_many_owned(permits) else {
             let _ = stream.stop(CODE_UNWANTED);
             self.network.count_drop("received", "full");
             return Ok(());
@@ -614,14 +623,14 @@ impl Link {
         let mut frame = header.to_vec();
         frame.resize(length, 0);
         stream.read_exact(&mut frame[HEADER_BYTES..]).await?;
-        let message = codec::decode_peer_message(&frame).map_err(wrong)?;
+        let message = codec::decode_peer_message(&frame).map_err(invalid_frame)?;
         self.peer.counts.received_bytes.inc_by(count(length));
         self.deliver(message, permit);
         Ok(())
     }
 }
 
-async fn kind(stream: &mut RecvStream) -> Result<Option<Kind>, Failure> {
+async fn read_kind(stream: &mut RecvStream) -> Result<Option<Kind>, Failure> {
     let mut kind = [0];
     stream.read_exact(&mut kind).await?;
     Ok(Kind::of(kind[0]))
@@ -645,8 +654,8 @@ async fn forward(connection: Connection, frame: Vec<u8>, permit: OwnedSemaphoreP
 }
 
 /// Splits the first frame off `buffer`, if it is complete.
-fn cut(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Failure> {
-    let length = codec::frame_bytes(buffer).map_err(wrong)?;
+fn split_frame(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Failure> {
+    let length = codec::frame_bytes(buffer).map_err(invalid_frame)?;
     if length > Some(CONTROL_BYTES) && !codec::frame_tag(buffer).is_some_and(codec::is_peer_message)
     {
         return Err(Failure::malformed("control frame is too large"));
@@ -657,7 +666,7 @@ fn cut(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Failure> {
     }
 }
 
-fn wrong(error: codec::DecodeError) -> Failure {
+fn invalid_frame(error: codec::DecodeError) -> Failure {
     Failure::malformed(format!("invalid frame: {error}"))
 }
 
@@ -666,19 +675,20 @@ fn weight(message: &PeerMessage) -> usize {
     FIXED_BYTES + message.payload_bytes()
 }
 
-/// Acquires one permit per byte, capped at `all` so that an oversized message can still proceed.
+/// Acquires one permit per byte, capped at `capacity` so that an oversized message can still
+/// proceed.
 async fn acquire(
-    room: &Arc<Semaphore>,
+    budget: &Arc<Semaphore>,
     bytes: usize,
-    all: usize,
+    capacity: usize,
 ) -> Result<OwnedSemaphorePermit, Failure> {
-    let permits = permits(bytes, all);
-    let acquired = Arc::clone(room).acquire_many_owned(permits).await;
+    let permits = permits(bytes, capacity);
+    let acquired = Arc::clone(budget).acquire_many_owned(permits).await;
     acquired.map_err(|_| Failure::Lost("member is stopping".to_owned()))
 }
 
-fn permits(bytes: usize, all: usize) -> u32 {
-    u32::try_from(bytes.min(all)).unwrap_or(u32::MAX)
+fn permits(bytes: usize, capacity: usize) -> u32 {
+    u32::try_from(bytes.min(capacity)).unwrap_or(u32::MAX)
 }
 
 fn count(bytes: usize) -> u64 {
@@ -687,14 +697,14 @@ fn count(bytes: usize) -> u64 {
 
 async fn first_failure(tasks: &mut JoinSet<Result<(), Failure>>) -> Failure {
     while let Some(ended) = tasks.join_next().await {
-        if let Err(failure) = flat(ended) {
+        if let Err(failure) = flatten_task_result(ended) {
             return failure;
         }
     }
     Failure::Lost("connection tasks exited".to_owned())
 }
 
-fn flat(ended: Result<Result<(), Failure>, JoinError>) -> Result<(), Failure> {
+fn flatten_task_result(ended: Result<Result<(), Failure>, JoinError>) -> Result<(), Failure> {
     ended.unwrap_or_else(|error| Err(Failure::Lost(format!("connection task failed: {error}"))))
 }
 

@@ -1,7 +1,7 @@
 //! The peer transport: one QUIC connection per pair of members.
 //!
-//! - TLS admits a host. The hello, signed with the identity key over the TLS exporter, identifies
-//!   the member.
+//! - TLS admits a host. The handshake message (the *hello*), signed with the identity key over the
+//!   TLS exporter, identifies the member.
 //! - Both members dial. Of two simultaneous connections, the one dialed from the lower disk ID
 //!   stays. A restarted peer replaces its old connection.
 //! - Raft messages pass only between members of one cluster whose disk IDs and keys are known.
@@ -206,14 +206,14 @@ impl Transport {
         let credentials = Credentials::load(options.tls.clone(), options.tls_options.clone());
         let credentials = credentials.map_err(|what| StartError::PeerTls { what })?;
         warn_of_open_network(&options);
-        let sides = credentials.sides();
+        let configs = credentials.configs();
         let handshake_thread = RuntimeThread::start("quorate-accept").map_err(|error| {
             let what = format!("cannot start a thread for handshakes: {error}");
             StartError::PeerTls { what }
         })?;
         let isolation = Isolation::start(runtime.clone(), handshake_thread.handle().clone());
         let entered = runtime.enter();
-        let endpoints = endpoint::listening(sockets, &sides.server, &options.limits, &isolation)?;
+        let endpoints = endpoint::listening(sockets, &configs.server, &options.limits, &isolation)?;
         let dialing = endpoint::dialing();
         let network = Network::start(
             options,
@@ -247,20 +247,23 @@ impl Transport {
     }
 
     /// Whether a member is connected, and of a version that compares state hashes.
-    pub(crate) fn takes_hashes(&self, node: NodeId) -> bool {
-        self.network.link_to(node).is_some_and(|it| it.takes_hashes)
+    pub(crate) fn supports_hashes(&self, node: NodeId) -> bool {
+        self.network
+            .link_to(node)
+            .is_some_and(|it| it.supports_hashes)
     }
 
-    /// Queues a message of the hash check, or drops it if the member cannot take it.
+    /// Queues a message of the hash check, or drops it if the member is not connected or too old to
+    /// support it.
     pub(crate) fn send_hashes(&self, to: NodeId, message: hash_check::Message) {
-        if let Some(link) = self.network.link_to(to).filter(|it| it.takes_hashes) {
+        if let Some(link) = self.network.link_to(to).filter(|it| it.supports_hashes) {
             link.control(link::Control::Hashes(message));
         }
     }
 
-    /// Queues a timeline. Returns `false` if the member is not connected or cannot take it.
+    /// Queues a timeline. Returns `false` if the member is not connected or too old to support it.
     pub(crate) fn send_times(&self, to: NodeId, timeline: Timeline) -> bool {
-        let link = self.network.link_to(to).filter(|it| it.takes_times);
+        let link = self.network.link_to(to).filter(|it| it.supports_times);
         link.map(|it| it.control(link::Control::Times(timeline)))
             .is_some()
     }

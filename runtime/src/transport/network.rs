@@ -24,7 +24,7 @@ use super::peer::{Peer, Slots};
 use super::refusal::{CODE_DUPLICATE, Failure, Reason, Refusal, RefusalLog, RemoteName};
 use super::roster::Roster;
 use super::tls::Credentials;
-use super::unproved::Unproved;
+use super::unproved::Unauthenticated;
 use super::{Arrival, Receiver};
 use crate::identity::{self, Identity};
 use crate::metrics::{DropLabel, PeerMetrics};
@@ -41,7 +41,7 @@ pub(super) struct Network {
     /// Limits unauthenticated connections.
     pub(super) handshakes: Arc<Semaphore>,
     /// The same connections, by address.
-    pub(super) unproved: Unproved,
+    pub(super) unauthenticated: Unauthenticated,
     pub(super) isolation: Arc<Isolation>,
     /// Endpoints for outgoing IPv4 and IPv6 connections, where the host has the family.
     pub(super) dialing: [Option<Endpoint>; 2],
@@ -90,7 +90,7 @@ impl Network {
         };
         let network = Arc::new(Self {
             handshakes: Arc::new(Semaphore::new(options.limits.handshakes)),
-            unproved: Unproved::default(),
+            unauthenticated: Unauthenticated::default(),
             isolation,
             limits: options.limits,
             identity,
@@ -124,7 +124,7 @@ impl Network {
         }
     }
 
-    /// Numbers a new handshake.
+    /// Returns the sequence number for a new handshake.
     pub(super) fn challenge(&self) -> u64 {
         self.challenges.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -199,8 +199,8 @@ impl Network {
         }
     }
 
-    /// Makes an authenticated connection the one to `peer`, unless a better one exists. `hello` is
-    /// what the peer sent, and `own` what it received.
+    /// Makes an authenticated connection the one to `peer`, unless an existing one is preferred.
+    /// `hello` is the peer's handshake message, and `own` is this member's.
     pub(super) fn register(
         self: &Arc<Self>,
         connection: Connection,
@@ -225,7 +225,10 @@ impl Network {
         } else {
             &mut slots.unknown
         };
-        if slot.as_ref().is_some_and(|old| !self.is_better(&link, old)) {
+        if slot
+            .as_ref()
+            .is_some_and(|old| !self.should_replace(&link, old))
+        {
             return Err(Failure::Duplicate);
         }
         if let Some(old) = slot.replace(Arc::clone(&link)) {
@@ -244,7 +247,7 @@ impl Network {
         self.announce(&link);
         drop((slots, roster));
 
-        self.show_connected();
+        self.publish_connected();
         let (disk, address) = (link.disk, link.connection.remote_address());
         if may_be_member {
             // Scripts written for etcd wait for this phrase.
@@ -275,23 +278,23 @@ impl Network {
     /// Handles the end of a connection.
     pub(super) fn unregister(&self, link: &Arc<Link>, failure: &Failure) {
         let peer = &link.peer;
-        // Only an authenticated member is believed.
+        // Trust a report of this member's removal only from an authenticated member.
         if matches!(failure, Failure::RefusedByPeer(refusal) if refusal.reason == Reason::Removed)
             && self.member(link).is_some()
         {
             self.receiver.receive(Arrival::Removed);
         }
-        let is_it = |place: &Option<Arc<Link>>| {
-            let place = place.as_ref();
-            place.is_some_and(|held| Arc::ptr_eq(held, link))
+        let is_this_link = |slot: &Option<Arc<Link>>| {
+            let slot = slot.as_ref();
+            slot.is_some_and(|held| Arc::ptr_eq(held, link))
         };
         let was_member = {
             let mut slots = peer.slots();
-            let was_member = is_it(&slots.member);
+            let was_member = is_this_link(&slots.member);
             if was_member {
                 slots.member = None;
                 slots.error = Some(PeerError::of(failure));
-            } else if is_it(&slots.unknown) {
+            } else if is_this_link(&slots.unknown) {
                 slots.unknown = None;
             } else {
                 debug!(peer = %peer.name, "replaced connection closed");
@@ -304,7 +307,7 @@ impl Network {
         } else {
             debug!(peer = %peer.name, %failure, "unknown peer disconnected");
         }
-        self.show_connected();
+        self.publish_connected();
         // A duplicate is being replaced by the preferred connection, so the peer is still
         // reachable.
         if was_member && *failure != Failure::Duplicate {
@@ -338,7 +341,7 @@ impl Network {
         for peer in self.all_peers() {
             *peer.slots() = Slots::default();
         }
-        self.show_connected();
+        self.publish_connected();
     }
 
     pub(super) fn count_drop(&self, queue: &'static str, reason: &'static str) {
@@ -355,7 +358,7 @@ impl Network {
     /// they must make the same choice, so the one dialed from the lower disk ID stays. Otherwise
     /// the newer one stays, because the peer has restarted, has another disk or gave up the old
     /// one.
-    fn is_better(&self, new: &Link, old: &Link) -> bool {
+    fn should_replace(&self, new: &Link, old: &Link) -> bool {
         let is_same_peer = new.disk == old.disk && new.run == old.run;
         let is_alive = old.connection.close_reason().is_none();
         if is_same_peer && is_alive && new.dialed != old.dialed {
@@ -364,7 +367,7 @@ impl Network {
         new.challenge > old.challenge || !is_alive
     }
 
-    pub(super) fn show_connected(&self) {
+    pub(super) fn publish_connected(&self) {
         let roster = self.roster();
         for peer in &roster.peers {
             // A member and its replacement may briefly share a name, and so this gauge.
@@ -388,7 +391,7 @@ impl Link {
         };
         refusal.close(&self.connection);
         let about = RemoteName::Peer(self.peer.name.clone());
-        self.network.refusals.hear(about, failure);
+        self.network.refusals.record(about, failure);
     }
 }
 

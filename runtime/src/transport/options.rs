@@ -95,7 +95,7 @@ pub(crate) struct Limits {
     pub(crate) queue_bytes: usize,
     /// Bytes from one peer that may wait for the driver. At the limit, reading from that peer
     /// stops, which applies backpressure to its sender.
-    pub(crate) waiting_bytes: usize,
+    pub(crate) receive_budget_bytes: usize,
     /// Unauthenticated connections. Above half of this, new ones must validate their address first;
     /// at the limit, they are refused.
     pub(crate) handshakes: usize,
@@ -123,7 +123,7 @@ impl Default for Limits {
         Self {
             queue_messages: 4096,
             queue_bytes: 32 << 20,
-            waiting_bytes: 32 << 20,
+            receive_budget_bytes: 32 << 20,
             handshakes: 128,
             hello_timeout: Duration::from_secs(5),
             dial_timeout: Duration::from_secs(2),

@@ -28,13 +28,13 @@ pub(super) struct Peer {
     /// Wakes the dial task when a connection ends.
     pub(super) lost: Notify,
     /// Budget, in bytes, for received appends that wait for the driver.
-    pub(super) waiting: Arc<Semaphore>,
+    pub(super) append_budget: Arc<Semaphore>,
     /// The same for heartbeats, votes and replies, which must not wait for appends.
-    pub(super) waiting_priority: Arc<Semaphore>,
+    pub(super) priority_budget: Arc<Semaphore>,
     /// The same for forwarded proposals.
-    pub(super) waiting_forwards: Arc<Semaphore>,
+    pub(super) forward_budget: Arc<Semaphore>,
     /// The same for bootstrap confirmations, which unknown peers may send.
-    pub(super) waiting_controls: Arc<Semaphore>,
+    pub(super) control_budget: Arc<Semaphore>,
     pub(super) counts: Counts,
 }
 
@@ -74,10 +74,10 @@ impl Peer {
             urls: Mutex::new(entry.urls.clone()),
             slots: Mutex::new(Slots::default()),
             lost: Notify::new(),
-            waiting: Arc::new(Semaphore::new(limits.waiting_bytes)),
-            waiting_priority: Arc::new(Semaphore::new(limits.waiting_bytes)),
-            waiting_forwards: Arc::new(Semaphore::new(limits.waiting_bytes)),
-            waiting_controls: Arc::new(Semaphore::new(CONTROL_BYTES)),
+            append_budget: Arc::new(Semaphore::new(limits.receive_budget_bytes)),
+            priority_budget: Arc::new(Semaphore::new(limits.receive_budget_bytes)),
+            forward_budget: Arc::new(Semaphore::new(limits.receive_budget_bytes)),
+            control_budget: Arc::new(Semaphore::new(CONTROL_BYTES)),
             counts: Counts {
                 connected: metrics.connected.get_or_create(&label).clone(),
                 disconnected: metrics.disconnected.get_or_create(&label).clone(),
@@ -131,7 +131,7 @@ impl Peer {
     }
 
     /// Waits until the peer needs to be dialed.
-    pub(super) async fn vacant(&self) {
+    pub(super) async fn wait_until_disconnected(&self) {
         while self.is_connected() {
             self.lost.notified().await;
         }

@@ -149,20 +149,20 @@ impl Reason {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) reason: Reason,
-    pub(super) words: String,
+    pub(super) message: String,
 }
 
 impl Refusal {
     pub(super) fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self {
             reason,
-            words: message.into(),
+            message: message.into(),
         }
     }
 
     /// Closes the connection, sending the refusal to the peer.
     pub(super) fn close(&self, connection: &quinn::Connection) {
-        connection.close(self.reason.code(), self.words.as_bytes());
+        connection.close(self.reason.code(), self.message.as_bytes());
     }
 }
 
@@ -192,17 +192,17 @@ impl Failure {
 impl From<ConnectionError> for Failure {
     fn from(error: ConnectionError) -> Self {
         match &error {
-            ConnectionError::TransportError(told) => {
-                match Reason::of_alert(told.code, &told.reason) {
+            ConnectionError::TransportError(cause) => {
+                match Reason::of_alert(cause.code, &cause.reason) {
                     Some(reason) => {
-                        Self::refused(reason, reason.tls_message("the peer's", &told.reason))
+                        Self::refused(reason, reason.tls_message("the peer's", &cause.reason))
                     }
                     None => Self::Lost(error.to_string()),
                 }
             }
-            ConnectionError::ConnectionClosed(told) => {
-                let text = String::from_utf8_lossy(&told.reason);
-                match Reason::of_alert(told.error_code, &text) {
+            ConnectionError::ConnectionClosed(close) => {
+                let text = String::from_utf8_lossy(&close.reason);
+                match Reason::of_alert(close.error_code, &text) {
                     Some(reason) => Self::RefusedByPeer(Refusal::new(
                         reason,
                         reason.tls_message("this member's", &text),
@@ -210,11 +210,11 @@ impl From<ConnectionError> for Failure {
                     None => Self::Lost(error.to_string()),
                 }
             }
-            ConnectionError::ApplicationClosed(told) => {
-                let message = String::from_utf8_lossy(&told.reason);
-                match Reason::of_code(told.error_code) {
+            ConnectionError::ApplicationClosed(close) => {
+                let message = String::from_utf8_lossy(&close.reason);
+                match Reason::of_code(close.error_code) {
                     Some(reason) => Self::RefusedByPeer(Refusal::new(reason, message)),
-                    None if told.error_code == CODE_DUPLICATE => Self::Duplicate,
+                    None if close.error_code == CODE_DUPLICATE => Self::Duplicate,
                     None => Self::Lost(format!("closed by the peer: {message}")),
                 }
             }
@@ -283,8 +283,8 @@ type Subject = (RemoteName, &'static str, &'static str);
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(refusal) => write!(f, "refused: {}", refusal.words),
-            Self::RefusedByPeer(refusal) => write!(f, "the peer refused: {}", refusal.words),
+            Self::Refused(refusal) => write!(f, "refused: {}", refusal.message),
+            Self::RefusedByPeer(refusal) => write!(f, "the peer refused: {}", refusal.message),
             Self::Duplicate => f.write_str("duplicate connection"),
             Self::Lost(message) => f.write_str(message),
         }
@@ -315,7 +315,7 @@ impl RefusalLog {
     }
 
     /// Counts and logs `failure` if it is a refusal.
-    pub(super) fn hear(&self, about: RemoteName, failure: &Failure) {
+    pub(super) fn record(&self, about: RemoteName, failure: &Failure) {
         let (by, refusal) = match failure {
             Failure::Refused(refusal) => ("this", refusal),
             Failure::RefusedByPeer(refusal) => ("peer", refusal),
@@ -328,7 +328,7 @@ impl RefusalLog {
             return;
         }
         let peer = about;
-        let message = &refusal.words;
+        let message = &refusal.message;
         if by == "this" {
             warn!(%peer, reason, "refused a peer connection: {message}");
         } else {
@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_code_means_the_same_on_both_sides() {
+    fn close_codes_round_trip() {
         for reason in Reason::ALL {
             assert_eq!(Reason::of_code(reason.code()), Some(reason));
         }

@@ -1,8 +1,9 @@
 //! Lets the future members of a cluster compare and transfer their data before they bootstrap.
 //!
-//! A [`Rendezvous`] uses the peer port, its TLS settings and its hello, whose token carries a
-//! status text. A member that has moved on to the real transport responds with its usual hello, so
-//! no member has to wait until its peers have seen its last status.
+//! A [`Rendezvous`] uses the peer port, its TLS settings and its handshake message (the hello),
+//! whose token field carries a status text. A member that has moved on to the real transport
+//! responds with its usual hello, so no member has to wait until its peers have seen its last
+//! status.
 //!
 //! With self-signed certificates, anyone can connect. A status is therefore only read from, and
 //! data only sent to, a URL that this process has dialed.
@@ -105,7 +106,7 @@ impl Rendezvous {
         let credentials =
             Credentials::load(tls, tls_options).map_err(|what| StartError::PeerTls { what })?;
         let limits = Limits::default();
-        let config = endpoint::server_config(credentials.sides().server, &limits);
+        let config = endpoint::server_config(credentials.configs().server, &limits);
         let listen = |socket: UdpSocket| {
             let address = socket.local_addr().unwrap_or(addresses[0]);
             let (config, runtime) = (Some(config.clone()), Arc::new(TokioRuntime));

@@ -1,4 +1,5 @@
-//! Keeps the transport's peers, their dial tasks and their metrics in step with core's roster.
+//! Keeps the transport's peers, their dial tasks and their metrics in step with core's roster, the
+//! list of known peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -91,7 +92,7 @@ impl Network {
             }
         }
         drop(roster);
-        self.show_connected();
+        self.publish_connected();
     }
 
     /// Follows a change of membership.

@@ -46,19 +46,19 @@ impl Credentials {
         Reloader::load(Certificates(tls, options)).map(Self)
     }
 
-    pub(super) fn sides(&self) -> TlsConfigs {
+    pub(super) fn configs(&self) -> TlsConfigs {
         TlsConfigs::clone(&self.0.current())
     }
 
     /// The configuration and server name with which to dial `host`. rustls refuses some names that
     /// resolve, such as `etcd.1`; the certificate is still verified against such a name.
     pub(super) fn client_for<'a>(&self, host: &'a str) -> (Arc<QuicClientConfig>, &'a str) {
-        let sides = self.sides();
+        let configs = self.configs();
         if ServerName::try_from(host).is_ok() {
-            return (sides.client, host);
+            return (configs.client, host);
         }
-        let Some((config, verifier)) = sides.verifying else {
-            return (sides.client, PLACEHOLDER_NAME);
+        let Some((config, verifier)) = configs.verifying else {
+            return (configs.client, PLACEHOLDER_NAME);
         };
         let mut config = rustls::ClientConfig::clone(&config);
         config
@@ -75,7 +75,7 @@ impl Credentials {
 
     /// Rereads the files, and returns the new configurations if they changed. Blocks.
     pub(super) fn refresh(&self) -> Option<TlsConfigs> {
-        self.0.refresh().map(|sides| TlsConfigs::clone(&sides))
+        self.0.refresh().map(|configs| TlsConfigs::clone(&configs))
     }
 }
 
@@ -84,7 +84,7 @@ struct Certificates(PeerTls, PeerTlsOptions);
 
 /// The contents of the TLS files, and the verification settings.
 #[derive(PartialEq, Eq)]
-struct Material {
+struct TlsFileContents {
     cert: PemFile,
     key: PemFile,
     trusted_ca: PemFile,
@@ -97,14 +97,14 @@ struct Material {
 
 impl Source for Certificates {
     /// `None` for a self-signed certificate.
-    type Read = Option<Material>;
+    type Read = Option<TlsFileContents>;
     type Made = TlsConfigs;
 
     fn name(&self) -> &'static str {
         "peer TLS files"
     }
 
-    fn read(&self) -> Result<Option<Material>, String> {
+    fn read(&self) -> Result<Option<TlsFileContents>, String> {
         let Self(
             PeerTls::Files {
                 cert,
@@ -121,7 +121,7 @@ impl Source for Certificates {
         let common_name = allowed_cn.clone().map(NameRule::CommonName);
         let host = options.allowed_host.clone().map(NameRule::Host);
         let names: Vec<_> = common_name.into_iter().chain(host).collect();
-        Ok(Some(Material {
+        Ok(Some(TlsFileContents {
             cert: PemFile::read(cert)?,
             key: PemFile::read(key)?,
             trusted_ca: PemFile::read_ca(trusted_ca.as_deref(), "--peer-trusted-ca-file")?,
@@ -138,13 +138,14 @@ impl Source for Certificates {
         }))
     }
 
-    fn make(&self, read: &Option<Material>) -> Result<TlsConfigs, String> {
-        read.as_ref().map_or_else(self_made, Material::sides)
+    fn make(&self, read: &Option<TlsFileContents>) -> Result<TlsConfigs, String> {
+        read.as_ref()
+            .map_or_else(self_signed_configs, TlsFileContents::configs)
     }
 }
 
-impl Material {
-    fn sides(&self) -> Result<TlsConfigs, String> {
+impl TlsFileContents {
+    fn configs(&self) -> Result<TlsConfigs, String> {
         let incoming = self.cert.with_key(&self.key)?;
         let outgoing = match &self.client_pair {
             Some((cert, key)) => cert.with_key(key)?,
@@ -166,7 +167,7 @@ impl Material {
 }
 
 /// Generates a self-signed certificate, with configurations that do not verify the peer's.
-fn self_made() -> Result<TlsConfigs, String> {
+fn self_signed_configs() -> Result<TlsConfigs, String> {
     let description = |e: rcgen::Error| format!("cannot generate a certificate: {e}");
     let key = rcgen::KeyPair::generate().map_err(description)?;
     let params =

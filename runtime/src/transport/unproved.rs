@@ -1,5 +1,5 @@
-//! The unauthenticated connections by address. When they reach their limit, the address with the
-//! most loses its oldest, so that one host cannot lock a member out.
+//! Tracks unauthenticated connections by IP address. At their limit, the oldest connection of the
+//! address with the most is evicted, so that one host cannot lock a member out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,27 +11,28 @@ use tokio::sync::oneshot;
 type Connections = BTreeMap<IpAddr, VecDeque<oneshot::Sender<()>>>;
 
 #[derive(Debug, Default)]
-pub(super) struct Unproved(Mutex<Connections>);
+pub(super) struct Unauthenticated(Mutex<Connections>);
 
-impl Unproved {
+impl Unauthenticated {
     /// Adds a connection until the result is dropped. The result completes if it is evicted.
     pub(super) fn insert(&self, address: IpAddr) -> oneshot::Receiver<()> {
         let (evict, evicted) = oneshot::channel();
-        let mut open = self.open();
-        open.entry(holder(address)).or_default().push_back(evict);
+        let mut open = self.lock_open();
+        open.entry(host_key(address)).or_default().push_back(evict);
         evicted
     }
 
-    /// Evicts a connection in favor of `address`, unless that would make it the largest holder.
+    /// Evicts a connection in favor of `address`, unless `address` would then have the most.
+    /// Returns whether it did.
     pub(super) fn evict_for(&self, address: IpAddr) -> bool {
-        let mut open = self.open();
-        let own = open.get(&holder(address)).map_or(0, VecDeque::len);
+        let mut open = self.lock_open();
+        let own = open.get(&host_key(address)).map_or(0, VecDeque::len);
         let largest = open.values_mut().max_by_key(|it| it.len());
         let victim = largest.filter(|it| it.len() > own + 1);
         victim.and_then(VecDeque::pop_front).is_some()
     }
 
-    fn open(&self) -> MutexGuard<'_, Connections> {
+    fn lock_open(&self) -> MutexGuard<'_, Connections> {
         let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         open.retain(|_, connections| {
             connections.retain(|it| !it.is_closed());
@@ -41,8 +42,9 @@ impl Unproved {
     }
 }
 
-/// One IPv6 host can use every address of its /64 network.
-fn holder(address: IpAddr) -> IpAddr {
+/// The key under which an address is counted. One IPv6 host can use every address of its /64
+/// network.
+fn host_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address @ IpAddr::V4(_) => address,

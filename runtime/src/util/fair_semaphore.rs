@@ -1,4 +1,5 @@
-//! A semaphore that shares its permits between owners, regardless of the order of arrival.
+//! A semaphore that shares its permits fairly between owners (users or client connections),
+//! regardless of the order of arrival.
 //!
 //! The next permit goes to the waiting owner that holds the least. Work that has started cannot be
 //! interrupted, so an owner that holds nothing may also use a few spare permits. Root's first
@@ -44,20 +45,22 @@ struct State {
     spare: usize,
     used: usize,
     waiting: usize,
-    /// Numbers requests and grants.
-    clock: u64,
-    /// Only those with running or waiting requests.
+    /// A counter that orders requests and grants.
+    sequence: u64,
+    /// Only the owners with running or waiting requests.
     owners: BTreeMap<Owner, Share>,
     /// The owners with waiting requests, by their [`Share::rank`].
     queue: BTreeMap<Rank, Owner>,
 }
 
-/// Permits held, then the time of the last grant or of the first request.
+/// An owner's place in the queue, lowest first: the permits that it holds, then the sequence number
+/// of its last grant or of its first request.
 type Rank = (usize, u64);
 
 #[derive(Debug, Default)]
 struct Share {
     rank: Rank,
+    /// The waiting requests by ticket: the permits that each needs, and the sender that wakes it.
     waiting: BTreeMap<u64, (usize, oneshot::Sender<()>)>,
 }
 
@@ -77,9 +80,9 @@ impl FairSemaphore {
         let (sender, granted) = oneshot::channel();
         let permit = {
             let mut state = self.lock();
-            state.clock += 1;
+            state.sequence += 1;
             state.waiting += 1;
-            let (ticket, permits) = (state.clock, permits.min(state.shared));
+            let (ticket, permits) = (state.sequence, permits.min(state.shared));
             state.update(&owner, |share| {
                 share.waiting.insert(ticket, (permits, sender));
             });
@@ -130,8 +133,8 @@ impl Drop for FairPermit {
 impl State {
     fn grant(&mut self) {
         while let Some(owner) = self.next_owner() {
-            self.clock += 1;
-            let now = self.clock;
+            self.sequence += 1;
+            let now = self.sequence;
             self.used += self.update(&owner, |share| {
                 let (_, (permits, sender)) = share.waiting.pop_first().expect("the owner waits");
                 let _ = sender.send(());
@@ -156,9 +159,9 @@ impl State {
 
     /// Changes an owner's share, and keeps `queue` and `owners` in step with it.
     fn update<T>(&mut self, owner: &Owner, change: impl FnOnce(&mut Share) -> T) -> T {
-        self.clock += 1;
+        self.sequence += 1;
         let mut share = self.owners.remove(owner).unwrap_or_else(|| Share {
-            rank: (0, self.clock),
+            rank: (0, self.sequence),
             ..Share::default()
         });
         self.queue.remove(&share.rank);

@@ -1,9 +1,10 @@
 //! Records how cluster time relates to the leader's wall clock, for the [`TimeMap`].
 //!
-//! Cluster time runs at a known rate, but stops during outages. A *span* is a stretch of it with
-//! one offset to the wall clock. The leader starts a span when it is elected and when the offset
-//! changes, and members exchange their spans. Each member extends a span over the entries of its
-//! term, so a term without a span, such as that of an older release, has unknown times.
+//! Cluster time is the monotonic clock with which the leader *stamps* log entries. It runs at a
+//! known rate, but stops during outages. A *span* is a stretch of it with one offset to the wall
+//! clock. The leader starts a span when it is elected and when the offset changes, and members
+//! exchange their spans. Each member extends a span over the entries of its term, so a term without
+//! a span, such as that of an older release, has unknown times.
 //!
 //! Nothing here is replicated state, and no decision of the cluster depends on it.
 
@@ -27,8 +28,8 @@ pub(crate) struct Span {
     pub(crate) end: Option<ClusterTime>,
     /// The Unix time in milliseconds that corresponds to cluster time zero.
     pub(crate) origin_ms: i64,
-    /// A v3 revision that the store had reached at `start`. It dates a state whose own change has
-    /// left the history.
+    /// A v3 revision that the store had reached at `start`. It gives the time of a state whose own
+    /// change is no longer in history.
     pub(crate) revision: i64,
 }
 

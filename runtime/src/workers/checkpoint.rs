@@ -1,4 +1,8 @@
 //! The thread that writes checkpoints to the table store.
+//!
+//! A checkpoint saves the store's changed rows and its newly closed history files (*slices*), so
+//! that the WAL can be trimmed. This thread also pins checkpoints for sending as snapshots, frees
+//! disk space, and starts *merges* (full compactions of the tables).
 
 mod purge;
 
@@ -35,7 +39,7 @@ pub(crate) enum CheckpointMail {
     /// Write these changes to the tables.
     Write(Box<Changes>),
     /// Pin the last checkpoint, to send it to this member.
-    Hold(NodeId),
+    PinSnapshot(NodeId),
     /// Switch to the tables of an installed snapshot.
     Replace(Box<Installed>),
     /// Remove the received snapshot at this entry, which is not needed.
@@ -60,15 +64,16 @@ pub(crate) struct Checkpointer {
     log: Arc<Inbox<LogMail>>,
     driver: Arc<Shared>,
     /// The WAL thread has been notified that a checkpoint lacks disk space.
-    is_short: bool,
+    is_out_of_space: bool,
     reclaimer: SpaceManager,
     compaction: Compaction,
-    /// The merges so far, and whether the files that the last one replaced are still on disk.
+    /// The number of merges so far.
     merges: usize,
+    /// Whether the files that the last merge replaced are still on disk.
     has_merged_files: bool,
     purge: Option<Purge>,
     /// The members whose snapshots have yet to be pinned.
-    holds: Vec<NodeId>,
+    pending_pins: Vec<NodeId>,
 }
 
 /// Why a checkpoint failed.
@@ -102,13 +107,13 @@ impl Checkpointer {
             inbox,
             log,
             driver,
-            is_short: false,
+            is_out_of_space: false,
             reclaimer,
             compaction: Compaction::Background,
             merges: 0,
             has_merged_files: false,
             purge: None,
-            holds: Vec::new(),
+            pending_pins: Vec::new(),
         }
     }
 
@@ -117,7 +122,7 @@ impl Checkpointer {
     pub(crate) fn run(mut self) -> Result<(), Fatal> {
         // Requests go first, but checkpoints must keep up with them.
         background::lower_priority(5);
-        self.show();
+        self.publish_table_metrics();
         let mut batch = Vec::new();
         while self
             .inbox
@@ -126,9 +131,9 @@ impl Checkpointer {
             for mail in batch.drain(..) {
                 match mail {
                     CheckpointMail::Write(changes) => self.checkpoint(*changes),
-                    CheckpointMail::Hold(to) => {
-                        self.holds.push(to);
-                        self.serve_holds();
+                    CheckpointMail::PinSnapshot(to) => {
+                        self.pending_pins.push(to);
+                        self.pin_pending_snapshots();
                     }
                     CheckpointMail::Purge(index) => self.begin_purge(index),
                     CheckpointMail::Replace(installed) => self.replace(*installed),
@@ -138,25 +143,25 @@ impl Checkpointer {
             }
             self.flush_backup_log(false);
             self.advance_purge();
-            self.serve_holds();
+            self.pin_pending_snapshots();
             self.reclaim();
         }
         Ok(())
     }
 
-    fn serve_holds(&mut self) {
+    fn pin_pending_snapshots(&mut self) {
         if !self.purge_needs_tables() {
-            for to in mem::take(&mut self.holds) {
-                let source = self.hold();
-                let _ = self.driver.inbox.send(Mail::Held { to, source });
+            for to in mem::take(&mut self.pending_pins) {
+                let source = self.pin_snapshot();
+                let _ = self.driver.inbox.send(Mail::SnapshotPinned { to, source });
             }
         }
     }
 
-    fn flush_backup_log(&self, syncs: bool) {
+    fn flush_backup_log(&self, should_sync: bool) {
         let is_full = self.driver.space.is_full.load(Ordering::Relaxed);
-        let is_short = is_full || self.reclaimer.policy.is_under_pressure();
-        self.driver.backup_log.flush(is_short, syncs);
+        let is_low_on_space = is_full || self.reclaimer.policy.is_under_pressure();
+        self.driver.backup_log.flush(is_low_on_space, should_sync);
     }
 
     /// Frees disk space if it is low: first history, then the dead rows in the tables.
@@ -165,7 +170,7 @@ impl Checkpointer {
         if self.purge_needs_tables() {
             return;
         }
-        self.end_merge();
+        self.finish_merge();
         if let Some(tables) = self.tables.as_ref().filter(|it| !it.is_merging()) {
             self.reclaimer.observe_tables(tables.level0());
         }
@@ -181,7 +186,7 @@ impl Checkpointer {
         }
     }
 
-    fn end_merge(&mut self) {
+    fn finish_merge(&mut self) {
         let Some(merged) = self.tables.as_mut().and_then(Tables::take_merged) else {
             return;
         };
@@ -191,10 +196,11 @@ impl Checkpointer {
         }
         self.merges += 1;
         self.has_merged_files = true;
-        self.show();
+        self.publish_table_metrics();
     }
 
-    /// Does the work that needs the tables to be reopened.
+    /// Pauses or resumes compaction, deletes the files that a merge replaced, and rewrites the
+    /// tables if space is low. Each of these reopens the tables.
     fn reclaim_tables(&mut self) {
         // Reopening would abort the snapshots being sent, or wait for a merge.
         let is_idle = |tables: &&Tables| !tables.has_views() && !tables.is_merging();
@@ -212,41 +218,42 @@ impl Checkpointer {
         let is_allowed = compaction == Compaction::Background || !tables.is_compaction_stalled();
         if compaction != self.compaction && is_allowed {
             self.compaction = compaction;
-            self.reopen_quietly();
+            self.reopen_uncounted();
         } else if self.has_merged_files {
-            self.reopen_quietly();
+            self.reopen_uncounted();
         }
         if !self.reclaimer.should_rewrite(&self.directory) {
             return;
         }
-        // Otherwise the rows that an earlier view could see would be kept.
+        // Reopen first, or the compaction would keep the rows that an earlier view could see.
         self.reopen();
         match self.tables().and_then(|tables| tables.compact()) {
             Ok(()) => info!("compacted the tables to free disk space"),
             Err(error) => warn!(what = error.what, "cannot compact the tables"),
         }
         self.reopen();
-        self.show();
+        self.publish_table_metrics();
     }
 
     fn checkpoint(&mut self, changes: Changes) {
-        // After the checkpoint, a restart would not apply its entries again.
+        // Sync the backup log first: after the checkpoint, a restart would not apply these entries
+        // again.
         self.flush_backup_log(true);
         let input = match self.write(&changes) {
             Ok(()) => {
                 self.summary = Summary::from(&changes);
                 self.reclaimer.policy.on_checkpoint();
-                if self.is_short {
+                if self.is_out_of_space {
                     // Compact while the reserve is still released.
                     self.reclaim();
                 }
-                self.has_space();
+                self.clear_out_of_space();
                 Input::Checkpointed {
                     applied: changes.applied,
                 }
             }
             Err(failure) => {
-                self.recover(&failure);
+                self.handle_failure(&failure);
                 Input::CheckpointFailed { changes }
             }
         };
@@ -254,7 +261,7 @@ impl Checkpointer {
     }
 
     /// Pins the last checkpoint as the source of a snapshot.
-    fn hold(&mut self) -> Result<SnapshotSource, String> {
+    fn pin_snapshot(&mut self) -> Result<SnapshotSource, String> {
         if self.summary.last() == LogId::ZERO {
             return Err("there is no checkpoint yet".to_owned());
         }
@@ -285,8 +292,8 @@ impl Checkpointer {
         self.compaction = Compaction::Background;
         self.reclaimer.adopt(summary.slices());
         self.summary = summary;
-        self.has_space();
-        self.show();
+        self.clear_out_of_space();
+        self.publish_table_metrics();
         if let Err(error) = fs::remove_dir_all(&superseded) {
             // The next start removes them.
             warn!(path = %superseded.display(), %error, "cannot remove old tables; will retry");
@@ -317,7 +324,7 @@ impl Checkpointer {
                 .slice_bytes
                 .inc_by(history::write(&self.history, closed)?);
         }
-        // The handle stays in `self` after an error, so that `recover` can close it before
+        // The handle stays in `self` after an error, so that `handle_failure` can close it before
         // reopening.
         let tables = self.tables()?;
         let bytes = tables.ingest(changes.encode())?;
@@ -327,7 +334,7 @@ impl Checkpointer {
         let took = begun.elapsed();
         metrics.count(bytes, took);
         debug!(applied = %changes.applied, bytes, ?took, "checkpoint");
-        self.show();
+        self.publish_table_metrics();
         if is_compaction_stalled {
             self.compaction = Compaction::Background;
             warn!(level0, "table compaction stalled; reopening the tables");
@@ -337,7 +344,7 @@ impl Checkpointer {
     }
 
     /// Updates the metrics for the tables' size and compaction.
-    fn show(&mut self) {
+    fn publish_table_metrics(&mut self) {
         if let Some(tables) = &self.tables {
             let metrics = &self.driver.metrics.checkpoint;
             self.reclaimer.table_bytes = tables.bytes();
@@ -351,14 +358,14 @@ impl Checkpointer {
 
     /// Handles a failed checkpoint. Reopens the tables, because compaction never resumes after an
     /// error.
-    fn recover(&mut self, failure: &Failure) {
+    fn handle_failure(&mut self, failure: &Failure) {
         error!(
             what = failure.what,
             "checkpoint failed; its changes remain in the WAL and it will be retried"
         );
         self.driver.metrics.checkpoint.failed.inc();
         if failure.full {
-            self.is_short = true;
+            self.is_out_of_space = true;
             self.compaction = Compaction::Paused;
             let _ = self.log.send(LogMail::CheckpointOutOfSpace);
         }
@@ -366,19 +373,19 @@ impl Checkpointer {
     }
 
     /// Notifies the WAL thread that checkpoints no longer lack disk space.
-    fn has_space(&mut self) {
-        if mem::take(&mut self.is_short) {
+    fn clear_out_of_space(&mut self) {
+        if mem::take(&mut self.is_out_of_space) {
             let _ = self.log.send(LogMail::CheckpointSucceeded);
         }
     }
 
     fn reopen(&mut self) {
         self.driver.metrics.checkpoint.reopened.inc();
-        self.reopen_quietly();
+        self.reopen_uncounted();
     }
 
     /// Reopens the tables without counting that as a fault.
-    fn reopen_quietly(&mut self) {
+    fn reopen_uncounted(&mut self) {
         self.has_merged_files = false;
         let Some(tables) = self.tables.take() else {
             return;

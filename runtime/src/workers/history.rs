@@ -1,4 +1,4 @@
-//! The thread that reads history slices from disk for lagging watches.
+//! The thread that reads history slices (files of past events) from disk for lagging watches.
 
 use std::sync::Arc;
 

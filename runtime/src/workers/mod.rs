@@ -34,8 +34,8 @@ impl Workers {
         let _ = self.checkpoints.send(mail);
     }
 
-    pub(crate) fn hold(&self, to: NodeId) {
-        let _ = self.checkpoints.send(CheckpointMail::Hold(to));
+    pub(crate) fn pin_snapshot(&self, to: NodeId) {
+        let _ = self.checkpoints.send(CheckpointMail::PinSnapshot(to));
     }
 
     pub(crate) fn discard(&self, last: LogId) {

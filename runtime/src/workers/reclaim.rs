@@ -1,4 +1,5 @@
-//! Measures the disk for core's [`Reclaimer`], and deletes the history that it selects.
+//! Frees disk space when it is low: measures the disk for core's [`Reclaimer`], and evicts (deletes
+//! early) the history files that it selects.
 //!
 //! Runs on the checkpoint thread, which owns the history files.
 
@@ -59,7 +60,8 @@ impl SpaceManager {
         }
     }
 
-    /// See [`Reclaimer::make_room`].
+    /// Evicts history if the disk lacks space for `checkpoint` or a compaction. See
+    /// [`Reclaimer::make_room`].
     pub(super) fn make_room(&mut self, stored: &[Arc<SliceInfo>], checkpoint: Option<&Changes>) {
         let Some(mut usage) = measure(&self.space, self.history.path()) else {
             return;
@@ -67,7 +69,7 @@ impl SpaceManager {
         usage.table_bytes = self.table_bytes;
         usage.is_full = self.driver.space.is_full.load(Ordering::Relaxed);
         self.merges.update(usage, self.row_bytes());
-        let was_short = self.policy.is_under_pressure();
+        let was_low_on_space = self.policy.is_under_pressure();
         if let Some(eviction) = self.policy.make_room(usage, stored, checkpoint)
             && self.evict(&eviction)
         {
@@ -82,10 +84,14 @@ impl SpaceManager {
                 );
             }
         }
-        let is_short = self.policy.is_under_pressure();
-        if is_short != was_short {
-            self.driver.metrics.space.pressure.set(is_short.into());
-            self.notify_driver(Input::DiskPressure(is_short));
+        let is_low_on_space = self.policy.is_under_pressure();
+        if is_low_on_space != was_low_on_space {
+            self.driver
+                .metrics
+                .space
+                .pressure
+                .set(is_low_on_space.into());
+            self.notify_driver(Input::DiskPressure(is_low_on_space));
         }
     }
 

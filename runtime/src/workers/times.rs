@@ -1,4 +1,5 @@
-//! The thread that saves the timeline. Nothing waits for it, and its failures stop nothing.
+//! The thread that saves the timeline, which holds the wall-clock times of history. No request
+//! waits for it, and a failure is only logged and retried.
 
 use std::time::{Duration, Instant};
 

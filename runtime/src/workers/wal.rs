@@ -20,7 +20,7 @@ use crate::storage::reserve::Reserve;
 use crate::workers::checkpoint::CheckpointMail;
 
 /// The retry interval while the disk is full.
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A request to the WAL thread.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl WalWriter {
     pub(crate) fn run(mut self) -> Result<(), Fatal> {
         if let Err(error) = self.reserve.hold() {
             warn!(%error, "cannot allocate the disk space reserve");
-            self.declare_full();
+            self.enter_full_disk_mode();
         }
         let mut batch = Vec::new();
         while self.receive(&mut batch) {
@@ -94,7 +94,7 @@ impl WalWriter {
                     LogMail::Purge { index, below } => purge = Some((index, below)),
                     LogMail::CheckpointOutOfSpace => {
                         self.disk.set_checkpoint_waiting(true);
-                        self.declare_full();
+                        self.enter_full_disk_mode();
                     }
                     LogMail::CheckpointSucceeded => self.disk.set_checkpoint_waiting(false),
                 }
@@ -107,13 +107,13 @@ impl WalWriter {
             if let Some((index, below)) = purge {
                 self.purge(index, below)?;
             }
-            self.heal()?;
+            self.try_recover_from_full_disk()?;
         }
         Ok(())
     }
 
     fn receive(&self, batch: &mut Vec<LogMail>) -> bool {
-        let until = self.disk.is_full().then(|| Instant::now() + RETRY);
+        let until = self.disk.is_full().then(|| Instant::now() + RETRY_INTERVAL);
         self.inbox.receive(batch, until)
     }
 
@@ -124,13 +124,13 @@ impl WalWriter {
         let through = last.seq;
         let begun = Instant::now();
         let mut outcome = self.append()?;
-        if outcome == Err(WalError::Full) && self.declare_full() {
+        if outcome == Err(WalError::Full) && self.enter_full_disk_mode() {
             // Retry this batch in the space that the reserve released. Core refuses further writes.
             outcome = self.append()?;
         }
         match outcome {
             Ok(()) => {
-                self.count(begun.elapsed());
+                self.record_metrics(begun.elapsed());
                 self.waiting.clear();
                 self.notify_driver(Input::Persisted { through });
                 self.prepare()
@@ -175,7 +175,7 @@ impl WalWriter {
         match self.log.prepare() {
             Ok(()) => Ok(()),
             Err(WalError::Full) => {
-                self.declare_full();
+                self.enter_full_disk_mode();
                 Ok(())
             }
             Err(error) => Err(fatal(&error)),
@@ -198,19 +198,20 @@ impl WalWriter {
         self.prepare()
     }
 
-    /// An allocation has failed. Returns whether that released the reserve.
-    fn declare_full(&mut self) -> bool {
-        let releases = self.disk.on_no_space();
-        if releases {
+    /// Handles a failed allocation. Returns whether that released the reserve, the disk space that
+    /// is set aside for this case.
+    fn enter_full_disk_mode(&mut self) -> bool {
+        let releases_reserve = self.disk.on_no_space();
+        if releases_reserve {
             error!("disk is full: refusing writes, still serving reads");
             self.reserve.release();
             self.log.files_mut().discard_prefill();
             self.report_full(true);
         }
-        releases
+        releases_reserve
     }
 
-    fn heal(&mut self) -> Result<(), Fatal> {
+    fn try_recover_from_full_disk(&mut self) -> Result<(), Fatal> {
         let allocate = || match self.log.prepare() {
             Ok(()) => Ok(self.reserve.hold().is_ok()),
             Err(WalError::Full) => Ok(false),
@@ -234,7 +235,7 @@ impl WalWriter {
         let _ = self.driver.inbox.send(Mail::Input(input));
     }
 
-    fn count(&self, took: Duration) {
+    fn record_metrics(&self, took: Duration) {
         let metrics = &self.driver.metrics.log;
         metrics.disk_bytes.set(gauge(self.log.disk_bytes()));
         metrics.written_bytes.set(gauge(self.log.files().written()));

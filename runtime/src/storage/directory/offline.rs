@@ -9,7 +9,7 @@ use quorate_core::store::Store;
 use quorate_core::wal::{Wal, WalLimits};
 use quorate_core::{BootstrapState, LogId};
 
-use super::{BOOTSTRAP, Contents, DataDir, LOCK, Layout, look, wal_error};
+use super::{BOOTSTRAP, DataDir, DirectoryContents, LOCK, Layout, classify, wal_error};
 use crate::error::StartError;
 use crate::storage::files::{DiskSpace, make_directory};
 use crate::storage::local_state::{LocalState, last_write};
@@ -24,7 +24,7 @@ use crate::storage::tables::{Tables, verify};
 /// # Errors
 /// The member is running, or the directory holds no data or is corrupt.
 pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn Error>> {
-    if !matches!(look(path)?, Contents::Ours) {
+    if !matches!(classify(path)?, DirectoryContents::Formatted) {
         return Err(format!("{} is not a quorate data directory", path.display()).into());
     }
     let data_dir = DataDir {

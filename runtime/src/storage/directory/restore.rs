@@ -23,7 +23,7 @@ use tracing::info;
 
 use super::{
     DataDir, LOCK, LOST_AND_FOUND, Layout, RESTORED, VERSION, create_directory, directory_format,
-    is_ours, lock, names, wal_error,
+    is_reserved_name, list_names, lock, wal_error,
 };
 use crate::config::Options;
 use crate::error::{Damage, StartError};
@@ -88,7 +88,7 @@ pub fn restore_with(
         return Err(format!("the new index {} is above {INDEX_MAX}", options.new_index).into());
     }
     let ensure_empty = || -> Result<(), Box<dyn Error>> {
-        match names(path)?
+        match list_names(path)?
             .iter()
             .find(|name| ![LOST_AND_FOUND, LOCK].contains(&name.as_str()))
         {
@@ -115,7 +115,11 @@ pub fn restore_with(
     data_dir
         .populate(options, records, checksum)
         .inspect_err(|_| {
-            for name in names(path).iter().flatten().filter(|name| is_ours(name)) {
+            for name in list_names(path)
+                .iter()
+                .flatten()
+                .filter(|name| is_reserved_name(name))
+            {
                 let _ = fs::remove_file(path.join(name))
                     .or_else(|_| fs::remove_dir_all(path.join(name)));
             }
@@ -138,7 +142,7 @@ impl DataDir {
     /// `options` with the bootstrap settings of a restore, if there was one.
     pub(crate) fn bootstrap_options(&self, options: &Options) -> Result<Options, StartError> {
         let mut options = options.clone();
-        // No flag can imitate the token of a restored member.
+        // Only a restored member's token may contain a NUL, so that no flag can imitate it.
         options.token.retain(|character| character != '\0');
         if self.is_restored()? {
             let restored = self.load::<Restored>(RESTORED)?.options;

@@ -12,7 +12,7 @@ use crate::storage::files::DiskSpace;
 /// How far a data directory has been set up.
 ///
 /// Use this rather than [`is_formatted`] and its siblings to decide whether data may be ignored or
-/// deleted, because they take a read error for a new directory.
+/// deleted, because they treat an unreadable directory as a new one.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct DirectoryState {

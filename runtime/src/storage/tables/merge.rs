@@ -1,4 +1,4 @@
-//! The thread that merges the tables.
+//! Runs a merge, which is a full compaction of the tables, on its own thread.
 
 use std::io;
 use std::thread::{self, Builder, JoinHandle};

@@ -52,7 +52,7 @@ const KEY_BYTES_MAX: usize = 65_535;
 /// An open table store. Its methods block, so they must not run on an async thread.
 pub(crate) struct Tables {
     directory: PathBuf,
-    /// Dropped first, which waits for it.
+    /// The full compaction in progress. Declared first, so that dropping the store waits for it.
     merge: Option<Merge>,
     state: Keyspace,
     /// Runs background compactions until dropped.
@@ -189,11 +189,11 @@ impl Tables {
         self.merge_below(u64::MAX)
     }
 
-    fn merge_below(&mut self, unseen_below: u64) -> Result<(), TablesError> {
+    fn merge_below(&mut self, gc_below_seqno: u64) -> Result<(), TablesError> {
         let state = self.state.clone();
         // `Keyspace::major_compact` writes tables of 64 MB, whose syncs would hold up the WAL.
         let merge = Merge::start(move || {
-            let merged = state.tree.major_compact(TABLE_BYTES, unseen_below);
+            let merged = state.tree.major_compact(TABLE_BYTES, gc_below_seqno);
             Ok(merged.map_err(fjall::Error::from)?)
         });
         self.merge = Some(merge.map_err(fjall::Error::from)?);

@@ -96,7 +96,7 @@ fn a_merge_keeps_concurrent_checkpoints_and_open_views() {
 }
 
 #[test]
-fn a_key_that_would_be_cut_is_refused() {
+fn a_key_that_would_be_truncated_is_refused() {
     let scratch = Scratch::new();
     let tables = Tables::open(scratch.path()).expect("a new store");
     let longest = (vec![7; KEY_BYTES_MAX], Some(vec![1]));

@@ -147,7 +147,7 @@ fn listed_tables(manifest: &[u8]) -> Option<BTreeMap<u64, u128>> {
 /// Recreates `path` as an empty file if it is missing or holds data. A file of zeros counts as
 /// empty, because fjall creates its journal as a sparse file.
 fn ensure_empty(path: &Path) -> Result<(), StartError> {
-    let sound = match File::open(path) {
+    let is_empty = match File::open(path) {
         Ok(file) => {
             let found = file
                 .metadata()
@@ -158,7 +158,7 @@ fn ensure_empty(path: &Path) -> Result<(), StartError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => false,
         Err(error) => return Err(StartError::io("open", path, error)),
     };
-    if !sound {
+    if !is_empty {
         warn!(path = %path.display(), "recreated a table store file that must exist and be empty");
         File::create(path)
             .and_then(|file| file.sync_all())

@@ -14,8 +14,8 @@ use crate::transport::refusal::Failure;
 async fn messages_arrive_in_order_both_ways() {
     let ([mut a, mut b], record) = pair();
     let (to_a, to_b) = (id(&record, &a), id(&record, &b));
-    a.connected("b").await;
-    b.connected("a").await;
+    a.wait_connected("b").await;
+    b.wait_connected("a").await;
     for round in 0..20 {
         for number in 1..=500 {
             a.send(to_b, round * 500 + number);
@@ -34,8 +34,8 @@ async fn messages_arrive_in_order_both_ways() {
 async fn a_large_message_arrives_intact() {
     let ([a, mut b], record) = pair();
     let to_b = id(&record, &b);
-    a.connected("b").await;
-    b.connected("a").await;
+    a.wait_connected("b").await;
+    b.wait_connected("a").await;
     let mut large = message(7);
     large.body = many_entries();
     a.transport().send(to_b, large.clone());
@@ -49,11 +49,11 @@ async fn a_large_message_arrives_intact() {
 #[tokio::test(flavor = "multi_thread")]
 async fn control_messages_overtake_stalled_appends() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
-    b.limits().waiting_bytes = 1;
+    b.limits().receive_budget_bytes = 1;
     let record = record(&[&a, &b]);
     start_initialized(&mut [&mut a, &mut b], &record);
     let to_b = id(&record, &b);
-    a.connected("b").await;
+    a.wait_connected("b").await;
     for number in 1..=3 {
         let mut append = message(number);
         append.body = MessageBody::Append {
@@ -122,16 +122,16 @@ async fn a_vanished_peer_is_reported() {
     let record = record(&[&a, &b]);
     let to_b = id(&record, &b);
     start_initialized(&mut [&mut a], &record);
-    let power = tokio::runtime::Builder::new_multi_thread()
+    let runtime_of_b = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .expect("a runtime");
     {
-        let _on = power.enter();
+        let _entered = runtime_of_b.enter();
         start_initialized(&mut [&mut b], &record);
     }
     check_connected(&mut a, &mut b, &record).await;
-    power.shutdown_background();
+    runtime_of_b.shutdown_background();
     assert_eq!(a.next_unreachable().await, to_b);
     b.transport = None;
     start_initialized(&mut [&mut b], &record);
@@ -159,8 +159,8 @@ async fn a_restarted_process_replaces_its_old_connection() {
 fn pair_dialed_by_b(disk_a: u128, disk_b: u128) -> (Member, Member) {
     let mut a = Member::new("a").with_disk(disk_a);
     let mut b = Member::new("b").with_disk(disk_b);
-    a.expects(&b.me());
-    b.knows(&[&a.me()]);
+    a.add_undialed_peer(&b.me());
+    b.add_peers(&[&a.me()]);
     (a, b)
 }
 
@@ -227,18 +227,18 @@ async fn members_that_dial_at_once_end_with_one_connection() {
 async fn a_peer_that_does_not_read_delays_no_other() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     let mut c = Member::new("c");
-    a.expects(&c.me());
-    c.knows(&[&a.me()]);
+    a.add_undialed_peer(&c.me());
+    c.add_peers(&[&a.me()]);
     for member in [&mut a, &mut b, &mut c] {
-        member.limits().waiting_bytes = 1 << 10;
+        member.limits().receive_budget_bytes = 1 << 10;
         member.limits().queue_messages = 200;
     }
     let record = record(&[&a, &b, &c]);
     start_initialized(&mut [&mut a, &mut b, &mut c], &record);
     let [to_a, to_b, to_c] = [&a, &b, &c].map(|member| id(&record, member));
-    a.connected("b").await;
-    a.connected("c").await;
-    c.connected("a").await;
+    a.wait_connected("b").await;
+    a.wait_connected("c").await;
+    c.wait_connected("a").await;
     // B never consumes its messages, so its reader, the streams and A's queue eventually fill up.
     let mut number = 0;
     let full = timeout(TIMEOUT, async {
@@ -265,7 +265,7 @@ async fn a_peer_that_does_not_read_delays_no_other() {
         assert_eq!(c.next_message().await, (to_a, 5));
     }
     assert_eq!(a.next_unreachable().await, to_b, "the loss is reported");
-    assert!(b.arrived.len() < 100, "the queue is bounded");
+    assert!(b.arrivals.len() < 100, "the queue is bounded");
     assert_eq!(c.dropped("raft", "full"), 0);
 }
 
@@ -285,8 +285,8 @@ fn some_entries() -> Arc<[Entry]> {
 async fn forwarded_messages_travel_beside_the_others() {
     let ([a, mut b], record) = pair();
     let to_a = id(&record, &a);
-    a.connected("b").await;
-    b.connected("a").await;
+    a.wait_connected("b").await;
+    b.wait_connected("a").await;
     let link = a.transport().network.all_peers()[0].member();
     let link = link.expect("connected");
     for number in 1..=500 {
@@ -308,12 +308,12 @@ async fn forwarded_messages_travel_beside_the_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_forwarded_messages_block_no_other_traffic() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
-    b.limits().waiting_bytes = 1 << 10;
+    b.limits().receive_budget_bytes = 1 << 10;
     let record = record(&[&a, &b]);
     start_initialized(&mut [&mut a, &mut b], &record);
     let (to_a, to_b) = (id(&record, &a), id(&record, &b));
-    a.connected("b").await;
-    b.connected("a").await;
+    a.wait_connected("b").await;
+    b.wait_connected("a").await;
     let link = a.transport().network.all_peers()[0].member();
     let link = link.expect("connected");
     for number in 1..=1000 {
@@ -335,8 +335,8 @@ async fn members_bootstrap_over_one_connection() {
     b.start();
     assert_eq!(a.next_handshake().await.1, b.me());
     assert_eq!(b.next_handshake().await.1, a.me());
-    a.connected("b").await;
-    b.connected("a").await;
+    a.wait_connected("b").await;
+    b.wait_connected("a").await;
     let sent = confirmation(&record);
     a.transport().confirm("b".to_owned(), sent.clone());
     let expected = ("a".to_owned(), a.me().disk, sent);
@@ -390,14 +390,14 @@ async fn a_wiped_member_may_query_but_sends_no_raft_messages() {
     check_connected(&mut a, &mut b, &record).await;
     b.stop().await;
     let mut wiped = Member::new("b");
-    wiped.knows(&[&a.me()]);
+    wiped.add_peers(&[&a.me()]);
     wiped.start();
     let request = Confirmation {
         hash: 5,
         record: None,
         born: false,
     };
-    wiped.connected("a").await;
+    wiped.wait_connected("a").await;
     wiped.transport().confirm("a".to_owned(), request.clone());
     let expected = ("b".to_owned(), wiped.me().disk, request.clone());
     assert_eq!(next_confirmation(&mut a).await, expected);
@@ -427,13 +427,13 @@ async fn a_disk_outside_the_bootstrap_record_is_disconnected() {
     let mut a = Member::new("a");
     let mut other = Member::new("b");
     let mut b = Member::new("b");
-    a.knows(&[&b.me()]);
-    other.knows(&[&a.me()]);
-    b.knows(&[&a.me()]);
+    a.add_peers(&[&b.me()]);
+    other.add_peers(&[&a.me()]);
+    b.add_peers(&[&a.me()]);
     let record = record(&[&a, &b]);
     a.start();
     other.start();
-    a.connected("b").await;
+    a.wait_connected("b").await;
     a.initialize(&record);
     assert!(!a.is_connected("b"));
     b.start();
@@ -447,14 +447,14 @@ async fn an_initial_member_is_dialed_while_an_unknown_peer_claims_its_name() {
     let mut a = Member::new("a");
     let mut unknown_peer = Member::new("b");
     let mut b = Member::new("b");
-    a.knows(&[&b.me()]);
-    unknown_peer.knows(&[&a.me()]);
-    b.expects(&a.me());
+    a.add_peers(&[&b.me()]);
+    unknown_peer.add_peers(&[&a.me()]);
+    b.add_undialed_peer(&a.me());
     let record = record(&[&a, &b]);
     a.start();
     a.initialize(&record);
     unknown_peer.start();
-    unknown_peer.connected("a").await;
+    unknown_peer.wait_connected("a").await;
     b.start();
     b.initialize(&record);
     check_connected(&mut a, &mut b, &record).await;
@@ -464,7 +464,7 @@ async fn an_initial_member_is_dialed_while_an_unknown_peer_claims_its_name() {
 async fn hosts_are_names_or_addresses_of_either_family() {
     let mut b = Member::new("b");
     let mut a = Member::new("a");
-    b.expects(&a.me());
+    b.add_undialed_peer(&a.me());
     // This machine may lack the IPv6 address.
     b.options.listen = vec![
         "127.0.0.1:0".parse().expect("an address"),
@@ -473,7 +473,7 @@ async fn hosts_are_names_or_addresses_of_either_family() {
     let started = Transport::start(
         b.options.clone(),
         Arc::clone(&b.identity),
-        Arc::new(Inbox(b.arrive.clone())),
+        Arc::new(Inbox(b.arrival_sender.clone())),
         Arc::clone(&b.metrics),
         Handle::current(),
     );
@@ -488,7 +488,7 @@ async fn hosts_are_names_or_addresses_of_either_family() {
         };
         a.options.peers = [("b".to_owned(), vec!["http://nowhere".to_owned(), url])].into();
         a.start();
-        a.connected("b").await;
+        a.wait_connected("b").await;
         a.stop().await;
     }
 }
@@ -502,7 +502,7 @@ async fn an_address_in_use_is_named() {
     let started = Transport::start(
         options,
         Arc::clone(&a.identity),
-        Arc::new(Inbox(a.arrive.clone())),
+        Arc::new(Inbox(a.arrival_sender.clone())),
         Arc::clone(&a.metrics),
         Handle::current(),
     );
@@ -511,7 +511,7 @@ async fn an_address_in_use_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn challenges_rise_with_each_connection() {
+async fn challenge_numbers_increase_with_each_connection() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     let mut last = 0;
     a.start();

@@ -38,8 +38,8 @@ struct Member {
     options: TransportOptions,
     metrics: Arc<PeerMetrics>,
     transport: Option<Transport>,
-    arrived: UnboundedReceiver<Arrival>,
-    arrive: UnboundedSender<Arrival>,
+    arrivals: UnboundedReceiver<Arrival>,
+    arrival_sender: UnboundedSender<Arrival>,
 }
 
 struct Inbox(UnboundedSender<Arrival>);
@@ -57,7 +57,7 @@ impl Member {
         let identity = Arc::new(Identity::generate());
         let url = format!("http://{}", socket.local_addr().expect("bound"));
         let me = initial_member(name, &identity, url);
-        let (arrive, arrived) = unbounded_channel();
+        let (arrival_sender, arrivals) = unbounded_channel();
         let mut options = TransportOptions::new(
             Vec::new(),
             PeerTls::SelfMade,
@@ -72,8 +72,8 @@ impl Member {
             options,
             metrics: Arc::default(),
             transport: None,
-            arrived,
-            arrive,
+            arrivals,
+            arrival_sender,
         }
     }
 
@@ -94,7 +94,7 @@ impl Member {
         self.options.me.clone()
     }
 
-    fn knows(&mut self, peers: &[&MemberIdentity]) {
+    fn add_peers(&mut self, peers: &[&MemberIdentity]) {
         for peer in peers {
             let (name, urls) = (peer.name.clone(), peer.peer_urls.clone());
             self.options.peers.insert(name, urls);
@@ -102,7 +102,7 @@ impl Member {
     }
 
     /// Adds a peer without an address, so that it is accepted but never dialed.
-    fn expects(&mut self, peer: &MemberIdentity) {
+    fn add_undialed_peer(&mut self, peer: &MemberIdentity) {
         let name = peer.name.clone();
         self.options.peers.insert(name, Vec::new());
     }
@@ -113,7 +113,7 @@ impl Member {
             vec![socket],
             self.options.clone(),
             Arc::clone(&self.identity),
-            Arc::new(Inbox(self.arrive.clone())),
+            Arc::new(Inbox(self.arrival_sender.clone())),
             Arc::clone(&self.metrics),
             Handle::current(),
         );
@@ -151,7 +151,7 @@ impl Member {
         let name = self.options.me.name.clone();
         let next = async {
             loop {
-                let arrival = self.arrived.recv().await.expect("the sender is here too");
+                let arrival = self.arrivals.recv().await.expect("the sender is here too");
                 if let Some(found) = want(arrival) {
                     return found;
                 }
@@ -202,7 +202,7 @@ impl Member {
         peers.any(|peer| peer.member().is_some())
     }
 
-    async fn connected(&self, name: &str) {
+    async fn wait_connected(&self, name: &str) {
         until(|| self.is_connected(name)).await;
     }
 
@@ -211,7 +211,7 @@ impl Member {
         self.metrics.refused.get_or_create(&label).get()
     }
 
-    async fn has_refused(&self, reason: &'static str) {
+    async fn wait_refused(&self, reason: &'static str) {
         let refused = timeout(TIMEOUT, async {
             while self.refused(reason, "this") == 0 {
                 sleep(TICK).await;
@@ -239,13 +239,13 @@ impl Member {
 const TICK: Duration = Duration::from_millis(2);
 
 /// Polls until the condition holds.
-async fn until(mut is_so: impl FnMut() -> bool) {
-    let so = timeout(TIMEOUT, async {
-        while !is_so() {
+async fn until(mut condition: impl FnMut() -> bool) {
+    let waiting = timeout(TIMEOUT, async {
+        while !condition() {
             sleep(TICK).await;
         }
     });
-    so.await.expect("the condition holds in time");
+    waiting.await.expect("the condition holds in time");
 }
 
 fn initial_member(name: &str, identity: &Identity, url: String) -> MemberIdentity {
@@ -303,33 +303,33 @@ fn introduce(members: &mut [Member]) {
             .iter()
             .filter(|other| other.name != name)
             .collect();
-        member.knows(&others);
+        member.add_peers(&others);
     }
 }
 
 /// Checks that messages pass in both directions. Retries, because simultaneous dials can lose one.
 async fn check_connected(a: &mut Member, b: &mut Member, record: &BootstrapRecord) {
-    says(a, b, record).await;
-    says(b, a, record).await;
+    check_delivery(a, b, record).await;
+    check_delivery(b, a, record).await;
 }
 
-async fn says(from: &Member, to: &mut Member, record: &BootstrapRecord) {
+async fn check_delivery(from: &Member, to: &mut Member, record: &BootstrapRecord) {
     let (sender, receiver) = (id(record, from), id(record, to));
-    let heard = async {
+    let delivery = async {
         let mut number = 1_000_000;
         loop {
             number += 1;
             from.send(receiver, number);
             let again = Duration::from_millis(50);
-            let heard = timeout(again, async {
+            let delivery = timeout(again, async {
                 while to.next_message().await != (sender, number) {}
             });
-            if heard.await.is_ok() {
+            if delivery.await.is_ok() {
                 return;
             }
         }
     };
-    timeout(TIMEOUT, heard)
+    timeout(TIMEOUT, delivery)
         .await
         .expect("the message arrives in time");
 }

@@ -9,7 +9,7 @@ use quorate_core::membership::{ClusterFormat, ClusterSecret, PeerDirectory, Peer
 use super::*;
 use crate::transport::admission::voucher;
 use crate::transport::endpoint::transport_config;
-use crate::transport::hello::{Extension, Hello, Role, exchange, seal};
+use crate::transport::hello::{Extension, Hello, Role, encode_and_sign, exchange};
 use crate::transport::link::Kind;
 use crate::transport::refusal::Failure;
 use crate::transport::tls::Credentials;
@@ -24,11 +24,11 @@ struct RawClient {
 
 impl RawClient {
     /// Creates a client that would be accepted as `b` if it followed the protocol.
-    fn new(victim: &Member) -> Self {
+    fn new(target: &Member) -> Self {
         let endpoint = Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
         let credentials = Credentials::load(PeerTls::SelfMade, Default::default()).expect("made");
         let identity = Identity::generate();
-        let mut hello = victim.transport().network.hello(None);
+        let mut hello = target.transport().network.hello(None);
         hello.to = Some("a".to_owned());
         hello.extension = None;
         hello.founder = initial_member("b", &identity, "http://127.0.0.1:1".to_owned());
@@ -36,7 +36,7 @@ impl RawClient {
         hello.cluster = None;
         Self {
             endpoint,
-            client: credentials.sides().client,
+            client: credentials.configs().client,
             identity,
             hello,
         }
@@ -46,21 +46,26 @@ impl RawClient {
         let mut config = ClientConfig::new(self.client.clone());
         config.transport_config(transport_config(&Limits::default()));
         let connecting = self.endpoint.connect_with(config, to.address(), "quorate");
-        timeout(TIMEOUT, connecting.expect("it may be tried"))
+        timeout(TIMEOUT, connecting.expect("the connection attempt starts"))
             .await
-            .expect("it ends")
+            .expect("the attempt ends in time")
     }
 
-    async fn greet(&self, to: &Member) -> (Connection, Result<Hello, Failure>) {
-        let connection = self.connect(to).await.expect("TLS asks for nothing");
+    async fn exchange_hello(&self, to: &Member) -> (Connection, Result<Hello, Failure>) {
+        let connection = self
+            .connect(to)
+            .await
+            .expect("TLS requires no client certificate");
         let hello = exchange(&connection, Role::Dialer, &self.hello, &self.identity);
-        let hello = timeout(TIMEOUT, hello).await.expect("it ends");
+        let hello = timeout(TIMEOUT, hello)
+            .await
+            .expect("the attempt ends in time");
         (connection, hello)
     }
 }
 
 /// Sends `bytes` on a new bidirectional stream, and waits for the connection to close.
-async fn say(connection: &Connection, bytes: &[u8]) {
+async fn send_and_wait_for_close(connection: &Connection, bytes: &[u8]) {
     let (mut send, _receive) = connection.open_bi().await.expect("a stream opens");
     // The connection may be refused before all is written.
     let _ = send.write_all(bytes).await;
@@ -69,11 +74,11 @@ async fn say(connection: &Connection, bytes: &[u8]) {
 }
 
 /// Two connected members, which must keep working whatever a third party sends to `a`.
-async fn victim() -> ([Member; 2], BootstrapRecord) {
+async fn connected_pair() -> ([Member; 2], BootstrapRecord) {
     let mut members = ["a", "c"].map(Member::new);
     introduce(&mut members);
     let [a, c] = &mut members;
-    a.expects(&Member::new("b").me());
+    a.add_undialed_peer(&Member::new("b").me());
     a.limits().hello_timeout = Duration::from_millis(300);
     let record = record(&[a, c]);
     for member in &mut members {
@@ -86,7 +91,7 @@ async fn victim() -> ([Member; 2], BootstrapRecord) {
 }
 
 /// Waits for the connection to close, and returns the reason as text.
-async fn words(connection: &Connection) -> String {
+async fn close_message(connection: &Connection) -> String {
     let closed = timeout(TIMEOUT, connection.closed());
     closed.await.expect("it is closed").to_string()
 }
@@ -97,21 +102,21 @@ async fn check_hello(
     part: &str,
     change: impl FnOnce(&mut RawClient, &Member),
 ) {
-    let ([mut a, mut c], record) = victim().await;
+    let ([mut a, mut c], record) = connected_pair().await;
     let mut raw_client = RawClient::new(&a);
     change(&mut raw_client, &a);
-    let (connection, _) = raw_client.greet(&a).await;
-    a.has_refused(reason).await;
-    let words = words(&connection).await;
-    assert!(words.contains(part), "{words}");
+    let (connection, _) = raw_client.exchange_hello(&a).await;
+    a.wait_refused(reason).await;
+    let message = close_message(&connection).await;
+    assert!(message.contains(part), "{message}");
     check_connected(&mut a, &mut c, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hello_in_order_is_let_in() {
-    let ([mut a, mut c], record) = victim().await;
+async fn a_valid_hello_is_accepted() {
+    let ([mut a, mut c], record) = connected_pair().await;
     let raw_client = RawClient::new(&a);
-    let (connection, hello) = raw_client.greet(&a).await;
+    let (connection, hello) = raw_client.exchange_hello(&a).await;
     let hello = hello.expect("nothing is wrong with it");
     assert_eq!(hello.founder, a.me());
     assert_eq!(hello.cluster, Some(record.hash()));
@@ -176,7 +181,7 @@ async fn a_name_that_is_not_listed_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_namesake_is_refused() {
+async fn a_peer_with_this_members_name_is_refused() {
     check_hello("identity", "also named a", |raw_client, _| {
         raw_client.hello.founder.name = "a".to_owned();
     })
@@ -185,7 +190,7 @@ async fn a_namesake_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hello_of_another_connection_or_role_is_refused() {
-    let ([mut a, mut c], record) = victim().await;
+    let ([mut a, mut c], record) = connected_pair().await;
     let raw_client = RawClient::new(&a);
     let first = raw_client
         .connect(&a)
@@ -195,43 +200,43 @@ async fn a_hello_of_another_connection_or_role_is_refused() {
         .connect(&a)
         .await
         .expect("the connection is accepted");
-    let replayed = seal(
+    let replayed = encode_and_sign(
         &first,
         Role::Dialer,
         &raw_client.hello,
         &raw_client.identity,
     )
     .expect("sealed");
-    say(&second, &replayed).await;
+    send_and_wait_for_close(&second, &replayed).await;
     until(|| a.refused("signature", "this") == 1).await;
     let third = raw_client
         .connect(&a)
         .await
         .expect("the connection is accepted");
-    let reflected = seal(
+    let reflected = encode_and_sign(
         &third,
         Role::Acceptor,
         &raw_client.hello,
         &raw_client.identity,
     );
-    say(&third, &reflected.expect("sealed")).await;
+    send_and_wait_for_close(&third, &reflected.expect("sealed")).await;
     until(|| a.refused("signature", "this") == 2).await;
     check_connected(&mut a, &mut c, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_for_a_hello_is_refused() {
-    let ([mut a, mut c], record) = victim().await;
+    let ([mut a, mut c], record) = connected_pair().await;
     let raw_client = RawClient::new(&a);
     let too_long = [Kind::Hello.byte(), 0xff, 0xff, 0xff, 0xff, 1, 2, 3];
-    let means_nothing = [&[Kind::Hello.byte(), 4, 0, 0, 0, 1, 1, 1, 1][..], &[0; 64]].concat();
-    let cases: [&[u8]; 5] = [b"", b"GET / HTTP/1.1\r\n", b"h", &too_long, &means_nothing];
+    let undecodable = [&[Kind::Hello.byte(), 4, 0, 0, 0, 1, 1, 1, 1][..], &[0; 64]].concat();
+    let cases: [&[u8]; 5] = [b"", b"GET / HTTP/1.1\r\n", b"h", &too_long, &undecodable];
     for (count, bytes) in (1..).zip(cases) {
         let connection = raw_client
             .connect(&a)
             .await
             .expect("the connection is accepted");
-        say(&connection, bytes).await;
+        send_and_wait_for_close(&connection, bytes).await;
         until(|| a.refused("malformed", "this") == count).await;
     }
     let later = [&[Kind::Hello.byte(), 2, 0, 0, 0, 9, 9][..], &[0; 64]].concat();
@@ -239,21 +244,21 @@ async fn garbage_for_a_hello_is_refused() {
         .connect(&a)
         .await
         .expect("the connection is accepted");
-    say(&connection, &later).await;
-    a.has_refused("version").await;
+    send_and_wait_for_close(&connection, &later).await;
+    a.wait_refused("version").await;
     check_connected(&mut a, &mut c, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_hello_times_out() {
-    let ([mut a, mut c], record) = victim().await;
+    let ([mut a, mut c], record) = connected_pair().await;
     let raw_client = RawClient::new(&a);
     let connection = raw_client
         .connect(&a)
         .await
         .expect("the connection is accepted");
-    a.has_refused("hello_timeout").await;
-    assert!(words(&connection).await.contains("no hello"));
+    a.wait_refused("hello_timeout").await;
+    assert!(close_message(&connection).await.contains("no hello"));
     let connection = raw_client
         .connect(&a)
         .await
@@ -266,7 +271,7 @@ async fn a_missing_hello_times_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_on_a_stream_ends_the_connection() {
-    let ([mut a, mut c], record) = victim().await;
+    let ([mut a, mut c], record) = connected_pair().await;
     let raw_client = RawClient::new(&a);
     let mut flipped = quorate_core::codec::encode_message(&message(1));
     *flipped.last_mut().expect("bytes") ^= 1;
@@ -284,20 +289,20 @@ async fn garbage_on_a_stream_ends_the_connection() {
         (b'f', &too_long),
     ];
     for (count, (kind, bytes)) in (1..).zip(cases) {
-        let (connection, hello) = raw_client.greet(&a).await;
+        let (connection, hello) = raw_client.exchange_hello(&a).await;
         hello.expect("the connection is accepted");
         let mut stream = connection.open_uni().await.expect("a stream opens");
         let _ = stream.write_all(&[&[kind], bytes].concat()).await;
-        let words = words(&connection).await;
+        let message = close_message(&connection).await;
         until(|| a.refused("malformed", "this") == count).await;
-        assert!(!words.is_empty());
+        assert!(!message.is_empty());
     }
     // A bidirectional stream must be a snapshot, and a second `r` stream is never allowed.
-    let (connection, hello) = raw_client.greet(&a).await;
+    let (connection, hello) = raw_client.exchange_hello(&a).await;
     hello.expect("the connection is accepted");
-    say(&connection, b"x").await;
+    send_and_wait_for_close(&connection, b"x").await;
     until(|| a.refused("malformed", "this") == 9).await;
-    let (connection, hello) = raw_client.greet(&a).await;
+    let (connection, hello) = raw_client.exchange_hello(&a).await;
     hello.expect("the connection is accepted");
     for _ in 0..2 {
         let mut stream = connection.open_uni().await.expect("a stream opens");
@@ -314,7 +319,7 @@ async fn garbage_on_a_stream_ends_the_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_alpn_is_refused() {
-    let ([mut a, mut c], record) = victim().await;
+    let ([mut a, mut c], record) = connected_pair().await;
     let mut raw_client = RawClient::new(&a);
     for alpn in [Some(b"h3".to_vec()), None] {
         let made = rcgen::generate_simple_self_signed(vec!["x".to_owned()]).expect("made");
@@ -339,12 +344,12 @@ async fn another_alpn_is_refused() {
 async fn both_sides_count_a_refusal() {
     let mut a = Member::new("a");
     let mut b = Member::new("b");
-    a.expects(&b.me());
-    b.knows(&[&a.me()]);
+    a.add_undialed_peer(&b.me());
+    b.add_peers(&[&a.me()]);
     b.options.token = "other".to_owned();
     a.start();
     b.start();
-    a.has_refused("token").await;
+    a.wait_refused("token").await;
     until(|| b.refused("token", "peer") > 0).await;
     assert!(b.metrics.dials_failed.get_or_create(&label("a")).get() > 0 || !b.is_connected("a"));
 }
@@ -362,31 +367,31 @@ async fn a_url_that_leads_to_another_member_is_refused() {
     let mut c = Member::new("c");
     let mut wrong = c.me();
     wrong.peer_urls = b.me().peer_urls;
-    a.knows(&[&b.me(), &wrong]);
-    b.expects(&a.me());
-    c.expects(&a.me());
+    a.add_peers(&[&b.me(), &wrong]);
+    b.add_undialed_peer(&a.me());
+    c.add_undialed_peer(&a.me());
     let mut own = a.me();
     own.name = "b".to_owned();
-    c.knows(&[&own]);
+    c.add_peers(&[&own]);
     a.start();
     b.start();
-    a.connected("b").await;
-    b.has_refused("identity").await;
+    a.wait_connected("b").await;
+    b.wait_refused("identity").await;
     until(|| a.refused("identity", "peer") > 2).await;
     assert!(a.shows_connected("b"));
     // A URL that points at the member itself is refused too.
     let mut itself = Member::new("d");
     let mut own = itself.me();
     own.name = "a".to_owned();
-    itself.knows(&[&own]);
+    itself.add_peers(&[&own]);
     itself.start();
-    itself.has_refused("identity").await;
+    itself.wait_refused("identity").await;
     assert!(a.is_connected("b"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_datagrams_are_ignored() {
-    let ([mut a, mut c], record) = victim().await;
+    let ([mut a, mut c], record) = connected_pair().await;
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let mut state = 7_u64;
     for number in 0..10_000_u64 {
@@ -411,16 +416,16 @@ async fn garbage_datagrams_are_ignored() {
     let raw_client = RawClient::new(&a);
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
     raw_client
-        .greet(&a)
+        .exchange_hello(&a)
         .await
         .1
         .expect("the connection is accepted");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crowd_of_the_unproved_is_bounded() {
+async fn unauthenticated_connections_are_limited() {
     let mut a = Member::new("a");
-    a.expects(&Member::new("b").me());
+    a.add_undialed_peer(&Member::new("b").me());
     a.limits().handshakes = 4;
     a.start();
     let raw_client = RawClient::new(&a);
@@ -439,15 +444,15 @@ async fn a_crowd_of_the_unproved_is_bounded() {
     let gone = held.pop().expect("four");
     gone.close(0_u32.into(), b"");
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
-    let (_connection, hello) = raw_client.greet(&a).await;
+    let (_connection, hello) = raw_client.exchange_hello(&a).await;
     hello.expect("below the limit, a retry validates the address");
 }
 
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crowd_from_one_address_gives_way_to_another() {
+async fn at_the_limit_a_new_address_evicts_a_connection_of_the_busiest_one() {
     let mut a = Member::new("a");
-    a.expects(&Member::new("b").me());
+    a.add_undialed_peer(&Member::new("b").me());
     a.limits().handshakes = 4;
     a.limits().hello_timeout = 2 * TIMEOUT;
     a.start();
@@ -457,7 +462,11 @@ async fn a_crowd_from_one_address_gives_way_to_another() {
     }
     let mut newcomer = RawClient::new(&a);
     newcomer.endpoint = Endpoint::client(([127, 0, 0, 2], 0).into()).expect("a port");
-    newcomer.greet(&a).await.1.expect("the newcomer is greeted");
+    newcomer
+        .exchange_hello(&a)
+        .await
+        .1
+        .expect("the newcomer is greeted");
     let oldest = timeout(TIMEOUT, held[0].closed()).await;
     oldest.expect("the oldest connection is closed");
     assert!(held[1..].iter().all(|it| it.close_reason().is_none()));
@@ -472,8 +481,9 @@ async fn members_exchange_messages_while_the_handshake_thread_is_blocked() {
         let dialed = [&*a, &*c].map(|member| {
             let network = &member.transport().network;
             let link = network.all_peers().first()?.member()?;
-            let is_calm = network.handshakes.available_permits() == network.limits.handshakes;
-            is_calm.then_some(link.dialed)
+            let has_no_handshakes =
+                network.handshakes.available_permits() == network.limits.handshakes;
+            has_no_handshakes.then_some(link.dialed)
         });
         matches!(dialed, [Some(first), Some(second)] if first != second)
     })
@@ -494,10 +504,12 @@ async fn members_exchange_messages_while_the_handshake_thread_is_blocked() {
         is_blocked.await.expect("the thread runs");
         releases.push(release);
     }
-    let (stranger, address) = (RawClient::new(a), a.address());
-    let config = ClientConfig::new(stranger.client.clone());
-    let connecting = stranger.endpoint.connect_with(config, address, "quorate");
-    let mut connecting = connecting.expect("it may be tried");
+    let (unknown_client, address) = (RawClient::new(a), a.address());
+    let config = ClientConfig::new(unknown_client.client.clone());
+    let connecting = unknown_client
+        .endpoint
+        .connect_with(config, address, "quorate");
+    let mut connecting = connecting.expect("the connection attempt starts");
     let noise = UdpSocket::bind("127.0.0.1:0").expect("a port");
     for _ in 0..20 {
         (0..20).for_each(|_| drop(noise.send_to(&[0x40; 1200], address)));
@@ -506,13 +518,15 @@ async fn members_exchange_messages_while_the_handshake_thread_is_blocked() {
     let early = timeout(Duration::from_millis(100), &mut connecting).await;
     assert!(early.is_err(), "the handshake ran on another thread");
     drop(releases);
-    let connected = timeout(TIMEOUT, connecting).await.expect("it ends");
+    let connected = timeout(TIMEOUT, connecting)
+        .await
+        .expect("the attempt ends in time");
     connected.expect("the handshake completes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
-    let ([mut a, c], record) = victim().await;
+    let ([mut a, c], record) = connected_pair().await;
     // Only c has the secret at first, as if a had missed the activation.
     let secret = ClusterSecret([7; 32]);
     let mut directory = PeerDirectory::default();
@@ -534,32 +548,32 @@ async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
     raw_client.hello.cluster = Some(record.hash());
     let node = NodeId(9);
     let own = PeerId::new(node, &raw_client.hello.founder);
-    let mut greet = async |voucher| {
+    let mut exchange_hello = async |voucher| {
         let node = Some(node);
         raw_client.hello.extension = Some(Extension {
             node,
             voucher,
             ..Extension::default()
         });
-        raw_client.greet(&a).await.0
+        raw_client.exchange_hello(&a).await.0
     };
     let wrong_secret = voucher(ClusterSecret([8; 32]), &own);
     let mut other = own;
     other.key = [1; 32];
     let wrong_key = voucher(secret, &other);
     for invalid in [None, Some(wrong_secret), Some(wrong_key)] {
-        let reason = words(&greet(invalid).await).await;
+        let reason = close_message(&exchange_hello(invalid).await).await;
         assert!(reason.contains("not a member"), "{reason}");
     }
     let valid = Some(voucher(secret, &own));
     a.transport().set_state(ClusterFormat::V1, true);
-    words(&greet(valid.clone()).await).await;
+    close_message(&exchange_hello(valid.clone()).await).await;
     assert!(
         a.transport().network.roster().get(node).is_none(),
         "it has a leader"
     );
     a.transport().set_state(ClusterFormat::V1, false);
-    let connection = greet(valid).await;
+    let connection = exchange_hello(valid).await;
     a.next(|it| matches!(it, Arrival::Connected { peer, .. } if peer == node).then_some(()))
         .await;
     drop(connection);
@@ -577,12 +591,12 @@ async fn a_format_1_peer_is_refused_after_activation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_without_the_extension_gets_control_messages_on_the_raft_stream() {
-    let ([a, mut c], record) = victim().await;
+    let ([a, mut c], record) = connected_pair().await;
     c.stop().await;
     let mut old = RawClient::new(&a);
     old.identity = (*c.identity).clone();
     old.hello.founder = c.me();
-    let (connection, _) = old.greet(&a).await;
+    let (connection, _) = old.exchange_hello(&a).await;
     let mut stream = connection.accept_uni().await.expect("a stream");
     a.send(id(&record, &c), 7);
     let expected = [vec![b'r'], quorate_core::codec::encode_message(&message(7))].concat();

@@ -86,8 +86,8 @@ impl Files {
 fn pair(of_a: PeerTls, of_b: PeerTls) -> [Member; 2] {
     let mut a = Member::new("a");
     let mut b = Member::new("b");
-    a.expects(&b.me());
-    b.knows(&[&a.me()]);
+    a.add_undialed_peer(&b.me());
+    b.add_peers(&[&a.me()]);
     for (member, tls) in [(&mut a, of_a), (&mut b, of_b)] {
         member.options.tls = tls;
         member.limits().files_poll = Duration::from_millis(10);
@@ -240,8 +240,8 @@ async fn check_message(of_a: &PeerTls, of_b: &PeerTls, by_dialer: bool, parts: &
     let peer = &network.all_peers()[0];
     let failure = dial(network, peer, "127.0.0.1", a.address()).await;
     let message = match failure.map(|_| ()) {
-        Err(Failure::Refused(refusal)) if by_dialer => refusal.words,
-        Err(Failure::RefusedByPeer(refusal)) if !by_dialer => refusal.words,
+        Err(Failure::Refused(refusal)) if by_dialer => refusal.message,
+        Err(Failure::RefusedByPeer(refusal)) if !by_dialer => refusal.message,
         other => panic!("not as expected: {other:?}"),
     };
     for part in parts {
@@ -259,8 +259,8 @@ async fn certificates_rotated_under_load_apply_only_to_new_connections() {
     let (to_a, to_b) = (id(&record, &a), id(&record, &b));
     a.initialize(&record);
     b.initialize(&record);
-    a.connected("b").await;
-    b.connected("a").await;
+    a.wait_connected("b").await;
+    b.wait_connected("a").await;
     let link = b.transport().network.all_peers()[0].member();
     let link = link.expect("connected");
 
@@ -289,7 +289,7 @@ async fn certificates_rotated_under_load_apply_only_to_new_connections() {
     // After the reload, new connections fail with the old CA and succeed with the new one.
     let old = Files::new(&ca, &ca.sign(|_| {}));
     let mut late = Member::new("b");
-    late.expects(&a.me());
+    late.add_undialed_peer(&a.me());
     late.options.tls = old.tls();
     late.start();
     let network = &late.transport().network;
@@ -298,11 +298,11 @@ async fn certificates_rotated_under_load_apply_only_to_new_connections() {
         loop {
             match dial(network, peer, "127.0.0.1", a.address()).await {
                 // The files have not been reloaded yet. Disconnect and try again.
-                Ok(let_in) => {
-                    let_in.connection.close(0_u32.into(), b"");
+                Ok(accepted) => {
+                    accepted.connection.close(0_u32.into(), b"");
                     *peer.slots() = Default::default();
                 }
-                Err(Failure::Refused(refusal)) => return refusal.words,
+                Err(Failure::Refused(refusal)) => return refusal.message,
                 Err(Failure::RefusedByPeer(_) | Failure::Duplicate | Failure::Lost(_)) => {}
             }
         }

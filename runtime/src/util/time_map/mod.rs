@@ -1,13 +1,19 @@
-//! The one mapping from a wall-clock time to a place in the log. It does no I/O.
+//! Maps a wall-clock time to the state of the store at that time. It does no I/O.
 //!
-//! Every entry is dated by the clock of the leader that appended it. That clock may be wrong, may
-//! step, and differs between leaders, so the dates need not increase. A time means the state
-//! during which the leader's clock showed it:
+//! Each log entry has a *stamp*, its cluster time, which never decreases. A [`TimeMap`] is a list
+//! of *stretches*: ranges of stamps that share one offset to the wall clock. A *step* is a jump of
+//! the wall clock, which starts a new stretch.
 //!
-//! - If the clock showed it in two different states, it is ambiguous.
+//! An entry's wall-clock time comes from the leader that appended it. That clock may be wrong, may
+//! step, and differs between leaders, so the times need not increase. A time resolves to the state
+//! that the store had while the leader's clock showed that time:
+//!
+//! - If the clock showed the time during two different states, the time is ambiguous.
 //! - A step is only noticed at the next entry, so both the old and the new reading count for the
-//!   idle period before that entry. So does the time between two terms, which may be an outage.
-//! - If the clock never showed it, it means the state in which the clock stepped over it.
+//!   idle period before that entry. Both also count for the period between two terms, which may be
+//!   an outage.
+//! - If the clock never showed the time, it resolves to the state during which the clock stepped
+//!   over it.
 //!
 //! A member builds the map from its timeline, and a restore from the dated entries of a backup.
 
@@ -36,19 +42,20 @@ pub(crate) struct Stretch {
     pub(crate) origin_ms: i64,
 }
 
-/// What a time means. `S` identifies a state, such as its revision.
+/// The result of looking up a time. `S` identifies a state, such as its revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Located<S> {
-    /// This state, which follows the entries that are stamped up to this cluster time.
+    /// The time resolves to this state, which follows the entries that are stamped up to this
+    /// cluster time.
     At(S, ClusterTime),
-    /// It precedes the map.
+    /// The time precedes the map.
     Before,
-    /// It follows the map, whose last state is this one.
+    /// The time follows the map, whose last state is this one.
     After(S),
-    /// It falls among entries that the map does not date, which follow this state.
+    /// The time falls among entries with unknown times, which follow this state.
     Undated(S),
-    /// It may mean either state. `None` is a state before the map.
+    /// The time may resolve to either state. `None` is a state before the map.
     Ambiguous(Option<S>, S),
 }
 
@@ -80,7 +87,7 @@ impl TimeMap {
                 last.end = last.end.max(stamp);
                 return;
             }
-            start = start.max(after(last.end));
+            start = start.max(next_stamp(last.end));
         }
         self.0.push(Stretch {
             term,
@@ -114,24 +121,25 @@ impl TimeMap {
         time_ms: i64,
         mut state_at: impl FnMut(ClusterTime) -> Result<S, E>,
     ) -> Result<Located<S>, E> {
-        let mut shown = None;
+        let mut result = None;
         for position in 0..self.0.len() {
-            let Some(found) = self.shown(position, time_ms, &mut state_at)? else {
+            let Some(found) = self.locate_in_stretch(position, time_ms, &mut state_at)? else {
                 continue;
             };
-            match *shown.insert(shown.map_or(found, |earlier| combine(earlier, found))) {
+            match *result.insert(result.map_or(found, |earlier| combine(earlier, found))) {
                 ambiguous @ Located::Ambiguous(..) => return Ok(ambiguous),
                 Located::At(..) | Located::Before | Located::After(_) | Located::Undated(_) => {}
             }
         }
-        match shown {
+        match result {
             Some(found) => Ok(found),
-            None => self.skipped(time_ms, &mut state_at),
+            None => self.locate_skipped(time_ms, &mut state_at),
         }
     }
 
-    /// The state in which the clock may have shown the time, in a stretch or before the next one.
-    fn shown<S: Copy + PartialEq, E>(
+    /// Looks for `time_ms` in the stretch at `position`, and in the gap before the next stretch.
+    /// Returns `None` if the clock cannot have shown it there.
+    fn locate_in_stretch<S: Copy + PartialEq, E>(
         &self,
         position: usize,
         time_ms: i64,
@@ -140,8 +148,9 @@ impl TimeMap {
         let (this, next) = (self.0[position], self.0.get(position + 1));
         let stamp = this.stamp_at(time_ms).max(this.start);
         if this.contains(time_ms) {
-            // Drift makes neighbors overlap slightly. The one with the changes decides there.
-            let is_shared = |other: &&Stretch| !this.steps_to(other) && other.contains(time_ms);
+            // Drift makes neighboring stretches overlap slightly. A time in the overlap resolves in
+            // the stretch that has changes there.
+            let is_shared = |other: &&Stretch| !this.has_step_to(other) && other.contains(time_ms);
             if time_ms == this.last_ms() && next.filter(is_shared).is_some() {
                 return Ok(None);
             }
@@ -158,9 +167,9 @@ impl TimeMap {
         let Some(next) = next.filter(|_| time_ms > this.last_ms()) else {
             return Ok(None);
         };
-        let is_adjacent = next.term == this.term && next.start == after(this.end);
+        let is_adjacent = next.term == this.term && next.start == next_stamp(this.end);
         let is_between = time_ms < next.first_ms();
-        let is_step = this.steps_to(next);
+        let is_step = this.has_step_to(next);
         if is_adjacent && is_step {
             // The step came at some point before the next change.
             if stamp > next.end {
@@ -181,8 +190,8 @@ impl TimeMap {
         }))
     }
 
-    /// Places a time that the clock never showed.
-    fn skipped<S: Copy + PartialEq, E>(
+    /// Resolves a time that the clock never showed: it stepped over it, or it lies outside the map.
+    fn locate_skipped<S: Copy + PartialEq, E>(
         &self,
         time_ms: i64,
         state_at: &mut impl FnMut(ClusterTime) -> Result<S, E>,
@@ -205,7 +214,7 @@ impl TimeMap {
     }
 }
 
-/// The meaning of a time that occurs twice.
+/// Combines the results for two occurrences of the same time.
 fn combine<S: Copy + PartialEq>(earlier: Located<S>, later: Located<S>) -> Located<S> {
     let state = |located| match located {
         Located::At(state, _) | Located::After(state) | Located::Undated(state) => Some(state),
@@ -241,22 +250,23 @@ impl Stretch {
         (self.first_ms()..=self.last_ms()).contains(&time_ms)
     }
 
-    const fn steps_to(&self, other: &Self) -> bool {
+    const fn has_step_to(&self, other: &Self) -> bool {
         self.origin_ms.abs_diff(other.origin_ms) > STEP_MIN_MS
     }
 }
 
-/// The time of cluster time zero, if `stamp` is `time_ms`.
+/// The wall-clock time at cluster time zero, given that `stamp` corresponds to `time_ms`.
 pub(crate) fn origin(stamp: ClusterTime, time_ms: i64) -> i64 {
     time_ms.saturating_sub(real_ms(stamp))
 }
 
-/// Cluster time runs slow by a known rate, which this undoes.
+/// Converts a stamp to real milliseconds. Cluster time runs slow by a known rate, which this
+/// corrects.
 pub(crate) fn real_ms(stamp: ClusterTime) -> i64 {
     let real = until_certain(stamp.since(ClusterTime::ZERO));
     i64::try_from(real.as_millis()).unwrap_or(i64::MAX)
 }
 
-const fn after(stamp: ClusterTime) -> ClusterTime {
+const fn next_stamp(stamp: ClusterTime) -> ClusterTime {
     ClusterTime(stamp.0.saturating_add(1))
 }

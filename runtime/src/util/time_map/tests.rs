@@ -11,7 +11,8 @@ use crate::util::timeline::{Span, Timeline};
 const HOUR: i64 = 3_600_000;
 const START: i64 = 1_800_000_000_000;
 
-/// A cluster whose leader's clock can step, and the two records that it leaves.
+/// A cluster whose leader's clock can step, with the time maps that a member and a backup would
+/// build for it.
 #[derive(Default)]
 struct Model {
     term: u64,
@@ -46,13 +47,13 @@ impl Model {
         ClusterTime::ZERO + certain(elapsed + Duration::from_micros(500))
     }
 
-    fn pass(&mut self, ms: i64) {
-        self.stand_still(ms);
+    fn advance(&mut self, ms: i64) {
+        self.advance_during_outage(ms);
         self.elapsed += ms;
     }
 
     /// Time passes while cluster time stands still.
-    fn stand_still(&mut self, ms: i64) {
+    fn advance_during_outage(&mut self, ms: i64) {
         let revision = self.changes.len();
         self.shown.push((self.clock, self.clock + ms, revision));
         self.clock += ms;
@@ -68,7 +69,7 @@ impl Model {
         let origin_ms = origin(stamp, self.clock);
         let start = match self.span {
             Some(span) if span.term != term => Some(stamp),
-            Some(span) => (span.origin_ms != origin_ms).then_some(after(self.last.1)),
+            Some(span) => (span.origin_ms != origin_ms).then_some(next_stamp(self.last.1)),
             None => Some(stamp),
         };
         if let Some(start) = start {
@@ -91,11 +92,11 @@ impl Model {
         self.append();
         self.changes.push((self.stamp(), self.clock));
         let date = self.clock;
-        self.pass(10);
+        self.advance(10);
         date
     }
 
-    /// The meaning of a time, on which a member and a backup must agree.
+    /// Looks up a time, and checks that a member and a backup agree on the result.
     fn locate(&self, time_ms: i64) -> Located<usize> {
         let state_at = |stamp| {
             let revision = self.changes.partition_point(|it| it.0 <= stamp);
@@ -125,19 +126,19 @@ impl Model {
 }
 
 #[test]
-fn a_short_glitch_leaves_other_times_alone() {
+fn a_brief_clock_error_does_not_affect_other_times() {
     for error in [-HOUR, HOUR] {
         let mut model = Model::new();
-        model.pass(2 * HOUR);
+        model.advance(2 * HOUR);
         let good = model.write();
-        model.pass(5000);
+        model.advance(5000);
         let mistake = model.write();
-        model.pass(5000);
+        model.advance(5000);
         model.clock += error;
         let glitch = model.write();
         model.clock -= error;
         model.write();
-        model.pass(2 * HOUR);
+        model.advance(2 * HOUR);
         model.write();
         let times = [good, mistake - 1, mistake, mistake + 2000, mistake + 60_000];
         let found = times.map(|time| model.revision_at(time));
@@ -150,12 +151,12 @@ fn a_short_glitch_leaves_other_times_alone() {
 fn a_time_that_occurred_twice_is_ambiguous_unless_nothing_changed_in_between() {
     let mut model = Model::new();
     let first = model.write();
-    model.pass(30_000);
+    model.advance(30_000);
     model.write();
-    model.pass(30_000);
+    model.advance(30_000);
     model.append();
     model.clock -= 50_000;
-    model.pass(100_000);
+    model.advance(100_000);
     model.write();
     assert_eq!(model.revision_at(first + 5000), Some(1));
     assert_eq!(model.locate(first + 20_000), Located::Ambiguous(Some(1), 2));
@@ -163,7 +164,7 @@ fn a_time_that_occurred_twice_is_ambiguous_unless_nothing_changed_in_between() {
 }
 
 #[test]
-fn a_time_before_the_map_does_not_mean_the_end_of_a_glitch() {
+fn a_time_before_the_map_that_a_clock_correction_skips_is_ambiguous() {
     let mut model = Model::new();
     model.write();
     model.clock -= HOUR;
@@ -192,7 +193,7 @@ fn a_time_among_missing_entries_is_undated() {
 }
 
 #[test]
-fn the_time_of_a_stamp_leads_back_to_it() {
+fn a_stamp_round_trips_through_its_time() {
     let stretch = Model::new().backup.0[0];
     for nanos in (0..1000).map(|n| 5_000_000_000 + n * 987_654_321_987) {
         let time = stretch.time_of(ClusterTime(nanos));
@@ -201,9 +202,9 @@ fn the_time_of_a_stamp_leads_back_to_it() {
     }
 }
 
-/// A third of the seeds have right clocks, and must never be refused.
+/// In a third of the seeds the clock never steps, and every time that it showed must resolve.
 #[test]
-fn a_time_means_the_only_state_in_which_the_clock_showed_it_or_is_refused() {
+fn a_time_resolves_to_its_only_matching_state_or_is_refused() {
     let (mut resolved, mut refused) = (0, 0);
     for seed in 0..1000 {
         let mut draws = 0_u64..;
@@ -214,12 +215,12 @@ fn a_time_means_the_only_state_in_which_the_clock_showed_it_or_is_refused() {
         let (mut model, has_steps) = (Model::new(), seed % 3 > 0);
         for _ in 0..30 {
             let scale = [100, 5000, HOUR][usize::try_from(below(3)).expect("an index")];
-            model.pass(1 + below(scale));
+            model.advance(1 + below(scale));
             let step = (1000 + below(scale)) * (below(2) * 2 - 1) * i64::from(has_steps);
             match below(20) {
                 0 => {
                     model.clock += step;
-                    model.pass(below(scale));
+                    model.advance(below(scale));
                     model.append();
                 }
                 1 => {
@@ -227,7 +228,7 @@ fn a_time_means_the_only_state_in_which_the_clock_showed_it_or_is_refused() {
                     model.elect();
                 }
                 2 => {
-                    model.stand_still(1000 + below(scale));
+                    model.advance_during_outage(1000 + below(scale));
                     model.elect();
                 }
                 3 => {
@@ -240,7 +241,7 @@ fn a_time_means_the_only_state_in_which_the_clock_showed_it_or_is_refused() {
                 _ => drop(model.write()),
             }
         }
-        model.pass(1000);
+        model.advance(1000);
         model.append();
         let dates = model.changes.iter().map(|it| it.1);
         for time in dates.flat_map(|it| [it - 1, it, it + 1, it + below(HOUR)]) {

@@ -1,7 +1,8 @@
-//! The last stage of a purge: rewrites the tables, and deletes the files that nothing lists.
+//! The last stage of a purge, which erases history from the disk: rewrites the tables, and deletes
+//! the files that the checkpoint does not list.
 //!
-//! The merge runs on its own thread, so checkpoints continue. Snapshots for other members wait,
-//! because their views would keep the old rows.
+//! The rewrite (a *merge*) runs on its own thread, so checkpoints continue. Snapshots for other
+//! members wait, because their read views of the tables would keep the old rows.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,7 +36,8 @@ enum Step {
     Merging,
     /// Waits for an incoming snapshot, whose files must not be deleted.
     Cleaning,
-    /// The next attempt also waits for outgoing snapshots, or a lasting failure would abort all.
+    /// Waits to retry. The retry lets outgoing snapshots finish, because otherwise a persistent
+    /// failure would abort every one of them.
     Failed {
         retry_at: Instant,
     },
@@ -52,7 +54,8 @@ impl Checkpointer {
         self.purge.map_or(CHECK_INTERVAL, |_| POLL_INTERVAL)
     }
 
-    /// Whether no view and no other merge may start.
+    /// Whether the purge needs exclusive use of the tables, so that no view or other merge may
+    /// start.
     pub(super) fn purge_needs_tables(&self) -> bool {
         self.purge
             .is_some_and(|it| matches!(it.step, Step::Draining | Step::Merging))
@@ -67,7 +70,7 @@ impl Checkpointer {
             self.driver.purge_error.store(Some(Arc::new(what)));
             if step == Step::Draining || step == Step::Merging {
                 // This allows views again, and removes the output of a failed merge.
-                self.reopen_quietly();
+                self.reopen_uncounted();
             }
             let retry_at = Instant::now() + RETRY_INTERVAL;
             Some(Step::Failed { retry_at })
@@ -86,7 +89,7 @@ impl Checkpointer {
             return Ok(Some(step));
         }
         if step == Step::Draining {
-            self.end_merge();
+            self.finish_merge();
         }
         let tables = self.tables().map_err(|error| error.what)?;
         let next = match step {
@@ -110,8 +113,8 @@ impl Checkpointer {
                     merged.map_err(|error| format!("cannot rewrite the tables: {}", error.what))?;
                     self.merges += 1;
                     // This deletes the files that the merge has replaced.
-                    self.reopen_quietly();
-                    self.show();
+                    self.reopen_uncounted();
+                    self.publish_table_metrics();
                     Step::Cleaning
                 }
             },
