@@ -5,9 +5,10 @@
 //! trusted CA and the key usage of issuers, and refuses version 1 certificates, URI constraints and
 //! critical policies.
 //!
-//! Anybody can present a chain, so its cost must not depend on what the sender makes up. Names
-//! select the certificates that could lie on a path. Signatures are then verified from the trusted
-//! CAs downward, so that no key is used before a trusted CA has vouched for it.
+//! Any remote host can present a chain, so forged certificates must not make the search expensive.
+//! Issuer and subject names first select the certificates that could lie on a path. Signatures are
+//! then verified from the trusted CAs downward, so that no key is used before a trusted CA has
+//! vouched for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,14 +46,15 @@ pub(super) struct Search<'a> {
     pub(super) now: UnixTime,
 }
 
-/// A certificate that may lie on a path, and the positions of the authentic CAs that signed it.
+/// A certificate that may lie on a path, and the positions of the CAs that signed it and are
+/// themselves trusted or signed by a trusted CA, directly or not.
 struct Candidate<'a> {
     cert: &'a X509Certificate<'a>,
     is_trusted: bool,
     signers: Vec<usize>,
 }
 
-struct Progress<'a> {
+struct SearchState<'a> {
     /// The end entity, then the intermediates, then the trusted CAs.
     candidates: Vec<Candidate<'a>>,
     /// Starts with the end entity. Each certificate is signed by the next.
@@ -75,7 +77,7 @@ const LEAF: usize = 0;
 impl<'a> Search<'a> {
     /// Succeeds if any chain is valid. The caller has checked `leaf` itself.
     pub(super) fn run(&self, leaf: &'a X509Certificate<'a>) -> Result<(), Error> {
-        let mut progress = Progress {
+        let mut state = SearchState {
             candidates: self.candidates(leaf),
             path: vec![leaf],
             verified: BTreeMap::new(),
@@ -86,27 +88,26 @@ impl<'a> Search<'a> {
             refusal: None,
             mismatch: None,
         };
-        match self.descend(&mut progress) {
+        match self.verify_from_anchors(&mut state) {
             Ok(true) => return Ok(()),
             Ok(false) => {}
-            Err(limit) => return Err(progress.refusal.unwrap_or(limit)),
+            Err(limit) => return Err(state.refusal.unwrap_or(limit)),
         }
-        if leaf.is_ca() && is_self_issued(leaf) && progress.refusal.is_none() {
+        if leaf.is_ca() && is_self_issued(leaf) && state.refusal.is_none() {
             return Err(reject(
                 "the certificate is a self-signed CA certificate and is not itself trusted; add \
                  it to the trusted CA file, or use one that a trusted CA issued",
             ));
         }
-        let unfit = || {
-            let presented = progress
-                .candidates
-                .iter()
-                .skip(1)
-                .filter(|it| !it.is_trusted);
+        let invalid_intermediate = || {
+            let presented = state.candidates.iter().skip(1).filter(|it| !it.is_trusted);
             let mut causes = presented.map(|it| (it.cert, check_intermediate(it.cert)));
             causes.find_map(|(ca, checked)| Some(invalid_ca(ca, checked.err()?)))
         };
-        let cause = progress.refusal.or(progress.mismatch).or_else(unfit);
+        let cause = state
+            .refusal
+            .or(state.mismatch)
+            .or_else(invalid_intermediate);
         Err(cause.unwrap_or_else(|| CertificateError::UnknownIssuer.into()))
     }
 
@@ -142,28 +143,28 @@ impl<'a> Search<'a> {
     }
 
     /// Verifies signatures from the trusted CAs downward, until they complete a valid chain.
-    fn descend(&self, progress: &mut Progress<'a>) -> Result<bool, Error> {
+    fn verify_from_anchors(&self, state: &mut SearchState<'a>) -> Result<bool, Error> {
         // Pairs of an authentic issuer and a certificate that names it. The last is tried first, so
         // a chain in the usual order needs no signature but its own.
         let mut untried = Vec::new();
-        for anchor in (0..progress.candidates.len()).rev() {
-            if progress.candidates[anchor].is_trusted {
-                untried.extend(progress.pairs(anchor));
+        for anchor in (0..state.candidates.len()).rev() {
+            if state.candidates[anchor].is_trusted {
+                untried.extend(state.issuer_child_pairs(anchor));
             }
         }
         while !untried.is_empty() {
             // A second signer of the same certificate matters only if the first leads nowhere.
-            let is_new = |&(_, child): &(_, usize)| progress.candidates[child].signers.is_empty();
+            let is_new = |&(_, child): &(_, usize)| state.candidates[child].signers.is_empty();
             let next = untried.iter().rposition(is_new);
             let (issuer, child) = untried.remove(next.unwrap_or(untried.len() - 1));
-            if !progress.verify(issuer, child)? {
+            if !state.verify(issuer, child)? {
                 continue;
             }
-            progress.candidates[child].signers.push(issuer);
-            if child != LEAF && progress.candidates[child].signers.len() == 1 {
-                untried.extend(progress.pairs(child));
+            state.candidates[child].signers.push(issuer);
+            if child != LEAF && state.candidates[child].signers.len() == 1 {
+                untried.extend(state.issuer_child_pairs(child));
             }
-            if self.extend(LEAF, progress)? {
+            if self.extend_path(LEAF, state)? {
                 return Ok(true);
             }
         }
@@ -171,29 +172,29 @@ impl<'a> Search<'a> {
     }
 
     /// Tries each known signer of `child`, the end of the path. An error ends the whole search.
-    fn extend(&self, child: usize, progress: &mut Progress<'a>) -> Result<bool, Error> {
-        for issuer in progress.candidates[child].signers.clone() {
-            let candidate = &progress.candidates[issuer];
+    fn extend_path(&self, child: usize, state: &mut SearchState<'a>) -> Result<bool, Error> {
+        for issuer in state.candidates[child].signers.clone() {
+            let candidate = &state.candidates[issuer];
             let (ca, is_trusted) = (candidate.cert, candidate.is_trusted);
-            spend(&mut progress.steps_left)?;
-            if progress.path.iter().any(|cert| is_same_entity(cert, ca)) {
+            consume_budget(&mut state.steps_left)?;
+            if state.path.iter().any(|cert| is_same_entity(cert, ca)) {
                 continue;
             }
-            let checked = self.check_issuer(ca, is_trusted, progress.path.len() - 1);
+            let checked = self.check_issuer(ca, is_trusted, state.path.len() - 1);
             let mut checked = checked.map_err(|cause| invalid_ca(ca, &cause));
             if is_trusted {
-                checked = checked.and_then(|()| self.check_chain(ca, progress));
+                checked = checked.and_then(|()| self.check_chain(ca, state));
             }
             match checked {
                 Ok(()) if is_trusted => return Ok(true),
                 Ok(()) => {
-                    progress.path.push(ca);
-                    if self.extend(issuer, progress)? {
+                    state.path.push(ca);
+                    if self.extend_path(issuer, state)? {
                         return Ok(true);
                     }
-                    progress.path.pop();
+                    state.path.pop();
                 }
-                Err(error) => drop(progress.refusal.get_or_insert(error)),
+                Err(error) => drop(state.refusal.get_or_insert(error)),
             }
         }
         Ok(false)
@@ -206,7 +207,7 @@ impl<'a> Search<'a> {
         intermediates: usize,
     ) -> Result<(), String> {
         // A root may share its serial number with a certificate that it has revoked.
-        if is_trusted && !is_self_issued(ca) && self.crls.revoke_trusted(ca) {
+        if is_trusted && !is_self_issued(ca) && self.crls.is_trusted_cert_revoked(ca) {
             return Err("is revoked".to_owned());
         }
         usage::check_issuer(ca, intermediates, self.role, self.now)
@@ -217,13 +218,13 @@ impl<'a> Search<'a> {
     fn check_chain(
         &self,
         anchor: &X509Certificate<'_>,
-        progress: &mut Progress<'_>,
+        state: &mut SearchState<'_>,
     ) -> Result<(), Error> {
-        let path = &progress.path;
+        let path = &state.path;
         for (depth, cert) in path.iter().enumerate() {
             let issuer = path.get(depth + 1).map_or(anchor, |issuer| issuer);
             self.crls.check(cert, issuer)?;
-            constraints::check(issuer, &path[..=depth], &mut progress.comparisons_left)
+            constraints::check(issuer, &path[..=depth], &mut state.comparisons_left)
                 .map_err(|cause| invalid_ca(issuer, &cause))?;
         }
         if policies::are_satisfied(path) {
@@ -236,9 +237,9 @@ impl<'a> Search<'a> {
     }
 }
 
-impl Progress<'_> {
+impl SearchState<'_> {
     /// `issuer` with each certificate that names it and could be part of a chain.
-    fn pairs(&self, issuer: usize) -> impl Iterator<Item = (usize, usize)> {
+    fn issuer_child_pairs(&self, issuer: usize) -> impl Iterator<Item = (usize, usize)> {
         let name = self.candidates[issuer].cert.subject().as_raw();
         let children = self.candidates.iter().enumerate().filter(move |(at, it)| {
             *at != issuer
@@ -253,7 +254,7 @@ impl Progress<'_> {
     fn verify(&mut self, issuer: usize, child: usize) -> Result<bool, Error> {
         let key = self.candidates[issuer].cert.public_key().raw;
         if let Some(&is_signed) = self.verified.get(&(child, key)) {
-            spend(&mut self.steps_left)?;
+            consume_budget(&mut self.steps_left)?;
             return Ok(is_signed);
         }
         let signed = Signed::parse(self.candidates[child].cert.as_raw());
@@ -262,17 +263,17 @@ impl Progress<'_> {
         let is_signed = result.is_ok();
         self.verified.insert((child, key), is_signed);
         match result {
-            Ok(()) => spend(&mut self.signatures_left)?,
+            Ok(()) => consume_budget(&mut self.signatures_left)?,
             Err(error) => {
                 self.mismatch.get_or_insert(error);
-                spend(&mut self.mismatches_left)?;
+                consume_budget(&mut self.mismatches_left)?;
             }
         }
         Ok(is_signed)
     }
 }
 
-fn spend(left: &mut usize) -> Result<(), Error> {
+fn consume_budget(left: &mut usize) -> Result<(), Error> {
     *left =
         (left.checked_sub(1)).ok_or_else(|| reject("the chain has too many possible issuers"))?;
     Ok(())

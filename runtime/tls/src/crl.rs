@@ -73,16 +73,16 @@ impl Crls {
         let (mut has_valid_list, mut has_invalid_list) = (false, false);
         for list in &self.0 {
             let is_listed = list.serials.contains(&cert.serial);
-            let is_claimed = list.issuer == name;
+            let names_issuer = list.issuer == name;
             let is_valid = match &list.signer {
-                Some(signer) => is_claimed || signer == key,
-                None => (is_listed || is_claimed) && is_signed_by(&list.der, key),
+                Some(signer) => names_issuer || signer == key,
+                None => (is_listed || names_issuer) && is_signed_by(&list.der, key),
             };
-            if is_listed && (is_valid || is_claimed) {
+            if is_listed && (is_valid || names_issuer) {
                 return Err(CertificateError::Revoked.into());
             }
             has_valid_list |= is_valid;
-            has_invalid_list |= is_claimed && !is_valid;
+            has_invalid_list |= names_issuer && !is_valid;
         }
         // A list that neither the issuer nor a trusted CA signed may be missing entries.
         if has_invalid_list && !has_valid_list {
@@ -96,7 +96,7 @@ impl Crls {
 
     /// Whether a certificate in the trusted file is revoked. Its issuer may be unknown. A
     /// self-signed certificate has no CA to revoke it, so any list can.
-    pub(super) fn revoke_trusted(&self, cert: &X509Certificate<'_>) -> bool {
+    pub(super) fn is_trusted_cert_revoked(&self, cert: &X509Certificate<'_>) -> bool {
         let lists = self.0.iter();
         let mut lists = lists.filter(|list| list.serials.contains(&cert.serial));
         lists.any(|list| {

@@ -114,7 +114,7 @@ impl Verifier {
         let leaf = parse(cert)?;
         usage::check(&leaf, role, now)?;
         if self.pinned.iter().any(|pinned| pinned == cert) {
-            if self.crls.revoke_trusted(&leaf) {
+            if self.crls.is_trusted_cert_revoked(&leaf) {
                 return Err(CertificateError::Revoked.into());
             }
         } else {

@@ -8,7 +8,7 @@ use time::format_description::well_known::{Rfc2822, Rfc3339};
 #[must_use]
 pub fn parse_time(text: &str) -> Option<i64> {
     let words: Vec<_> = text.split_whitespace().collect();
-    let mail = |weekday: &str, day: &str, month: &str, year: &str, clock: &str, zone: &str| {
+    let rfc_2822 = |weekday: &str, day: &str, month: &str, year: &str, clock: &str, zone: &str| {
         let (weekday, zone) = (
             weekday.trim_end_matches(','),
             offset(zone)?.replace(':', ""),
@@ -18,19 +18,21 @@ pub fn parse_time(text: &str) -> Option<i64> {
     };
     let time = match words[..] {
         [weekday, day, month, year, clock, zone] if weekday.ends_with(',') => {
-            mail(weekday, day, month, year, clock, zone)?
+            rfc_2822(weekday, day, month, year, clock, zone)?
         }
-        [weekday, month, day, clock, zone, year] => mail(weekday, day, month, year, clock, zone)?,
+        [weekday, month, day, clock, zone, year] => {
+            rfc_2822(weekday, day, month, year, clock, zone)?
+        }
         // Go repeats the offset as a name.
         [day, clock, zone, _] if zone.starts_with(['+', '-']) => {
-            iso(&[day, clock, zone].join(" "))?
+            iso_8601(&[day, clock, zone].join(" "))?
         }
-        _ => iso(&words.join(" "))?,
+        _ => iso_8601(&words.join(" "))?,
     };
     Some(time.unix_timestamp() * 1000 + i64::from(time.millisecond()))
 }
 
-fn iso(text: &str) -> Option<OffsetDateTime> {
+fn iso_8601(text: &str) -> Option<OffsetDateTime> {
     let (day, rest) = text.split_once(['T', 't', ' '])?;
     let is_clock = |c: char| c.is_ascii_digit() || ":.,".contains(c);
     let (clock, zone) = rest.split_at(rest.find(|c| !is_clock(c))?);

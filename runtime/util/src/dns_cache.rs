@@ -38,8 +38,8 @@ impl DnsCache {
     ///
     /// The lookup failed.
     pub async fn addresses(&self, authority: &str) -> io::Result<Vec<SocketAddr>> {
-        let asked = authority.to_owned();
-        let query = async move { Ok(lookup_host(asked).await?.collect()) };
+        let owned_authority = authority.to_owned();
+        let query = async move { Ok(lookup_host(owned_authority).await?.collect()) };
         self.resolve(authority, query, STALE_FALLBACK).await
     }
 
@@ -60,14 +60,14 @@ impl DnsCache {
         fallback_after: Duration,
     ) -> io::Result<Vec<SocketAddr>> {
         let mut lookup = self.start_lookup(authority, query);
-        let mut answered = std::pin::pin!(async {
+        let mut completion = std::pin::pin!(async {
             let answer = lookup.wait_for(Option::is_some).await.ok()?;
             answer.clone()
         });
-        let answer = match timeout(fallback_after, &mut answered).await {
+        let answer = match timeout(fallback_after, &mut completion).await {
             Ok(answer) => answer,
             Err(_) => match self.known(authority) {
-                known if known.is_empty() => answered.await,
+                known if known.is_empty() => completion.await,
                 known => return Ok(known),
             },
         };
@@ -133,8 +133,8 @@ mod tests {
         let names = DnsCache::default();
         let (service, answer) = oneshot::channel();
         let query = async { answer.await.map_err(io::Error::other) };
-        let asked = timeout(NOW, names.resolve("a", query, NOW)).await;
-        assert!(asked.is_err(), "the lookup times out");
+        let first_attempt = timeout(NOW, names.resolve("a", query, NOW)).await;
+        assert!(first_attempt.is_err(), "the lookup times out");
         service
             .send(vec![address(1)])
             .expect("the lookup is still pending");

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_gos() {
+    fn durations_use_go_syntax() {
         let good = [
             ("72h", 259_200_000),
             ("1w1d12h", 734_400_000),
