@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// The shortest time between health checks of one endpoint.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
-/// How long a failed health check counts. A watched endpoint is checked again sooner.
+/// How long a failed health check counts. An endpoint that serves a watch is checked again sooner.
 const UNHEALTHY_FOR: Duration = Duration::from_secs(10);
 
 /// A client URL.
@@ -43,10 +43,10 @@ impl Endpoints {
     pub fn replace(&mut self, urls: &[String], mut position: impl FnMut(u64) -> u64) -> bool {
         let before = self.all.len();
         self.all
-            .retain(|one| urls.iter().any(|url| **url == *one.url));
-        let mut is_new = self.all.len() != before;
+            .retain(|endpoint| urls.iter().any(|url| **url == *endpoint.url));
+        let mut has_changed = self.all.len() != before;
         for url in urls {
-            if self.all.iter().any(|one| *one.url == **url) {
+            if self.all.iter().any(|endpoint| *endpoint.url == **url) {
                 continue;
             }
             let place = position(self.all.len() as u64 + 1);
@@ -58,23 +58,29 @@ impl Endpoints {
                 unhealthy: None,
             };
             self.all.insert(place, endpoint);
-            is_new = true;
+            has_changed = true;
         }
-        is_new
+        has_changed
     }
 
     /// The endpoints that are up, and those that failed recently and are a last resort.
     pub fn order(&self, now: Instant) -> (Vec<Url>, Vec<Url>) {
-        let over = |failed| now.saturating_duration_since(failed) >= self.failure_wait;
-        let (up, down): (Vec<_>, Vec<_>) =
-            self.all.iter().partition(|one| one.failed.is_none_or(over));
-        let urls = |all: Vec<&Endpoint>| all.iter().map(|one| Url::clone(&one.url)).collect();
+        let has_elapsed = |failed| now.saturating_duration_since(failed) >= self.failure_wait;
+        let (up, down): (Vec<_>, Vec<_>) = self
+            .all
+            .iter()
+            .partition(|endpoint| endpoint.failed.is_none_or(has_elapsed));
+        let urls = |all: Vec<&Endpoint>| {
+            all.iter()
+                .map(|endpoint| Url::clone(&endpoint.url))
+                .collect()
+        };
         (urls(up), urls(down))
     }
 
     /// Records a timeout, a connection error or a server error.
-    pub(super) fn failed(&mut self, url: &Url, now: Instant) {
-        if let Some(position) = self.all.iter().position(|one| one.url == *url) {
+    pub(super) fn mark_failed(&mut self, url: &Url, now: Instant) {
+        if let Some(position) = self.all.iter().position(|endpoint| endpoint.url == *url) {
             let mut endpoint = self.all.remove(position);
             endpoint.failed = Some(now);
             self.all.push(endpoint);
@@ -82,44 +88,44 @@ impl Endpoints {
     }
 
     /// Records a response.
-    pub(super) fn served(&mut self, url: &Url) {
-        if let Some(one) = self.find(url) {
-            one.failed = None;
+    pub(super) fn mark_served(&mut self, url: &Url) {
+        if let Some(endpoint) = self.find(url) {
+            endpoint.failed = None;
         }
     }
 
     /// Whether a health check is due. If so, the caller must run it.
     pub(super) fn claim_check(&mut self, url: &Url, now: Instant) -> bool {
-        let Some(one) = self.find(url) else {
+        let Some(endpoint) = self.find(url) else {
             return false;
         };
-        let over = |checked| now.saturating_duration_since(checked) >= CHECK_INTERVAL;
-        let is_time = one.checked.is_none_or(over);
-        if is_time {
-            one.checked = Some(now);
+        let has_elapsed = |checked| now.saturating_duration_since(checked) >= CHECK_INTERVAL;
+        let is_due = endpoint.checked.is_none_or(has_elapsed);
+        if is_due {
+            endpoint.checked = Some(now);
         }
-        is_time
+        is_due
     }
 
     /// Records the result of a health check.
-    pub(super) fn checked(&mut self, url: &Url, is_healthy: bool, now: Instant) {
+    pub(super) fn record_check(&mut self, url: &Url, is_healthy: bool, now: Instant) {
         if !is_healthy {
-            self.failed(url, now);
+            self.mark_failed(url, now);
         }
-        if let Some(one) = self.find(url) {
-            one.unhealthy = (!is_healthy).then_some(now);
+        if let Some(endpoint) = self.find(url) {
+            endpoint.unhealthy = (!is_healthy).then_some(now);
         }
     }
 
     /// Whether the endpoint is still listed and has not recently failed a health check.
     pub(super) fn is_healthy(&mut self, url: &Url, now: Instant) -> bool {
-        let over = |unhealthy| now.saturating_duration_since(unhealthy) >= UNHEALTHY_FOR;
+        let has_elapsed = |unhealthy| now.saturating_duration_since(unhealthy) >= UNHEALTHY_FOR;
         self.find(url)
-            .is_some_and(|one| one.unhealthy.is_none_or(over))
+            .is_some_and(|endpoint| endpoint.unhealthy.is_none_or(has_elapsed))
     }
 
     fn find(&mut self, url: &Url) -> Option<&mut Endpoint> {
-        self.all.iter_mut().find(|one| one.url == *url)
+        self.all.iter_mut().find(|endpoint| endpoint.url == *url)
     }
 }
 
@@ -145,11 +151,11 @@ mod tests {
         let mut endpoints = Endpoints::new(WAIT);
         assert!(endpoints.replace(&urls("a b c"), |end| end - 1));
         assert_eq!(states(&endpoints, now), "a b c | ");
-        endpoints.failed(&Url::from("a"), now);
+        endpoints.mark_failed(&Url::from("a"), now);
         assert_eq!(states(&endpoints, now), "b c | a");
         assert_eq!(states(&endpoints, now + WAIT), "b c a | ");
-        endpoints.failed(&Url::from("b"), now);
-        endpoints.served(&Url::from("a"));
+        endpoints.mark_failed(&Url::from("b"), now);
+        endpoints.mark_served(&Url::from("a"));
         assert_eq!(states(&endpoints, now), "c a | b");
     }
 
@@ -165,15 +171,15 @@ mod tests {
             "the check is already claimed"
         );
         assert!(endpoints.is_healthy(&a, now));
-        endpoints.checked(&a, false, now);
+        endpoints.record_check(&a, false, now);
         assert!(!endpoints.is_healthy(&a, now));
         assert!(
             endpoints.is_healthy(&a, now + UNHEALTHY_FOR),
-            "nobody knows"
+            "an old failed check no longer counts"
         );
         assert_eq!(states(&endpoints, now), "b | a");
         assert!(endpoints.claim_check(&a, now + CHECK_INTERVAL));
-        endpoints.checked(&a, true, now);
+        endpoints.record_check(&a, true, now);
         assert!(endpoints.is_healthy(&a, now));
         assert!(!endpoints.claim_check(&gone, now) && !endpoints.is_healthy(&gone, now));
     }
@@ -183,7 +189,7 @@ mod tests {
         let now = Instant::now();
         let mut endpoints = Endpoints::new(WAIT);
         endpoints.replace(&urls("a b"), |end| end - 1);
-        endpoints.failed(&Url::from("a"), now);
+        endpoints.mark_failed(&Url::from("a"), now);
         assert!(!endpoints.replace(&urls("b a"), |_| 0));
         assert_eq!(states(&endpoints, now), "b | a");
         assert!(endpoints.replace(&urls("a c"), |_| 0));

@@ -30,7 +30,7 @@ pub fn document(event: &Bytes) -> Bytes {
     event.slice(begin.unwrap_or_default()..event.len() - 1)
 }
 
-/// A parsed block of an event stream.
+/// A parsed block of an event stream: an event, a progress report, or the end of history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Told {
     /// An event's index, and its block as encoded by [`event`].
@@ -46,7 +46,7 @@ pub enum Told {
 pub struct Reader {
     unread: BytesMut,
     /// The length of the prefix of `unread` that is known to contain no newline.
-    seen: usize,
+    scanned: usize,
     id: Option<u64>,
     document: Option<BytesMut>,
     is_cleared: bool,
@@ -60,9 +60,9 @@ impl Reader {
 
     /// Parses the next block, if it is complete.
     pub fn tell(&mut self) -> Option<Told> {
-        while let Some(end) = self.unread[self.seen..].iter().position(|&b| b == b'\n') {
-            let mut line = self.unread.split_to(self.seen + end + 1);
-            self.seen = 0;
+        while let Some(end) = self.unread[self.scanned..].iter().position(|&b| b == b'\n') {
+            let mut line = self.unread.split_to(self.scanned + end + 1);
+            self.scanned = 0;
             if line.starts_with(DATA) {
                 self.document = Some(line.split_off(DATA.len()));
             } else if let Some(id) = line.strip_prefix(b"id: ") {
@@ -85,7 +85,7 @@ impl Reader {
                 }
             }
         }
-        self.seen = self.unread.len();
+        self.scanned = self.unread.len();
         None
     }
 }

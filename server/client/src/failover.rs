@@ -230,8 +230,8 @@ impl Failover {
         let mut pending = pin!(self.request(addressed));
         let mut result = timeout(limit.min(SUSPECT_AFTER), &mut pending).await;
         if result.is_err() && limit > SUSPECT_AFTER {
-            // The caller may give up before the limit, so record the suspicion now.
-            self.endpoints().failed(endpoint, Instant::now());
+            // The caller may give up before the limit, so mark the endpoint as failed now.
+            self.endpoints().mark_failed(endpoint, Instant::now());
             result = timeout(limit - SUSPECT_AFTER, pending).await;
         }
         let mut response =
@@ -243,9 +243,9 @@ impl Failover {
             ));
         }
         if cannot_serve(request, response.status()) {
-            self.endpoints().failed(endpoint, Instant::now());
+            self.endpoints().mark_failed(endpoint, Instant::now());
         } else {
-            self.endpoints().served(endpoint);
+            self.endpoints().mark_served(endpoint);
         }
         response
             .extensions_mut()
@@ -299,11 +299,11 @@ impl Failover {
             .await;
         let is_healthy = response.is_ok_and(|response| response.status() == StatusCode::OK);
         self.endpoints()
-            .checked(endpoint, is_healthy, Instant::now());
+            .record_check(endpoint, is_healthy, Instant::now());
     }
 
     fn record_failure(&self, endpoint: &Url, reason: &str) {
-        self.endpoints().failed(endpoint, Instant::now());
+        self.endpoints().mark_failed(endpoint, Instant::now());
         if self.throttle.allow(endpoint.to_string()) {
             warn!(%endpoint, reason, "member did not respond; trying another");
         } else {

@@ -44,7 +44,8 @@ impl Service<Name> for Hosts {
     }
 }
 
-/// Builds a client that, for `https` URLs, checks servers with `verifier` and presents `pair`.
+/// Builds a pooled HTTP/1 client that, for `https` URLs, checks servers with `verifier` and
+/// presents `pair`.
 ///
 /// # Errors
 /// The cryptography provider supports no TLS version.

@@ -8,8 +8,9 @@ use quinn::{TransportConfig, VarInt};
 /// The full flow-control window of a connection, in each direction.
 pub const WINDOW_BYTES: u32 = 2 << 20;
 
-/// QUIC has no counterpart of the TCP reset that follows a killed process. Only silence tells.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// The idle timeout. QUIC has no counterpart of the TCP reset that follows a killed process, so
+/// only this timeout detects one.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE: Duration = Duration::from_secs(2);
 
 /// The settings of an end that accepts `requests_max` concurrent requests.
@@ -18,7 +19,7 @@ pub fn transport_config(requests_max: u32, window_bytes: u32) -> Arc<TransportCo
     config
         .max_concurrent_bidi_streams(requests_max.into())
         .max_concurrent_uni_streams(8_u32.into())
-        .max_idle_timeout(SILENCE_MAX.try_into().ok())
+        .max_idle_timeout(IDLE_TIMEOUT.try_into().ok())
         .keep_alive_interval(Some(KEEPALIVE))
         .initial_rtt(Duration::from_millis(100))
         .receive_window(window_bytes.into())

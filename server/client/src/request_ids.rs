@@ -42,11 +42,11 @@ impl RequestIds {
         let sequence = issued.last;
         issued.open.insert(sequence);
         let oldest = issued.open.first().expect("just inserted");
-        let name = format!("{}:{sequence}:{}", self.session, oldest - 1);
+        let header = format!("{}:{sequence}:{}", self.session, oldest - 1);
         drop(issued);
         let ids = Arc::clone(self);
-        let name = HeaderValue::try_from(name).expect("digits");
-        (RequestId { ids, sequence }, name)
+        let header = HeaderValue::try_from(header).expect("digits");
+        (RequestId { ids, sequence }, header)
     }
 
     fn issued(&self) -> MutexGuard<'_, Issued> {
@@ -68,19 +68,19 @@ mod tests {
     fn only_finished_writes_are_acknowledged() {
         let ids = Arc::new(RequestIds::new());
         let next = || {
-            let (number, name) = ids.next();
-            let name = name.to_str().expect("digits").to_owned();
-            let (session, rest) = name.split_once(':').expect("three fields");
+            let (id, header) = ids.next();
+            let header = header.to_str().expect("digits").to_owned();
+            let (session, rest) = header.split_once(':').expect("three fields");
             assert_eq!(session, ids.session.to_string());
-            (number, rest.to_owned())
+            (id, rest.to_owned())
         };
-        let (first, name) = next();
-        assert_eq!(name, "1:0");
-        let (second, name) = next();
-        assert_eq!(name, "2:0");
+        let (first, header) = next();
+        assert_eq!(header, "1:0");
+        let (second, header) = next();
+        assert_eq!(header, "2:0");
         drop(second);
-        let (_third, name) = next();
-        assert_eq!(name, "3:0");
+        let (_third, header) = next();
+        assert_eq!(header, "3:0");
         drop(first);
         assert_eq!(next().1, "4:2");
     }

@@ -154,8 +154,11 @@ impl ResumingWatch {
                         is_healthy: true,
                     });
                 }
-                self.failover.endpoints().failed(&endpoint, Instant::now());
+                self.failover
+                    .endpoints()
+                    .mark_failed(&endpoint, Instant::now());
             }
+            // Give up if no member has ever accepted this watch.
             self.start_index?;
             self.backoff.wait().await;
         }
@@ -170,7 +173,9 @@ impl Stream {
                 return Some(block);
             }
             let Ok(frame) = timeout(silence_max, self.body.frame()).await else {
-                failover.endpoints().failed(&self.endpoint, Instant::now());
+                failover
+                    .endpoints()
+                    .mark_failed(&self.endpoint, Instant::now());
                 break;
             };
             self.reader

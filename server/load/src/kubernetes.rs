@@ -1,8 +1,9 @@
-//! The requests of three Kubernetes API servers.
+//! A workload that imitates the requests of three Kubernetes API servers.
 //!
-//! Each update compares the object's revision. Of eight, five are pods or other objects of 1 to
-//! 8 KiB, one is an event with a lease, and two are node leases of 500 bytes. Each API server
-//! watches every resource with `prev_kv`, and one resource per second is listed in pages.
+//! Each update compares the object's revision. Of every eight objects, five are pods or other
+//! objects of 1 to 8 KiB, one is an event with a lease, and two are node leases of 500 bytes. Each
+//! API server watches every resource with `prev_kv`, and one resource per second is listed in
+//! pages.
 
 use std::cell::{Cell, RefCell};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -46,7 +47,8 @@ pub(super) struct ControlPlane {
     revisions: RefCell<Vec<i64>>,
     lease: i64,
     noise: Vec<u8>,
-    /// A value starts with the nanoseconds from here until its update was due.
+    /// The reference time. Each value starts with the time at which its update was due, in
+    /// nanoseconds since then.
     epoch: Instant,
     /// Acknowledged updates, and the events that have arrived.
     updates: Cell<usize>,
@@ -164,7 +166,10 @@ impl ControlPlane {
         let slot = usize::try_from(object).unwrap_or_default();
         loop {
             let known = self.revisions.borrow()[slot];
-            let response = session.client.txn(guarded(put.clone(), known)).await?;
+            let response = session
+                .client
+                .txn(compare_and_put(put.clone(), known))
+                .await?;
             let current = match response
                 .responses
                 .first()
@@ -236,7 +241,8 @@ impl ControlPlane {
         }
     }
 
-    /// Compacts to an earlier revision whose events have arrived, in each interval.
+    /// Periodically compacts to an earlier revision, once its events have arrived and no list needs
+    /// an older one.
     async fn compact(self: Rc<Self>, session: Rc<Session>, limit: Duration) -> Result<(), Failure> {
         loop {
             let revision = within(limit, session.revision()).await?;
@@ -264,7 +270,7 @@ fn validate(plan: &Plan) -> io::Result<()> {
 }
 
 /// Writes the object if it has the revision `known`, and otherwise reads it.
-fn guarded(put: pb::PutRequest, known: i64) -> pb::TxnRequest {
+fn compare_and_put(put: pb::PutRequest, known: i64) -> pb::TxnRequest {
     let only = |request| {
         vec![pb::RequestOp {
             request: Some(request),
@@ -317,7 +323,7 @@ fn noise() -> Vec<u8> {
         .collect()
 }
 
-/// An object keeps its size, and its content depends on `due`.
+/// Builds an object's value. Its size is fixed for each object, and its content depends on `due`.
 fn value(noise: &[u8], object: u64, due: u64) -> Bytes {
     let below = |number: u64, end: usize| usize::try_from(number % end as u64).unwrap_or_default();
     let length = match resource(object) {

@@ -14,7 +14,7 @@ use crate::error::{Cause, Error};
 const DEFAULT_FLAGS: [&str; 4] = [
     "--listen-client-urls=http://127.0.0.1:0",
     "--listen-peer-urls=http://127.0.0.1:0",
-    // Both are written in full at startup.
+    // Keep these small, because both are allocated in full at startup.
     "--wal-segment-bytes=4MiB",
     "--disk-reserve-bytes=0",
 ];

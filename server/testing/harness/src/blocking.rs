@@ -1,4 +1,4 @@
-//! The [HTTP client](crate::http) for threads. It needs no runtime, and returns its errors.
+//! A blocking form of the [HTTP client](crate::http). It needs no runtime, and returns its errors.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
