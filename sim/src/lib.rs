@@ -25,6 +25,17 @@
 //! | [`workload`], [`check`], [`options`] | clients; properties and reference model; profiles |
 //! | [`mod@env`], [`faults`], [`marks`], [`rng`] | clock, network, disk; faults; coverage marks |
 //!
+//! # Terms
+//!
+//! * *Core* is the crate `quorate_core`, which holds the code under test.
+//! * An ID such as D11 or R10 names a fault or a checked property in `docs/simulation.md`.
+//! * *True time* is the simulator's global virtual time. Members see only their own drifting
+//!   clocks.
+//! * A *released* item is part of a published version's API. Its name cannot change, and a released
+//!   enum cannot gain variants.
+//! * A run has a *fault phase* with random faults, and then a *heal phase* that checks for
+//!   progress.
+//!
 //! # Invariants
 //!
 //! * A run uses one thread and never iterates over a hash map.

@@ -2,7 +2,8 @@
 //!
 //! A seed produces a different run whenever the generator changes, but a plan stays valid. Only
 //! details such as normal message latency and the sectors lost in a power cut still come from the
-//! seed. They are keyed by occasion, so removing one item leaves the others unchanged.
+//! seed. They are keyed by [`Occasion`] (fault kind, place and sequence number), so removing one
+//! item leaves the others unchanged.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -74,15 +75,21 @@ impl End {
 pub struct Parameters {
     pub members: usize,
     pub clients: usize,
+    /// The clients' request timeout.
     pub patience: Duration,
+    /// The factor by which that timeout is longer in the fault phase.
     pub waits: u32,
+    /// The time between an input to a replica and the poll for its outputs.
     pub turn: Duration,
     pub segment_bytes: u64,
+    /// The mean interval between power-cut checks, in longest election timeouts.
     pub fork_every: u64,
     /// Whether the bootstrap simulation runs first.
     pub births: bool,
+    /// The percentage of corruptions that hit where a log was last overwritten.
     #[serde(default)]
     pub seams: u64,
+    /// The intensity of each fault kind.
     pub dials: Intensities,
     pub config: Config,
     pub settings: Settings,
@@ -338,7 +345,8 @@ pub struct Script {
     pub kills: Vec<(Time, u64)>,
     /// What each client still has to do.
     pub operations: BTreeMap<usize, VecDeque<PlannedOperation>>,
-    victims: BTreeMap<(Fault, u64), usize>,
+    /// The index of the node that each fault targets, by kind and sequence number.
+    targets: BTreeMap<(Fault, u64), usize>,
     /// The scheduled faults of kinds that [`Fault`] does not have.
     pub(crate) added: Vec<(Time, AnyOccasion)>,
 }
@@ -352,7 +360,7 @@ impl Script {
             strikes: Vec::new(),
             kills: Vec::new(),
             operations: BTreeMap::new(),
-            victims: BTreeMap::new(),
+            targets: BTreeMap::new(),
             added: plan.added_faults.clone(),
         };
         script
@@ -365,7 +373,7 @@ impl Script {
                 count,
             } = fault;
             if let Place::Node(node_index) = place {
-                script.victims.insert((fault, count), node_index);
+                script.targets.insert((fault, count), node_index);
             }
             if fault == Fault::CRASH && count >= LEADER_KILL {
                 script.kills.push((at, count - LEADER_KILL));
@@ -388,7 +396,7 @@ impl Script {
     /// The node that a scheduled fault targets.
     #[must_use]
     pub fn target(&self, fault: Fault, count: u64) -> usize {
-        self.victims.get(&(fault, count)).copied().unwrap_or(0)
+        self.targets.get(&(fault, count)).copied().unwrap_or(0)
     }
 }
 

@@ -103,10 +103,10 @@ fn three_hundred_swarm_seeds_pass_and_are_deterministic() {
 #[test]
 #[ignore = "slow; the sweep gate runs it"]
 fn every_profile_passes() {
-    let directed = Profile::ALL
+    let focused_profiles = Profile::ALL
         .into_iter()
         .filter(|&profile| profile != Profile::Swarm);
-    let runs: Vec<Run> = directed
+    let runs: Vec<Run> = focused_profiles
         .flat_map(|profile| (0..3).map(move |seed| Run { profile, seed }))
         .collect();
     for_each_run(&runs, |name| {

@@ -1,4 +1,5 @@
-//! The released names of renamed methods.
+//! Hidden aliases that keep the method names of earlier releases compiling. In each row, the old
+//! name is on the left of `=>` and the current one on the right.
 
 use std::cell::RefCell;
 use std::rc::Rc;

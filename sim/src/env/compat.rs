@@ -1,5 +1,7 @@
-//! Released items that the simulator no longer uses: the two ends of a snapshot transfer, as
-//! adapters to core's, and `Network::isolate`.
+//! Hidden items that remain only so that programs written for earlier releases compile.
+//!
+//! `Source` and the methods of `Incoming` adapt the old snapshot sender and receiver to core's. The
+//! simulator itself uses neither them nor `Network::isolate`.
 #![allow(missing_docs, reason = "hidden aliases of documented items")]
 
 use std::collections::BTreeSet;

@@ -15,7 +15,7 @@ use crate::rng::{Draw, Purpose, Seed};
 /// An encoded message.
 pub type Packet = Arc<[u8]>;
 
-/// The number of message kinds that N12 can drop selectively. Snapshots are the last kind.
+/// The number of message kinds, any one of which a fault can drop (N12). Snapshots are the last.
 pub const KINDS: u64 = 12;
 
 /// The message kind of a vote response.

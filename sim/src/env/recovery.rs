@@ -1,4 +1,7 @@
 //! Recovers a member's state from its simulated disk with the production WAL code.
+//!
+//! The *tables* hold the last checkpoint of the store. A *slice* is an immutable file that holds a
+//! part of the event history.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -122,6 +125,7 @@ fn open_log(
     disk.borrow_mut().evict_dropped_data();
     let hard_state = recovered.hard_state;
     let sole_voter = is_sole_voter(&recovered.entries);
+    // Reconcile the log with the checkpoint.
     let tail = recovered
         .beside(tables.applied, sole_voter)
         .map_err(|mismatch| Refusal::Broken(mismatch.to_string()))?;

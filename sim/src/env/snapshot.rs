@@ -1,4 +1,7 @@
 //! A snapshot's data at its sender and at its receiver.
+//!
+//! A snapshot consists of the rows of a checkpoint (the *tables*), and of the slices that it lists.
+//! A *slice* is an immutable file that holds a part of the event history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -1,4 +1,7 @@
-//! Checkpointed state: an in-memory stand-in for the tables, and the history slice files.
+//! Checkpointed state: the tables and the history slices.
+//!
+//! The *tables* are the rows of the last checkpoint, for which an in-memory map stands in here. A
+//! *slice* is an immutable file that holds a part of the event history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

@@ -1,9 +1,12 @@
-//! The IDs of all fault kinds: those of the released [`Fault`] enum, and those added since.
+//! The IDs of all fault kinds.
+//!
+//! The *released* kinds are the variants of [`Fault`], a published enum that cannot gain any. The
+//! *added* kinds are the later ones, which this file defines.
 //!
 //! To add a fault, add a row to the table below and inject it where the
-//! [`FaultSchedule`](super::schedule::FaultSchedule) allows. One with a `gap` is scheduled, and
-//! needs an arm in `Simulation::inject_added`. Seeds, plans, sweeps and the shrinker need no
-//! change.
+//! [`FaultSchedule`](super::schedule::FaultSchedule) allows. A fault with a nonzero `gap` is
+//! injected at scheduled times, and needs an arm in `Simulation::inject_added`. Seeds, plans,
+//! sweeps and the shrinker need no change.
 
 use std::fmt;
 use std::str::FromStr;

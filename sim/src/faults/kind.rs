@@ -1,6 +1,7 @@
-//! The released fault IDs, and the per-run intensities and counters of all kinds.
+//! The [`Fault`] enum, and the per-run intensities and counters of all fault kinds.
 //!
-//! New kinds go into [`id`](super::id).
+//! [`catalog`] describes each variant. The enum is published and cannot gain variants, so new kinds
+//! go into [`id`](super::id).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -126,7 +127,8 @@ pub struct Kind {
     /// For scheduled faults, the mean interval at full intensity, in longest election timeouts.
     /// Zero for faults that are decided per message, sync or clock.
     pub gap: u64,
-    /// Whether it can keep an unaffected member from becoming leader, which postpones V8.
+    /// Whether it can keep an unaffected member from becoming leader. Such a fault postpones the
+    /// check that a stalled leader steps down (V8).
     pub disturbs: bool,
     /// How the diagram shows it.
     pub shown: Shown,

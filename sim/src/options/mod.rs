@@ -1,4 +1,8 @@
 //! Profiles, and the parameters of a run as derived from its profile and seed.
+//!
+//! A *mixed* run has both v2 and v3 clients, and a *churn* run changes its members. Some public
+//! fields of [`Options`] keep unusual names from earlier releases, and have accessors with the
+//! usual ones.
 
 pub(crate) mod mix;
 mod profiles;
@@ -445,10 +449,11 @@ impl Options {
     }
 }
 
-/// The intensity of P9. One run in four starts in an old format, and at the lowest intensity
-/// usually stays there. Mixed runs upgrade quickly, since their v3 clients must wait for that.
+/// The intensity of rolling upgrades (P9). One run in four starts in an old cluster format, and at
+/// the lowest intensity usually stays there. Runs with v3 clients upgrade quickly, since those
+/// clients must wait for the upgrade.
 fn upgrade_intensity(run: Run, draw: &mut Draw) -> u64 {
-    // The bound of T4 leaves no time for additional restarts.
+    // The bound on expiry under leader changes (T4) leaves no time for additional restarts.
     if run.profile == Profile::LeaderKiller || !draw.one_in(4) {
         return 0;
     }

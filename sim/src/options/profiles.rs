@@ -117,8 +117,8 @@ impl Options {
             Profile::Rot => {
                 self.members = *draw.pick(&[3, 3, 5]);
                 self.target_overwritten_entries(draw.between(40, 95));
-                // Seal early so that even the last record may be corrupted, and keep log tails
-                // similar.
+                // An idle WAL records its end (the seal). Do that early, so that even the last
+                // record may be corrupted, and keep log tails similar.
                 self.config.seal_after = Duration::from_millis(draw.between(5, 40));
                 self.clients = self.clients.min(4);
                 self.operations = draw.between(100, 300);

@@ -102,7 +102,7 @@ impl Shrink {
             self.remove_time(parts);
             self.remove_faults(parts);
             self.remove_operations(parts);
-            self.remove_history(parts);
+            self.remove_writes_and_shift_watches(parts);
             self.try_earlier_faults();
             self.reset_parameters();
             on_progress(self);
@@ -138,7 +138,7 @@ impl Shrink {
         let options = self.plan.options();
         let length = self.plan.operations.len();
         for part in [32, 8, 2] {
-            let candidates = (1..=SHORTER_TRIED).map(|n| {
+            let candidates = (1..=SHORTER_RUNS_PER_LENGTH).map(|n| {
                 let mut shorter = options.clone();
                 shorter.run.seed = options.run.seed.wrapping_add(n);
                 shorter.operations = options.operations / u64::from(part);
@@ -264,10 +264,12 @@ impl Shrink {
             let counted = faults
                 .enumerate()
                 .filter(|(_, fault)| COUNTED_CRASHES.contains(fault));
-            let unused = unused_crash(&self.plan);
+            let unused = unused_crash_number(&self.plan);
             let candidates = counted
-                .take(COUNTED_TRIED)
-                .flat_map(|(index, _)| (0..CRASHES_TRIED).map(move |draw| (index, unused + draw)));
+                .take(COUNTED_CRASHES_PER_ROUND)
+                .flat_map(|(index, _)| {
+                    (0..TIMED_CRASH_VARIANTS).map(move |draw| (index, unused + draw))
+                });
             let candidates = candidates.map(|(index, count)| {
                 let mut plan = self.plan.clone();
                 let crash = &mut plan.faults[index].fault;
@@ -284,13 +286,13 @@ impl Shrink {
     /// Tries faults on earlier occasions, since one on the n-th message or write needs all the
     /// earlier ones.
     fn try_earlier_faults(&mut self) {
-        if self.plan.faults.len() > EARLIER_TRIED {
+        if self.plan.faults.len() > FAULTS_TO_MOVE_MAX {
             return;
         }
         loop {
             let faults = self.plan.faults.iter().enumerate();
             let counts = faults.flat_map(|(index, planned)| {
-                // The upper half of the number says what is counted.
+                // The high 32 bits identify the counter, and the low 32 bits are its value.
                 let counter_kind = planned.fault.count >> 32 << 32;
                 let count = planned.fault.count - counter_kind;
                 let parts = (0..16).map(|part| count * part / 16);
@@ -359,9 +361,9 @@ impl Shrink {
     }
 
     /// Removes writes, and lowers the start indexes of later watches to match.
-    fn remove_history(&mut self, parts: usize) {
+    fn remove_writes_and_shift_watches(&mut self, parts: usize) {
         let mut operations = self.plan.operations.iter_mut();
-        if operations.all(|operation| since(operation).is_none()) {
+        if operations.all(|operation| watch_start(operation).is_none()) {
             return;
         }
         self.remove_ranges(
@@ -370,7 +372,7 @@ impl Shrink {
             |plan, range| {
                 let start = range.start;
                 let removed = plan.operations.drain(range).filter(is_write).count() as u64;
-                for since in plan.operations[start..].iter_mut().filter_map(since) {
+                for since in plan.operations[start..].iter_mut().filter_map(watch_start) {
                     since.0 = since.0.saturating_sub(removed).max(1);
                 }
             },
@@ -482,19 +484,19 @@ fn with_extra_time(plan: &Plan) -> Plan {
 const COUNTED_CRASHES: [Fault; 2] = [Fault::SYNC_ERROR, Fault::CRASH_MID_STEP];
 
 /// How many of those crashes are tried in one round.
-const COUNTED_TRIED: usize = 4;
+const COUNTED_CRASHES_PER_ROUND: usize = 4;
 
 /// How many variants of a timed crash are tried. They differ in power loss and downtime.
-const CRASHES_TRIED: u64 = 8;
+const TIMED_CRASH_VARIANTS: u64 = 8;
 
 /// How many shorter runs are tried, of each length.
-const SHORTER_TRIED: u64 = 200;
+const SHORTER_RUNS_PER_LENGTH: u64 = 200;
 
 /// Earlier occasions are tried only for a plan with at most this many faults.
-const EARLIER_TRIED: usize = 4;
+const FAULTS_TO_MOVE_MAX: usize = 4;
 
 /// A sequence number that none of the plan's crashes has.
-fn unused_crash(plan: &Plan) -> u64 {
+fn unused_crash_number(plan: &Plan) -> u64 {
     plan.faults
         .iter()
         .map(|planned| planned.fault)
@@ -565,7 +567,7 @@ fn is_write(operation: &PlannedOperation) -> bool {
 }
 
 /// The start index of a watch, if it has one.
-fn since(operation: &mut PlannedOperation) -> Option<&mut V2Index> {
+fn watch_start(operation: &mut PlannedOperation) -> Option<&mut V2Index> {
     match operation.details_mut().request_mut() {
         PlannedRequest::Watch { since, .. } => since.as_mut(),
         PlannedRequest::Write(_) | PlannedRequest::Read(_) => None,

@@ -188,9 +188,9 @@ pub fn default_run(seed: u64) -> Run {
 /// The profile for a seed of the default sweep, apart from churn.
 #[must_use]
 pub fn default_profile(seed: u64) -> Profile {
-    let directed = &Profile::ALL[1..];
+    let focused_profiles = &Profile::ALL[1..];
     match (seed % 5, usize::try_from(seed / 5)) {
-        (4, Ok(round)) => directed[round % directed.len()],
+        (4, Ok(round)) => focused_profiles[round % focused_profiles.len()],
         (_, _) => Profile::Swarm,
     }
 }

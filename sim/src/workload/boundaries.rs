@@ -51,7 +51,8 @@ pub(super) fn apply(request: &mut PlannedRequest, draw: &mut Draw) {
     }
 }
 
-/// A number within one of the limit of a 32- or 64-bit integer, or of as many nanoseconds.
+/// A number at most 1 away from a limit of 32- or 64-bit integers, or from such a 64-bit limit
+/// converted from nanoseconds to seconds.
 fn number(draw: &mut Draw) -> u64 {
     let limit = *draw.pick(&[
         1 << 31,

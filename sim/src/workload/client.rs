@@ -5,6 +5,9 @@
 //!
 //! Public fields keep their released names, which plans also use: `seat` is a node's index, `asked`
 //! and `wish` are the request, and `pace` is a watcher's credit and reading time.
+//!
+//! A watch's *credit* is the number of events that the member may send before the client grants
+//! more.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

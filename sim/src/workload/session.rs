@@ -1,6 +1,8 @@
-//! Generates the users, roles and requests of restricted clients.
+//! Generates the users, roles and requests of *restricted clients*: those that log in and are
+//! subject to permissions.
 //!
-//! A few keys and permissions that nest and touch make about half of the requests allowed.
+//! The keys and the permitted ranges are few, and they nest and adjoin, so that about half of the
+//! requests are allowed.
 
 use std::time::Duration;
 
@@ -15,9 +17,9 @@ use quorate_core::store::{
 use crate::check::session::{Intent, Login, StreamRequest};
 use crate::rng::Draw;
 
-/// Has the root role throughout a run.
+/// The user that has the root role throughout a run.
 pub(crate) const ADMIN: &str = "admin";
-/// The names of locks and elections. Each is a prefix of the next, but their keys do not overlap.
+/// The names of locks and elections. One is a prefix of the other, but their keys do not overlap.
 pub(crate) const QUEUES: [&str; 4] = ["/app/lock", "/app/lock", "/app/lock", "/app/lock0"];
 /// The leases that restricted clients share.
 pub(crate) const LEASES: [i64; 2] = [7_001, 7_002];
@@ -188,8 +190,9 @@ fn op(value: &Value, depth: u32, draw: &mut Draw) -> Op {
     }
 }
 
-/// A v3 request. `value` is unique in the run. About half are drawn until they are writes that
-/// `permissions` allow, so that the checks on stored keys decide them.
+/// A v3 request. `value` is unique in the run. About half of the time, this draws again until it
+/// finds a write that `permissions` allow, so that the checks on the stored keys decide the
+/// outcome.
 pub(crate) fn call(value: &Value, permissions: Permissions<'_>, draw: &mut Draw) -> Intent {
     let tries = if draw.percent(45) { 12 } else { 0 };
     let mut requests = (0..tries).map(|_| Request::Kv(op(value, 0, draw)));

@@ -84,10 +84,11 @@ pub(super) struct Generator<'a> {
     pub memory: &'a mut Memory,
     /// Unique to this operation.
     pub tag: String,
-    /// K8: the extra bytes of the first value.
+    /// The extra bytes of the first value, for a large request (K8).
     pub padding: usize,
     /// Whether no history limit is reached in this run.
     pub keeps_history: bool,
+    /// Whether the run has purge requests, which erase old values from disk.
     pub purges: bool,
     pub draw: &'a mut Draw,
 }
@@ -169,7 +170,8 @@ impl Generator<'_> {
         }))
     }
 
-    /// A v2 client's key, or now and then its parent or a child, which causes shadowing.
+    /// A v2 client's key, or now and then its parent or a child. A v3 put to one of those can hide
+    /// (*shadow*) a key from v2.
     fn path(&mut self) -> Path {
         let path = choose(self.paths, self.draw);
         match self.draw.below(12) {

@@ -1,4 +1,7 @@
 //! Corrupts the durable WAL records of a stopped node (D6 to D10).
+//!
+//! A *seal* is a small record in a separate file, with which an idle WAL notes where it ends.
+//! Without a seal, a corrupt last record looks like a write that a crash interrupted.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +10,7 @@ use super::{Disk, Inode, SECTOR, Sector, is_segment, sectors};
 use crate::faults::kind::Fault;
 use crate::rng::Draw;
 
-/// The file in which an idle WAL records its last write.
+/// The file that holds the seals.
 const SEALS: &str = "wal.seals";
 
 /// Corruption favors this many of the latest records.

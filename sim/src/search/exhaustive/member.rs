@@ -98,7 +98,7 @@ impl Member {
         let now = Instant(0) + QUANTUM * u32::from(cluster.bounds.pipeline);
         let disk = Disk::default();
         Self {
-            replica: open(cluster, node_index, &disk, now, 0),
+            replica: start_replica(cluster, node_index, &disk, now, 0),
             disk,
             now,
             starts: 0,
@@ -264,7 +264,7 @@ impl Member {
         }
         self.disk.received.clear();
         self.starts += 1;
-        self.replica = open(cluster, node_index, &self.disk, self.now, self.starts);
+        self.replica = start_replica(cluster, node_index, &self.disk, self.now, self.starts);
         let Disk {
             hard_state,
             entries,
@@ -427,7 +427,14 @@ impl fmt::Display for MemberEvent<'_> {
     }
 }
 
-fn open(cluster: &Cluster, node_index: usize, disk: &Disk, now: Instant, starts: u64) -> Replica {
+/// Starts a replica from `disk`. `starts` is the number of restarts so far.
+fn start_replica(
+    cluster: &Cluster,
+    node_index: usize,
+    disk: &Disk,
+    now: Instant,
+    starts: u64,
+) -> Replica {
     let recovered = RecoveredState {
         birth: cluster.bootstrap.clone(),
         node: cluster.nodes[node_index],
@@ -439,7 +446,7 @@ fn open(cluster: &Cluster, node_index: usize, disk: &Disk, now: Instant, starts:
         held: None,
         seed: (node_index as u64) << 32 | starts,
     };
-    if !cluster.bounds.is_running() {
+    if !cluster.bounds.starts_with_leader() {
         return Replica::new(cluster.config.clone(), recovered, now);
     }
     let mut options = ClusterOptions::new(ClusterSecret([0; 32]));

@@ -96,7 +96,7 @@ impl From<Budget> for Bounds {
 
 impl Bounds {
     /// Whether the search begins with a leader.
-    fn is_running(&self) -> bool {
+    fn starts_with_leader(&self) -> bool {
         self.heartbeats > 0
             || self.learners > 0
             || self.pipeline
@@ -155,7 +155,7 @@ pub fn search_within(bounds: Bounds) -> Report {
 impl fmt::Display for Bounds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.budget)?;
-        if !self.is_running() {
+        if !self.starts_with_leader() {
             return Ok(());
         }
         let pipeline = if self.pipeline { ", pipelined" } else { "" };

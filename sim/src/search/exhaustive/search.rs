@@ -1,4 +1,7 @@
 //! Breadth-first exploration, so that the first failure found is a shortest one.
+//!
+//! Member states, checker states, messages and inboxes are interned. A `u32` named `member`,
+//! `checker_state`, `message` or `inbox` is the ID of such a value.
 
 use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -293,7 +296,7 @@ impl Search {
                 let has_effect = member != state.members[node_index];
                 let starts_round = matches!(body, MessageBody::ReadIndex { .. }) && has_effect;
                 matches!(body, MessageBody::Propose { .. })
-                    || starts_round && self.cluster.bounds.is_running()
+                    || starts_round && self.cluster.bounds.starts_with_leader()
             }),
             EventKind::ElectionTimeout
             | EventKind::LeaderContactLost

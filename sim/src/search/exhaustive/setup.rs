@@ -17,7 +17,7 @@ use crate::world::node::identity;
 pub(super) fn start(cluster: &mut Cluster, checks: &mut Checks) -> Vec<Member> {
     let voters = cluster.bootstrap.nodes().count();
     let mut members: Vec<_> = (0..voters).map(|it| Member::new(cluster, it)).collect();
-    if !cluster.bounds.is_running() {
+    if !cluster.bounds.starts_with_leader() {
         return members;
     }
     // A sole voter campaigns as soon as it runs.

@@ -18,9 +18,11 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Remaining {
     pub(super) elections: u8,
+    /// How often a follower may still lose contact with its leader without campaigning.
     pub(super) lapses: u8,
     pub(super) heartbeats: u8,
     pub(super) crashes: u8,
+    /// How many more disk writes may stay in flight instead of completing immediately.
     pub(super) slow: u8,
     pub(super) snapshots: u8,
     pub(super) operations: u8,
@@ -77,7 +79,11 @@ impl State {
                 snapshots: budget.snapshots,
                 operations: budget.operations.len(),
             },
-            touched: if bounds.is_running() { u8::MAX } else { 0 },
+            touched: if bounds.starts_with_leader() {
+                u8::MAX
+            } else {
+                0
+            },
         }
     }
 
@@ -86,8 +92,8 @@ impl State {
         self.touched & (1 << node_index) != 0
     }
 
-    /// Whether to explore events at `node_index`. Untouched members are symmetric, so only the
-    /// first is.
+    /// Whether to explore events at `node_index`. Members that have handled no event are symmetric,
+    /// so only the first of them is explored.
     pub(super) fn may_touch(&self, node_index: usize) -> bool {
         self.is_touched(node_index) || (0..node_index).all(|before| self.is_touched(before))
     }
