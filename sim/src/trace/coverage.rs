@@ -1,11 +1,13 @@
-//! Coverage marks: rare situations that a sweep must reach in order to pass.
+//! Counts coverage marks: rare situations that a sweep of many seeds must reach in order to pass.
+//!
+//! This file defines the marks of the published [`Mark`] enum, and [`crate::marks`] the later ones.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::marks::{NAMES as ADDED_NAMES, Reached};
 
-/// Whether a sweep must reach a mark.
+/// Whether a sweep must reach a mark. `Due` means that the mark is required.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
     /// A sweep of [`SEEDS`] must reach it.

@@ -13,9 +13,16 @@ use crate::workload::client::{Attempt, digest};
 
 /// A scheduled event.
 ///
-/// `seat` is a node's index, `incarnation` the number of its process, `letter` a request attempt
-/// and `parcel` the index of a stored snapshot. These names are released, so the simulator creates
-/// events with the constructors below.
+/// The variants and fields are published API, so they keep their names. The simulator creates
+/// events with the constructors below, which use the usual terms.
+///
+/// | Field | Meaning |
+/// |---|---|
+/// | `seat` | The index of the node |
+/// | `incarnation` | The number of the node's process, so that a later process ignores the event |
+/// | `letter` | One attempt of a client's request |
+/// | `parcel` | The index of a snapshot that was kept for replay |
+/// | `count` | The event's sequence number among those of its kind |
 #[expect(missing_docs, reason = "the enum's documentation explains the fields")]
 #[derive(Clone, Debug)]
 pub enum Event {
@@ -41,13 +48,13 @@ pub enum Event {
     LogRetry { seat: usize, incarnation: u64 },
     /// The checkpoint thread is done with its job.
     CheckpointDone { seat: usize, incarnation: u64 },
-    /// A slice of history has been read.
+    /// A file of event history (a slice) has been read from disk.
     SliceRead {
         seat: usize,
         incarnation: u64,
         slice: SliceId,
     },
-    /// The next piece of a snapshot arrives.
+    /// The header or the next frame of a snapshot transfer arrives.
     Piece { transfer: u64 },
     /// A received snapshot becomes durable.
     SnapshotStored {
@@ -63,9 +70,9 @@ pub enum Event {
         last: LogId,
         delivered: bool,
     },
-    /// An old snapshot arrives once more.
+    /// An old snapshot is replayed to a node.
     SnapshotAgain { seat: usize, parcel: usize },
-    /// A snapshot has replaced the tables.
+    /// An installed snapshot has replaced the node's checkpoint tables.
     Switched { seat: usize, incarnation: u64 },
     /// The pause of a node may be over.
     Resume { seat: usize },
@@ -77,11 +84,11 @@ pub enum Event {
     Started { seat: usize, incarnation: u64 },
     /// A process crashes during recovery.
     FailStart { seat: usize, incarnation: u64 },
-    /// A crash that was armed earlier is triggered.
+    /// A process crashes, at a time that an earlier fault injection chose.
     Burn { seat: usize, incarnation: u64 },
     /// The time allowed for a graceful shutdown ends.
     Stopped { seat: usize, incarnation: u64 },
-    /// The transport gives up on a peer for now.
+    /// The transport reports that a peer is unreachable.
     GaveUp { seat: usize, peer: usize },
     /// A fault is injected.
     Strike { fault: Fault, count: u64 },
@@ -130,7 +137,7 @@ pub enum Event {
         stream: u64,
         watch: WatchId,
     },
-    /// A power cut is simulated on copies of the disks (R11).
+    /// Checks on copies of all disks that a power cut now would lose no acknowledged write (R11).
     Fork { count: u64 },
     /// Random faults end and the heal phase begins.
     Heal,
@@ -140,7 +147,7 @@ pub enum Event {
     Tick,
 }
 
-/// Defines a constructor for each row.
+/// Defines a constructor for each row: `name(arguments) => Variant { fields }`.
 macro_rules! constructors {
     ($($name:ident($($argument:ident: $type:ty),*) => $variant:ident $fields:tt,)*) => {
         impl Event {$(
@@ -233,7 +240,7 @@ impl Event {
     #[must_use]
     pub fn kind_and_subject(&self) -> (u8, u64) {
         match *self {
-            // Deferred events go before new ones.
+            // First, so that the events that a pause deferred run before new ones.
             Self::Resume { seat: node } => (0, node as u64),
             Self::Arrive {
                 letter: ref attempt,

@@ -19,7 +19,7 @@ pub const PROCESS_END: u8 = 103;
 pub const RESPONSE: u8 = 104;
 /// The bootstrap simulation has run.
 pub const BOOTSTRAP: u8 = 105;
-/// A restricted client or one of its tasks acts.
+/// A client that is subject to permissions acts, or a server task that handles its call.
 pub(crate) const SESSION: u8 = 140;
 
 /// The hash of a run so far. Equal runs have equal hashes, and neither checking nor logging changes

@@ -1,4 +1,5 @@
-//! The event queue, with the events that the released [`Event`] enum cannot gain.
+//! The event queue of a simulation. Besides [`Event`]s it holds the newer kinds of event, because
+//! that published enum cannot gain variants.
 
 use super::deferred::{Backup, DeferredReply};
 use super::queue::{Queue, Ranked};

@@ -3,6 +3,9 @@
 //! This is a separate small simulation before the main run. The seed picks the next pending action,
 //! so any order can occur. When an old disk is restored after being replaced (P8), two clusters may
 //! claim it and bootstrap may not finish; the other properties are still checked.
+//!
+//! To bootstrap, the initial members must agree on one *record*, which lists each of them with its
+//! disk ID. Each member stores the record and sends its peers a confirmation.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Peer handshakes, decided by core's roster.
+//! Simulates the handshakes between peers. Core's *roster*, the transport's list of known peers,
+//! decides from a peer's first message (its *hello*) whether to admit it.
 //!
 //! A connection is made when a node starts or a message arrives, and each direction is admitted on
 //! its own. The connection of a removed member stays open, so that the replica must ignore it too.

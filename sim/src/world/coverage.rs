@@ -1,4 +1,7 @@
-//! Detects the situations that coverage marks stand for.
+//! Observes a run, and records the rare situations that it reaches as coverage marks.
+//!
+//! [`Mark`] describes each situation. A sweep of many seeds fails if none of them reaches a
+//! required one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,6 +55,7 @@ struct NodeRecord {
     incarnation: u64,
     role_and_term: Option<(Role, Term)>,
     reads: usize,
+    /// Whether its log was corrupt and not yet repaired.
     impaired: bool,
     is_disk_full: bool,
     oldest_index: V2Index,
@@ -78,7 +82,7 @@ struct NodeRecord {
 
 impl NodeRecord {
     /// Forgets the configuration entries from index `from` on, and returns their number.
-    fn cut_configurations(&mut self, from: Index) -> usize {
+    fn truncate_configurations(&mut self, from: Index) -> usize {
         let kept = self.configurations.partition_point(|&index| index < from);
         self.configurations.drain(kept..).len()
     }
@@ -187,7 +191,7 @@ impl CoverageTracker {
             return;
         };
         record.just_installed = false;
-        let truncated = record.cut_configurations(first.id.index);
+        let truncated = record.truncate_configurations(first.id.index);
         self.marks
             .add_if(truncated > 0, Mark::ConfigurationTruncated);
         let changes = write
@@ -446,7 +450,7 @@ impl CoverageTracker {
     pub(super) fn on_start(&mut self, node_index: usize, replica: &Replica) {
         let raft = replica.raft();
         let record = &mut self.records[node_index];
-        let lost = record.cut_configurations(raft.last().index.next());
+        let lost = record.truncate_configurations(raft.last().index.next());
         self.marks
             .add_if(lost >= 2, Mark::TwoConfigurationsTruncated);
         let torn = std::mem::take(&mut record.torn);

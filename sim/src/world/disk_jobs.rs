@@ -1,4 +1,7 @@
 //! Runs WAL writes, checkpoints and history reads in virtual time.
+//!
+//! A *job* is a batch of disk operations that completes after one simulated latency. A *slice* is
+//! an immutable file that holds a part of the event history.
 
 use std::time::Duration;
 
@@ -16,8 +19,9 @@ use crate::rng::{Draw, Purpose};
 use crate::trace::event::Event;
 use crate::world::node::{Checkpointing, LogTask, Process, Retry, WalJob};
 
-/// Separates the occasions of history reads from those of WAL recovery.
-const SLICES: u64 = 1 << 42;
+/// Set in the sequence number of a history read, so that its faults differ from those of WAL
+/// recovery.
+const SLICE_READ_BIT: u64 = 1 << 42;
 
 impl Simulation {
     /// Starts the WAL thread's next job, if it is idle.
@@ -81,7 +85,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// D11: at full intensity, arms a sync error for one job in `one_in`.
+    /// May make a sync of this job fail (D11). At full intensity, that is one job in `one_in`.
     pub(super) fn arm_sync_error(&self, node_index: usize, job: u64, one_in: u64) {
         let intensity = self.faults.intensity(Fault::SYNC_ERROR);
         if intensity == 0 {
@@ -104,7 +108,8 @@ impl Simulation {
         }
     }
 
-    /// D11: whether the armed error occurred. If so, core must report it and leave the disk alone.
+    /// Whether the armed sync error (D11) occurred. If so, core must report it and must not use the
+    /// disk afterwards.
     pub(super) fn sync_failed(
         &mut self,
         node_index: usize,
@@ -133,27 +138,27 @@ impl Simulation {
         }
         let disk = self.nodes[node_index].disk.clone();
         let process = self.nodes[node_index].running_mut();
-        let Some(writing) = process.writing.take_if(|writing| writing.number == job) else {
+        let Some(finished) = process.writing.take_if(|it| it.number == job) else {
             return Ok(());
         };
-        if writing.fails {
+        if finished.fails {
             let mut draw = self.seed.draw(
                 Purpose::DiskLatency,
                 streams::DROPPED_DATA | node_index as u64,
                 job,
             );
-            disk.borrow_mut().fail_sync(writing.job, &mut draw);
+            disk.borrow_mut().fail_sync(finished.job, &mut draw);
             self.exit_on_sync_error(node_index);
             return Ok(());
         }
-        disk.borrow_mut().complete(writing.job);
-        if writing.replaces {
+        disk.borrow_mut().complete(finished.job);
+        if finished.replaces {
             disk.borrow_mut().note_overwrite();
         }
-        let fullness_changed = writing.full != process.disk_full;
-        process.disk_full = writing.full;
-        self.checks.on_writes_durable(node_index, &writing.writes);
-        let (trims, has_space) = writing.trims;
+        let fullness_changed = finished.full != process.disk_full;
+        process.disk_full = finished.full;
+        self.checks.on_writes_durable(node_index, &finished.writes);
+        let (trims, has_space) = finished.trims;
         self.checks.on_trimmed(node_index, trims, !has_space);
         let host = self.hosts[node_index].as_mut().expect("the process runs");
         let purged = host.log_purge.result.take();
@@ -161,13 +166,13 @@ impl Simulation {
             self.checks
                 .on_log_rotated(node_index, last, self.limits.segment_bytes);
         }
-        if !writing.full {
+        if !finished.full {
             let (bytes, segment) = (process.wal.disk_bytes(), self.limits.segment_bytes);
             self.checks.check_wal_size(node_index, bytes, segment)?;
         }
-        self.record_durable(node_index, &writing.writes);
-        self.coverage.on_durable(node_index, &writing.writes);
-        if writing.replaces {
+        self.record_durable(node_index, &finished.writes);
+        self.coverage.on_durable(node_index, &finished.writes);
+        if finished.replaces {
             // Crash soon (P2), to check that overwritten entries do not come back.
             self.arm_crash_within(
                 node_index,
@@ -177,10 +182,10 @@ impl Simulation {
             );
         }
         if fullness_changed {
-            self.feed_input(node_index, Input::DiskFull(writing.full));
+            self.feed_input(node_index, Input::DiskFull(finished.full));
             self.reclaim_space(node_index, None)?;
         }
-        if writing.full {
+        if finished.full {
             self.faults.count(Fault::FULL_DISK);
             self.schedule_wal_retry(node_index);
         }
@@ -190,13 +195,13 @@ impl Simulation {
                 return Ok(());
             }
         }
-        if let Some(last) = writing.writes.last() {
+        if let Some(last) = finished.writes.last() {
             let through = last.seq;
             self.step_replica(node_index, Input::Persisted { through })?;
         } else if fullness_changed {
             self.request_poll(node_index)?;
         }
-        let is_stuck = writing.full && writing.writes.is_empty();
+        let is_stuck = finished.full && finished.writes.is_empty();
         if is_stuck || !self.is_current_process(node_index, incarnation) {
             Ok(())
         } else {
@@ -323,7 +328,7 @@ impl Simulation {
             return Ok(());
         }
         node.jobs += 1;
-        let count = SLICES | node.jobs;
+        let count = SLICE_READ_BIT | node.jobs;
         let mut draw = self
             .seed
             .draw(Purpose::DISK_CORRUPTION, node_index as u64, count);

@@ -1,4 +1,7 @@
 //! Feeds inputs to replicas and carries out their outputs.
+//!
+//! This stands in for the runtime's driver. `self.now` is the simulator's true time, and `local` is
+//! the reading of a node's own clock.
 
 use std::time::Duration;
 
@@ -30,7 +33,7 @@ use crate::world::node::{LogTask, PendingRequest, Process};
 
 /// The most polls that a replica gets to find the history that a watch needs.
 const SCANS_MAX: usize = 10;
-/// The time that a unit of counted work takes.
+/// The simulated time for one unit of the work that a replica counts in `work_done`.
 const WORK_UNIT_NANOS: u64 = 200;
 
 impl Simulation {
@@ -140,7 +143,7 @@ impl Simulation {
     /// Polls a replica now, or schedules that if it has a poll delay or is paused.
     pub(super) fn request_poll(&mut self, node_index: usize) -> Verdict {
         let mut delay = self.options.poll_delay();
-        if self.is_last_slow && node_index == self.options.members - 1 {
+        if self.has_slow_cpu && node_index == self.options.members - 1 {
             delay += Duration::from_micros(self.faults.scale(Fault::SLOW_CPU, 20_000));
         }
         let (is_unpaused, incarnation) = (

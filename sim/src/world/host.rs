@@ -31,7 +31,7 @@ pub(super) fn hash_checks(seed: Seed, nodes: &[NodeId]) -> HashChecks {
     checks
 }
 
-/// The state of a node's current or latest process, besides the released [`Process`].
+/// The state of a node's current or latest process that the published [`Process`] has no field for.
 ///
 /// [`Process`]: super::node::Process
 #[derive(Debug)]
@@ -59,7 +59,7 @@ impl Simulation {
         });
         self.hash_checks.members.remove(&self.nodes[node_index].id);
         let process = self.nodes[node_index].running();
-        self.adopt_tables(node_index, slices_of(process.replica.store()))
+        self.reset_space_policy(node_index, slices_of(process.replica.store()))
     }
 
     /// Steps the comparison of state hashes (E6) after a poll.

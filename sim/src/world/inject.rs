@@ -1,4 +1,7 @@
 //! Injects the faults that occur at scheduled times.
+//!
+//! A fault's `count` is its sequence number among the injections of its kind. The *added* kinds are
+//! those that the published [`Fault`] enum does not have.
 
 use std::mem;
 use std::time::Duration;
@@ -182,7 +185,7 @@ impl Simulation {
             Fault::CRASH => self.crash_node(injection),
             Fault::CRASH_MID_STEP => self.arm_crash(injection),
             Fault::POWER_LOSS => self.cut_power(injection),
-            Fault::PAUSE => self.suspend_process(injection),
+            Fault::PAUSE => self.pause_process(injection),
             Fault::UNKNOWN_PEER => return self.connect_unknown_peer(injection),
             Fault::UPGRADE => {
                 self.count_injection(&injection, node_index);
@@ -281,7 +284,7 @@ impl Simulation {
     }
 
     /// Pauses a process (P5).
-    fn suspend_process(&mut self, mut injection: Injection) {
+    fn pause_process(&mut self, mut injection: Injection) {
         let node_index = injection.node_index();
         if self.nodes[node_index].process().is_none() {
             return;

@@ -1,4 +1,8 @@
 //! Starts and crashes processes, and corrupts their disks while they are down.
+//!
+//! A member that has lost log entries is under *repair*: it neither votes nor counts toward a
+//! quorum until the leader has sent them again. A node is `impaired` from the corruption until
+//! then.
 
 use std::time::Duration;
 
@@ -20,10 +24,10 @@ use crate::trace::event::Event;
 use crate::workload::client::AttemptId;
 use crate::world::node::{Process, Waiting};
 
-/// Separates the occasions of crashes during log repair from the others.
-const REPAIR: u64 = 1 << 32;
-/// Separates sync errors during recovery from those of WAL jobs.
-const RECOVERY: u64 = 1 << 45;
+/// Set in the sequence number of a crash during log repair, to tell it from other crashes.
+const REPAIR_BIT: u64 = 1 << 32;
+/// Set in the sequence number of a sync error during recovery, to tell it from those of WAL jobs.
+const RECOVERY_BIT: u64 = 1 << 45;
 
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,7 +45,7 @@ impl Simulation {
             return Ok(());
         }
         let incarnation = self.nodes[node_index].incarnation;
-        self.arm_sync_error(node_index, RECOVERY | incarnation, 8);
+        self.arm_sync_error(node_index, RECOVERY_BIT | incarnation, 8);
         let node = &mut self.nodes[node_index];
         let mut draw = self
             .seed
@@ -69,7 +73,7 @@ impl Simulation {
             impaired,
             replica_seed,
         );
-        if self.sync_failed(node_index, RECOVERY | incarnation, recovered.is_err())? {
+        if self.sync_failed(node_index, RECOVERY_BIT | incarnation, recovered.is_err())? {
             let disk = &self.nodes[node_index].disk;
             let job = disk.borrow_mut().take_job();
             disk.borrow_mut().fail_sync(job, &mut draw);
@@ -136,7 +140,7 @@ impl Simulation {
         )?;
         self.checks.on_wal_recovered(node_index, wal.disk_bytes());
         let local = node.clock.read(self.now);
-        self.note_start_on_copy(node_index);
+        self.on_start_after_rollback(node_index);
         let options = self.select_version(node_index, &recovered);
         let mut replica =
             Replica::with_cluster(self.options.config.clone(), recovered, options, local);
@@ -199,7 +203,7 @@ impl Simulation {
         );
         let fails = draw.percent(self.faults.scale(Fault::CRASH_IN_RECOVERY, 60));
         let place = Place::Node(node_index);
-        let count = REPAIR | incarnation;
+        let count = REPAIR_BIT | incarnation;
         if self.nodes[node_index].is_impaired()
             && self
                 .faults

@@ -134,21 +134,23 @@ pub(crate) struct Simulation {
     pub(crate) nodes: Vec<Node>,
     /// By node index, once it has started.
     hosts: Vec<Option<Host>>,
-    /// By node index: the slices that are durably marked as evicted.
+    /// By node index: the history files (slices) that are durably marked as evicted to free space.
     evicted: Vec<BTreeSet<SliceId>>,
-    /// By node index: the last purge that is durably marked as finished.
+    /// By node index: the last purge (erasure of old values) that is durably marked as finished.
     purged: Vec<Option<quorate_core::Index>>,
     /// The hash of each checkpoint that was sent as a snapshot.
     state_hashes: BTreeMap<LogId, u128>,
     hash_checks: HashChecks,
+    /// The simulator's view of the membership.
     roster: Roster,
     operator: Operator,
+    /// The server tasks of the clients that are subject to permissions.
     sessions: session::Sessions,
     versions: Vec<Version>,
     /// P8: copies of disks, by node index.
     disk_copies: BTreeMap<usize, DiskCopy>,
-    /// P6: the last initial member is slow.
-    is_last_slow: bool,
+    /// Whether the last initial member has a slow CPU (P6).
+    has_slow_cpu: bool,
     /// Each node's counted work at the end of its last poll.
     work_done: BTreeMap<usize, u64>,
     /// The clients; the last one only configures and probes.
@@ -247,7 +249,7 @@ impl Simulation {
         });
         let nodes: Vec<Node> = nodes.collect();
         // With a slow CPU (P6), one node handles many inputs per poll.
-        let is_last_slow = faults.try_inject(
+        let has_slow_cpu = faults.try_inject(
             Fault::SLOW_CPU,
             Place::Node(members - 1),
             0,
@@ -278,7 +280,7 @@ impl Simulation {
                 .map(|node_index| Version::initial(&options, node_index))
                 .collect(),
             disk_copies: BTreeMap::new(),
-            is_last_slow,
+            has_slow_cpu,
             work_done: BTreeMap::new(),
             clients: (0..=options.clients)
                 .map(|n| Client::new(n, &options))
@@ -342,7 +344,8 @@ impl Simulation {
         self.check_history()
     }
 
-    /// Runs the small simulations that precede the main one: bootstrap and the drills.
+    /// Runs the small simulations that precede the main one: bootstrap, and the [`drills`] of
+    /// single components.
     fn run_preludes(&mut self) -> Verdict {
         let (stats, verdict) = if self.options.simulates_bootstrap() {
             bootstrap::simulate(

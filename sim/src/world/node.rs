@@ -4,6 +4,10 @@
 //!
 //! The public fields keep their released names. Other modules use the methods instead of the less
 //! obvious ones, such as `life` (the process state) and `fuse` (an armed crash).
+//!
+//! The *tables* hold the last checkpoint of the store. A *slice* is an immutable file that holds a
+//! part of the event history. A member that has lost log entries is under *repair*: it neither
+//! votes nor counts toward a quorum until the leader has sent them again.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

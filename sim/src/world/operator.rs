@@ -1,4 +1,7 @@
 //! The simulated operator: submits membership requests, and starts and stops the machines.
+//!
+//! A machine joins by *claiming* a member that was added before, which binds the member ID to its
+//! disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 

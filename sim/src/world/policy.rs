@@ -1,7 +1,9 @@
-//! Runs members with [`Policy::production`], and lowers its numbers by the seed (P12).
+//! Chooses each member's [`Policy`], its local resource limits and thresholds. It starts from
+//! [`Policy::production`], whose numbers the seed lowers (P12).
 //!
-//! One run in ten has no policy, as with the released library interface. Members that run the old
-//! version never do, so mixed clusters check that a policy changes no replicated state.
+//! One run in ten has no policy, like a program that embeds the library without setting one.
+//! Members that run the old version never have one, so mixed clusters check that a policy changes
+//! no replicated state.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use crate::faults::schedule::{FaultSchedule, Place};
 use crate::rng::Purpose;
 use crate::trace::event::Event;
 
-/// The tables are loaded in one of this many checks.
+/// One check in this many also loads the checkpoint tables.
 const TABLES_EVERY: u64 = 8;
 /// One check in this many also tries a forced recovery.
 const RECOVERY_EVERY: u64 = 4;
@@ -63,7 +63,7 @@ impl Simulation {
                 self.checks
                     .check_recovery(node_index, recovered.store, &recovered.entries)
             }
-            // R11 decides whether that is allowed.
+            // `check_power_cut` decides whether a failed recovery is allowed.
             Err(_) => Ok(()),
         }
     }

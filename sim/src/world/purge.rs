@@ -1,6 +1,8 @@
-//! Activates cluster format 4, and carries out the outputs of a purge.
+//! Simulates purges, with which members erase the old values that remain in their log and
+//! checkpoint tables.
 //!
-//! The simulated tables keep no overwritten rows, so they need no merge.
+//! A purge needs cluster format 4, which this module activates. The simulated tables keep no
+//! overwritten rows, so they need no merge.
 
 use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::replica::{Input, PurgeStage};
@@ -18,7 +20,7 @@ const TOPIC: u64 = 0x70;
 /// The state of a purge in the WAL thread.
 #[derive(Debug, Default)]
 pub(crate) struct LogPurging {
-    /// The arguments for its next job.
+    /// The arguments of the pending `Output::PurgeLog`, `index` and `below`, for the next WAL job.
     pub(super) request: Option<(Index, Index)>,
     /// The result to report at the end of the current job.
     pub(super) result: Option<(Index, LogPurge)>,

@@ -1,4 +1,8 @@
 //! Delivers client requests and responses, with timeouts and retries.
+//!
+//! A client's *operation* consists of one or more *attempts*, and each attempt that reaches a
+//! replica is a *request* there. `checks.witness` checks the operations for linearizability against
+//! the committed log, and `history` records them for the black-box checker.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -350,7 +354,8 @@ impl Simulation {
             operation, number, ..
         } = attempt.id();
         let is_read = Access::of(attempt.request()).is_read();
-        let open = (is_read && result == Err(RequestError::Busy)).then(|| process.queued_reads());
+        let queued_reads =
+            (is_read && result == Err(RequestError::Busy)).then(|| process.queued_reads());
         let (mut is_capable, mut is_v3_read, mut v3) = (true, false, None);
         if let (Some(call), Ok(response)) = (attempt.request().v3(), &result) {
             let response = self.complete_v3(
@@ -369,7 +374,7 @@ impl Simulation {
         // not.
         if is_capable && !is_v3_read && !was_deferred {
             self.checks
-                .on_response(self.now, node_index, request, &result, open)?;
+                .on_response(self.now, node_index, request, &result, queued_reads)?;
         }
         if !is_capable || quota::is_exceeded(&result) {
             // From here on it counts like any write that was refused before reaching the log.
@@ -395,7 +400,7 @@ impl Simulation {
             self.check_unknown_outcome(node_index, request, submission)?;
         }
         if task_of(operation).is_some() {
-            return self.answer_task(&attempt, Submission { result, v3 });
+            return self.respond_to_task(&attempt, Submission { result, v3 });
         }
         let mut draw = self
             .seed

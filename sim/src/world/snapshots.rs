@@ -1,4 +1,8 @@
 //! Stores, verifies and installs received snapshots.
+//!
+//! A snapshot holds rows, which replace the checkpoint *tables* in an atomic *switch*, and slices.
+//! A *slice* is an immutable file that holds a part of the event history. An *evicted* slice was
+//! dropped to free disk space.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -23,8 +27,8 @@ use crate::trace::coverage::Mark;
 use crate::trace::event::Event;
 use crate::world::node::{LogTask, SnapshotWrite};
 
-/// Separates the power-cut checks around snapshot installations from the others.
-const INSTALLS: u64 = 1 << 40;
+/// Set in the sequence number of the power-cut checks around a snapshot installation.
+const INSTALL_BIT: u64 = 1 << 40;
 
 impl Simulation {
     /// Stores a snapshot whose frames have all arrived. If `may_corrupt`, it may be corrupted first
@@ -210,7 +214,7 @@ impl Simulation {
             Event::tables_switched(node_index, incarnation),
         );
         self.arm_crash_within(node_index, latency, 20, streams::CRASH_IN_SWITCH);
-        self.check_power_cut(INSTALLS | (2 * self.snapshots_installed))
+        self.check_power_cut(INSTALL_BIT | (2 * self.snapshots_installed))
     }
 
     /// Submits the WAL write that follows a snapshot, once the snapshot has durably replaced the
@@ -253,13 +257,13 @@ impl Simulation {
             .on_snapshot_installed(node_index, received.tables.applied);
         self.record_install(node_index, received.tables.applied);
         self.remove_unused_slices(node_index);
-        let count = INSTALLS | (2 * self.snapshots_installed + 1);
+        let count = INSTALL_BIT | (2 * self.snapshots_installed + 1);
         let host = self.host_mut(node_index);
         host.receiver.on_installed();
         let (header, slices) = host.verified.take().expect("the snapshot was verified");
         let absent = header.slices.iter().filter(|file| file.bytes.is_none());
         self.evicted[node_index].extend(absent.map(|file| file.id));
-        self.adopt_tables(node_index, slices)?;
+        self.reset_space_policy(node_index, slices)?;
         self.start_wal_job(node_index)?;
         self.check_power_cut(count)?;
         self.request_poll(node_index)

@@ -1,7 +1,10 @@
-//! Drives core's disk-space policy, with limits and a volume drawn from the seed.
+//! Drives core's disk-space policy, with limits and a volume size drawn from the seed.
 //!
-//! The volume and the size of the tables are only numbers. An evicted slice is marked and no longer
-//! counts, but its file stays.
+//! When space is short, the policy's *reclaimer* evicts the oldest slices, the immutable files of
+//! event history. It also decides when to compact the tables that hold the checkpoint.
+//!
+//! Here the volume and the size of the tables are only numbers. An evicted slice is marked and no
+//! longer counts, but its file stays.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,6 +34,7 @@ pub(super) struct Space {
     total_bytes: u64,
     /// The slices that the tables list.
     stored: Vec<Arc<SliceInfo>>,
+    /// The bytes in the tables that a compaction would free.
     dead_bytes: u64,
     is_compaction_paused: bool,
     measurements: u64,
@@ -74,7 +78,7 @@ impl Simulation {
 
     /// Resets the space policy for new tables, after a start or an installed snapshot, and repeats
     /// the evictions that are marked on disk.
-    pub(super) fn adopt_tables(
+    pub(super) fn reset_space_policy(
         &mut self,
         node_index: usize,
         slices: Vec<Arc<SliceInfo>>,

@@ -1,6 +1,8 @@
-//! High bits that separate random streams and fault occasions of the same purpose.
+//! Constants that give each use of a random [`Purpose`](crate::rng::Purpose) its own stream, and
+//! keep the sequence numbers of different faults apart.
 //!
-//! Each is combined with a node index or a counter. Saved seeds and plans depend on the values.
+//! Each is a high bit that is combined with a node index or a counter. Saved seeds and plans depend
+//! on the values.
 
 // With `Purpose::Fault`.
 pub(super) const CRASH_DOWNTIME: u64 = 1 << 32;
@@ -34,5 +36,5 @@ pub(super) const THINK_TIME: u64 = 1 << 40;
 // With `Purpose::TIMER`.
 pub(super) const SLOW_STEP: u64 = 1 << 32;
 
-// In the occasions of a full disk.
+// In the sequence number of a full-disk fault.
 pub(super) const FAILED_CHECKPOINT: u64 = 1 << 36;

@@ -1,4 +1,7 @@
 //! Records the run on its timeline, if a diagram was requested.
+//!
+//! The item types have published names such as `Standing`, `Sign` and `Try`, which
+//! [`crate::trace::timeline`] explains. A message's `fate` is the reason why it was not delivered.
 
 use std::time::Duration;
 
@@ -52,7 +55,7 @@ impl Simulation {
         }
         if self.heal.is_some() && !recording.is_healing {
             recording.is_healing = true;
-            recording.record_mark(Sign::Heal, None, "heal phase begins".to_owned());
+            recording.record_point_event(Sign::Heal, None, "heal phase begins".to_owned());
         }
         recording.set_active_faults(active_faults);
         recording.set_transfers(transfers);
@@ -133,7 +136,7 @@ impl Simulation {
                 add(Fault::FULL_DISK, Time(0), UNKNOWN_END, "the disk is full");
             }
             if node.is_impaired() {
-                // The fault may also be D7 or D8. The preceding crash shows which.
+                // It may be another kind of corruption. The preceding crash shows which.
                 let text = "corrupt log: cannot vote until repaired";
                 add(Fault::BIT_ROT, Time(0), UNKNOWN_END, text);
             }
@@ -272,7 +275,7 @@ impl Simulation {
         let is_instant = fault.kind().shown == Shown::AtOnce;
         if let Some(recording) = self.timeline.recording().filter(|_| is_instant) {
             let description = fault.kind().what;
-            recording.record_mark(
+            recording.record_point_event(
                 Sign::Strike,
                 Some(node_index),
                 format!("{fault} {description}"),
@@ -283,7 +286,7 @@ impl Simulation {
     /// Records an installed snapshot.
     pub(super) fn record_install(&mut self, node_index: usize, last: LogId) {
         if let Some(recording) = self.timeline.recording() {
-            recording.record_mark(
+            recording.record_point_event(
                 Sign::Installed,
                 Some(node_index),
                 format!("snapshot of {last} installed"),
@@ -397,7 +400,7 @@ impl Simulation {
     /// Records an event that is sent to a watcher.
     pub(super) fn record_event(&mut self, node_index: usize, watch: WatchId, event: &StoreEvent) {
         let index = event.id.index().0;
-        self.record_notice(node_index, watch, index, || labels::event(event));
+        self.record_notification(node_index, watch, index, || labels::event(event));
     }
 
     /// Records the start or end of a watch.
@@ -407,10 +410,10 @@ impl Simulation {
         watch: WatchId,
         text: impl FnOnce() -> String,
     ) {
-        self.record_notice(node_index, watch, 0, text);
+        self.record_notification(node_index, watch, 0, text);
     }
 
-    fn record_notice(
+    fn record_notification(
         &mut self,
         node_index: usize,
         watch: WatchId,
@@ -419,7 +422,7 @@ impl Simulation {
     ) {
         let watcher = self.watcher(node_index, watch);
         if let (Some(recording), Some((client, _))) = (self.timeline.recording(), watcher) {
-            recording.record_notice(client, node_index, text(), index);
+            recording.record_notification(client, node_index, text(), index);
         }
     }
 }
@@ -461,30 +464,30 @@ fn record_log_indexes(recording: &mut Recording, node_index: usize, node: &Node)
         return;
     };
     let (raft, before) = (process.replica.raft(), recording.last_progress(node_index));
-    let now = Progress {
+    let indexes = Progress {
         last: raft.last(),
         persisted: raft.persisted_index().0,
         committed: raft.committed().0,
         applied: process.replica.store().applied().index.0,
     };
-    if now == before {
+    if indexes == before {
         return;
     }
-    // Its last entry is gone, and not because a snapshot holds it.
+    // The log was truncated if its previous last entry is gone and no snapshot holds it.
     let previous_last = before.last;
     let is_kept = previous_last.index <= raft.log_start().index
         || raft
             .entry(previous_last.index)
             .is_some_and(|entry| entry.id == previous_last);
-    let cut = if is_kept {
+    let truncation = if is_kept {
         String::new()
     } else {
         format!(
             "{previous_last} was truncated; the log ends at {}",
-            now.last
+            indexes.last
         )
     };
-    recording.record_progress(node_index, now, cut);
+    recording.record_progress(node_index, indexes, truncation);
 }
 
 fn record_disk_jobs(recording: &mut Recording, node_index: usize, node: &Node) {

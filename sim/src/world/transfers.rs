@@ -1,4 +1,7 @@
 //! Carries snapshots between core's sender and receiver, over the simulated network.
+//!
+//! A transfer sends a header and then frames with slices and rows, over one or more streams. A
+//! *slice* is an immutable file that holds a part of the event history.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -340,11 +343,11 @@ impl Simulation {
     fn deliver_reply(&mut self, number: u64, reply: &SnapshotReply, latency: Duration) -> Verdict {
         let reply = decode_snapshot_reply(&encode_snapshot_reply(reply)).expect("just encoded");
         let step = self.transfer_mut(number).sender().on_reply(&reply)?;
-        self.follow_sender(number, step, latency)
+        self.apply_send_step(number, step, latency)
     }
 
     /// Carries out the next step that core's sender has decided.
-    fn follow_sender(&mut self, number: u64, step: SendStep, latency: Duration) -> Verdict {
+    fn apply_send_step(&mut self, number: u64, step: SendStep, latency: Duration) -> Verdict {
         if let SendStep::Stream(framer) = step {
             return self.send_frame(number, framer);
         } else if let SendStep::Reconnect { pause } = step {
@@ -438,7 +441,7 @@ impl Simulation {
     fn interrupt_transfer(&mut self, number: u64) -> Verdict {
         self.close_stream(number);
         let step = self.transfer_mut(number).sender().on_interrupted()?;
-        self.follow_sender(number, step, Duration::ZERO)
+        self.apply_send_step(number, step, Duration::ZERO)
     }
 
     fn finish_transfer(&mut self, number: u64, delivered: bool, after: Duration) {

@@ -1,6 +1,8 @@
 //! Software versions and rolling upgrades (P9).
 //!
-//! The old version is the current replica limited to cluster format 1 or 2.
+//! The *cluster format* is the version of the replicated data and protocol. The leader *activates*
+//! a higher one once all members support it. The old software version is simulated by the current
+//! replica, limited to format 1 or 2.
 
 use std::time::Duration;
 
@@ -44,7 +46,8 @@ impl Version {
         }
     }
 
-    /// The format in its hello. The current version also offers those that need a request.
+    /// The highest format that the node offers in a handshake. The current version also offers the
+    /// formats that are activated only on request.
     pub(super) fn offered(self) -> ClusterFormat {
         match self.running {
             ClusterFormat::LATEST => ClusterFormat::MAX,

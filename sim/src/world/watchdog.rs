@@ -1,4 +1,8 @@
-//! Periodically checks for stale leaders (V8), stuck watches (V6) and reported staleness (L6).
+//! Periodically checks that an isolated or stalled leader steps down (V8), that no watch is stuck
+//! (V6), and that members report their staleness correctly (L6).
+//!
+//! A member's *staleness* is the time since it last heard from its leader or, as leader, from a
+//! quorum.
 
 use std::time::Duration;
 
@@ -105,14 +109,14 @@ impl Simulation {
             let Some((term, since)) = state.leading else {
                 continue;
             };
-            let lead = LeaderTenure {
+            let tenure = LeaderTenure {
                 seat: node_index,
                 term,
                 since: since.max(state.suspended_until).max(self.roster.changed_at),
             };
             check_quorum_contact(
                 self.now,
-                lead,
+                tenure,
                 &[self.quorum_contact(node_index)],
                 timeout_max,
             )?;
@@ -126,7 +130,7 @@ impl Simulation {
                 .watchdog
                 .last_disturbed
                 .max(state.last_without_successor);
-            check_stalled_leader(self.now, lead, stalled_since, last_disturbed, timeout_max)?;
+            check_stalled_leader(self.now, tenure, stalled_since, last_disturbed, timeout_max)?;
         }
         self.queue.push(self.now + timeout_max / 4, Event::Watchdog);
         Ok(())

@@ -1,4 +1,7 @@
 //! Opens, feeds, interrupts and resumes the clients' watches.
+//!
+//! A client's *stream* is one sequence of events, which it resumes with a new watch after each
+//! disconnect. A watch's *credit* limits what the member may send before the client grants more.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +20,9 @@ use crate::workload::client::Read;
 /// The interval between a watcher's progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
 
-/// With a higher limit on concurrent slice reads, few runs have enough slices to exceed it.
-const CROWDED_SLICES_MAX: usize = 2;
+/// Watches compete for history files (slices) only if a member reads at most this many at once. Few
+/// runs have enough slices to exceed a higher limit.
+const SLICE_READ_LIMIT_MAX: usize = 2;
 
 impl Simulation {
     /// Opens a watch for `stream`, at `node_index` or at a random node.
@@ -265,7 +269,7 @@ impl Simulation {
             .map(|slice| slice.revision)
             .take(slices_max + 1)
             .collect();
-        if start_indexes.len() <= slices_max || slices_max > CROWDED_SLICES_MAX {
+        if start_indexes.len() <= slices_max || slices_max > SLICE_READ_LIMIT_MAX {
             return Ok(());
         }
         start_indexes.extend(start_indexes.last().copied());

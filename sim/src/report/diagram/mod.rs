@@ -88,15 +88,15 @@ fn data(options: &Options, report: &Report, replay: &str) -> String {
     let faults = kinds().map(|kind| (kind.fault.to_string(), json!(kind.what)));
     json.field("faults", &Value::Object(faults.collect()));
     json.field("kinds", &json!(MESSAGE_KINDS));
-    json.ring("messages", &recording.messages, message);
-    json.ring("standings", &recording.standings, standing);
-    json.ring("progress", &recording.progress, progress);
-    json.ring("writings", &recording.writings, writing);
-    json.ring("bands", &recording.bands, band);
-    json.ring("marks", &recording.marks, mark);
-    json.ring("transfers", &recording.transfers, transfer);
-    json.ring("notices", &recording.notices, notice);
-    json.list("operations", recording.operations.values(), operation);
+    json.ring("messages", &recording.messages, message_row);
+    json.ring("standings", &recording.standings, role_row);
+    json.ring("progress", &recording.progress, log_indexes_row);
+    json.ring("writings", &recording.writings, disk_job_row);
+    json.ring("bands", &recording.bands, fault_interval_row);
+    json.ring("marks", &recording.marks, point_event_row);
+    json.ring("transfers", &recording.transfers, transfer_row);
+    json.ring("notices", &recording.notices, notification_row);
+    json.list("operations", recording.operations.values(), operation_row);
     json.list(
         "entries",
         &recording.entries,
@@ -203,7 +203,7 @@ fn optional_time(time: Option<Time>) -> Value {
     time.map_or(json!(-1), |time| json!(micros(time)))
 }
 
-fn message(strings: &mut StringTable, message: &Message) -> Value {
+fn message_row(strings: &mut StringTable, message: &Message) -> Value {
     let Message {
         from,
         to,
@@ -233,15 +233,15 @@ fn message(strings: &mut StringTable, message: &Message) -> Value {
     ])
 }
 
-fn standing(strings: &mut StringTable, change: &Change<Standing>) -> Value {
+fn role_row(strings: &mut StringTable, change: &Change<Standing>) -> Value {
     let Change {
         seat: node_index,
         at,
         step,
-        now,
+        now: state,
         why: reason,
     } = change;
-    let part = match now.part {
+    let role = match state.part {
         Part::Follower => 0,
         Part::PreCandidate => 1,
         Part::Candidate => 2,
@@ -251,70 +251,79 @@ fn standing(strings: &mut StringTable, change: &Change<Standing>) -> Value {
     };
     let node_index_or_none =
         |node_index: Option<usize>| node_index.map_or(json!(-1), |node_index| json!(node_index));
-    let (vote, leader) = (node_index_or_none(now.vote), node_index_or_none(now.leader));
+    let (vote, leader) = (
+        node_index_or_none(state.vote),
+        node_index_or_none(state.leader),
+    );
     json!([
         node_index,
         micros(*at),
         step,
-        part,
-        now.term,
+        role,
+        state.term,
         vote,
         leader,
         strings.intern(reason)
     ])
 }
 
-fn progress(strings: &mut StringTable, change: &Change<Progress>) -> Value {
+fn log_indexes_row(strings: &mut StringTable, change: &Change<Progress>) -> Value {
     let Change {
         seat: node_index,
         at,
         step,
-        now,
+        now: state,
         why: reason,
     } = change;
     json!([
         node_index,
         micros(*at),
         step,
-        now.last.index.0,
-        now.last.term.0,
-        now.persisted,
-        now.committed,
-        now.applied,
+        state.last.index.0,
+        state.last.term.0,
+        state.persisted,
+        state.committed,
+        state.applied,
         strings.intern(reason)
     ])
 }
 
-fn writing(strings: &mut StringTable, writing: &Writing) -> Value {
-    let job = match writing.job {
+fn disk_job_row(strings: &mut StringTable, disk_job: &Writing) -> Value {
+    let job = match disk_job.job {
         Job::Log => 0,
         Job::Checkpoint => 1,
         Job::Store => 2,
         Job::Install => 3,
     };
-    let (after, through) = writing.indexes;
+    let (after, through) = disk_job.indexes;
     json!([
-        writing.seat,
+        disk_job.seat,
         job,
-        micros(writing.from),
-        optional_time(writing.to),
-        writing.step,
-        writing.ended,
-        strings.intern(&writing.text),
+        micros(disk_job.from),
+        optional_time(disk_job.to),
+        disk_job.step,
+        disk_job.ended,
+        strings.intern(&disk_job.text),
         after,
         through,
-        u8::from(writing.durable)
+        u8::from(disk_job.durable)
     ])
 }
 
-fn band(strings: &mut StringTable, band: &Band) -> Value {
-    let to = (band.to < Time(u64::MAX)).then_some(band.to);
-    let fault = strings.intern(&band.fault.to_string());
-    let text = strings.intern(&band.text);
-    json!([band.seat, fault, micros(band.from), optional_time(to), text])
+fn fault_interval_row(strings: &mut StringTable, interval: &Band) -> Value {
+    let to = (interval.to < Time(u64::MAX)).then_some(interval.to);
+    let fault = strings.intern(&interval.fault.to_string());
+    let text = strings.intern(&interval.text);
+    json!([
+        interval.seat,
+        fault,
+        micros(interval.from),
+        optional_time(to),
+        text
+    ])
 }
 
-fn mark(strings: &mut StringTable, mark: &Mark) -> Value {
+fn point_event_row(strings: &mut StringTable, mark: &Mark) -> Value {
     let sign = match mark.sign {
         Sign::Strike => 0,
         Sign::Installed => 1,
@@ -330,7 +339,7 @@ fn mark(strings: &mut StringTable, mark: &Mark) -> Value {
     ])
 }
 
-fn transfer(strings: &mut StringTable, transfer: &Transfer) -> Value {
+fn transfer_row(strings: &mut StringTable, transfer: &Transfer) -> Value {
     json!([
         transfer.from,
         transfer.to,
@@ -342,13 +351,20 @@ fn transfer(strings: &mut StringTable, transfer: &Transfer) -> Value {
     ])
 }
 
-fn notice(strings: &mut StringTable, notice: &Notice) -> Value {
-    let text = strings.intern(&notice.text);
-    let (at, index) = (micros(notice.at), notice.index);
-    json!([notice.client, notice.seat, at, notice.step, text, index])
+fn notification_row(strings: &mut StringTable, notification: &Notice) -> Value {
+    let text = strings.intern(&notification.text);
+    let (at, index) = (micros(notification.at), notification.index);
+    json!([
+        notification.client,
+        notification.seat,
+        at,
+        notification.step,
+        text,
+        index
+    ])
 }
 
-fn operation(strings: &mut StringTable, operation: &Operation) -> Value {
+fn operation_row(strings: &mut StringTable, operation: &Operation) -> Value {
     let outcome = match operation.outcome {
         Outcome::Open => 0,
         Outcome::Done => 1,
@@ -448,7 +464,7 @@ mod tests {
         let Timeline::On(recording) = &mut report.scene else {
             panic!("no timeline was recorded");
         };
-        recording.record_mark(Sign::Strike, Some(0), markup.to_owned());
+        recording.record_point_event(Sign::Strike, Some(0), markup.to_owned());
         let page = page(&options, &report, markup);
         assert_eq!(page.matches("</script").count(), 2);
         assert_eq!(page.matches("<script").count(), 2);

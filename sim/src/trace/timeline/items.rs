@@ -1,6 +1,6 @@
-//! The types of item on a timeline.
+//! The types of item on a timeline, which the diagram draws with one lane per node or client.
 //!
-//! `seat` is the released name of a node's index.
+//! The names are published API and cannot change. A field named `seat` is a node's index.
 
 use quorate_core::LogId;
 
@@ -83,7 +83,7 @@ pub struct Standing {
 }
 
 impl Standing {
-    /// The state of a node that is down or recovering.
+    /// The state of a node without a term, vote or leader, because it is down or recovering.
     #[must_use]
     pub const fn without(part: Part) -> Self {
         Self {

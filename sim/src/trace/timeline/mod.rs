@@ -1,4 +1,17 @@
-//! The optional record of messages, roles, writes, requests and faults that the diagram shows.
+//! Records the messages, roles, disk jobs, requests and faults of a run, for the HTML diagram.
+//!
+//! The item types are published API, so they keep these names:
+//!
+//! | Name | Meaning |
+//! |---|---|
+//! | [`Standing`], [`Part`] | A node's role, term, vote and leader; the role alone |
+//! | [`Progress`] | A node's log indexes |
+//! | [`Writing`] | A disk job |
+//! | [`Band`] | The interval in which a fault affects a node |
+//! | [`Mark`], [`Sign`] | A point event; its kind |
+//! | [`Notice`] | A watch notification |
+//! | [`Try`] | One attempt of a client operation |
+//! | `seat` | A node's index |
 
 mod items;
 mod ring;
@@ -55,7 +68,7 @@ pub struct Recording {
     pub(crate) event: Option<Event>,
     /// The faults so far.
     pub(crate) counters: Counters,
-    /// The number of messages lost to queue overflow (N10).
+    /// The number of messages lost because a link's queue overflowed.
     pub(crate) overflows: u64,
     /// The message about to be sent, with its sender and receiver.
     pub(crate) outgoing: Option<(usize, NodeId, raft::Message)>,
@@ -83,8 +96,8 @@ pub struct Recording {
     pub entries: BTreeMap<LogId, (String, String)>,
     /// The last observed state of each node.
     last_states: BTreeMap<usize, (Standing, Progress)>,
-    /// Bands that have not ended.
-    open_bands: BTreeMap<BandName, Band>,
+    /// The intervals of the faults that are still active.
+    open_fault_intervals: BTreeMap<BandName, Band>,
     /// Disk jobs in progress, in order of submission.
     open_jobs: BTreeMap<(usize, Job, u64), Writing>,
     /// Snapshot transfers in progress, by number.
@@ -174,7 +187,7 @@ impl Recording {
     }
 
     /// Records a watch notification.
-    pub(crate) fn record_notice(
+    pub(crate) fn record_notification(
         &mut self,
         client: usize,
         node_index: usize,
@@ -195,10 +208,15 @@ impl Recording {
     }
 
     /// Records a point event.
-    pub(crate) fn record_mark(&mut self, sign: Sign, node_index: Option<usize>, text: String) {
+    pub(crate) fn record_point_event(
+        &mut self,
+        kind: Sign,
+        node_index: Option<usize>,
+        text: String,
+    ) {
         let (at, step) = (self.now, self.step);
         self.marks.push(Mark {
-            sign,
+            sign: kind,
             seat: node_index,
             at,
             step,
@@ -210,7 +228,7 @@ impl Recording {
     pub(crate) fn record_role(
         &mut self,
         node_index: usize,
-        now: Standing,
+        state: Standing,
         reason: impl FnOnce() -> String,
     ) {
         let (at, step) = (self.now, self.step);
@@ -218,18 +236,18 @@ impl Recording {
             .last_states
             .entry(node_index)
             .or_insert((Standing::without(Part::Down), Progress::default()));
-        if *last == now {
+        if *last == state {
             return;
         }
-        *last = now;
+        *last = state;
         self.standings.push(Change {
             seat: node_index,
             at,
             step,
-            now,
+            now: state,
             why: reason(),
         });
-        if now.part == Part::Down {
+        if state.part == Part::Down {
             self.abort_jobs(node_index);
         }
     }
@@ -242,18 +260,18 @@ impl Recording {
     }
 
     /// Records a node's log indexes. `reason` describes any truncation.
-    pub(crate) fn record_progress(&mut self, node_index: usize, now: Progress, reason: String) {
+    pub(crate) fn record_progress(&mut self, node_index: usize, indexes: Progress, reason: String) {
         let (at, step) = (self.now, self.step);
         if let Some((_, previous)) = self.last_states.get_mut(&node_index)
-            && *previous != now
+            && *previous != indexes
         {
-            *previous = now;
+            *previous = indexes;
             if self.now >= self.span.from {
                 self.progress.push(Change {
                     seat: node_index,
                     at,
                     step,
-                    now,
+                    now: indexes,
                     why: reason,
                 });
             }
@@ -294,8 +312,8 @@ impl Recording {
         entry: Option<LogId>,
         is_done: impl FnOnce(u64) -> bool,
     ) {
-        let open_jobs = self.open_jobs.get(&(node_index, job, 0));
-        match (open_jobs, entry) {
+        let open_job = self.open_jobs.get(&(node_index, job, 0));
+        match (open_job, entry) {
             (None, Some(entry)) => {
                 let index = entry.index.0;
                 let text = format!("{} {entry}", job.name());
@@ -345,9 +363,9 @@ impl Recording {
         }
     }
 
-    /// Sets the faults that are active now, and ends the bands of all others.
+    /// Sets the faults that are active now, and ends the intervals of all others.
     pub(crate) fn set_active_faults(&mut self, active: Vec<ActiveFault>) {
-        let mut ended = std::mem::take(&mut self.open_bands);
+        let mut ended = std::mem::take(&mut self.open_fault_intervals);
         for ActiveFault {
             fault,
             node_index,
@@ -357,19 +375,19 @@ impl Recording {
         } in active
         {
             let key = (fault, node_index, since);
-            let mut band = ended.remove(&key).unwrap_or(Band {
+            let mut interval = ended.remove(&key).unwrap_or(Band {
                 seat: node_index,
                 fault,
                 from: self.now,
                 to: until,
                 text,
             });
-            band.to = until;
-            self.open_bands.insert(key, band);
+            interval.to = until;
+            self.open_fault_intervals.insert(key, interval);
         }
-        for (_, mut band) in ended {
-            band.to = band.to.min(self.now);
-            self.bands.push(band);
+        for (_, mut interval) in ended {
+            interval.to = interval.to.min(self.now);
+            self.bands.push(interval);
         }
     }
 
@@ -457,8 +475,8 @@ impl Recording {
         for (_, disk_job) in std::mem::take(&mut self.open_jobs) {
             self.writings.push(disk_job);
         }
-        for (_, band) in std::mem::take(&mut self.open_bands) {
-            self.bands.push(band);
+        for (_, interval) in std::mem::take(&mut self.open_fault_intervals) {
+            self.bands.push(interval);
         }
         for (_, transfer) in std::mem::take(&mut self.open_transfers) {
             self.transfers.push(transfer);
@@ -508,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_band_lasts_until_its_fault_ends() {
+    fn a_fault_interval_lasts_until_its_fault_ends() {
         let mut recording = new_recording();
         let active = |until| {
             vec![ActiveFault {
@@ -538,7 +556,7 @@ mod tests {
         recording.span.from = Time(5);
         for at in [4, 5] {
             recording.now = Time(at);
-            recording.record_notice(0, 0, String::new(), at);
+            recording.record_notification(0, 0, String::new(), at);
         }
         assert_eq!(
             recording

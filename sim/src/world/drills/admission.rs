@@ -1,5 +1,5 @@
-//! Checks which peers one roster admits, during bootstrap and membership changes. Some of the peers
-//! are misconfigured.
+//! Checks which peers one roster (the transport's list of known peers) admits, during bootstrap and
+//! membership changes. Some of the peers are misconfigured.
 
 use std::collections::BTreeMap;
 
@@ -105,7 +105,7 @@ impl Drill<'_> {
             .then(|| (identity(machine).name, node))
     }
 
-    /// A correct hello with up to two mistakes.
+    /// A correct handshake message with up to two mistakes, and the stand-in for its MAC.
     fn hello(&mut self) -> (Handshake, Voucher) {
         let machine = 1 + self.draw.index(MACHINES - 1);
         let mut hello = Handshake::new(identity(machine), self.bootstrap.token.clone());

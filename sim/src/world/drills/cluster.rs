@@ -1,4 +1,7 @@
-//! Three members on a healthy network, whose steps take time in proportion to their counted work.
+//! A simple cluster for the drills: three members on a healthy network.
+//!
+//! A replica counts its work in units (`work_done`), and each step here takes time in proportion to
+//! that count.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

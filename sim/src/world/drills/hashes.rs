@@ -1,4 +1,7 @@
-//! E7: every member finds a corrupt one, which steps aside until its state agrees again.
+//! Checks that all members detect a corrupt one by comparing state hashes, and that the corrupt
+//! member steps aside until its state agrees again (E7).
+//!
+//! To *step aside* is to refuse requests and end watches, so that clients move to another member.
 
 use quorate_core::hash_check::Output;
 use quorate_core::replica::{Impairment, Input};
@@ -10,6 +13,7 @@ use crate::check::hashes::HashChecks;
 use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
 
+/// One seed in this many runs the drill.
 const SEEDS_PER_RUN: u64 = 8;
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 /// Enough retries that lost messages cannot use them all up.

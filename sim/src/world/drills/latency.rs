@@ -13,6 +13,7 @@ use super::cluster::{Cluster, MEMBERS};
 use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
 
+/// One seed in this many runs the drill.
 const SEEDS_PER_RUN: u64 = 8;
 const REQUESTS: u64 = 60;
 

@@ -1,5 +1,5 @@
-//! B11 for the clients' memory budget: once clients have returned what they took, it treats the
-//! next ones exactly as a new budget does.
+//! Checks that the clients' memory budget leaks nothing (B11). After clients have released all
+//! their memory, the budget must treat the next clients exactly as a new budget does.
 
 use quorate_core::session::{Class, Holder, MemoryBudget};
 use quorate_core::{Duration, Instant};
@@ -12,11 +12,11 @@ const STEPS: usize = 30;
 
 pub(super) fn run(draw: &mut Draw) -> Verdict {
     let (mut used, mut new) = (MemoryBudget::new(TOTAL), MemoryBudget::new(TOTAL));
-    serve(&mut used, Instant::default(), draw)?;
+    run_clients(&mut used, Instant::default(), draw)?;
     let later = Instant::default() + Duration::from_secs(3_600);
     let seed = Seed::new(draw.next_u64());
-    let found = serve(&mut used, later, &mut seed.draw(Purpose::Options, 0, 0))?;
-    let expected = serve(&mut new, later, &mut seed.draw(Purpose::Options, 0, 0))?;
+    let found = run_clients(&mut used, later, &mut seed.draw(Purpose::Options, 0, 0))?;
+    let expected = run_clients(&mut new, later, &mut seed.draw(Purpose::Options, 0, 0))?;
     ensure(found == expected, "B11", &[], || {
         format!("a memory budget that was used decides {found:?}, and a new one {expected:?}")
     })
@@ -24,7 +24,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
 
 /// Lets random clients take memory and return all of it. Returns, for each step, whether memory was
 /// granted and which connections were to be closed.
-fn serve(
+fn run_clients(
     budget: &mut MemoryBudget,
     mut now: Instant,
     draw: &mut Draw,

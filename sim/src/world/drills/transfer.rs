@@ -1,4 +1,8 @@
-//! Two senders compete for one receiver, over streams that break and carry invalid frames.
+//! Checks snapshot transfer: two senders compete for one receiver, over streams that break and
+//! carry invalid frames.
+//!
+//! A snapshot consists of rows and slices. A *slice* is an immutable file that holds a part of the
+//! event history.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -51,7 +55,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
         incoming: None,
         requested: BTreeSet::new(),
     };
-    let mut leaders = [drill.leader(), drill.leader()];
+    let mut leaders = [drill.new_leader(), drill.new_leader()];
     for _ in 0..STEPS {
         drill.now = drill.now + TICK;
         if drill.receiver.on_time(drill.now)? {
@@ -67,7 +71,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
         if let Some(SendStep::Stream(framer)) = step {
             leader.framer = Some(framer);
         } else if let Some(SendStep::Finish { .. }) = step {
-            let next = drill.leader();
+            let next = drill.new_leader();
             (leader.sender, leader.framer) = (next.sender, None);
             if drill.draw.percent(70) {
                 leader.snapshot = next.snapshot;
@@ -81,7 +85,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
 
 impl Drill<'_> {
     /// A leader with a tiny snapshot, which tends to be newer as time passes.
-    fn leader(&mut self) -> Leader {
+    fn new_leader(&mut self) -> Leader {
         let draw = &mut *self.draw;
         let id = |revision| ChangeId {
             revision: V2Index(revision),

@@ -25,13 +25,13 @@ impl Simulation {
             begun: self.now,
             stage: Stage::AwaitLeader,
             since: self.now,
-            backlog: Duration::ZERO,
+            backlog_time: Duration::ZERO,
             all_running: false,
             leader: None,
             expiry_window: None,
             excluded: Vec::new(),
             has_converged: false,
-            quiet: None,
+            idle_baseline: None,
             probes_done: 0,
             probe_latency: Duration::ZERO,
             drops_next_transfer: false,
@@ -53,6 +53,7 @@ impl Simulation {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 0);
         let mut node_indexes = self.voters();
         draw.shuffle(&mut node_indexes);
+        // Members with a corrupt log go last.
         node_indexes.sort_by_key(|&node_index| self.nodes[node_index].is_impaired());
         let majority = node_indexes.len() / 2 + 1;
         // Only the `beyond` profile corrupts a majority.

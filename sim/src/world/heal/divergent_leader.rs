@@ -1,4 +1,7 @@
 //! Scenario: an isolated leader with a divergent, possibly corrupt log rejoins and leads again.
+//!
+//! A member that has lost log entries is under *repair*: it neither votes nor counts toward a
+//! quorum until the leader has sent them again.
 
 use std::time::Duration;
 
@@ -80,7 +83,7 @@ impl Simulation {
                 self.transfer_leadership(leader, to)
             };
         }
-        let waited = waited.saturating_sub(heal.backlog);
+        let waited = waited.saturating_sub(heal.backlog_time);
         let states = || self.describe_nodes(&heal.healthy);
         liveness::check_elected(&heal.healthy, leader, waited, timeout_max, states)?;
         // A client may not have noticed that its member died.
@@ -122,7 +125,7 @@ impl Simulation {
         waited: Duration,
     ) -> Verdict {
         liveness::check_leader_stable(&heal.healthy, Some(elected), self.leader_of(&heal.healthy))?;
-        if waited < self.options.election_timeout_max() * 8 + heal.backlog {
+        if waited < self.options.election_timeout_max() * 8 + heal.backlog_time {
             return Ok(());
         }
         self.check_nothing_overdue(heal)?;

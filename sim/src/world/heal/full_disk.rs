@@ -18,7 +18,8 @@ const FEW_ELECTIONS_SEGMENTS: usize = 4;
 pub(super) const MANY_ELECTIONS_SEGMENTS: usize = 200;
 
 impl Simulation {
-    /// Sometimes fills the disk of a member (D12) that leads or is asked to.
+    /// Sometimes fills the disk (D12) of the leader, of a member to which leadership is then
+    /// transferred, or of all followers.
     pub(super) fn begin_full_disk(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 4);
         let (is_chosen, node_index) = (draw.percent(40), *draw.pick(&self.voters()));
@@ -63,7 +64,7 @@ impl Simulation {
         let timeout_max = self.options.election_timeout_max();
         let all = self.voters();
         let leader = self.leader_of(&all).map(|(_, leader)| leader);
-        // It may become leader first, and one transfer message is lost.
+        // The full member may become leader first, and one transfer message is lost.
         let has_moved =
             waited > timeout_max * 2 && leader.is_some_and(|leader| leader != node_index);
         let has_moved = all.len() == 1 || has_moved;
@@ -116,7 +117,7 @@ impl Simulation {
                 .map(|&node_index| &self.nodes[node_index]);
             let are_full = others.all(|node| node.process().is_some_and(|it| it.disk_full));
             if self.clients[0].pending.is_some() {
-                return self.leave_full_quorum(heal, former_leader);
+                return self.kill_leader_or_fill_its_disk(heal, former_leader);
             }
             if are_full {
                 self.send_request(0, self.long_ttl_write(), former_leader);
@@ -141,7 +142,7 @@ impl Simulation {
     }
 
     /// Kills the only member with free space, or fills its disk too.
-    fn leave_full_quorum(&mut self, heal: &mut Heal, former_leader: usize) -> Verdict {
+    fn kill_leader_or_fill_its_disk(&mut self, heal: &mut Heal, former_leader: usize) -> Verdict {
         self.enter_stage(heal, heal.stage);
         if self.seed.draw(Purpose::Heal, 0, 8).percent(50) {
             self.decommission(former_leader);

@@ -1,4 +1,7 @@
-//! Clients that hold a v2 TTL or a lease, and renew it as real ones do.
+//! *Holders*: clients that keep a v2 key with a TTL or a lease alive, and renew it as real clients
+//! do.
+//!
+//! The outage scenario checks that their keys survive. Both kinds of TTL are called a *timer* here.
 
 use std::time::Duration;
 
@@ -84,8 +87,10 @@ pub(super) struct Holder {
     /// The longest pause between attempts during an outage.
     pause_max: Duration,
     pub(super) is_granted: bool,
+    /// Whether its last attempt has not succeeded yet.
     is_failing: bool,
     attempts: usize,
+    /// When it sent its last attempt.
     attempted: Time,
     next_attempt: Time,
 }

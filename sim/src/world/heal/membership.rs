@@ -119,8 +119,8 @@ impl Simulation {
     /// Fails if the stage has taken too long to reach `awaited`, although a quorum is available.
     fn await_progress(&self, heal: &mut Heal, waited: Duration, awaited: &str) -> Verdict {
         let node_indexes = self.in_service();
-        heal.backlog = heal.backlog.max(self.backlog(&node_indexes));
-        if waited <= self.options.election_timeout_max() * TIMEOUTS_MAX + heal.backlog * 2 {
+        heal.backlog_time = heal.backlog_time.max(self.backlog_time(&node_indexes));
+        if waited <= self.options.election_timeout_max() * TIMEOUTS_MAX + heal.backlog_time * 2 {
             return Ok(());
         }
         // A disk can fail between the leader's health check and the change that relies on it.

@@ -2,6 +2,9 @@
 //!
 //! A healthy majority recovers first, then the remaining members. Single-fault
 //! scenarios chosen by the seed follow, roughly in the order of `Stage`.
+//!
+//! A *probe* is a request that an extra client sends to test the cluster. `timeout_max` is the
+//! longest election timeout, in which most deadlines are measured.
 
 mod begin;
 mod divergent_leader;
@@ -46,7 +49,7 @@ pub struct Heal {
     /// When the stage began.
     since: Time,
     /// The time allowed for the work that was outstanding when the stage began.
-    backlog: Duration,
+    backlog_time: Duration,
     /// Whether all members have been seen running since the rest were healed.
     all_running: bool,
     /// The healthy members' term and leader, once elected.
@@ -59,7 +62,7 @@ pub struct Heal {
     /// Whether the healthy members' stores were seen to be equal.
     has_converged: bool,
     /// The traffic counters at the start of the idle period.
-    quiet: Option<IdleBaseline>,
+    idle_baseline: Option<IdleBaseline>,
     /// The number of probes that got a response.
     probes_done: u64,
     /// The latency of the last probe, which is meaningful only in an idle cluster.
@@ -293,7 +296,7 @@ impl Simulation {
             slack: self.options.election_timeout_max() * 3
                 + config.election_timeout * 2
                 + config.expiry_interval * 2
-                + self.backlog(healthy),
+                + self.backlog_time(healthy),
         }
     }
 
@@ -309,13 +312,19 @@ impl Simulation {
             self.send_next_probe(heal, leader);
         }
         let timeout_max = self.options.election_timeout_max();
-        liveness::check_served(&heal.healthy, waited, timeout_max, heal.backlog, || {
-            let probe = self.clients[self.probe_client()].pending.as_ref();
-            format!(
-                "{probe:?} has no response: {}",
-                self.describe_nodes(&heal.healthy)
-            )
-        })
+        liveness::check_served(
+            &heal.healthy,
+            waited,
+            timeout_max,
+            heal.backlog_time,
+            || {
+                let probe = self.clients[self.probe_client()].pending.as_ref();
+                format!(
+                    "{probe:?} has no response: {}",
+                    self.describe_nodes(&heal.healthy)
+                )
+            },
+        )
     }
 
     /// Checks that the leader stays (V2), the members converge (V4), and an idle cluster sends
@@ -324,10 +333,10 @@ impl Simulation {
         let timeout_max = self.options.election_timeout_max();
         heal.has_converged |= self.have_converged(&heal.healthy);
         liveness::check_leader_stable(&heal.healthy, heal.leader, self.leader_of(&heal.healthy))?;
-        if waited >= timeout_max * 10 + heal.backlog && heal.quiet.is_none() {
-            heal.quiet = self.begin_idle_period(&heal.healthy);
+        if waited >= timeout_max * 10 + heal.backlog_time && heal.idle_baseline.is_none() {
+            heal.idle_baseline = self.begin_idle_period(&heal.healthy);
         }
-        if waited < timeout_max * 20 + heal.backlog {
+        if waited < timeout_max * 20 + heal.backlog_time {
             return Ok(());
         }
         liveness::check_still_has_leader(&heal.healthy, self.leader_of(&heal.healthy))?;
@@ -409,9 +418,11 @@ impl Simulation {
         {
             // The last member's backlog was unknown while it was down.
             heal.all_running = true;
-            heal.backlog = heal.backlog.max(waited + self.backlog(&heal.healthy));
+            heal.backlog_time = heal
+                .backlog_time
+                .max(waited + self.backlog_time(&heal.healthy));
         }
-        if waited < self.options.election_timeout_max() * 20 + heal.backlog {
+        if waited < self.options.election_timeout_max() * 20 + heal.backlog_time {
             return Ok(());
         }
         let states = || self.describe_nodes(&heal.healthy);
@@ -447,10 +458,10 @@ impl Simulation {
     /// Checks that no key has outlived its expiry bound (T2).
     fn check_nothing_overdue(&self, heal: &Heal) -> Verdict {
         match heal.expiry_window {
-            Some(working)
+            Some(window)
                 if self.checks.is_enabled() && !self.options.enables(Fault::EXCESSIVE_DRIFT) =>
             {
-                crate::check::ttl::check_not_overdue(&self.checks.model, self.now, working)
+                crate::check::ttl::check_not_overdue(&self.checks.model, self.now, window)
             }
             Some(_) | None => Ok(()),
         }
@@ -478,10 +489,11 @@ impl Simulation {
     }
 
     fn check_idle_traffic(&self, heal: &Heal) -> Verdict {
-        match &heal.quiet {
-            Some(quiet) => self
-                .checks
-                .check_idle_traffic(self.now, &heal.healthy, quiet),
+        match &heal.idle_baseline {
+            Some(idle_baseline) => {
+                self.checks
+                    .check_idle_traffic(self.now, &heal.healthy, idle_baseline)
+            }
             None => Ok(()),
         }
     }
@@ -490,6 +502,6 @@ impl Simulation {
     fn enter_stage(&self, heal: &mut Heal, stage: Stage) {
         heal.stage = stage;
         heal.since = self.now;
-        heal.backlog = self.backlog(&heal.healthy);
+        heal.backlog_time = self.backlog_time(&heal.healthy);
     }
 }

@@ -1,9 +1,12 @@
 //! Scenario: an outage of random cause and length, from which members return one after another.
 //!
-//! Holders keep their TTLs and leases through it (T11), while another client reads them at all
-//! members and creates keys that it never renews. Some runs begin with an idle period without any
-//! TTL. In some the holders die at the end, and their keys must expire although the leader keeps
-//! changing (T4).
+//! *Holders*, the clients that keep renewing a TTL or a lease, must keep it through the outage
+//! (T11). Another client reads the remaining times at all members, and creates keys that it never
+//! renews. After the outage, no older key may expire during a *grace period*, so that clients can
+//! reconnect.
+//!
+//! Some runs begin with an idle period without any TTL. In some the holders die at the end, and
+//! their keys must expire although the leader keeps changing (T4).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,7 +33,7 @@ const STREAM: u64 = 0x401d;
 #[derive(Clone, Debug)]
 pub(super) struct Outage {
     cause: Cause,
-    /// The lengths of the phases.
+    /// The lengths of the phases `Idle`, `Before` and `During`.
     idle: Duration,
     before: Duration,
     length: Duration,
@@ -63,11 +66,17 @@ enum Cause {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
+    /// The workload's TTLs may be removed, and the holders have none yet.
     Idle,
+    /// The holders create their TTLs and leases.
     Grant,
+    /// The holders renew them in a healthy cluster.
     Before,
+    /// The outage lasts.
     During,
+    /// The members return.
     After,
+    /// The holders are dead, so their keys must expire.
     Abandoned,
 }
 
@@ -86,6 +95,7 @@ impl Outage {
 
 impl Simulation {
     pub(super) fn plan_outage(&self, draw: &mut Draw) -> Option<Outage> {
+        // A tick is the longest interval between two entries of a healthy cluster that has TTLs.
         let (tick, timeout) = (
             tick(&self.options.config),
             self.options.config.election_timeout,
@@ -128,7 +138,7 @@ impl Simulation {
             ttl_max: ttls.fold(ttl_max, Duration::max),
             holders,
             cleanup: is_idle
-                .then(|| self.cleanup())
+                .then(|| self.cleanup_requests())
                 .flatten()
                 .unwrap_or_default(),
             phase: Phase::Idle,
@@ -141,7 +151,7 @@ impl Simulation {
     }
 
     /// Requests that revoke all leases, and remove the directories of the workload and the probe.
-    fn cleanup(&self) -> Option<Vec<Invocation>> {
+    fn cleanup_requests(&self) -> Option<Vec<Invocation>> {
         let store = self.nodes[self.leader()?].process()?.replica.store();
         let mut requests = Vec::new();
         if let Some(Reply::Leases(ids)) = read_now(store, Request::Leases) {
@@ -171,7 +181,7 @@ impl Simulation {
             self.options.election_timeout_max(),
         );
         let next = match outage.phase {
-            Phase::Idle if !outage.cleanup.is_empty() => return self.clean_up(outage),
+            Phase::Idle if !outage.cleanup.is_empty() => return self.send_cleanup_requests(outage),
             Phase::Idle => (waited >= outage.idle).then_some(Phase::Grant),
             Phase::Grant => {
                 let is_granted = outage.holders.iter().all(|holder| holder.is_granted);
@@ -218,7 +228,7 @@ impl Simulation {
     }
 
     /// Gives each idle client one of the requests that remove TTLs.
-    fn clean_up(&mut self, outage: &mut Outage) -> Verdict {
+    fn send_cleanup_requests(&mut self, outage: &mut Outage) -> Verdict {
         outage.since = self.now;
         for client in 0..self.options.clients {
             self.abandon(client)?;
@@ -277,12 +287,12 @@ impl Simulation {
         Ok(())
     }
 
-    /// Tells the survivors which members are down, as the server's probes do. None of them may step
-    /// aside.
+    /// Tells the survivors which members are down, as the server's probes do. No survivor may react
+    /// by refusing requests and ending watches (stepping aside).
     fn report_crashes(&mut self, victims: &[usize]) -> Verdict {
         for node_index in self.voters() {
-            let downtime = victims.iter().map(|&it| self.nodes[it].id).collect();
-            self.step_replica(node_index, Input::PeersDown(downtime))?;
+            let down_ids = victims.iter().map(|&it| self.nodes[it].id).collect();
+            self.step_replica(node_index, Input::PeersDown(down_ids))?;
             let process = self.nodes[node_index].process();
             liveness::check_survivor_stays(
                 node_index,

@@ -76,7 +76,7 @@ impl Simulation {
         liveness::check_elected(&heal.healthy, leader, waited, timeout_max * 2, states)?;
         let is_answered = self.clients[self.probe_client()].pending.is_none();
         let Some((_, leader)) = leader.filter(|_| is_answered) else {
-            if waited > timeout_max * 20 + heal.backlog {
+            if waited > timeout_max * 20 + heal.backlog_time {
                 liveness::check_no_pending_request(self.find_unanswered(&heal.healthy))?;
             }
             return Ok(());
@@ -140,7 +140,7 @@ impl Simulation {
         if leader.is_some() && unanswered.is_none() {
             return self.begin_full_disk(heal);
         }
-        let waited = waited.saturating_sub(heal.backlog);
+        let waited = waited.saturating_sub(heal.backlog_time);
         let states = || self.describe_nodes(&heal.healthy);
         liveness::check_elected(&heal.healthy, leader, waited, timeout_max, states)?;
         if waited > timeout_max * 20 {

@@ -1,4 +1,5 @@
-//! Requests that test whether a healed cluster serves clients.
+//! *Probes*: the requests with which an extra client tests whether a healed cluster serves reads
+//! and writes.
 
 use std::time::Duration;
 

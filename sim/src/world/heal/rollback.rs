@@ -3,6 +3,8 @@
 //!
 //! The copy is restored only while the peers run and are reachable. Without a peer that remembers
 //! the newer state, a rollback cannot be detected and Raft's guarantees do not hold.
+//!
+//! The member is *repaired* once the leader has sent it the log entries that the copy lacks.
 
 use std::time::Duration;
 
@@ -67,7 +69,7 @@ impl Simulation {
 
     /// Tells the checkers which entries a starting member had acknowledged, if its disk was rolled
     /// back.
-    pub(crate) fn note_start_on_copy(&mut self, node_index: usize) {
+    pub(crate) fn on_start_after_rollback(&mut self, node_index: usize) {
         if let Some(&DiskCopy::Restored(acknowledged)) = self.disk_copies.get(&node_index) {
             self.disk_copies.remove(&node_index);
             self.checks.require_repair(node_index, acknowledged);
@@ -90,7 +92,7 @@ impl Simulation {
 
     pub(super) fn continue_rollback(&mut self, rollback: &mut Rollback) -> Verdict {
         let (node_index, voters) = (rollback.node_index, self.voters());
-        let timeout = self.options.election_timeout_max() * 20 + self.backlog(&voters);
+        let timeout = self.options.election_timeout_max() * 20 + self.backlog_time(&voters);
         let is_in_time = self.now.since(rollback.since) <= timeout;
         liveness::check_converged("V9", &voters, is_in_time, || self.describe_nodes(&voters))?;
         let is_settled = self.have_converged(&voters) && self.find_unanswered(&voters).is_none();

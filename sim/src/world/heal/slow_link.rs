@@ -67,7 +67,7 @@ impl Simulation {
             format!("{WRITES} large writes took {sent} messages to {peers} followers")
         })?;
         ensure(
-            waited <= self.options.election_timeout_max() * 10 + heal.backlog,
+            waited <= self.options.election_timeout_max() * 10 + heal.backlog_time,
             "V10",
             voters,
             || format!("a large write has no response after {waited:?}"),

@@ -1,5 +1,8 @@
-//! Scenario: one member cannot keep up while the others are healthy. A client that tries all
-//! members in turn must see no lasting failure, and no watch may stay silent (V11).
+//! Scenario: one member cannot keep up while the others are healthy, so it must either serve or
+//! step aside (V11).
+//!
+//! To *step aside* is to refuse requests and end watches, so that clients move to another member. A
+//! client that tries all members in turn must see no lasting failure, and no watch may stay silent.
 
 use std::time::Duration;
 
@@ -78,10 +81,10 @@ impl Simulation {
     pub(super) fn continue_step_aside(&mut self, scenario: &mut StepAside) -> Verdict {
         let (voters, timeout_max) = (self.voters(), self.options.election_timeout_max());
         if !std::mem::replace(&mut scenario.is_injected, true) {
-            self.impair(scenario)?;
+            self.inject_step_aside_fault(scenario)?;
         }
         if self.now >= scenario.end {
-            return self.await_return(scenario);
+            return self.await_victim_recovery(scenario);
         }
         let client = self.probe_client();
         let is_pending = self.clients[client].pending.is_some();
@@ -113,7 +116,7 @@ impl Simulation {
     }
 
     /// Gives all members production's policy, opens a watch at the victim, and injects the fault.
-    fn impair(&mut self, scenario: &mut StepAside) -> Verdict {
+    fn inject_step_aside_fault(&mut self, scenario: &mut StepAside) -> Verdict {
         self.enable_stepping_aside()?;
         let leader = self.leader().expect("a scenario begins with a leader");
         if scenario.cause == Cause::CutFromLeader && scenario.victim == leader {
@@ -143,7 +146,7 @@ impl Simulation {
     }
 
     /// Ends the fault. The member must serve again.
-    fn await_return(&mut self, scenario: &StepAside) -> Verdict {
+    fn await_victim_recovery(&mut self, scenario: &StepAside) -> Verdict {
         let (victim, voters) = (scenario.victim, self.voters());
         self.network.heal();
         self.nodes[victim].disk.borrow_mut().set_full(false);

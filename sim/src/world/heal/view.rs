@@ -110,7 +110,7 @@ impl Simulation {
 
     /// The time that a cluster with minimal limits needs for its outstanding work, one entry at a
     /// time: entries that a member of `healthy` has not applied or persisted, and expiries.
-    pub(super) fn backlog(&self, healthy: &[usize]) -> Duration {
+    pub(super) fn backlog_time(&self, healthy: &[usize]) -> Duration {
         let replicas = || {
             healthy
                 .iter()

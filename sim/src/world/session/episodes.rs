@@ -1,7 +1,8 @@
-//! Decides what restricted clients do.
+//! Decides what the *restricted clients* do, which log in and are subject to permissions.
 //!
-//! They act in short episodes, so that changes to users and roles, requests, stream operations and
-//! lock handovers overlap although there are few of them.
+//! They act in short bursts, the *episodes*, so that changes to users and roles, requests, stream
+//! operations and lock handovers overlap although there are few of them. A [`Ticket`] is a client's
+//! key in the queue of a lock or an election.
 
 use std::time::Duration;
 
@@ -31,10 +32,13 @@ const FIRST_LOCK_LEASE: i64 = 8_000;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Action {
+    /// A change to users or roles.
     Edit,
+    /// A v3 request.
     Call,
     /// A write by the administrator.
     Put,
+    /// Grants one of the shared leases.
     Grant,
     Read,
     Write,
@@ -43,7 +47,9 @@ pub(crate) enum Action {
     Watch,
     OpenStream,
     StreamRequests,
+    /// A Lock or Campaign call.
     Contend,
+    /// The client of a Lock or Campaign call goes away.
     Abandon,
     Proclaim,
     Resign,
@@ -117,7 +123,7 @@ impl Simulation {
         }
         let auth = self.session_auth(node_index);
         if topic < 2 {
-            self.act(Action::Grant)?;
+            self.start_action(Action::Grant)?;
         }
         if auth.is_enabled() && auth.users().contains_key(ADMIN)
             || !self.serves_sessions(node_index)
@@ -135,7 +141,7 @@ impl Simulation {
     }
 
     /// Starts a task for `action` at a random member.
-    pub(super) fn act(&mut self, action: Action) -> Verdict {
+    pub(super) fn start_action(&mut self, action: Action) -> Verdict {
         let draw = &mut self.session_draw();
         let Some(node_index) = self.session_member(draw) else {
             return Ok(());
@@ -187,7 +193,7 @@ impl Simulation {
     }
 
     /// Remembers an acquired lock, and usually schedules its release.
-    pub(super) fn acquired(&mut self, ticket: Ticket, draw: &mut Draw) {
+    pub(super) fn on_lock_acquired(&mut self, ticket: Ticket, draw: &mut Draw) {
         self.sessions.memory.tickets.push(ticket.clone());
         if draw.percent(85) {
             let held = Duration::from_nanos(draw.skewed(40_000_000));
@@ -195,7 +201,7 @@ impl Simulation {
         }
     }
 
-    pub(super) fn release(&mut self, ticket: Ticket) {
+    pub(super) fn release_lock(&mut self, ticket: Ticket) {
         let draw = &mut self.session_draw();
         if let Some(node_index) = self.session_member(draw) {
             let (id, link) = self.new_link(node_index, draw);

@@ -1,4 +1,7 @@
-//! What a simulated task sees of its member: users and roles, unread updates, and its own messages.
+//! The connection between a task and its member: the member's users and roles, the watch updates
+//! that the task has not read, and the task's messages to the member.
+//!
+//! A *task* simulates the server code that handles one call or stream of a client with permissions.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

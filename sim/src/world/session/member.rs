@@ -1,7 +1,9 @@
 //! Carries requests and watch updates between tasks and their members.
 //!
-//! Requests take the path of all other clients, so the checkers of responses, queues and watches
-//! see them too. They use the probe client's number, whose requests no quota refuses.
+//! A *task* simulates the server code that handles one call or stream of a client with permissions.
+//! Its requests take the path of all other clients, so the checkers of responses, queues and
+//! watches see them too. They use the probe client's number, because the quota never refuses that
+//! client's requests.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -132,7 +134,8 @@ impl Simulation {
         else {
             return self.on_request(&attempt);
         };
-        // It counts as a read at first, so the limits of writes do not apply on arrival.
+        // The member first checks this call's leases with a read, so the limits of writes do not
+        // apply on arrival.
         process.next_request_id();
         process
             .requests
@@ -177,8 +180,9 @@ impl Simulation {
                 if reply != Err(Error::PermissionDenied) {
                     return None;
                 }
-                if let Some(truth) = self.true_state(attempt.node_index()) {
-                    verdict = RequestCheck::check_transaction_denial(truth, call, header.index());
+                if let Some(true_state) = self.true_state(attempt.node_index()) {
+                    verdict =
+                        RequestCheck::check_transaction_denial(true_state, call, header.index());
                 }
                 Some((outcome.revision(), reply))
             }
@@ -187,15 +191,15 @@ impl Simulation {
         self.checks
             .on_session_response(attempt.node_index(), request);
         let result = result.clone().map(Reply::into_response);
-        self.hand_to_task(attempt.operation, Submission { result, v3 });
+        self.wake_with_response(attempt.operation, Submission { result, v3 });
         Some(verdict)
     }
 
     /// Checks the real-time order of a response, and passes it to its task.
-    pub(in crate::world) fn answer_task(
+    pub(in crate::world) fn respond_to_task(
         &mut self,
         attempt: &Attempt,
-        answer: Submission,
+        response: Submission,
     ) -> Verdict {
         if self.checks.is_enabled() && !may_share_id(attempt) {
             let (ledger, model) = (&self.checks.ledger, &self.checks.model);
@@ -203,19 +207,19 @@ impl Simulation {
             witness.on_response(
                 attempt.operation,
                 attempt.node_index(),
-                &answer.result,
+                &response.result,
                 ledger,
                 model,
             )?;
         }
-        self.hand_to_task(attempt.operation, answer);
+        self.wake_with_response(attempt.operation, response);
         Ok(())
     }
 
-    fn hand_to_task(&mut self, operation: u64, answer: Submission) {
+    fn wake_with_response(&mut self, operation: u64, response: Submission) {
         self.checks.witness.on_finish(operation);
         if let Some((id, task)) = self.sessions.owner(operation) {
-            task.answer = Some(answer);
+            task.answer = Some(response);
             self.wake(id);
         }
     }

@@ -1,9 +1,10 @@
-//! Runs core's [`session`](quorate_core::session) state machines for restricted clients, in every
-//! run that has v3 clients.
+//! Runs core's [`session`](quorate_core::session) state machines for authorization, watch streams,
+//! locks and elections, in every run that has v3 clients.
 //!
-//! A [`Task`] stands for one task of a member's server. It runs a little after whatever wakes it,
-//! so the member moves on in between. Tasks exist only during the fault phase. Their progress is
-//! checked whenever their member is idle.
+//! Their clients are the *restricted clients*, which log in and are subject to permissions. A
+//! [`Task`] stands for the task in a member's server that handles one call or stream. It runs a
+//! little after the event that wakes it, so the member moves on in between. Tasks exist only during
+//! the fault phase. Their progress is checked whenever their member is idle.
 
 mod episodes;
 mod link;
@@ -46,6 +47,7 @@ pub(super) struct Sessions {
     tasks: BTreeMap<u64, Task>,
     last_task: u64,
     draws: u64,
+    /// Decides when queued watch events are delivered to the tasks.
     pacer: Pacer<u64>,
     is_delivery_scheduled: bool,
     memory: Memory,
@@ -108,10 +110,10 @@ impl Simulation {
             }
             SessionEvent::Act(action) => {
                 self.inspect_tasks()?;
-                self.act(action)
+                self.start_action(action)
             }
             SessionEvent::Release(ticket) => {
-                self.release(ticket);
+                self.release_lock(ticket);
                 Ok(())
             }
             SessionEvent::Run(id) => self.run_task(id),
@@ -238,7 +240,7 @@ impl Simulation {
         if let Job::Contend(contend) = &mut task.job
             && let Some(ticket) = contend.acquired.take()
         {
-            self.acquired(ticket, &mut draw);
+            self.on_lock_acquired(ticket, &mut draw);
         }
         let messages = task.link.outgoing.take();
         self.sessions.tasks.insert(id, task);
@@ -276,11 +278,11 @@ impl Simulation {
                 outdated.push(id);
                 return Ok(());
             }
-            let truth = self
+            let true_state = self
                 .true_state(task.node_index)
                 .filter(|_| task.is_idle() && self.is_idle(task.node_index));
-            truth.map_or(Ok(()), |truth| {
-                task.rests(truth, |it| replica.watches().is_live(it))
+            true_state.map_or(Ok(()), |true_state| {
+                task.check_idle(true_state, |it| replica.watches().is_live(it))
             })
         });
         self.sessions.tasks = tasks;

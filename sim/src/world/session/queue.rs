@@ -1,4 +1,7 @@
 //! Steps core's [`Contender`] and [`Observer`], as the server's Lock and Election services do.
+//!
+//! Each lock or election is a queue of keys, in which a [`Ticket`] is one client's key.
+//! `cx.true_state` is the committed state against which the results are checked.
 
 use quorate_core::Index;
 use quorate_core::session::{
@@ -34,10 +37,10 @@ pub(super) struct Observe {
 }
 
 /// The log index, revision and reply of a successful v3 response.
-fn success(answer: Option<Submission>) -> Option<(Index, i64, Reply)> {
-    let answer = answer?;
-    let (revision, reply) = answer.v3?;
-    Some((answer.result.ok()?.header.index(), revision, reply.ok()?))
+fn successful_reply(response: Option<Submission>) -> Option<(Index, i64, Reply)> {
+    let response = response?;
+    let (revision, reply) = response.v3?;
+    Some((response.result.ok()?.header.index(), revision, reply.ok()?))
 }
 
 const fn ends_watch(notification: &Notification) -> bool {
@@ -73,7 +76,7 @@ impl Contend {
     pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
         if let Some(grant) = self.grant.take() {
             self.is_granting = true;
-            return Ok(cx.run(Intent::Call(grant)));
+            return Ok(cx.start_request(Intent::Call(grant)));
         }
         if self.is_abandoned {
             self.check.is_canceled = true;
@@ -81,9 +84,9 @@ impl Contend {
         }
         match self.machine.step() {
             ContenderStep::Call(request) => {
-                cx.truth
-                    .inspect(|&truth| self.check.on_call(truth, &request));
-                Ok(cx.run(Intent::Call(request)))
+                cx.true_state
+                    .inspect(|&true_state| self.check.on_call(true_state, &request));
+                Ok(cx.start_request(Intent::Call(request)))
             }
             ContenderStep::Wait => {
                 self.has_waited = true;
@@ -96,34 +99,34 @@ impl Contend {
             }
             ContenderStep::Acquired(ticket) => {
                 cx.mark_if(self.has_waited, CoverageMark::LockHandedOver);
-                cx.check(|truth| self.check.check_acquired(truth, &ticket))?;
+                cx.check(|true_state| self.check.check_acquired(true_state, &ticket))?;
                 self.acquired = Some(ticket);
                 Ok(Flow::Done)
             }
             ContenderStep::Failed(error) => {
                 cx.mark_if(self.has_waited, CoverageMark::WaiterLeft);
-                cx.check(|truth| self.check.check_failure(truth, &error))?;
+                cx.check(|true_state| self.check.check_failure(true_state, &error))?;
                 Ok(Flow::Done)
             }
         }
     }
 
-    pub(super) fn on_answer(
+    pub(super) fn on_response(
         &mut self,
         cx: &mut Context<'_>,
-        answer: Option<Submission>,
+        response: Option<Submission>,
     ) -> Verdict {
         if std::mem::take(&mut self.is_granting) {
             return Ok(());
         }
-        let Some((at, revision, reply)) = success(answer) else {
+        let Some((at, revision, reply)) = successful_reply(response) else {
             self.check.on_call_failed();
             self.machine.on_error();
             return Ok(());
         };
         // Some clients go away while a request is in flight.
         self.is_abandoned |= cx.draw.one_in(12);
-        cx.check(|truth| self.check.on_reply(truth, at, revision, &reply))?;
+        cx.check(|true_state| self.check.on_reply(true_state, at, revision, &reply))?;
         self.check.lost_watch |= cx.link.may_refuse();
         self.machine.on_reply(cx.link, revision, reply);
         Ok(())
@@ -140,7 +143,7 @@ impl Observe {
 
     pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
         match self.machine.poll(cx.link, cx.login) {
-            ObserverStep::Call(request) => return Ok(cx.run(Intent::Call(request))),
+            ObserverStep::Call(request) => return Ok(cx.start_request(Intent::Call(request))),
             ObserverStep::Wait => {
                 let Some(notification) = cx.link.read() else {
                     return Ok(Flow::Wait);
@@ -149,21 +152,25 @@ impl Observe {
                 self.machine.on_notification(cx.link, notification);
             }
             ObserverStep::Send(revision, kv) => {
-                cx.check(|truth| self.check.on_report(truth, cx.login, revision, kv))?;
+                cx.check(|true_state| self.check.on_report(true_state, cx.login, revision, kv))?;
                 if cx.draw.one_in(4) {
                     return Ok(Flow::Yield);
                 }
             }
             ObserverStep::Failed(error) => {
-                cx.check(|truth| self.check.check_failure(truth, cx.login, &error))?;
+                cx.check(|true_state| self.check.check_failure(true_state, cx.login, &error))?;
                 return Ok(Flow::Done);
             }
         }
         Ok(Flow::Continue)
     }
 
-    pub(super) fn on_answer(&mut self, cx: &mut Context<'_>, answer: Option<Submission>) -> Flow {
-        let Some((_, revision, reply)) = success(answer) else {
+    pub(super) fn on_response(
+        &mut self,
+        cx: &mut Context<'_>,
+        response: Option<Submission>,
+    ) -> Flow {
+        let Some((_, revision, reply)) = successful_reply(response) else {
             return Flow::Done;
         };
         self.check.on_leader_read();

@@ -27,7 +27,7 @@ pub(super) struct Request {
     pub answer: Option<Submission>,
     /// The v2 watch that the last submission opened.
     pub watch: Option<(WatchId, Permit)>,
-    /// Set when the request is finished.
+    /// Whether the request was allowed or denied, once it is finished.
     pub verdict: Option<Result<(), Denial>>,
     has_caught_up: bool,
 }
@@ -35,8 +35,9 @@ pub(super) struct Request {
 #[derive(Debug)]
 enum Phase {
     Ready,
-    /// A password is being hashed, for these users.
+    /// A password is being hashed, to be checked against this version of the users.
     Verifying(Arc<Auth>),
+    /// A linearizable read brings the member's users and roles up to date.
     CatchingUp,
     Submitted,
     /// A v2 watch is being opened.
@@ -72,7 +73,8 @@ fn need(intent: &Intent) -> Need<'_> {
 impl Request {
     pub(super) fn new(cx: &Context<'_>, intent: Intent) -> Self {
         let mut check = RequestCheck::default();
-        cx.truth.inspect(|&truth| check.on_arrival(truth));
+        cx.true_state
+            .inspect(|&true_state| check.on_arrival(true_state));
         Self {
             intent,
             authorization: Authorization::default(),
@@ -107,7 +109,10 @@ impl Request {
                 let Some(answer) = cx.answer.take() else {
                     return Ok(Flow::Wait);
                 };
-                cx.check(|truth| self.check.on_result(truth, cx.login, &self.intent, &answer))?;
+                cx.check(|true_state| {
+                    self.check
+                        .on_result(true_state, cx.login, &self.intent, &answer)
+                })?;
                 let completion = match &answer.result {
                     Ok(Response {
                         body: Body::Found(tree),
@@ -152,18 +157,18 @@ impl Request {
                 }
             }
             Step::Respond => {
-                cx.check(|truth| {
+                cx.check(|true_state| {
                     self.check
-                        .check_response(truth, login, intent, self.answer.as_ref())
+                        .check_response(true_state, login, intent, self.answer.as_ref())
                 })?;
                 self.verdict = Some(Ok(()));
             }
             Step::Deny(denial) => {
-                cx.check(|truth| self.check.check_denial(truth, login, intent, denial))?;
+                cx.check(|true_state| self.check.check_denial(true_state, login, intent, denial))?;
                 if !self.authorization.may_have_written() {
                     let answer = self.answer.as_ref();
-                    cx.check(|truth| {
-                        RequestCheck::check_denial_has_no_effect(truth, intent, answer)
+                    cx.check(|true_state| {
+                        RequestCheck::check_denial_has_no_effect(true_state, intent, answer)
                     })?;
                 }
                 self.verdict = Some(Err(denial));
@@ -211,6 +216,6 @@ impl Request {
     }
 
     fn check_submission(&mut self, cx: &Context<'_>, admitted: Option<Index>) -> Verdict {
-        cx.check(|truth| self.check.on_submit(truth, &self.intent, admitted))
+        cx.check(|true_state| self.check.on_submit(true_state, &self.intent, admitted))
     }
 }

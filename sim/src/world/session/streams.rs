@@ -25,7 +25,7 @@ pub(super) struct Stream {
     pub requests: VecDeque<StreamRequest>,
     /// The create request that is being authorized.
     creating: Option<(Watch, WatchOptions)>,
-    /// The version of the users and roles whose signal the task has consumed.
+    /// The version of the users and roles at the last change that the task has handled.
     signaled: Index,
     check: StreamCheck,
 }
@@ -45,7 +45,7 @@ impl Stream {
         if let Some(response) = self.machine.poll(cx.link) {
             return self.send(cx, &response);
         }
-        cx.check(|truth| self.check.check_cancel_handled(truth))?;
+        cx.check(|true_state| self.check.check_cancel_handled(true_state))?;
         // Like `select!`, take any of the sources that are ready.
         let has_request = self.machine.accepts_requests() && !self.requests.is_empty();
         let has_signal = self.signaled != cx.link.auth_version();
@@ -75,19 +75,22 @@ impl Stream {
 
     pub(super) fn on_authorized(&mut self, cx: &mut Context<'_>, verdict: Result<(), Denial>) {
         let (filter, options) = self.creating.take().expect("a watch was requested");
-        if let Some(truth) = cx.truth {
+        if let Some(true_state) = cx.true_state {
             let request = (filter.clone(), options);
             self.check
-                .on_create(truth, request, verdict, cx.link.may_refuse());
+                .on_create(true_state, request, verdict, cx.link.may_refuse());
         }
         self.machine.create(cx.link, filter, options, verdict);
     }
 
-    pub(super) fn rests(&mut self, truth: TrueState<'_>, login: &Login) -> Verdict {
-        self.check.check_idle(truth, login)?;
-        ensure(self.requests.is_empty(), "S4", &[truth.node_index], || {
-            format!("{self:?} no longer reads requests")
-        })
+    pub(super) fn check_idle(&mut self, true_state: TrueState<'_>, login: &Login) -> Verdict {
+        self.check.check_idle(true_state, login)?;
+        ensure(
+            self.requests.is_empty(),
+            "S4",
+            &[true_state.node_index],
+            || format!("{self:?} no longer reads requests"),
+        )
     }
 
     fn on_request(&mut self, cx: &mut Context<'_>) -> Flow {
@@ -95,22 +98,22 @@ impl Stream {
             StreamRequest::Create(filter, options) => {
                 let keys = filter.keys.clone();
                 self.creating = Some((filter, options));
-                return cx.run(Intent::Range(keys));
+                return cx.start_request(Intent::Range(keys));
             }
             StreamRequest::Cancel(id) => {
                 self.check.on_cancel(id);
                 self.machine.cancel(id);
             }
             StreamRequest::Progress => {
-                cx.truth
-                    .inspect(|&truth| self.check.on_progress_request(truth, cx.login));
+                cx.true_state
+                    .inspect(|&true_state| self.check.on_progress_request(true_state, cx.login));
                 self.machine.request_progress(cx.link, cx.login);
             }
             StreamRequest::Timer => {
                 let has_sent = !cx.link.outgoing.borrow().is_empty();
                 let is_quiet = cx.is_member_idle && cx.link.is_drained() && !has_sent;
-                cx.truth
-                    .inspect(|&truth| self.check.on_timer(truth, is_quiet));
+                cx.true_state
+                    .inspect(|&true_state| self.check.on_timer(true_state, is_quiet));
                 self.machine.on_progress_timer(cx.link);
             }
         }
@@ -118,7 +121,7 @@ impl Stream {
     }
 
     fn send(&mut self, cx: &mut Context<'_>, response: &WatchResponse) -> Result<Flow, Violation> {
-        cx.check(|truth| self.check.on_response(truth, cx.login, response))?;
+        cx.check(|true_state| self.check.on_response(true_state, cx.login, response))?;
         let is_revoked = matches!(
             response,
             WatchResponse::Canceled {
@@ -152,14 +155,14 @@ pub(super) struct V2Watch {
     credit: Credit,
     /// An event that waits for a check to finish.
     held: Option<Arc<Event>>,
-    /// The users for which the password is being hashed.
+    /// While the password is being hashed, the version of the users to check it against.
     verifying: Option<Arc<Auth>>,
     pub check: V2WatchCheck,
 }
 
 impl V2Watch {
     pub(super) fn new(watch: WatchId, intent: &Intent, permit: &Permit) -> Self {
-        let Intent::Watch(spelled, filter) = intent.clone() else {
+        let Intent::Watch(raw_path, filter) = intent.clone() else {
             unreachable!("{intent:?} opens no watch");
         };
         Self {
@@ -170,7 +173,7 @@ impl V2Watch {
             held: None,
             verifying: None,
             check: V2WatchCheck {
-                raw_path: spelled,
+                raw_path,
                 filter,
                 allowed_at: permit.version(),
             },
@@ -182,7 +185,7 @@ impl V2Watch {
             && self.guard.check(&auth, cx.login.identify(&auth)).is_err()
         {
             cx.mark_if(true, CoverageMark::V2WatchRevoked);
-            cx.check(|truth| self.check.check_denial(truth, cx.login, None))?;
+            cx.check(|true_state| self.check.check_denial(true_state, cx.login, None))?;
             return Ok(Flow::Done);
         }
         if self.held.is_none()
@@ -200,7 +203,7 @@ impl V2Watch {
                 .iter()
                 .any(|key| NodeKinds::reveals_key(&event, key))
             {
-                cx.check(|truth| self.check.check_denial(truth, cx.login, Some(&event)))?;
+                cx.check(|true_state| self.check.check_denial(true_state, cx.login, Some(&event)))?;
                 return Ok(Flow::Done);
             }
             self.held = Some(event);
@@ -216,7 +219,7 @@ impl V2Watch {
         let Some(event) = self.held.take() else {
             return Ok(Flow::Wait);
         };
-        cx.check(|truth| self.check.check_event(truth, cx.login, &event))?;
+        cx.check(|true_state| self.check.check_event(true_state, cx.login, &event))?;
         Ok(Flow::Continue)
     }
 }

@@ -1,4 +1,5 @@
-//! A server task: one call or stream of a restricted client at one member.
+//! Simulates the server task that handles one call or stream at one member, for a client that is
+//! subject to permissions.
 
 use quorate_core::WatchId;
 
@@ -28,6 +29,7 @@ pub(super) struct Task {
     pub is_scheduled: bool,
 }
 
+/// The call or stream that a task serves.
 #[derive(Debug)]
 pub(super) enum Job {
     /// A request that is about to arrive.
@@ -35,7 +37,9 @@ pub(super) enum Job {
     /// The same request, in progress.
     Single(Option<TicketUse>),
     V2Watch(V2Watch),
+    /// A v3 watch stream.
     Stream(Stream),
+    /// A Lock or Campaign call.
     Contend(Contend),
     Observe(Observe),
 }
@@ -57,8 +61,9 @@ pub(super) struct Context<'a> {
     pub link: &'a mut Link,
     pub answer: &'a mut Option<Submission>,
     pub draw: &'a mut Draw,
-    /// `None` if the checks are off. A task's behavior must not depend on it (X5).
-    pub truth: Option<TrueState<'a>>,
+    /// The committed state for the checkers, or `None` if the checks are off. A task's behavior
+    /// must not depend on it (X5).
+    pub true_state: Option<TrueState<'a>>,
     pub is_member_idle: bool,
     pub marks: &'a mut Vec<CoverageMark>,
     /// The next request of the job.
@@ -67,7 +72,7 @@ pub(super) struct Context<'a> {
 
 impl<'a> Context<'a> {
     pub(super) fn check(&self, check: impl FnOnce(TrueState<'a>) -> Verdict) -> Verdict {
-        self.truth.map_or(Ok(()), check)
+        self.true_state.map_or(Ok(()), check)
     }
 
     pub(super) fn submit(&mut self, invocation: Invocation) {
@@ -80,7 +85,7 @@ impl<'a> Context<'a> {
     }
 
     /// Runs a request before the job's next step.
-    pub(super) fn run(&mut self, intent: Intent) -> Flow {
+    pub(super) fn start_request(&mut self, intent: Intent) -> Flow {
         self.next = Some(intent);
         Flow::Continue
     }
@@ -91,7 +96,7 @@ impl Task {
     pub(super) fn run(
         &mut self,
         draw: &mut Draw,
-        truth: Option<TrueState<'_>>,
+        true_state: Option<TrueState<'_>>,
         is_member_idle: bool,
         marks: &mut Vec<CoverageMark>,
     ) -> Result<Flow, Violation> {
@@ -100,7 +105,7 @@ impl Task {
             link: &mut self.link,
             answer: &mut self.answer,
             draw,
-            truth,
+            true_state,
             is_member_idle,
             marks,
             next: None,
@@ -138,17 +143,19 @@ impl Task {
     }
 
     /// Checks an idle task of an idle member.
-    pub(super) fn rests(
+    pub(super) fn check_idle(
         &mut self,
-        truth: TrueState<'_>,
+        true_state: TrueState<'_>,
         is_live: impl Fn(WatchId) -> bool,
     ) -> Verdict {
         match &mut self.job {
             Job::Start(..) | Job::Single(_) => Ok(()),
-            Job::V2Watch(it) => it.check.check_idle(truth, &self.login, is_live(it.watch)),
-            Job::Stream(it) => it.rests(truth, &self.login),
-            Job::Contend(it) => it.check.check_idle(truth),
-            Job::Observe(it) => it.check.check_idle(truth),
+            Job::V2Watch(it) => it
+                .check
+                .check_idle(true_state, &self.login, is_live(it.watch)),
+            Job::Stream(it) => it.check_idle(true_state, &self.login),
+            Job::Contend(it) => it.check.check_idle(true_state),
+            Job::Observe(it) => it.check.check_idle(true_state),
         }
     }
 }
@@ -157,7 +164,7 @@ impl Job {
     fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
         match self {
             Self::Start(intent, ticket) => {
-                let flow = cx.run(intent.clone());
+                let flow = cx.start_request(intent.clone());
                 *self = Self::Single(ticket.take());
                 Ok(flow)
             }
@@ -178,11 +185,13 @@ impl Job {
                 *self = Self::V2Watch(V2Watch::new(watch, &request.intent, &permit));
             }
             (Self::Single(Some(ticket)), _) => {
-                cx.check(|truth| answer.map_or(Ok(()), |answer| ticket.check(truth, &answer)))?;
+                cx.check(|true_state| {
+                    answer.map_or(Ok(()), |answer| ticket.check(true_state, &answer))
+                })?;
             }
             (Self::Stream(it), _) => it.on_authorized(cx, verdict),
-            (Self::Contend(it), _) => it.on_answer(cx, answer)?,
-            (Self::Observe(it), _) => return Ok(it.on_answer(cx, answer)),
+            (Self::Contend(it), _) => it.on_response(cx, answer)?,
+            (Self::Observe(it), _) => return Ok(it.on_response(cx, answer)),
             (Self::Start(..) | Self::Single(None) | Self::V2Watch(_), _) => {}
         }
         Ok(Flow::Continue)

@@ -1,4 +1,4 @@
-//! What a greedy client does: one load for each kind of work that a client can multiply.
+//! The loads of a greedy client: one for each kind of work that a single client can cause in bulk.
 
 use quorate_core::replica::Input;
 use quorate_core::store::v3::{self, Call, Compare, KeyRange, Op, Relation, Request, Target, Txn};
@@ -16,14 +16,20 @@ pub(in crate::world::drills) const USER: &str = "greedy";
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Load {
+    /// Many watches on one key, which is then written repeatedly.
     HotKey(Api),
+    /// One delete of many keys that each have a watch.
     DeleteWatchedKeys(Api),
+    /// Many watches that start at the beginning of history.
     ResumeWatches(Api),
+    /// Closes a stream that has many watches.
     CloseStream,
     Writes,
     Reads,
     Keepalives,
+    /// Revokes a lease that has many keys.
     RevokeLease,
+    /// Transactions that compare a large range many times.
     Comparisons,
 }
 
@@ -70,33 +76,33 @@ impl Load {
         };
         match self {
             Self::HotKey(api) => {
-                script.watches(api, false, hot);
-                script.calls(None, (0..HOT_PUTS).map(|_| put("/hot", 0)));
+                script.add_watches(api, false, hot);
+                script.add_calls(None, (0..HOT_PUTS).map(|_| put("/hot", 0)));
                 script.events = SIZE * HOT_PUTS;
             }
             Self::DeleteWatchedKeys(api) => {
-                script.keys(0);
-                script.watches(api, false, key);
+                script.add_puts(0);
+                script.add_watches(api, false, key);
                 match api {
-                    Api::V2 => script.propose(Operation::Delete(Delete {
+                    Api::V2 => script.add_proposal(Operation::Delete(Delete {
                         path: path("/k"),
                         scope: Scope::Tree,
                     })),
-                    Api::V3 => script.calls(None, [delete_all()]),
+                    Api::V3 => script.add_calls(None, [delete_all()]),
                 }
                 script.events = SIZE;
             }
             Self::ResumeWatches(api) => {
-                script.keys(0);
-                script.watches(api, true, key);
+                script.add_puts(0);
+                script.add_watches(api, true, key);
                 script.events = SIZE;
             }
             Self::CloseStream => {
-                script.watches(Api::V3, false, key);
+                script.add_watches(Api::V3, false, key);
                 let close = Input::CloseStream { stream: STREAM };
                 script.phases.push(vec![close]);
             }
-            Self::Writes => script.keys(0),
+            Self::Writes => script.add_puts(0),
             Self::Reads => {
                 let read = |n| {
                     Request::Kv(Op::Range(v3::Range {
@@ -104,23 +110,23 @@ impl Load {
                         ..all_keys().into()
                     }))
                 };
-                script.calls(None, (0..SIZE).map(read));
+                script.add_calls(None, (0..SIZE).map(read));
             }
             Self::Keepalives => {
-                script.calls(None, [grant]);
-                script.keys(LEASE);
-                script.propose(restrict_user());
-                script.calls(Some(USER), (0..SIZE / 2).map(|_| Request::KeepAlive(LEASE)));
+                script.add_calls(None, [grant]);
+                script.add_puts(LEASE);
+                script.add_proposal(restrict_user());
+                script.add_calls(Some(USER), (0..SIZE / 2).map(|_| Request::KeepAlive(LEASE)));
             }
             Self::RevokeLease => {
-                script.calls(None, [grant]);
-                script.keys(LEASE);
-                script.calls(None, [Request::Revoke(LEASE)]);
+                script.add_calls(None, [grant]);
+                script.add_puts(LEASE);
+                script.add_calls(None, [Request::Revoke(LEASE)]);
             }
             Self::Comparisons => {
-                script.keys(0);
+                script.add_puts(0);
                 let counts = [200].into_iter().chain([6; 40]);
-                script.calls(None, counts.map(compare_all));
+                script.add_calls(None, counts.map(compare_all));
                 script.is_excessive = true;
             }
         }
@@ -134,7 +140,7 @@ impl Script {
         RequestId(self.requests)
     }
 
-    fn calls(&mut self, user: Option<&str>, requests: impl IntoIterator<Item = Request>) {
+    fn add_calls(&mut self, user: Option<&str>, requests: impl IntoIterator<Item = Request>) {
         let calls = requests
             .into_iter()
             .map(|request| Input::Call {
@@ -149,7 +155,7 @@ impl Script {
         self.phases.push(calls);
     }
 
-    fn propose(&mut self, operation: Operation) {
+    fn add_proposal(&mut self, operation: Operation) {
         let command = Command {
             client: None,
             admitted: None,
@@ -159,11 +165,11 @@ impl Script {
         self.phases.push(vec![Input::Propose { request, command }]);
     }
 
-    fn keys(&mut self, lease: i64) {
-        self.calls(None, (0..SIZE).map(|n| put(&key(n), lease)));
+    fn add_puts(&mut self, lease: i64) {
+        self.add_calls(None, (0..SIZE).map(|n| put(&key(n), lease)));
     }
 
-    fn watches(&mut self, api: Api, from_start: bool, key: impl Fn(u64) -> String) {
+    fn add_watches(&mut self, api: Api, from_start: bool, key: impl Fn(u64) -> String) {
         let watches = (0..SIZE).map(|n| match api {
             Api::V2 => Input::Watch {
                 watch: WatchId(n + 1),

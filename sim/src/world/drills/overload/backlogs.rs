@@ -1,6 +1,9 @@
 //! B10: every backlog stays bounded, and a member throttles exactly while one exceeds its limit.
 //!
 //! The bounds follow from the limits and the size of the store, never from the length of the load.
+//!
+//! An entry's *weight* is its approximate size in bytes. Entries are *unsaved* while they are
+//! applied but in no checkpoint.
 
 use quorate_core::{Config, Duration, Index, Instant, Replica, V2Index};
 
@@ -20,7 +23,7 @@ pub(super) const LOG_BOUND: usize = UNSAVED_MAX + UNAPPLIED_MAX + UNAPPLIED_BOUN
 #[derive(Default)]
 pub(super) struct Backlogs {
     /// The weight of the log through each index from 1 on.
-    ends: Vec<usize>,
+    cumulative_weights: Vec<usize>,
     /// The most keys that any store has had.
     keys_max: u64,
     /// The most v2 TTLs that the leader has had.
@@ -34,12 +37,16 @@ pub(super) struct Backlogs {
 impl Backlogs {
     /// The weight of the whole log.
     pub(super) fn total(&self) -> usize {
-        self.ends.last().copied().unwrap_or(0)
+        self.cumulative_weights.last().copied().unwrap_or(0)
     }
 
-    pub(super) fn through(&self, index: Index) -> usize {
+    /// The weight of the log up to and including `index`.
+    pub(super) fn weight_through(&self, index: Index) -> usize {
         let count = usize::try_from(index.0).expect("the log is short");
-        self.ends[..count].last().copied().unwrap_or(0)
+        self.cumulative_weights[..count]
+            .last()
+            .copied()
+            .unwrap_or(0)
     }
 
     /// The most changes by which history, and therefore a watch, may be behind.
@@ -56,11 +63,14 @@ impl Backlogs {
         config: &Config,
     ) -> Verdict {
         let (raft, store) = (replica.raft(), replica.store());
-        while let Some(entry) = raft.entry(Index(self.ends.len() as u64 + 1)) {
-            self.ends.push(self.total() + entry.weight());
+        while let Some(entry) = raft.entry(Index(self.cumulative_weights.len() as u64 + 1)) {
+            self.cumulative_weights.push(self.total() + entry.weight());
         }
         let (applied, saved) = (store.applied().index, replica.checkpointed().index);
-        let weight = |after, through| self.through(through).saturating_sub(self.through(after));
+        let weight = |after, through| {
+            self.weight_through(through)
+                .saturating_sub(self.weight_through(after))
+        };
         let unapplied = weight(applied, raft.committed());
         let unwritten = weight(raft.persisted_index(), raft.committed());
         let (unsaved, log) = (weight(saved, applied), weight(saved, raft.last().index));

@@ -1,4 +1,5 @@
-//! Clients offer more than the members can apply, for many times the size of any limit.
+//! Overloads a cluster: clients send more writes than the members can apply, until the log has
+//! grown by many times any limit.
 //!
 //! The seed chooses the writes, whether their clients wait or give up, the large operations beside
 //! them, and which members have a slow CPU, log or checkpoint. Backlogs must stay bounded, and no
@@ -22,8 +23,9 @@ use crate::rng::Draw;
 use backlogs::{Backlogs, LOG_BOUND, UNAPPLIED_MAX, UNCOMMITTED_MAX, UNSAVED_MAX};
 use workload::{Large, PRIVATE_LEASE, ROW_BYTES, Write};
 
+/// One seed in this many runs the drill.
 const SEEDS_PER_RUN: u64 = 3;
-/// The log that a load adds.
+/// The bytes by which a load makes the log grow.
 const LOAD_BYTES: usize = 3 * LOG_BOUND;
 const LARGE_OPERATIONS: usize = 2;
 /// The duration of a unit of work. It is so long that the load lasts long enough for leases to
@@ -31,7 +33,8 @@ const LARGE_OPERATIONS: usize = 2;
 const WORK_UNIT: Duration = Duration::from_micros(40);
 /// Applying one change takes about this many units.
 const UNITS_PER_ROW: u32 = 16;
-/// The changes that clients who wait have in flight together, which is below every limit.
+/// The total number of changes in flight from clients that wait for their responses. It is below
+/// every limit.
 const WAITING_CLIENTS_ROWS: usize = 42;
 /// The pause after a refusal, and between the requests of the light clients.
 const PAUSE: Duration = Duration::from_millis(30);
@@ -79,9 +82,10 @@ enum Pending {
     Write {
         writer: usize,
     },
-    /// It is repeated until it succeeds.
+    /// A write that must succeed, and is repeated while the member is busy.
     Required(Command),
-    /// It must be answered before its member has applied the log through this many bytes.
+    /// A request that must not starve: it must be answered before its member has applied more than
+    /// `by` bytes of the log.
     Probe {
         name: &'static str,
         by: usize,
@@ -189,7 +193,7 @@ impl<'a> Drill<'a> {
             commands.extend(large.prepare(id, 4 + self.draw.index(5)));
         }
         for command in commands {
-            self.require(self.leader, command);
+            self.send_until_accepted(self.leader, command);
             self.run_until("B10", PHASE_MAX, |it| it.pending.is_empty())?;
         }
         // Deletes add log without history, so only throttling bounds them. For other writes, it
@@ -219,7 +223,7 @@ impl<'a> Drill<'a> {
         let (start, first) = (self.cluster.now, self.backlogs.total());
         let (mut large, mut next_light) = ((10..).zip(self.load.large).peekable(), start);
         let mut next_large = first + LOAD_BYTES / 10;
-        self.watch();
+        self.open_watch();
         while self.backlogs.total() < first + LOAD_BYTES {
             let now = self.cluster.now;
             ensure(now.since(start) <= PHASE_MAX, "B10", &[], || {
@@ -230,7 +234,7 @@ impl<'a> Drill<'a> {
                 next_large += self.draw.index(LOAD_BYTES / 3);
                 let revision = self.leader().replica.store().v3_revision();
                 if let Some(command) = large.command(id, revision) {
-                    self.require(self.leader, command);
+                    self.send_until_accepted(self.leader, command);
                 }
             }
             if now >= next_light {
@@ -263,7 +267,7 @@ impl<'a> Drill<'a> {
         })?;
         for member in 0..MEMBERS {
             let command = Write::Puts.command(0, 1, self.draw);
-            self.require(member, command);
+            self.send_until_accepted(member, command);
         }
         self.run_until("B11", SETTLING_MAX, |it| it.pending.is_empty())
     }
@@ -297,7 +301,9 @@ impl<'a> Drill<'a> {
         )?;
         let (cluster, replica) = (&self.cluster, &self.cluster.members[member].replica);
         (self.backlogs).check(cluster.now, member, replica, &cluster.config)?;
-        let applied = self.backlogs.through(replica.store().applied().index);
+        let applied = self
+            .backlogs
+            .weight_through(replica.store().applied().index);
         let is_throttled = replica.holdings().is_throttled;
         let was_throttled = std::mem::replace(&mut self.was_throttled[member], is_throttled);
         for (at, pending) in self.pending.values() {
@@ -349,11 +355,11 @@ impl<'a> Drill<'a> {
             }
             Pending::Required(command) if is_busy => {
                 let (command, at) = (command.clone(), self.cluster.now + PAUSE / 10);
-                let request = self.open(member, Pending::Required(command.clone()));
+                let request = self.track_request(member, Pending::Required(command.clone()));
                 (self.cluster).deliver(member, at, Input::Propose { request, command });
                 return Ok(());
             }
-            // A slow follower refuses its waiting reads when it steps aside.
+            // A follower that cannot keep up refuses its waiting reads (it steps aside).
             Pending::Probe { .. } if is_busy => {
                 let impairment = self.cluster.members[member].replica.impairment();
                 ("B4", impairment.is_some())
@@ -379,11 +385,11 @@ impl<'a> Drill<'a> {
         match update {
             WatchUpdate::Created { revision } => self.watched = Some(revision),
             WatchUpdate::Events(batch) => self.watched = Some(batch.revision()),
-            _ => self.watch(),
+            _ => self.open_watch(),
         }
     }
 
-    fn watch(&mut self) {
+    fn open_watch(&mut self) {
         (self.last_id, self.watched) = (self.last_id + 1, None);
         let input = Input::WatchV3 {
             stream: 1,
@@ -403,7 +409,7 @@ impl<'a> Drill<'a> {
         if due.is_none_or(|due| due > now) {
             return;
         }
-        let request = self.open(member, Pending::Write { writer });
+        let request = self.track_request(member, Pending::Write { writer });
         self.writers[writer].due = self.load.timeout.map(|timeout| now + timeout);
         if let Some(request) = self.writers[writer].request.replace(request) {
             self.cluster.send(member, Input::Cancel { request });
@@ -433,8 +439,8 @@ impl<'a> Drill<'a> {
             }
             _ => return (0..self.draw.between(1, 6)).for_each(|_| self.keep_alive(member)),
         };
-        let request = self.open_probe(member, name);
-        self.call(member, request, Request::Kv(Op::Range(page)).into());
+        let request = self.track_probe(member, name);
+        self.send_call(member, request, Request::Kv(Op::Range(page)).into());
     }
 
     /// Renews a lease that exists, is missing, or is forbidden to its user.
@@ -451,12 +457,12 @@ impl<'a> Drill<'a> {
             expected: expected.map(|ttl| Reply::Lease { id, ttl }),
             is_cancelled,
         };
-        let request = self.open(member, pending);
+        let request = self.track_request(member, pending);
         let call = Call {
             user,
             request: Request::KeepAlive(id),
         };
-        self.call(member, request, call);
+        self.send_call(member, request, call);
         if is_cancelled {
             let at = self.cluster.now + LATENCY + Duration::from_micros(self.draw.skewed(15_000));
             self.cluster.deliver(member, at, Input::Cancel { request });
@@ -464,17 +470,17 @@ impl<'a> Drill<'a> {
     }
 
     fn change_membership(&mut self, change: MembershipChange) {
-        let request = self.open_probe(self.leader, "a membership change");
+        let request = self.track_probe(self.leader, "a membership change");
         (self.cluster).send(self.leader, Input::ChangeMembership { request, change });
     }
 
-    fn require(&mut self, member: usize, command: Command) {
-        let request = self.open(member, Pending::Required(command.clone()));
+    fn send_until_accepted(&mut self, member: usize, command: Command) {
+        let request = self.track_request(member, Pending::Required(command.clone()));
         self.cluster
             .send(member, Input::Propose { request, command });
     }
 
-    fn call(&mut self, member: usize, request: RequestId, call: Call) {
+    fn send_call(&mut self, member: usize, request: RequestId, call: Call) {
         let input = Input::Call {
             request,
             call,
@@ -483,12 +489,13 @@ impl<'a> Drill<'a> {
         self.cluster.send(member, input);
     }
 
-    fn open_probe(&mut self, member: usize, name: &'static str) -> RequestId {
+    fn track_probe(&mut self, member: usize, name: &'static str) -> RequestId {
         let by = self.backlogs.total() + LOG_BOUND;
-        self.open(member, Pending::Probe { name, by })
+        self.track_request(member, Pending::Probe { name, by })
     }
 
-    fn open(&mut self, member: usize, pending: Pending) -> RequestId {
+    /// Allocates a request ID, and records the request as pending at `member`.
+    fn track_request(&mut self, member: usize, pending: Pending) -> RequestId {
         self.last_id += 1;
         self.pending
             .insert(RequestId(self.last_id), (member, pending));
