@@ -70,7 +70,7 @@ where
     struct RequestBody {
         index: serde_json::Value,
     }
-    // Leaves room for the restores of later backups.
+    // Restoring a later backup raises the index further, so half of the range is left for that.
     const LIMIT: u64 = INDEX_MAX / 2;
 
     if head.method != Method::PUT {

@@ -39,9 +39,9 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
     app.node.catch_up().await.map_err(unavailable)?;
     let displaced_at_start = app.node.displaced_bytes();
     let mut store = app.node.copy_store().await.map_err(unavailable)?;
-    // A clock that is behind must not date the image before the changes that it holds.
-    let dated = app.node.history_time_ms().await.unwrap_or(0);
-    let mark = Mark::of(&store, now_ms().max(dated.try_into().unwrap_or(0)));
+    // Use the leader's clock if it is later, so that the image is never dated before its changes.
+    let leader_time_ms = app.node.history_time_ms().await.unwrap_or(0);
+    let mark = Mark::of(&store, now_ms().max(leader_time_ms.try_into().unwrap_or(0)));
     // Catching up may have enabled authentication or revoked the role.
     app.admit_root(head).await?;
 
@@ -104,12 +104,12 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
     Ok(reply::json(StatusCode::OK, format!("{document}\n")))
 }
 
-/// Applied entries are committed, so a member without a quorum serves them too. It only cannot
-/// tell that no later ones exist.
+/// Returns the log entries that follow the position `after`. Applied entries are committed, so a
+/// member without a quorum serves them too, but cannot confirm that they are the latest.
 async fn entries(app: &App, head: &Parts, after: &str) -> Result<Reply, Failure> {
     let after = feed::parse_position(after)
         .ok_or_else(|| Failure::bad(format!("after={after:?} is not INDEX-TERM-STAMP")))?;
-    let (started, dated) = (now_ms(), app.node.history_time_ms().await);
+    let (local_time_ms, leader_time_ms) = (now_ms(), app.node.history_time_ms().await);
     let is_current = reaches_quorum(&app.node).await;
     let page = app.node.backup_log(after).await.map_err(unavailable)?;
     app.admit_root(head).await?;
@@ -118,8 +118,8 @@ async fn entries(app: &App, head: &Parts, after: &str) -> Result<Reply, Failure>
         None => Failure::new(StatusCode::GONE, "these log entries are not retained").reply(),
     };
     let applied = (APPLIED, feed::position_text(page.applied));
-    let current_at = is_current.then(|| (CURRENT_AT, started.to_string()));
-    let dated_at = dated.filter(|_| is_current);
+    let current_at = is_current.then(|| (CURRENT_AT, local_time_ms.to_string()));
+    let dated_at = leader_time_ms.filter(|_| is_current);
     let dated_at = dated_at.map(|time| (DATED_AT, time.to_string()));
     let headers = current_at.into_iter().chain(dated_at).chain([applied]);
     Ok(with_headers(app, reply, headers))
@@ -149,6 +149,7 @@ struct Source {
     unsent: Bytes,
     node: Node,
     snapshot_bytes: u64,
+    /// [`Node::displaced_bytes`], the counter of overwritten and removed bytes, at the start.
     displaced_at_start: u64,
 }
 

@@ -18,10 +18,10 @@ use crate::http::reply::{self, Reply};
 use crate::state::{App, is_out_of_space};
 
 /// The timeout for each step of a health check.
-const HEALTHY: Duration = Duration::from_secs(1);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member that takes longer than this to report its status is stuck, not just busy.
-const STUCK: Duration = Duration::from_secs(10);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 const STARTING: &str = "starting, or waiting for the other initial members";
 
@@ -78,7 +78,7 @@ async fn counted_health(app: &App, method: &Method, query: &str) -> Reply {
 /// Whether no alarm is listed and a read succeeds in time. As in etcd, the JSON is labeled as text.
 async fn check_health(node: &Node, query: &str) -> Reply {
     if !has_parameter(query, "exclude", "NOSPACE")
-        && let Ok(Ok(diagnostics)) = tokio::time::timeout(HEALTHY, node.diagnostics()).await
+        && let Ok(Ok(diagnostics)) = tokio::time::timeout(CHECK_TIMEOUT, node.diagnostics()).await
         && is_out_of_space(node, &diagnostics)
     {
         let document = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n";
@@ -92,12 +92,12 @@ async fn check_health(node: &Node, query: &str) -> Reply {
         let document = "{\"health\":\"false\",\"reason\":\"ALARM CORRUPT\"}\n";
         return reply::full(StatusCode::SERVICE_UNAVAILABLE, reply::TEXT, document);
     }
-    let is_well = if is_serializable(query) {
+    let is_healthy = if is_serializable(query) {
         !is_stuck(node).await
     } else {
         read(node).await.is_ok()
     };
-    if is_well { healthy() } else { unhealthy() }
+    if is_healthy { healthy() } else { unhealthy() }
 }
 
 /// Why this member's state cannot be trusted. A member that agrees with the majority stays healthy.
@@ -121,16 +121,19 @@ pub async fn live(app: &App, head: &Parts, which: &[u8]) -> Reply {
 
 /// A member that has stopped or failed ends its process by itself, so it does not count as stuck.
 async fn is_stuck(node: &Node) -> bool {
-    tokio::time::timeout(STUCK, node.view()).await.is_err()
+    tokio::time::timeout(STUCK_TIMEOUT, node.view())
+        .await
+        .is_err()
 }
 
-/// `GET /readyz`: whether this member can serve clients, and if not, why.
+/// `GET /readyz`: whether this member can serve clients, and if not, why. `which` is as in
+/// [`live`].
 pub async fn ready(app: &App, head: &Parts, which: &[u8]) -> Reply {
     check_ready(&app.node, head, which, false).await
 }
 
 async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool) -> Reply {
-    let Ok(Ok(view)) = tokio::time::timeout(HEALTHY, node.view()).await else {
+    let Ok(Ok(view)) = tokio::time::timeout(CHECK_TIMEOUT, node.view()).await else {
         return not_ready(head, which, "shutting down or not responding");
     };
     let status = &view.status;
@@ -140,14 +143,14 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
         let check = Check::new("non_learner", is_learner.then_some("not a voter"));
         return report("readyz", head, which, &[check]);
     }
-    let nobody = status.leader.is_none().then_some("no leader");
-    let damage = status.repairing.map(|through| {
+    let no_leader = status.leader.is_none().then_some("no leader");
+    let repair = status.repairing.map(|through| {
         format!(
             "corrupted or outdated; cannot vote until the leader has repaired it through index \
              {through}"
         )
     });
-    let diagnostics = tokio::time::timeout(HEALTHY, node.diagnostics()).await;
+    let diagnostics = tokio::time::timeout(CHECK_TIMEOUT, node.diagnostics()).await;
     let full = if view.is_full {
         Some("full; writes are refused")
     } else if matches!(diagnostics, Ok(Ok(found)) if found.is_quorum_full) {
@@ -165,9 +168,9 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
     };
     let checks = [
         Check::new("member", None::<&str>),
-        Check::new("leader", nobody),
+        Check::new("leader", no_leader),
         Check::new("read", unreadable),
-        Check::new("log", damage),
+        Check::new("log", repair),
         Check::new("state", corruption(node)),
         Check::new("disk", full),
     ];
@@ -233,14 +236,14 @@ async fn read(node: &Node) -> Result<(), String> {
         recursive: false,
         consistency: Consistency::Linearizable,
     };
-    match tokio::time::timeout(HEALTHY, node.read(query)).await {
+    match tokio::time::timeout(CHECK_TIMEOUT, node.read(query)).await {
         // "Key not found" is also a linearizable result.
         Ok(Ok(_) | Err(RequestError::Store { .. })) => Ok(()),
         Ok(Err(error)) => Err(match node.impairment() {
             Some(cause) => format!("this member has stepped aside because {cause}"),
             None => error.to_string(),
         }),
-        Err(_) => Err(format!("timed out after {HEALTHY:?}")),
+        Err(_) => Err(format!("timed out after {CHECK_TIMEOUT:?}")),
     }
 }
 
@@ -260,8 +263,8 @@ fn names(check: &str) -> impl Iterator<Item = &str> {
 
 /// Whether the path after the probe's name asks for a check.
 fn is_selected(check: &str, which: &[u8]) -> bool {
-    let alone = which.strip_prefix(b"/").filter(|name| !name.is_empty());
-    alone.is_none_or(|wanted| names(check).any(|name| name.as_bytes() == wanted))
+    let single_check = which.strip_prefix(b"/").filter(|name| !name.is_empty());
+    single_check.is_none_or(|wanted| names(check).any(|name| name.as_bytes() == wanted))
 }
 
 fn is_excluded(check: &str, head: &Parts) -> bool {
@@ -284,8 +287,8 @@ fn report(probe: &str, head: &Parts, which: &[u8], checks: &[Check]) -> Reply {
     if !matches!(head.method, Method::GET | Method::HEAD) {
         return reply::not_allowed("GET,HEAD");
     }
-    let is_meant = |check: &&Check| is_selected(check.name, which);
-    let checks: Vec<_> = checks.iter().filter(is_meant).collect();
+    let is_requested = |check: &&Check| is_selected(check.name, which);
+    let checks: Vec<_> = checks.iter().filter(is_requested).collect();
     if checks.is_empty() {
         return reply::not_found();
     }
@@ -339,7 +342,7 @@ mod tests {
 
     #[test]
     fn checks_are_listed_one_per_line() {
-        let ill = |uri, which: &str| {
+        let report_full_disk = |uri, which: &str| {
             let checks = [
                 Check::new("leader", None::<&str>),
                 Check::new("disk", Some("full")),
@@ -347,17 +350,21 @@ mod tests {
             report("readyz", &head(uri), which.as_bytes(), &checks)
         };
         let all = "[+]leader ok\n[-]disk failed: full\nreadyz check failed\n";
-        check(&ill("/readyz", ""), 503, all);
-        check(&ill("/readyz?exclude=leader&exclude=disk", ""), 200, "ok");
+        check(&report_full_disk("/readyz", ""), 503, all);
         check(
-            &ill("/readyz?verbose&exclude=disk", "/"),
+            &report_full_disk("/readyz?exclude=leader&exclude=disk", ""),
+            200,
+            "ok",
+        );
+        check(
+            &report_full_disk("/readyz?verbose&exclude=disk", "/"),
             200,
             "[+]leader ok\n[+]disk excluded: ok\nreadyz check passed\n",
         );
-        check(&ill("/readyz/leader", "/leader"), 200, "ok");
+        check(&report_full_disk("/readyz/leader", "/leader"), 200, "ok");
         let disk = "[-]disk failed: full\nreadyz check failed\n";
-        check(&ill("/readyz/disk", "/disk"), 503, disk);
-        assert_eq!(ill("/readyz/else", "/else").status(), 404);
+        check(&report_full_disk("/readyz/disk", "/disk"), 503, disk);
+        assert_eq!(report_full_disk("/readyz/else", "/else").status(), 404);
     }
 
     #[test]

@@ -89,20 +89,20 @@ where
     let current = node.v3_header().revision;
     // This comes before the format is raised, which cannot be undone.
     let revision = check_revision(wanted.as_ref(), current)?;
-    let is_first = node.membership().format() < ClusterFormat::V4;
+    let raises_format = node.membership().format() < ClusterFormat::V4;
     let document = if head.method == Method::GET {
         let extent = node.purge_extent(revision).await;
         json!({
             "revision": revision.to_string(),
             "through": extent.map_err(|error| unavailable(&error))?.to_string(),
             "current": current.to_string(),
-            "raisesFormat": is_first,
+            "raisesFormat": raises_format,
         })
     } else {
         if let Some(confirmed) = confirmed {
             check_extent(node, revision, confirmed).await?;
         }
-        if is_first {
+        if raises_format {
             raise_format(node).await?;
         }
         let purged = node.v3(Request::Purge(revision).into(), Some(permit.at()));
@@ -140,7 +140,8 @@ fn check_revision(wanted: Option<&Value>, current: i64) -> Result<i64, Failure> 
     }
 }
 
-/// A slice of history may have closed since the preview, and would then be removed as a whole.
+/// Fails if the purge would now remove more than the operator confirmed. History is stored in
+/// slices, and a closed slice is removed as a whole. One may have closed since the preview.
 async fn check_extent(node: &Node, revision: i64, confirmed: i64) -> Result<(), Failure> {
     let extent = node.purge_extent(revision).await;
     let extent = extent.map_err(|error| unavailable(&error))?;

@@ -139,7 +139,7 @@ impl Verifier for Authorizer<'_> {
 /// The identity that a request claims, not yet verified.
 pub(super) struct Claim {
     credentials: Result<Option<Credentials>, Denied>,
-    certified: Option<String>,
+    certificate_user: Option<String>,
     address: Option<IpAddr>,
 }
 
@@ -147,17 +147,18 @@ impl Claim {
     pub(super) fn of(head: &Parts) -> Self {
         Self {
             credentials: Credentials::read(&head.headers),
-            certified: certificate_name(head),
+            certificate_user: certificate_name(head),
             address: Account::of(head).map(Account::address),
         }
     }
 
-    /// Like [`Claim::verify`] with authentication on, but `None` if the password must be hashed.
-    pub(super) fn recall(&self, auth: &Auth, passwords: &Passwords) -> Option<Identity<'_>> {
-        Some(match (&self.credentials, &self.certified) {
+    /// Like [`Claim::verify`] with authentication on, but uses only cached password checks. `None`
+    /// on a cache miss.
+    pub(super) fn verify_cached(&self, auth: &Auth, passwords: &Passwords) -> Option<Identity<'_>> {
+        Some(match (&self.credentials, &self.certificate_user) {
             (Ok(Some(Credentials { name, password })), _) => {
                 let hash = auth.users().get(name).map(|user| &*user.password);
-                match passwords.recall(name, password, hash)? && hash.is_some() {
+                match passwords.cached_result(name, password, hash)? && hash.is_some() {
                     true => Identity::User(name),
                     false => Identity::Invalid,
                 }
@@ -174,7 +175,7 @@ impl Claim {
         auth: &Auth,
         passwords: &Passwords,
     ) -> Result<Identity<'_>, Denied> {
-        let Credentials { name, password } = match (&self.credentials, &self.certified) {
+        let Credentials { name, password } = match (&self.credentials, &self.certificate_user) {
             (Ok(Some(credentials)), _) if auth.is_enabled() => credentials,
             (Ok(None), Some(name)) => return Ok(Identity::Certificate(name)),
             (Ok(None), None) => return Ok(Identity::Anonymous),
@@ -215,7 +216,7 @@ pub(crate) fn claimed_by_any_credential(head: &Parts) -> Option<String> {
 /// Whether a request has a password that was verified, a valid token or a user's certificate.
 pub(crate) fn has_valid_credentials(node: &Node, passwords: &Passwords, head: &Parts) -> bool {
     let (claim, caller) = (Claim::of(head), Caller::new(head, node, passwords));
-    let identity = claim.recall(&node.auth(), passwords);
+    let identity = claim.verify_cached(&node.auth(), passwords);
     identity.is_some_and(|it| session::Permit::new(node.auth(), it, Need::User).is_ok())
         || caller.check(node.auth(), Need::User).is_ok()
 }
@@ -284,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_are_basic_ones() {
+    fn only_basic_credentials_are_parsed() {
         let credentials = |name: &str, password: &str| {
             let (name, password) = (name.to_owned(), password.into());
             Some(Credentials { name, password })

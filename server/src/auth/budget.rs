@@ -1,4 +1,5 @@
-//! Finds the user and class to which the memory of a request is charged, without waiting.
+//! Finds the [`Payer`] of a request: the client whose memory budget it is charged to, and the
+//! reserve that it may use. This never waits for a password check.
 
 use http::request::Parts;
 use quorate_core::session::{Class, Need, Permit};
@@ -46,7 +47,7 @@ pub(crate) fn of_request(node: &Node, passwords: &Passwords, head: &Parts) -> Pa
     }
     let claim = Claim::of(head);
     // The first request with a password is a login, and may turn out to be root's.
-    let Some(identity) = claim.recall(&auth, passwords) else {
+    let Some(identity) = claim.verify_cached(&auth, passwords) else {
         return ESSENTIAL;
     };
     match Permit::new(auth, identity, Need::User) {

@@ -1,4 +1,5 @@
-//! Runs core's [`Authorization`] for a request of either API.
+//! Authorizes a request of either API by running core's [`Authorization`] state machine, which
+//! decides when to verify credentials, catch up with the leader, submit or deny.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The credentials of a request.
 pub(crate) trait Verifier: Sync {
-    /// How its API refuses a request.
+    /// The error with which the request's API refuses it.
     type Error: From<Denial>;
 
     /// Verifies the credentials against `auth`, and calls [`Authorization::identified`].
@@ -69,7 +70,8 @@ pub(crate) async fn run_with<V: Verifier, F: Future>(
     }
 }
 
-/// Keeps a restart from undoing a revocation: see [`Node::recovered_auth`].
+/// After a restart, also checks the request against the users and roles that are in the log but not
+/// yet applied again, so that a restart cannot undo a revocation. See [`Node::recovered_auth`].
 async fn check_recovered<V: Verifier>(
     node: &Node,
     verifier: &V,

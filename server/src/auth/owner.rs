@@ -1,4 +1,5 @@
-//! Finds the party whose large reads take turns with those of others.
+//! Finds the [`Owner`] of a request: the user or connection that it counts as when large reads are
+//! scheduled fairly.
 
 use std::net::SocketAddr;
 
@@ -9,10 +10,11 @@ use quorate_runtime::{Node, Owner};
 use super::authorize::Claim;
 use super::passwords::Passwords;
 
-/// The owner of a v2 request that has been authorized. Its own permit names no user.
+/// The owner of an authorized v2 request. The user is looked up again, because a v2 permit names
+/// none.
 pub(crate) fn of_request(node: &Node, passwords: &Passwords, head: &Parts) -> Owner {
     let (auth, claim) = (node.auth(), Claim::of(head));
-    let identity = claim.recall(&auth, passwords);
+    let identity = claim.verify_cached(&auth, passwords);
     let permit = identity.and_then(|identity| Permit::new(auth, identity, Need::User).ok());
     permit.map_or(Owner::Client(None), |permit| of_permit(&permit, None))
 }

@@ -32,10 +32,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::token::TokenLifetimes;
 
 /// The size of one generation of the result cache, for correct and for wrong passwords each.
-const REMEMBERED: usize = 8192;
+const GENERATION_SIZE: usize = 8192;
 
 /// The number of queues that user names are hashed into. A collision only causes extra waiting.
-const LANES: usize = 64;
+const QUEUE_COUNT: usize = 64;
 
 /// Checks that may wait in one queue, per address. Further ones fail with [`PasswordError::Busy`].
 const WAITING_MAX: usize = 256;
@@ -44,7 +44,7 @@ const WAITING_MAX: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// After a wrong password, its queue pauses for this multiple of the time that the check took.
-const REST: u32 = 9;
+const PENALTY_FACTOR: u32 = 9;
 
 /// The accepted costs (log2 of the rounds) of imported bcrypt hashes. Higher ones are too slow.
 const BCRYPT_COSTS: RangeInclusive<u32> = 4..=12;
@@ -54,7 +54,7 @@ const ARGON2_MAX: (u32, u32) = (64 << 10, 4);
 
 /// A dummy hash that is checked for unknown users, so that timing does not reveal whether a user
 /// exists. Its password is unknown.
-const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$\
+const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$\
                       bm9ib2R5IGlzIGhlcmU$h1NfLrFPDz2tTzk0N9RZXLHdmBzv8r9uYAi8dPcXbSQ";
 
 /// Why a password could not be checked or hashed.
@@ -75,41 +75,44 @@ pub struct Passwords(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     key: hmac::Key,
-    names: RandomState,
-    lanes: [Lane; LANES],
+    /// Hashes a user name to its position in `queues`.
+    name_hasher: RandomState,
+    /// The queues for existing users. Each pauses after a wrong password.
+    queues: [Queue; QUEUE_COUNT],
     /// The same queues without the delay, for the addresses that are not in `guessers`.
-    first_attempts: [Lane; LANES],
+    first_attempts: [Queue; QUEUE_COUNT],
     /// Pairs of an address and a user whose last password was wrong.
-    guessers: Mutex<Memory>,
+    guessers: Mutex<LruSet>,
     /// The queue for unknown users.
-    nobody: Lane,
-    /// Where the checks of one address wait, so that only one at a time is in each of those queues.
-    ramps: Mutex<Ramps>,
+    unknown_users: Queue,
+    /// A check first waits in the queue of its address, so that each address has only one check at
+    /// a time in each of the queues above.
+    address_queues: Mutex<AddressQueues>,
     /// The queue for hashing new passwords.
-    new: Lane,
-    bench: Arc<Bench>,
+    new_passwords: Queue,
+    worker: Arc<HashWorker>,
     tokens: TokenLifetimes,
 }
 
 /// Runs one hash computation at a time, and caches the results of checks.
 #[derive(Debug)]
-struct Bench {
+struct HashWorker {
     turn: Semaphore,
-    right: Mutex<Memory>,
-    wrong: Mutex<Memory>,
+    right: Mutex<LruSet>,
+    wrong: Mutex<LruSet>,
 }
 
-/// A queue of password operations. Only its head competes for the `Bench`.
+/// A queue of password operations. Only its head competes for the `HashWorker`.
 #[derive(Debug)]
-struct Lane {
+struct Queue {
     head: Arc<Semaphore>,
     waiting: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
-struct Ramps {
-    /// By address and position in `lanes`, which is `None` for unknown users.
-    lanes: BTreeMap<(Option<IpAddr>, Option<usize>), Weak<Lane>>,
+struct AddressQueues {
+    /// By address and position in `queues`, which is `None` for unknown users.
+    queues: BTreeMap<(Option<IpAddr>, Option<usize>), Weak<Queue>>,
     /// Unused entries are removed when there are more than this many entries.
     prune_above: usize,
 }
@@ -126,14 +129,14 @@ impl Passwords {
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &random);
         Self(Arc::new(Shared {
             key: key.expect("the system has random numbers"),
-            names: RandomState::new(),
-            lanes: std::array::from_fn(|_| Lane::default()),
-            first_attempts: std::array::from_fn(|_| Lane::default()),
+            name_hasher: RandomState::new(),
+            queues: std::array::from_fn(|_| Queue::default()),
+            first_attempts: std::array::from_fn(|_| Queue::default()),
             guessers: Mutex::default(),
-            nobody: Lane::default(),
-            ramps: Mutex::default(),
-            new: Lane::default(),
-            bench: Arc::new(Bench {
+            unknown_users: Queue::default(),
+            address_queues: Mutex::default(),
+            new_passwords: Queue::default(),
+            worker: Arc::new(HashWorker {
                 turn: Semaphore::new(1),
                 right: Mutex::default(),
                 wrong: Mutex::default(),
@@ -169,45 +172,45 @@ impl Passwords {
         password: &[u8],
         hash: Option<&str>,
     ) -> Result<bool, PasswordError> {
-        let sum = self.sum(name, password, hash);
-        if let Some(known) = self.0.bench.recall(&sum) {
+        let cache_key = self.cache_key(name, password, hash);
+        if let Some(known) = self.0.worker.cached_result(&cache_key) {
             return Ok(known);
         }
-        let position = hash.map(|_| self.0.names.hash_one(name) % LANES as u64);
+        let position = hash.map(|_| self.0.name_hasher.hash_one(name) % QUEUE_COUNT as u64);
         let position = position.map(|it| usize::try_from(it).expect("there are few lanes"));
-        let ramp = lock(&self.0.ramps).get(address, position);
-        let ramp_head = ramp.wait().await?;
-        // By name, or a login as another user in the same lane would clear the record.
-        let source = self.sum(name, format!("{address:?}").as_bytes(), None);
+        let address_queue = lock(&self.0.address_queues).get(address, position);
+        let address_head = address_queue.wait().await?;
+        // Keyed by user name, or a login as another user in the same queue would clear the record.
+        let guesser_key = self.cache_key(name, format!("{address:?}").as_bytes(), None);
         let first_attempt = position.filter(|_| address.is_some());
-        let first_attempt = first_attempt.filter(|_| !lock(&self.0.guessers).recall(&source));
-        let lane = match first_attempt {
+        let first_attempt = first_attempt.filter(|_| !lock(&self.0.guessers).touch(&guesser_key));
+        let queue = match first_attempt {
             Some(position) => &self.0.first_attempts[position],
-            None => position.map_or(&self.0.nobody, |it| &self.0.lanes[it]),
+            None => position.map_or(&self.0.unknown_users, |it| &self.0.queues[it]),
         };
-        let head = lane.wait().await?;
+        let head = queue.wait().await?;
         // A client often opens many connections at once, and the first check has filled the cache.
-        if let Some(known) = self.0.bench.recall(&sum) {
+        if let Some(known) = self.0.worker.cached_result(&cache_key) {
             return Ok(known);
         }
-        let (password, hash) = (password.to_vec(), hash.unwrap_or(NOBODY).to_owned());
+        let (password, hash) = (password.to_vec(), hash.unwrap_or(DUMMY_HASH).to_owned());
         let shared = Arc::clone(&self.0);
         let check = tokio::spawn(async move {
             // The next check of this address must see the result of this one.
-            let _ramp = (ramp, ramp_head);
-            let (bench, began) = (&shared.bench, Instant::now());
-            let is_right = bench.work(move || verify(&password, &hash)).await;
+            let _address_guard = (address_queue, address_head);
+            let (worker, began) = (&shared.worker, Instant::now());
+            let is_right = worker.work(move || verify(&password, &hash)).await;
             let took = began.elapsed();
-            bench.remember(sum, is_right);
+            worker.remember(cache_key, is_right);
             match is_right {
-                true => lock(&shared.guessers).remove(&source),
-                false if position.is_some() => lock(&shared.guessers).add(source),
-                // Invented names must not push out the records.
+                true => lock(&shared.guessers).remove(&guesser_key),
+                false if position.is_some() => lock(&shared.guessers).add(guesser_key),
+                // Guesses for unknown users must not evict the entries of `guessers`.
                 false => {}
             }
             if !is_right && first_attempt.is_none() {
                 tokio::spawn(async move {
-                    tokio::time::sleep(took * REST).await;
+                    tokio::time::sleep(took * PENALTY_FACTOR).await;
                     drop(head);
                 });
             }
@@ -217,8 +220,15 @@ impl Passwords {
     }
 
     /// The result of [`is_right`](Self::is_right), if it is cached.
-    pub(super) fn recall(&self, name: &str, password: &[u8], hash: Option<&str>) -> Option<bool> {
-        self.0.bench.recall(&self.sum(name, password, hash))
+    pub(super) fn cached_result(
+        &self,
+        name: &str,
+        password: &[u8],
+        hash: Option<&str>,
+    ) -> Option<bool> {
+        self.0
+            .worker
+            .cached_result(&self.cache_key(name, password, hash))
     }
 
     /// Hashes a new password for storage. A value that is already a hash is returned unchanged, so
@@ -231,19 +241,23 @@ impl Passwords {
         if is_hash(&password)? {
             return Ok(password);
         }
-        let head = self.0.new.wait().await?;
-        let bench = Arc::clone(&self.0.bench);
+        let head = self.0.new_passwords.wait().await?;
+        let worker = Arc::clone(&self.0.worker);
         let hash = tokio::spawn(async move {
-            let hash = bench.work(move || hash(password.as_bytes())).await;
+            let hash = worker.work(move || hash(password.as_bytes())).await;
             drop(head);
             hash
         });
         Ok(hash.await.expect("hashing a password does not panic"))
     }
 
-    fn sum(&self, name: &str, password: &[u8], hash: Option<&str>) -> Sum {
+    fn cache_key(&self, name: &str, password: &[u8], hash: Option<&str>) -> CacheKey {
         let mut context = hmac::Context::with_key(&self.0.key);
-        for part in [name.as_bytes(), password, hash.unwrap_or(NOBODY).as_bytes()] {
+        for part in [
+            name.as_bytes(),
+            password,
+            hash.unwrap_or(DUMMY_HASH).as_bytes(),
+        ] {
             context.update(&(part.len() as u64).to_le_bytes());
             context.update(part);
         }
@@ -252,27 +266,27 @@ impl Passwords {
     }
 }
 
-impl Bench {
+impl HashWorker {
     async fn work<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let _turn = self.turn.acquire().await.expect("never closed");
         let task = tokio::task::spawn_blocking(work);
         task.await.expect("work on a password does not panic")
     }
 
-    fn remember(&self, sum: Sum, is_right: bool) {
-        let memory = if is_right { &self.right } else { &self.wrong };
-        lock(memory).add(sum);
+    fn remember(&self, cache_key: CacheKey, is_right: bool) {
+        let cache = if is_right { &self.right } else { &self.wrong };
+        lock(cache).add(cache_key);
     }
 
-    fn recall(&self, sum: &Sum) -> Option<bool> {
-        if lock(&self.right).recall(sum) {
+    fn cached_result(&self, cache_key: &CacheKey) -> Option<bool> {
+        if lock(&self.right).touch(cache_key) {
             return Some(true);
         }
-        lock(&self.wrong).recall(sum).then_some(false)
+        lock(&self.wrong).touch(cache_key).then_some(false)
     }
 }
 
-impl Default for Lane {
+impl Default for Queue {
     fn default() -> Self {
         Self {
             head: Arc::new(Semaphore::new(1)),
@@ -281,7 +295,7 @@ impl Default for Lane {
     }
 }
 
-impl Lane {
+impl Queue {
     /// Waits to reach the head of the queue.
     async fn wait(&self) -> Result<OwnedSemaphorePermit, PasswordError> {
         let _place = QueueSlot::take(&self.waiting)?;
@@ -292,51 +306,53 @@ impl Lane {
     }
 }
 
-impl Ramps {
-    fn get(&mut self, address: Option<IpAddr>, position: Option<usize>) -> Arc<Lane> {
-        if self.lanes.len() > self.prune_above {
-            self.lanes.retain(|_, lane| lane.strong_count() > 0);
-            self.prune_above = LANES + 2 * self.lanes.len();
+impl AddressQueues {
+    fn get(&mut self, address: Option<IpAddr>, position: Option<usize>) -> Arc<Queue> {
+        if self.queues.len() > self.prune_above {
+            self.queues.retain(|_, queue| queue.strong_count() > 0);
+            self.prune_above = QUEUE_COUNT + 2 * self.queues.len();
         }
-        let entry = self.lanes.entry((address, position)).or_default();
-        let lane = entry.upgrade().unwrap_or_default();
-        *entry = Arc::downgrade(&lane);
-        lane
+        let entry = self.queues.entry((address, position)).or_default();
+        let queue = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&queue);
+        queue
     }
 }
 
-type Sum = [u8; 32];
+/// The HMAC of a user name, a password and the stored hash.
+type CacheKey = [u8; 32];
 
 /// An approximate LRU set in two generations. A key that goes unused for a whole generation is
 /// evicted.
 #[derive(Debug, Default)]
-struct Memory {
-    young: BTreeSet<Sum>,
-    old: BTreeSet<Sum>,
+struct LruSet {
+    young: BTreeSet<CacheKey>,
+    old: BTreeSet<CacheKey>,
 }
 
-impl Memory {
-    fn recall(&mut self, sum: &Sum) -> bool {
-        if self.young.contains(sum) {
+impl LruSet {
+    /// Returns whether the key is in the set, and marks it as recently used.
+    fn touch(&mut self, cache_key: &CacheKey) -> bool {
+        if self.young.contains(cache_key) {
             return true;
         }
-        let known = self.old.remove(sum);
+        let known = self.old.remove(cache_key);
         if known {
-            self.add(*sum);
+            self.add(*cache_key);
         }
         known
     }
 
-    fn remove(&mut self, sum: &Sum) {
-        self.young.remove(sum);
-        self.old.remove(sum);
+    fn remove(&mut self, cache_key: &CacheKey) {
+        self.young.remove(cache_key);
+        self.old.remove(cache_key);
     }
 
-    fn add(&mut self, sum: Sum) {
-        if self.young.len() >= REMEMBERED {
+    fn add(&mut self, cache_key: CacheKey) {
+        if self.young.len() >= GENERATION_SIZE {
             self.old = mem::take(&mut self.young);
         }
-        self.young.insert(sum);
+        self.young.insert(cache_key);
     }
 }
 
@@ -380,7 +396,7 @@ fn verify(password: &[u8], hash: &str) -> bool {
 
 /// Whether `text` is a bcrypt or Argon2 hash. Fails for one that is unsupported or too expensive.
 pub(crate) fn is_hash(text: &str) -> Result<bool, PasswordError> {
-    let is_fit = if let Ok(parts) = text.parse::<HashParts>() {
+    let is_acceptable = if let Ok(parts) = text.parse::<HashParts>() {
         BCRYPT_COSTS.contains(&parts.get_cost())
     } else if text.starts_with("$argon2")
         && let Ok(hash) = PasswordHash::new(text)
@@ -392,7 +408,7 @@ pub(crate) fn is_hash(text: &str) -> Result<bool, PasswordError> {
     } else {
         return Ok(false);
     };
-    is_fit.then_some(true).ok_or(PasswordError::Unfit)
+    is_acceptable.then_some(true).ok_or(PasswordError::Unfit)
 }
 
 #[cfg(test)]
@@ -422,27 +438,27 @@ mod tests {
     #[tokio::test]
     async fn a_started_check_finishes_after_the_client_disconnects() {
         let passwords = Passwords::default();
-        let asked = passwords.is_right("root", b"rq", Some(FROM_ETCD));
-        let hung_up = tokio::time::timeout(Duration::from_millis(1), asked).await;
+        let check_in_progress = passwords.is_right("root", b"rq", Some(FROM_ETCD));
+        let hung_up = tokio::time::timeout(Duration::from_millis(1), check_in_progress).await;
         assert!(hung_up.is_err(), "a check takes longer");
-        let head = passwords.0.lanes.iter().map(|lane| &lane.head);
+        let head = passwords.0.queues.iter().map(|queue| &queue.head);
         let busy = head.filter(|head| head.available_permits() == 0);
-        assert_eq!(busy.count(), 1, "the next one at this name waits");
+        assert_eq!(busy.count(), 1, "the user's queue is still occupied");
         let again = passwords.is_right("root", b"rq", Some(FROM_ETCD)).await;
         assert_eq!(again, Ok(false));
     }
 
     #[tokio::test]
-    async fn hashes_are_taken_over_unless_they_cost_too_much() {
+    async fn imported_hashes_are_kept_unless_they_cost_too_much() {
         let passwords = Passwords::default();
         let kept = passwords.hash(FROM_ETCD.into()).await;
         assert_eq!(kept.as_deref(), Ok(FROM_ETCD));
-        assert_eq!(is_hash(NOBODY), Ok(true));
+        assert_eq!(is_hash(DUMMY_HASH), Ok(true));
         for cost in ["$20$", "$03$"] {
             let other = FROM_ETCD.replace("$10$", cost);
             assert_eq!(is_hash(&other), Err(PasswordError::Unfit), "{other}");
         }
-        let costly = NOBODY.replace("m=19456", "m=1945600");
+        let costly = DUMMY_HASH.replace("m=19456", "m=1945600");
         assert_eq!(is_hash(&costly), Err(PasswordError::Unfit));
         for text in ["", "rp", "$2a$10$short", "$argon2id$", "$1$abc$def"] {
             assert_eq!(is_hash(text), Ok(false), "{text}");
@@ -451,22 +467,22 @@ mod tests {
 
     #[test]
     fn entries_in_use_stay_cached() {
-        let mut memory = Memory::default();
-        let sum = |number: usize| {
-            let mut sum = [0; 32];
-            sum[..8].copy_from_slice(&number.to_le_bytes());
-            sum
+        let mut cache = LruSet::default();
+        let cache_key = |number: usize| {
+            let mut cache_key = [0; 32];
+            cache_key[..8].copy_from_slice(&number.to_le_bytes());
+            cache_key
         };
-        for number in 0..10 * REMEMBERED {
-            memory.add(sum(number));
-            assert!(memory.recall(&sum(0)), "{number}");
-            assert!(memory.young.len() + memory.old.len() <= 2 * REMEMBERED);
+        for number in 0..10 * GENERATION_SIZE {
+            cache.add(cache_key(number));
+            assert!(cache.touch(&cache_key(0)), "{number}");
+            assert!(cache.young.len() + cache.old.len() <= 2 * GENERATION_SIZE);
         }
-        assert!(!memory.recall(&sum(1)));
+        assert!(!cache.touch(&cache_key(1)));
     }
 
     #[test]
-    fn only_so_many_wait() {
+    fn a_full_queue_refuses_more_checks() {
         let waiting = AtomicUsize::new(WAITING_MAX - 1);
         let place = QueueSlot::take(&waiting);
         assert!(place.is_ok() && QueueSlot::take(&waiting).is_err());

@@ -1,4 +1,5 @@
-//! Runs core's [`WatchGuard`] for an open v2 watch, and holds events back while it checks.
+//! Ends an open v2 watch when its client loses access. After each change to users or roles, core's
+//! [`WatchGuard`] authorizes the watch again, and events are held back meanwhile.
 
 use std::fmt;
 use std::pin::Pin;
