@@ -39,7 +39,7 @@ const RETRY_MS: u32 = 1000;
 /// Whether `Accept` names server-sent events, and does not prefer JSON to them.
 #[must_use]
 pub fn is_wanted(headers: &HeaderMap) -> bool {
-    let (mut events, mut document) = (0.0, (0, 0.0));
+    let (mut events_quality, mut json_match) = (0.0, (0, 0.0));
     let accepted = headers.get_all(header::ACCEPT).into_iter();
     for range in accepted.flat_map(|value| value.as_bytes().split(|&b| b == b',')) {
         crate::parse_work::count(1 + range.len());
@@ -47,9 +47,9 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
         let kind = parts.next().unwrap_or_default().to_ascii_lowercase();
         let quality = parts.find_map(quality).unwrap_or(1.0);
         // The most specific range that matches a type sets its quality (RFC 9110 §12.5.1).
-        let says = match &*kind {
+        let specificity = match &*kind {
             b"text/event-stream" => {
-                events = quality;
+                events_quality = quality;
                 continue;
             }
             b"application/json" => 3,
@@ -57,11 +57,11 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
             b"*/*" => 1,
             _ => continue,
         };
-        if says > document.0 {
-            document = (says, quality);
+        if specificity > json_match.0 {
+            json_match = (specificity, quality);
         }
     }
-    events > 0.0 && events >= document.1
+    events_quality > 0.0 && events_quality >= json_match.1
 }
 
 /// The value of a media range's parameter, if it is `q`.
@@ -206,24 +206,24 @@ mod tests {
             Told::Cleared,
         ];
         for size in [1, 2, 7, 50, stream.len()] {
-            let (mut reader, mut told) = (Reader::default(), Vec::new());
+            let (mut reader, mut items) = (Reader::default(), Vec::new());
             for piece in stream.chunks(size) {
                 reader.push(piece);
-                told.extend(std::iter::from_fn(|| reader.tell()));
+                items.extend(std::iter::from_fn(|| reader.tell()));
             }
-            assert_eq!(told, expected, "in pieces of {size}");
+            assert_eq!(items, expected, "in pieces of {size}");
         }
     }
 
     #[test]
     fn a_refusal_changes_no_id() {
         let busy = Error::new(Code::Busy, "quorate: too busy");
-        let said = opening(&comment(&busy));
+        let block = opening(&comment(&busy));
         assert!(
-            said.starts_with(b"retry: 1000\n: {\"errorCode\":300,"),
-            "{said:?}"
+            block.starts_with(b"retry: 1000\n: {\"errorCode\":300,"),
+            "{block:?}"
         );
-        assert!(!said.ends_with(b"\n\n"), "{said:?}");
+        assert!(!block.ends_with(b"\n\n"), "{block:?}");
     }
 
     #[test]

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_beats_after_each_silence() {
+    async fn a_heartbeat_follows_each_idle_interval() {
         let mut heartbeat = Heartbeat::new(EVERY);
         for _ in 0..3 {
             assert_eq!(beat(&mut heartbeat).await, EVERY);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reader_that_was_away_gets_one_beat() {
+    async fn missed_heartbeats_are_merged_into_one() {
         let mut heartbeat = Heartbeat::new(EVERY);
         tokio::time::advance(10 * EVERY).await;
         assert_eq!(beat(&mut heartbeat).await, Duration::ZERO);

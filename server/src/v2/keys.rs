@@ -37,15 +37,15 @@ pub async fn serve<B>(
     head: &Parts,
     key: &[u8],
     body: B,
-    progress: &mut RequestTimer,
+    timer: &mut RequestTimer,
 ) -> Reply
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    if !is_served(&head.method) {
+    if !is_allowed_method(&head.method) {
         return reply::not_allowed(ALLOW);
     }
-    let mut reply = match answer(app, head, key, body, progress).await {
+    let mut reply = match handle(app, head, key, body, timer).await {
         Ok(reply) => reply,
         Err(error) => refusal(&explain_busy(app, error)),
     };
@@ -54,7 +54,8 @@ where
     reply
 }
 
-/// Names the real cause where an impaired member refuses a request as if it were overloaded.
+/// A lagging or corrupt member "steps aside": it refuses requests as if it were overloaded. This
+/// replaces that error's text with the real cause.
 fn explain_busy(app: &App, error: Error) -> Error {
     match app.node.impairment() {
         Some(cause @ (Impairment::Lagging | Impairment::Corrupt))
@@ -71,12 +72,12 @@ fn explain_busy(app: &App, error: Error) -> Error {
     }
 }
 
-async fn answer<B>(
+async fn handle<B>(
     app: &App,
     head: &Parts,
     key: &[u8],
     body: B,
-    progress: &mut RequestTimer,
+    timer: &mut RequestTimer,
 ) -> Result<Reply, Error>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
@@ -94,14 +95,14 @@ where
         recursive: params.recursive,
     };
     if !(is_read && params.wait) {
-        progress.understood(Kind::of(&head.method, params.quorum == Some(true)));
+        timer.understood(Kind::of(&head.method, params.quorum == Some(true)));
     }
     if !is_read {
-        write(app, head, access, path, &params, progress).await
+        write(app, head, access, path, &params, timer).await
     } else if params.wait {
         start_watch(app, head, access, &path, &params).await
     } else {
-        get(app, head, access, &path, &params, progress).await
+        get(app, head, access, &path, &params, timer).await
     }
 }
 
@@ -142,7 +143,7 @@ async fn write(
     access: Access<'_>,
     path: Path,
     params: &Params,
-    progress: &mut RequestTimer,
+    timer: &mut RequestTimer,
 ) -> Result<Reply, Error> {
     let operation = &operation(&head.method, path, params);
     // A malformed ID is reported only to a client that may write.
@@ -162,10 +163,10 @@ async fn write(
         Err(_) if state.may_have_written() => Err(RequestError::Dropped),
         result => result??,
     };
-    progress.answered();
+    timer.answered();
     let response = result?;
     app.calendar.observe(response.header.now);
-    Ok(written(app, params, &response))
+    Ok(write_reply(app, params, &response))
 }
 
 async fn read_params<B>(app: &App, head: &Parts, body: B) -> Result<Params, Error>
@@ -209,9 +210,9 @@ fn client_request(head: &Parts) -> Result<Option<ClientRequest>, Error> {
     let user_name = authorize::claimed(head);
     let user_name = user_name.as_deref();
     if let Some(key) = head.headers.get(headers::IDEMPOTENCY_KEY) {
-        let most = ClientRequest::OPAQUE_BYTES_MAX;
-        if key.is_empty() || key.len() > most {
-            let cause = format!("Idempotency-Key must have 1 to {most} bytes");
+        let limit = ClientRequest::OPAQUE_BYTES_MAX;
+        if key.is_empty() || key.len() > limit {
+            let cause = format!("Idempotency-Key must have 1 to {limit} bytes");
             return Err(Error::new(Code::InvalidField, cause));
         }
         let sum = digest_for(user_name, key.as_bytes());
@@ -251,7 +252,7 @@ fn digest_for(user_name: Option<&str>, name: &[u8]) -> digest::Digest {
     sum.finish()
 }
 
-/// Which operation a request is.
+/// Translates a write request to the store's operation.
 fn operation(method: &Method, path: Path, params: &Params) -> Operation {
     match *method {
         Method::POST => Operation::Append(Append {
@@ -309,7 +310,7 @@ async fn get(
     access: Access<'_>,
     path: &Path,
     params: &Params,
-    progress: &mut RequestTimer,
+    timer: &mut RequestTimer,
 ) -> Result<Reply, Error> {
     let local = params.quorum == Some(false) && app.local_reads == LocalReads::Asked;
     let query = || Query {
@@ -325,8 +326,10 @@ async fn get(
     };
     let read = |_| app.node.read_lazy(query());
     let authorizer = app.authorizer(head);
-    let result = authorizer.run(Need::Read(access), read, found).await?;
-    progress.answered();
+    let result = authorizer
+        .run(Need::Read(access), read, read_completion)
+        .await?;
+    timer.answered();
     app.counts.read(params.recursive, result.is_ok());
     let read = result?;
     let Response { header, body } = read.response;
@@ -345,7 +348,7 @@ async fn get(
     Ok(reply)
 }
 
-fn found(result: &Result<LazyRead, RequestError>) -> Completion<'_> {
+fn read_completion(result: &Result<LazyRead, RequestError>) -> Completion<'_> {
     result
         .as_ref()
         .map_or_else(Completion::Failed, |read| Completion::Found {
@@ -354,7 +357,7 @@ fn found(result: &Result<LazyRead, RequestError>) -> Completion<'_> {
 }
 
 /// The response to a successful write.
-fn written(app: &App, params: &Params, response: &Response) -> Reply {
+fn write_reply(app: &App, params: &Params, response: &Response) -> Reply {
     let event = match &response.body {
         Body::Changed(event) => event,
         Body::Done | Body::Found(_) => unreachable!("a write of a key is an event"),
@@ -395,7 +398,7 @@ pub(crate) fn refusal(error: &Error) -> Reply {
     reply
 }
 
-fn is_served(method: &Method) -> bool {
+fn is_allowed_method(method: &Method) -> bool {
     matches!(
         *method,
         Method::HEAD | Method::GET | Method::PUT | Method::POST | Method::DELETE
@@ -493,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn deletes_compare_or_reach_as_far_as_they_may() {
+    fn delete_parameters_select_the_scope() {
         let check = |query, scope| {
             let path = Path::new(b"/a").expect("clean");
             check(

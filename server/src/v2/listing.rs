@@ -66,6 +66,7 @@ struct Source {
     calendar: Calendar,
     node: Node,
     snapshot_bytes: u64,
+    /// [`Node::displaced_bytes`], the counter of overwritten and removed bytes, at the start.
     displaced_at_start: u64,
 }
 

@@ -71,7 +71,7 @@ impl Params {
         fields.flag(Name::Sorted)?;
         params.wait = fields.flag(Name::Wait)?;
         params.dir = fields.flag(Name::Dir)?;
-        params.quorum = fields.choice(Name::Quorum)?;
+        params.quorum = fields.optional_flag(Name::Quorum)?;
         params.stream = fields.flag(Name::Stream)?;
         if params.wait && method != Method::GET {
             let cause = "\"wait\" can only be used with GET requests";
@@ -80,7 +80,7 @@ impl Params {
         params.prev_value = fields.prev_value()?;
         params.no_value_on_success = fields.flag(Name::NoValueOnSuccess)?;
         params.ttl = fields.ttl()?;
-        params.prev_exist = fields.choice(Name::PrevExist)?;
+        params.prev_exist = fields.optional_flag(Name::PrevExist)?;
         params.refresh = fields.flag(Name::Refresh)?;
         let value = fields.get(Name::Value).unwrap_or_default();
         if params.refresh {
@@ -219,10 +219,10 @@ impl<'a> Fields<'a> {
     }
 
     fn flag(&self, name: Name) -> Result<bool, Error> {
-        Ok(self.choice(name)?.unwrap_or(false))
+        Ok(self.optional_flag(name)?.unwrap_or(false))
     }
 
-    fn choice(&self, name: Name) -> Result<Option<bool>, Error> {
+    fn optional_flag(&self, name: Name) -> Result<Option<bool>, Error> {
         match self.get(name) {
             None => Ok(None),
             Some(b"1" | b"t" | b"T" | b"true" | b"TRUE" | b"True") => Ok(Some(true)),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn names_stand_at_their_own_place() {
+    fn names_are_listed_in_enum_order() {
         for (slot, (name, text)) in NAMES.into_iter().enumerate() {
             assert_eq!(name as usize, slot, "{text}");
         }

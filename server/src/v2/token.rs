@@ -16,23 +16,23 @@ use crate::telemetry::timing::RequestTimer;
 const TOKENS: &str = "/_discovery";
 
 /// The default cluster size.
-const SIZE: u64 = 3;
+const DEFAULT_SIZE: u64 = 3;
 
 /// Creates a token and responds with its URL. The caller needs permission to write the token's key.
-pub async fn serve(app: &App, head: &Parts, progress: &mut RequestTimer) -> Reply {
+pub async fn serve(app: &App, head: &Parts, timer: &mut RequestTimer) -> Reply {
     if !matches!(head.method, Method::GET | Method::PUT | Method::POST) {
         return reply::not_allowed("GET,PUT,POST");
     }
     let query = head.uri.query().unwrap_or_default();
     let size = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "size");
     let size = match size.as_ref().map(|(_, size)| size.parse()) {
-        None => SIZE,
+        None => DEFAULT_SIZE,
         Some(Ok(size @ 1..)) => size,
         Some(_) => return reply::bad_request(": size must be a number of members"),
     };
     let token = format!("{TOKENS}/{:032x}", u128::from_le_bytes(random::bytes()));
 
-    let written = write(app, head, &format!("{token}/_config/size"), size, progress).await;
+    let written = write(app, head, &format!("{token}/_config/size"), size, timer).await;
     if written.status() != StatusCode::CREATED {
         return written;
     }
@@ -51,13 +51,7 @@ pub async fn serve(app: &App, head: &Parts, progress: &mut RequestTimer) -> Repl
 }
 
 /// Writes `size` to `key` with the credentials of the request `head`.
-async fn write(
-    app: &App,
-    head: &Parts,
-    key: &str,
-    size: u64,
-    progress: &mut RequestTimer,
-) -> Reply {
+async fn write(app: &App, head: &Parts, key: &str, size: u64, timer: &mut RequestTimer) -> Reply {
     let mut put = head.clone();
     put.method = Method::PUT;
     put.uri = format!("/v2/keys{key}")
@@ -67,5 +61,5 @@ async fn write(
     let form = HeaderValue::from_static("application/x-www-form-urlencoded");
     put.headers.insert(header::CONTENT_TYPE, form);
     let body = Full::<Bytes>::from(format!("value={size}"));
-    keys::serve(app, &put, key.as_bytes(), body, progress).await
+    keys::serve(app, &put, key.as_bytes(), body, timer).await
 }

@@ -105,8 +105,8 @@ impl Api {
         self.leader.borrow().is_some()
     }
 
-    /// Waits until there is memory for a list of all keys. The list shares the keys and values with
-    /// the store, so it takes less than half of the live data.
+    /// Waits until there is memory for the result of a range over all keys. That result shares the
+    /// keys and values with the store, so it takes less than half of the live data.
     pub(super) async fn reserve_scan(&self, owner: Owner) -> FairPermit {
         let mebibytes = usize::try_from(self.app.node.live_bytes() >> 21).unwrap_or(usize::MAX);
         let permits = mebibytes.min(SCAN_MEBIBYTES_MAX / SCANS_MIN);
@@ -119,7 +119,8 @@ impl Api {
         owner: Owner,
         work: impl FnOnce() -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        // A stream whose client stops reading is no longer polled, and must not keep a permit.
+        // Wait in a task: a stream whose client stops reading is no longer polled, and would keep
+        // its permit.
         let (workers, mut task) = (self.workers.clone(), JoinSet::new());
         task.spawn(async move {
             let permit = workers.acquire(owner, 1).await;

@@ -23,6 +23,7 @@ pub(super) struct PendingRecord {
     result: Option<Result<(), Status>>,
     /// Whether the handler was started. A call has no effect before that.
     is_admitted: bool,
+    /// Whether the caller had valid credentials, or needed none. Set only if writes are audited.
     is_identified: bool,
     is_transferred: bool,
 }
@@ -40,7 +41,8 @@ impl PendingRecord {
         }
     }
 
-    /// Moves the duty to record the call to the result.
+    /// Returns a new record that logs the call instead of this one, so that another task can own
+    /// it.
     pub(super) fn transfer(&mut self) -> Self {
         self.is_transferred = true;
         let mut record = Self::begin(&self.call);

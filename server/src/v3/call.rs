@@ -24,7 +24,8 @@ use crate::state::App;
 /// Larger messages are processed on a worker thread.
 pub(super) const INLINE_BYTES_MAX: usize = 64 << 10;
 
-/// The state of a frame that waits in its connection, and of a stream that only it keeps open.
+/// The memory overhead of a frame that is queued in its connection, including a stream that stays
+/// open only for that frame.
 const FRAME_BYTES: usize = 2 << 10;
 
 /// A stream of requests or responses. The first error ends it.
@@ -103,7 +104,8 @@ impl Call {
         self.caller.renew(self.node(), &self.app().passwords)
     }
 
-    /// The party with which this call shares the threads and memory for large messages.
+    /// The client that this call counts as when threads and memory for large messages are shared
+    /// fairly.
     pub(super) fn owner(&self) -> Owner {
         match self.caller.check(self.node().auth(), Need::User) {
             Ok(permit) => owner::of_permit(&permit, self.connection.client()),

@@ -136,7 +136,7 @@ enum Output {
     Stream(Messages<Encoded>),
 }
 
-/// Serves a call if its client has memory for it.
+/// Serves a call, unless its client has reached its share of the memory budget.
 async fn admit(
     api: &Arc<Api>,
     head: Parts,
@@ -209,7 +209,7 @@ async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
             )
         }
     };
-    // Locks and elections are meant to wait.
+    // Locks and elections are meant to wait, so they are not logged as slow.
     if method.path.starts_with("/etcdserverpb.") {
         let times = Times {
             whole: metrics.started.elapsed(),

@@ -28,7 +28,7 @@ pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response,
         let (node, reader) = (call.node().clone(), reader());
         let write = async move { node.v3_for(|| reader, attempt, admitted).await };
         let window = &call.api.write_window;
-        // Clients try another member only after the second error.
+        // Clients try another member after `NotLeader`, but not after `Busy`.
         let refusal = || match call.api.has_leader() {
             true => RequestError::Busy,
             false => RequestError::NotLeader { leader: None },

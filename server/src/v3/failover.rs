@@ -1,9 +1,11 @@
-//! Makes v3 clients use another member while this one has stepped aside.
+//! Makes v3 clients use another member while this one has *stepped aside*: it refuses requests
+//! because of an [`Impairment`], such as lag, isolation or a full disk.
 //!
-//! clientv3 sends each call to the next endpoint in turn. It retries reads and streams on code 14,
-//! but a write only if the message is one with which gRPC reports that it never sent the call. Go
-//! clients therefore get that message for every call that had no effect here. Clients that stay
-//! with one connection are moved by GOAWAY, together with [`HANDSHAKE_DELAY`].
+//! clientv3 sends each call to the next endpoint in turn. It retries reads and streams on code 14
+//! (`Unavailable`). It retries a write only if the message is one with which gRPC reports that it
+//! never sent the call. Go clients therefore get that message for every call that had no effect
+//! here. Clients that stay with one connection are moved by GOAWAY, together with
+//! [`HANDSHAKE_DELAY`].
 
 use std::time::Duration;
 
@@ -31,21 +33,21 @@ pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status
     let Some(impairment) = call.node().impairment().or(at_start) else {
         return status;
     };
-    let is = |error| {
+    let is_error = |error| {
         let expected = error::from_request(error);
         (status.code(), status.message()) == (expected.code(), expected.message())
     };
-    let is_refusal = is(RequestError::DiskFull)
-        || is(RequestError::Busy)
-        || is(RequestError::Stopping)
-        || is(RequestError::NotLeader { leader: None });
+    let is_refusal = is_error(RequestError::DiskFull)
+        || is_error(RequestError::Busy)
+        || is_error(RequestError::Stopping)
+        || is_error(RequestError::NotLeader { leader: None });
     let may_be_stale = at_start.is_some_and(|it| may_be_stale(it, &status));
     if !is_refusal && !may_be_stale || is_about_this_member(call) {
         return status;
     }
     call.connection.drain();
     if impairment == Impairment::Isolated && call.requires_leader() {
-        // There may be no leader anywhere, and this client has asked to be told.
+        // There may be no leader anywhere, and this client has requested an error in that case.
         return error::no_leader();
     }
     let reason = format!("quorate: this member has stepped aside because {impairment}");

@@ -39,7 +39,7 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
     let Reply::Kv(result) = response.reply else {
         return Err(error::unexpected_reply());
     };
-    count(&call.api.metrics, &result);
+    count_metrics(&call.api.metrics, &result);
     call.api.has_served_kv.store(true, Ordering::Relaxed);
     let branch = match result {
         OpResult::Txn { succeeded, .. } => Some(succeeded),
@@ -47,13 +47,13 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
     };
     let _ = call.kv_result.set((response.header.revision, branch));
     let header = call.header(response.header);
-    if spare_bytes(INLINE_BYTES_MAX, &result).is_some() {
+    if subtract_size(INLINE_BYTES_MAX, &result).is_some() {
         return encode(call.format, result, header).map(Unary::Encoded);
     }
     Box::pin(respond_large(call, result, header, is_write)).await
 }
 
-/// Works on another thread, so that it does not delay other requests.
+/// Encodes a large result on another thread, so that it does not delay other requests.
 async fn respond_large(
     call: &Call,
     result: OpResult,
@@ -61,7 +61,7 @@ async fn respond_large(
     is_write: bool,
 ) -> Result<Unary, Status> {
     let (format, account, node) = (call.format, call.account.clone(), call.node().clone());
-    // Code 8 would tell the client that its write was not applied.
+    // `ResourceExhausted` would tell the client that its write was not applied.
     let charge = move |bytes| match account.try_charge(bytes) {
         Ok(charge) => Ok(charge),
         Err(_) if is_write => Err(error::rejected(Error::ResultLost)),
@@ -73,7 +73,7 @@ async fn respond_large(
             response.keep_charged(charge(response.own_bytes())?, node);
             return Ok(Unary::Large(Box::new(response)));
         }
-        let length = usize::MAX - spare_bytes(usize::MAX, &result).unwrap_or(0);
+        let length = usize::MAX - subtract_size(usize::MAX, &result).unwrap_or(0);
         let keys_bytes = count_keys(&result) * TRANSCODED_KEY_BYTES;
         let charge = charge(format.encoding_bytes(length) + keys_bytes)?;
         Ok(Unary::Encoded(
@@ -133,13 +133,13 @@ fn is_unbounded(op: &Op) -> bool {
 }
 
 /// Subtracts the approximate size of a result from `bytes`, and stops early if it is larger.
-fn spare_bytes(bytes: usize, result: &OpResult) -> Option<usize> {
+fn subtract_size(bytes: usize, result: &OpResult) -> Option<usize> {
     let kvs = match result {
         OpResult::Range { kvs, .. } | OpResult::Delete { prev_kvs: kvs, .. } => kvs.as_slice(),
         OpResult::Put { prev_kv, .. } => prev_kv.as_slice(),
         OpResult::Txn { results, .. } => {
             let bytes = bytes.checked_sub(results.len() * size_of::<OpResult>())?;
-            return results.iter().try_fold(bytes, spare_bytes);
+            return results.iter().try_fold(bytes, subtract_size);
         }
     };
     kvs.iter().try_fold(bytes, |bytes, kv| {
@@ -155,13 +155,15 @@ fn count_keys(result: &OpResult) -> usize {
     }
 }
 
-fn count(metrics: &Metrics, result: &OpResult) {
+fn count_metrics(metrics: &Metrics, result: &OpResult) {
     let counter = match result {
         OpResult::Range { .. } => &metrics.ranges,
         OpResult::Put { .. } => &metrics.puts,
         OpResult::Delete { .. } => &metrics.deletes,
         OpResult::Txn { results, .. } => {
-            results.iter().for_each(|result| count(metrics, result));
+            results
+                .iter()
+                .for_each(|result| count_metrics(metrics, result));
             &metrics.txns
         }
     };

@@ -58,8 +58,9 @@ impl Drop for LargeRequests {
     }
 }
 
-/// The comparisons and operations of an encoded `TxnRequest`, at all levels. Two bytes suffice for
-/// one, which then takes hundreds, so they are counted before any memory is allocated.
+/// Counts the comparisons and operations of an encoded `TxnRequest`, at all levels. One can be
+/// encoded in two bytes but takes hundreds once decoded, so they are counted before any memory is
+/// allocated.
 pub(super) fn count_operations(txn: &[u8]) -> usize {
     count_in_txn(txn, DEPTH_MAX).unwrap_or(txn.len() / 2)
 }

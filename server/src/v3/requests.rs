@@ -35,7 +35,8 @@ const INLINE_COMPRESSED_BYTES_MAX: usize = 16 << 10;
 const INLINE_RATIO_MAX: usize = 16;
 const INLINE_ALLOWANCE_BYTES: usize = 1 << 10;
 
-/// The bytes of a stream's messages that count as one of the 128 operations in a task's turn.
+/// This many bytes of a stream's messages consume one unit of tokio's cooperative budget, of which
+/// a task has 128 per poll.
 const OPERATION_BYTES: usize = 256;
 
 /// Reads the only message of a call.
@@ -77,8 +78,8 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
     Ok(message)
 }
 
-/// Spares the work of decoding a large message from a client without a login. The few methods that
-/// need none have short requests.
+/// Requires a login before a large message is decoded, which is expensive. The few methods that
+/// need no login have short requests.
 async fn authenticate(call: &Call) -> Result<(), Status> {
     Box::pin(call.caller.authenticate(call.node())).await?;
     Ok(())
@@ -105,7 +106,7 @@ async fn decode(call: &Call, payload: Payload, limit: usize) -> Result<Bytes, St
     call.offload(work).await
 }
 
-/// `None` if the message takes too much work.
+/// Decodes a message on the current thread. `None` if that would take too much work.
 fn decode_inline(format: Format, payload: &Payload) -> Option<Result<Bytes, Status>> {
     match (format, payload) {
         (Format::Json(method), Payload::Plain(text)) => {
@@ -286,7 +287,8 @@ mod tests {
     use crate::parse_work::{Grammar, assert_linear};
     use crate::v3::methods::METHOD_DESCRIPTORS;
 
-    /// Does all that a stream does before a login is needed, and goes on after such messages.
+    /// Frames and decodes a stream as the server does before a login. A message that needs a login
+    /// yields `None`.
     fn decode_stream(format: Format, pieces: &[&[u8]]) -> Vec<Option<Result<Bytes, Code>>> {
         let (mut framer, mut results) = (Framer::new(format), Vec::new());
         for piece in pieces {

@@ -1,4 +1,5 @@
-//! Runs core's [`Contender`] for the Lock and Election services.
+//! Waits for a lock or for an election's leadership, by running core's [`Contender`]: the state
+//! machine that queues a key and waits until it is the oldest.
 
 use std::collections::BTreeMap;
 use std::sync::{MutexGuard, PoisonError};

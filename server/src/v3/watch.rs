@@ -1,6 +1,7 @@
 //! The Watch service: runs core's [`WatchSession`] and encodes its responses.
 //!
-//! A stream runs only while its connection can take more data.
+//! A stream runs only while its connection can take more data. Each watch has *credit*: the bytes
+//! of events that the member may queue for it before the client has read them.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -95,7 +96,8 @@ impl Session {
             }
             match poll_fn(|context| self.poll_input(context)).await {
                 Input::Notification(notification) => {
-                    // Filtering a large one may take milliseconds, and leave nothing to send.
+                    // Filtering a large notification may take milliseconds, and leave nothing to
+                    // send.
                     if self.on_notifications(notification.ok_or_else(error::stopped)?) {
                         tokio::task::yield_now().await;
                     }
@@ -113,8 +115,8 @@ impl Session {
 
     /// Requests and notifications take turns, so that a flood of either cannot starve the other.
     fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Input> {
-        let trims = self.machine.has_extra_credit();
-        if let Poll::Ready(tick) = self.ticks.poll(context, trims) {
+        let has_extra_credit = self.machine.has_extra_credit();
+        if let Poll::Ready(tick) = self.ticks.poll(context, has_extra_credit) {
             return Poll::Ready(Input::Tick(tick));
         }
         for _ in 0..2 {
@@ -132,7 +134,8 @@ impl Session {
         Poll::Pending
     }
 
-    /// Passes on `first` and those that are ready behind it. Returns whether the last was large.
+    /// Passes `first`, and the notifications that are ready after it, to core's session. Returns
+    /// whether the last one was large.
     fn on_notifications(&mut self, first: Notification) -> bool {
         self.machine
             .allow_extra_credit(self.call.account.is_plentiful());

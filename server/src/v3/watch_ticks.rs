@@ -10,7 +10,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval_at, sle
 
 use super::wake_filter::WakeFilter;
 
-/// A watch that has gained credit keeps as much as it reads in this time.
+/// How often unused extra credit is taken back from a watch. Credit is the bytes of events that the
+/// member may queue for the watch.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) enum Tick {
@@ -41,9 +42,9 @@ impl Ticks {
         }
     }
 
-    /// `trims` is whether the stream has credit to take back.
-    pub(super) fn poll(&mut self, context: &Context<'_>, trims: bool) -> Poll<Tick> {
-        if trims && self.trim.is_none() {
+    /// Polls for the next tick. The trim timer starts only if the stream `has_extra_credit`.
+    pub(super) fn poll(&mut self, context: &Context<'_>, has_extra_credit: bool) -> Poll<Tick> {
+        if has_extra_credit && self.trim.is_none() {
             self.trim = Some(Box::pin(sleep(TRIM_INTERVAL)));
             self.filter.reset();
         }

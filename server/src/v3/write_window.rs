@@ -1,8 +1,9 @@
-//! Makes transactions with several changes wait before the log, rather than in it.
+//! Limits the puts and deletes in flight from transactions with several changes, so that such
+//! transactions queue before they enter the Raft log.
 //!
 //! The log's limits count entries and bytes, so it can hold many seconds of such transactions.
-//! Keepalives and expiry would wait behind them, cluster time would stop as in an outage, and the
-//! member would spend its time on writes that have already timed out.
+//! Keepalives and expiry would wait behind them, cluster time (the replicated clock for TTLs) would
+//! stop as in an outage, and the member would spend its time on writes that have already timed out.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use quorate_core::store::v3::{Op, Request};
 use quorate_runtime::{FairSemaphore, Owner, V3Error};
 use tokio::time::timeout;
 
-/// The changes in flight. A slow member applies them in a quarter of a second.
+/// The most changes in flight. A slow member applies them in a quarter of a second.
 const CHANGES_MAX: usize = 8192;
 
 /// Further changes for clients that have none in flight.
@@ -27,8 +28,9 @@ impl WriteWindow {
         Self(FairSemaphore::new(CHANGES_MAX, SPARE_CHANGES))
     }
 
-    /// Runs `write` once there is room for its changes. It then keeps that room even if the caller
-    /// gives up, because it stays in the log. A write that waits too long fails with `refusal`.
+    /// Runs `write` once the window has capacity for its changes. The write keeps that capacity
+    /// even if the caller gives up, because it stays in the log. A write that waits too long fails
+    /// with `refusal`.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         owner: Owner,
@@ -46,7 +48,8 @@ impl WriteWindow {
     }
 }
 
-/// The most puts and deletes that a request can run, if it needs room in the window.
+/// The most puts and deletes that a request can run. `None` if it does not count against the
+/// window.
 pub(super) fn changes(request: &Request) -> Option<usize> {
     let Request::Kv(op) = request else {
         return None;
@@ -71,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_branch_with_several_changes_needs_room() {
+    fn only_a_branch_with_several_changes_counts() {
         let txn = |success, failure| {
             Op::Txn(Txn {
                 success,
@@ -86,7 +89,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_abandoned_write_keeps_its_room_and_a_long_wait_is_refused() {
+    async fn an_abandoned_write_keeps_its_permits_and_a_long_wait_is_refused() {
         let (window, start) = (WriteWindow::new(), Instant::now());
         let write = |changes, seconds| {
             let busy = || RequestError::Busy;

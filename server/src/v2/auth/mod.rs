@@ -35,7 +35,7 @@ struct Change {
 
 impl Change {
     /// A change whose response has no body.
-    fn silent(edits: Vec<AuthEdit>) -> Self {
+    fn without_body(edits: Vec<AuthEdit>) -> Self {
         Self {
             edits,
             status: StatusCode::OK,
@@ -53,25 +53,27 @@ where
     // A trailing slash is ignored, except after `enable`.
     let names: Vec<&str> = rest.strip_suffix('/').unwrap_or(&rest).split('/').collect();
     let method = &head.method;
-    let answered = match names[..] {
+    let result = match names[..] {
         ["", "enable"] if !rest.ends_with('/') => match *method {
             Method::GET => Ok(enabled(app)),
             Method::PUT | Method::DELETE => {
-                let wanted = *method == Method::PUT;
-                change(app, head, |auth| switch(auth, wanted)).await
+                let enable = *method == Method::PUT;
+                serve_change(app, head, |auth| set_enabled(auth, enable)).await
             }
             _ => return reply::not_allowed(ALLOW_ONE),
         },
         ["", "users" | "roles"] if *method != Method::GET => return reply::not_allowed("GET"),
-        ["", "users"] => look(app, head, |auth| Ok(users::all(auth))).await,
-        ["", "roles"] => look(app, head, |auth| Ok(roles::all(auth))).await,
+        ["", "users"] => serve_read(app, head, |auth| Ok(users::all(auth))).await,
+        ["", "roles"] => serve_read(app, head, |auth| Ok(roles::all(auth))).await,
         ["", kind @ ("users" | "roles"), name] => match *method {
-            Method::GET if kind == "users" => look(app, head, |auth| users::one(auth, name)).await,
-            Method::GET => look(app, head, |auth| roles::one(auth, name)).await,
-            Method::DELETE if kind == "users" => {
-                change(app, head, |auth| users::remove(auth, name)).await
+            Method::GET if kind == "users" => {
+                serve_read(app, head, |auth| users::one(auth, name)).await
             }
-            Method::DELETE => change(app, head, |auth| roles::remove(auth, name)).await,
+            Method::GET => serve_read(app, head, |auth| roles::one(auth, name)).await,
+            Method::DELETE if kind == "users" => {
+                serve_change(app, head, |auth| users::remove(auth, name)).await
+            }
+            Method::DELETE => serve_change(app, head, |auth| roles::remove(auth, name)).await,
             Method::PUT if kind == "users" => put_user(app, head, name, body).await,
             Method::PUT => put_role(app, head, name, body).await,
             _ => return reply::not_allowed(ALLOW_ONE),
@@ -79,7 +81,7 @@ where
         ["", "users" | "roles", ..] => return Failure::bad("Invalid path").reply(),
         _ => return reply::not_found(),
     };
-    let mut reply = answered.unwrap_or_else(|failure| failure.reply());
+    let mut reply = result.unwrap_or_else(|failure| failure.reply());
     if reply.status() != StatusCode::UNAUTHORIZED {
         let cluster = app.cluster_id.clone();
         reply.headers_mut().insert(headers::CLUSTER_ID, cluster);
@@ -95,9 +97,9 @@ fn enabled(app: &App) -> Reply {
 
 /// Turns authentication on or off. As in etcd, a missing guest role is created with access to all
 /// keys, unless that would defeat existing v3 grants.
-fn switch(auth: &Auth, wanted: bool) -> Result<Change, Failure> {
+fn set_enabled(auth: &Auth, enable: bool) -> Result<Change, Failure> {
     let conflict = |text| Err(Failure::new(StatusCode::CONFLICT, text));
-    match (auth.is_enabled(), wanted) {
+    match (auth.is_enabled(), enable) {
         (true, true) => return conflict("auth: already enabled"),
         (false, false) => return conflict("auth: already disabled"),
         (false, true) if !auth.users().contains_key(Auth::ROOT) => {
@@ -105,11 +107,11 @@ fn switch(auth: &Auth, wanted: bool) -> Result<Change, Failure> {
         }
         (_, _) => {}
     }
-    let mut edits = vec![AuthEdit::Enabled(wanted)];
-    if wanted && !auth.admits_guests() {
+    let mut edits = vec![AuthEdit::Enabled(enable)];
+    if enable && !auth.admits_guests() {
         edits.push(AuthEdit::GuestAccess(true));
     }
-    if wanted && !auth.roles().contains_key(Auth::GUEST) {
+    if enable && !auth.roles().contains_key(Auth::GUEST) {
         let patterns = Vec::from_iter((!auth.has_grants()).then(|| "/*".to_owned()));
         let role = Role {
             read: Some(patterns.clone()),
@@ -117,7 +119,7 @@ fn switch(auth: &Auth, wanted: bool) -> Result<Change, Failure> {
         };
         edits.push(AuthEdit::Role(Auth::GUEST.to_owned(), Some(role)));
     }
-    Ok(Change::silent(edits))
+    Ok(Change::without_body(edits))
 }
 
 async fn put_user<B>(app: &App, head: &Parts, name: &str, body: B) -> Result<Reply, Failure>
@@ -125,16 +127,16 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     app.admit_root(head).await?;
-    let mut wanted: users::RequestBody = read(app, head, body).await?;
-    wanted.check(name)?;
-    if !wanted.password.is_empty() {
-        let hash = app.passwords.hash(std::mem::take(&mut wanted.password));
-        wanted.password = hash.await.map_err(|error| match error {
+    let mut request: users::RequestBody = read(app, head, body).await?;
+    request.check(name)?;
+    if !request.password.is_empty() {
+        let hash = app.passwords.hash(std::mem::take(&mut request.password));
+        request.password = hash.await.map_err(|error| match error {
             PasswordError::Busy => Failure::busy(error.to_string()),
             PasswordError::Unfit => Failure::bad(error.to_string()),
         })?;
     }
-    change(app, head, |auth| users::put(auth, &wanted)).await
+    serve_change(app, head, |auth| users::put(auth, &request)).await
 }
 
 async fn put_role<B>(app: &App, head: &Parts, name: &str, body: B) -> Result<Reply, Failure>
@@ -142,13 +144,13 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     app.admit_root(head).await?;
-    let wanted: roles::RequestBody = read(app, head, body).await?;
-    wanted.check(name)?;
-    change(app, head, |auth| roles::put(auth, &wanted)).await
+    let request: roles::RequestBody = read(app, head, body).await?;
+    request.check(name)?;
+    serve_change(app, head, |auth| roles::put(auth, &request)).await
 }
 
 /// Serves a read that needs the root role.
-async fn look(
+async fn serve_read(
     app: &App,
     head: &Parts,
     show: impl Fn(&Auth) -> Result<Vec<u8>, Failure>,
@@ -158,12 +160,12 @@ async fn look(
 }
 
 /// Serves a change that needs the root role. `decide` runs again if users or roles change first.
-async fn change(
+async fn serve_change(
     app: &App,
     head: &Parts,
     decide: impl Fn(&Auth) -> Result<Change, Failure>,
 ) -> Result<Reply, Failure> {
-    // Only root may wait for a turn.
+    // Changes to users and roles run one at a time. Only root may join that queue.
     app.admit_root(head).await?;
     let turn = app.node.auth_turn().await;
     let _turn = turn.map_err(|error| Failure::busy(format!("quorate: {error}")))?;
@@ -227,7 +229,7 @@ fn lower_case(document: Value) -> Value {
 }
 
 /// Writes a list of names, or `null` if it was never set, as etcd does.
-fn names(out: &mut Vec<u8>, names: Option<&[String]>) {
+fn write_names(out: &mut Vec<u8>, names: Option<&[String]>) {
     let Some(names) = names else {
         return out.extend_from_slice(b"null");
     };
@@ -243,12 +245,12 @@ fn names(out: &mut Vec<u8>, names: Option<&[String]>) {
 
 /// Refuses a name that exceeds the store's limit.
 fn check_name(name: &str) -> Result<(), Failure> {
-    let most = Auth::NAME_BYTES_MAX;
-    if name.len() <= most {
+    let limit = Auth::NAME_BYTES_MAX;
+    if name.len() <= limit {
         return Ok(());
     }
     Err(Failure::bad(format!(
-        "quorate: a name has at most {most} bytes"
+        "quorate: a name has at most {limit} bytes"
     )))
 }
 
@@ -280,7 +282,7 @@ mod testing {
         }
 
         /// Applies the change, and returns the response's status and body.
-        pub(super) fn make(&mut self, change: Result<Change, Failure>) -> (u16, String) {
+        pub(super) fn apply(&mut self, change: Result<Change, Failure>) -> (u16, String) {
             let change = match change {
                 Ok(change) => change,
                 Err(failure) => {
@@ -311,25 +313,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_switch_needs_a_root_and_leaves_guests_their_rights() {
+    fn enabling_needs_a_root_user_and_creates_the_guest_role() {
         let mut table = Table::default();
-        let mut turn = |wanted| {
-            let change = switch(table.auth(), wanted);
-            table.make(change)
+        let mut toggle = |enable| {
+            let change = set_enabled(table.auth(), enable);
+            table.apply(change)
         };
-        assert_eq!(turn(false), (409, "auth: already disabled".into()));
+        assert_eq!(toggle(false), (409, "auth: already disabled".into()));
         let missing = "auth: No root user available, please create one";
-        assert_eq!(turn(true), (409, missing.into()));
+        assert_eq!(toggle(true), (409, missing.into()));
         let root = parse(br#"{"user":"root","password":"x"}"#).expect("a user");
         let change = users::put(table.auth(), &root);
-        assert_eq!(table.make(change).0, 201);
-        let mut turn = |wanted| {
-            let change = switch(table.auth(), wanted);
-            table.make(change)
+        assert_eq!(table.apply(change).0, 201);
+        let mut toggle = |enable| {
+            let change = set_enabled(table.auth(), enable);
+            table.apply(change)
         };
-        assert_eq!(turn(true), (200, String::new()));
-        assert_eq!(turn(true), (409, "auth: already enabled".into()));
-        assert_eq!(turn(false), (200, String::new()));
+        assert_eq!(toggle(true), (200, String::new()));
+        assert_eq!(toggle(true), (409, "auth: already enabled".into()));
+        assert_eq!(toggle(false), (200, String::new()));
         let guest = &table.auth().roles()["guest"];
         assert_eq!(guest.write.as_deref(), Some(&["/*".to_owned()][..]));
     }

@@ -4,7 +4,7 @@ use http::StatusCode;
 use quorate_core::store::{Auth, AuthEdit, Role};
 use serde::Deserialize;
 
-use super::{Change, check_list, check_name, json, names};
+use super::{Change, check_list, check_name, json, write_names};
 use crate::http::reply::Failure;
 
 /// The body of a `PUT` for a role. Unknown fields are ignored.
@@ -45,7 +45,7 @@ impl RequestBody {
             let text = "Role JSON name does not match the name in the URL";
             return Err(Failure::bad(text));
         }
-        if self.changes() && !self.permissions.is_empty() {
+        if self.grants_or_revokes() && !self.permissions.is_empty() {
             let text = "Role JSON contains both permissions and grant/revoke";
             return Err(Failure::bad(text));
         }
@@ -57,7 +57,7 @@ impl RequestBody {
         check_name(name)
     }
 
-    fn changes(&self) -> bool {
+    fn grants_or_revokes(&self) -> bool {
         !self.grant.is_empty() || !self.revoke.is_empty()
     }
 }
@@ -92,26 +92,26 @@ pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
 }
 
 /// Creates or updates a role.
-pub(super) fn put(auth: &Auth, wanted: &RequestBody) -> Result<Change, Failure> {
-    let name = &wanted.role;
+pub(super) fn put(auth: &Auth, request: &RequestBody) -> Result<Change, Failure> {
+    let name = &request.role;
     if name == Auth::ROOT {
-        return Err(fixed());
+        return Err(root_is_immutable());
     }
     let before = auth.roles().get(name);
-    let (status, role) = if wanted.changes() {
+    let (status, role) = if request.grants_or_revokes() {
         let before = before.ok_or_else(|| missing(name))?;
         let role = Role {
             read: merge(
                 "read",
                 &before.read,
-                &wanted.grant.kv.read,
-                &wanted.revoke.kv.read,
+                &request.grant.kv.read,
+                &request.revoke.kv.read,
             )?,
             write: merge(
                 "write",
                 &before.write,
-                &wanted.grant.kv.write,
-                &wanted.revoke.kv.write,
+                &request.grant.kv.write,
+                &request.revoke.kv.write,
             )?,
         };
         if role == **before {
@@ -123,7 +123,7 @@ pub(super) fn put(auth: &Auth, wanted: &RequestBody) -> Result<Change, Failure> 
         let text = format!("auth: Role {name} already exists.");
         return Err(Failure::new(StatusCode::CONFLICT, text));
     } else {
-        let Patterns { read, write } = wanted.permissions.kv.clone();
+        let Patterns { read, write } = request.permissions.kv.clone();
         (StatusCode::CREATED, Role { read, write })
     };
     let mut document = Vec::new();
@@ -139,13 +139,16 @@ pub(super) fn put(auth: &Auth, wanted: &RequestBody) -> Result<Change, Failure> 
 /// Deletes a role. Users that have it keep the dangling name.
 pub(super) fn remove(auth: &Auth, name: &str) -> Result<Change, Failure> {
     if name == Auth::ROOT {
-        return Err(fixed());
+        return Err(root_is_immutable());
     }
     if !auth.roles().contains_key(name) {
         let text = format!("auth: Role {name} doesn't exist.");
         return Err(Failure::missing(text));
     }
-    Ok(Change::silent(vec![AuthEdit::Role(name.to_owned(), None)]))
+    Ok(Change::without_body(vec![AuthEdit::Role(
+        name.to_owned(),
+        None,
+    )]))
 }
 
 /// Whether the role exists. `root` always does.
@@ -177,9 +180,9 @@ fn write_role(out: &mut Vec<u8>, name: &str, role: &Role) {
     out.extend_from_slice(b"{\"role\":");
     json::string(out, name.as_bytes());
     out.extend_from_slice(b",\"permissions\":{\"kv\":{\"read\":");
-    names(out, role.read.as_deref());
+    write_names(out, role.read.as_deref());
     out.extend_from_slice(b",\"write\":");
-    names(out, role.write.as_deref());
+    write_names(out, role.write.as_deref());
     out.extend_from_slice(b"}}}");
 }
 
@@ -207,7 +210,7 @@ fn merge(
     Ok(Some(patterns))
 }
 
-fn fixed() -> Failure {
+fn root_is_immutable() -> Failure {
     let text = "auth: Cannot modify role root: is root role.";
     Failure::new(StatusCode::FORBIDDEN, text)
 }
@@ -264,9 +267,9 @@ mod tests {
                 "auth: Cannot modify role root: is root role.",
             ),
         ] {
-            let wanted: RequestBody = parse(document.as_bytes()).expect(document);
-            let change = put(table.auth(), &wanted);
-            let (found, text) = table.make(change);
+            let request: RequestBody = parse(document.as_bytes()).expect(document);
+            let change = put(table.auth(), &request);
+            let (found, text) = table.apply(change);
             assert_eq!((found, text.trim_end()), (status, expected), "{document}");
         }
     }
@@ -274,8 +277,8 @@ mod tests {
     #[test]
     fn permissions_cannot_be_set_and_changed_at_once() {
         let check = |document: &str| {
-            let wanted: RequestBody = parse(document.as_bytes()).expect(document);
-            wanted.check("g").is_ok()
+            let request: RequestBody = parse(document.as_bytes()).expect(document);
+            request.check("g").is_ok()
         };
         let change = r#""grant":{"kv":{"read":["/x"]}}"#;
         let with =

@@ -4,7 +4,7 @@ use http::StatusCode;
 use quorate_core::store::{Auth, AuthEdit, User};
 use serde::Deserialize;
 
-use super::{Change, check_list, check_name, json, names, roles};
+use super::{Change, check_list, check_name, json, roles, write_names};
 use crate::http::reply::Failure;
 
 /// The body of a `PUT` for a user. Unknown fields are ignored.
@@ -26,7 +26,7 @@ impl RequestBody {
             let text = "User JSON name does not match the name in the URL";
             return Err(Failure::bad(text));
         }
-        if self.names_roles() && self.changes_roles() {
+        if self.sets_roles() && self.grants_or_revokes() {
             let text = "User JSON contains both roles and grant/revoke";
             return Err(Failure::bad(text));
         }
@@ -36,11 +36,11 @@ impl RequestBody {
         check_name(name)
     }
 
-    fn names_roles(&self) -> bool {
+    fn sets_roles(&self) -> bool {
         self.roles.as_ref().is_some_and(|roles| !roles.is_empty())
     }
 
-    fn changes_roles(&self) -> bool {
+    fn grants_or_revokes(&self) -> bool {
         !self.grant.is_empty() || !self.revoke.is_empty()
     }
 }
@@ -52,16 +52,20 @@ pub(super) fn all(auth: &Auth) -> Vec<u8> {
         .iter()
         .filter(|(name, _)| !name.starts_with('_'));
     let mut out = b"{\"users\":".to_vec();
-    let mut next = b'[';
+    let mut separator = b'[';
     for (name, user) in shown {
-        out.push(next);
-        next = b',';
+        out.push(separator);
+        separator = b',';
         let roles = roles_of(name, user).unwrap_or_default();
-        let there = |role: &String| roles::exists(auth, role);
-        let roles: Vec<_> = roles.into_iter().filter(there).collect();
-        with_roles(&mut out, auth, name, &roles);
+        let role_exists = |role: &String| roles::exists(auth, role);
+        let roles: Vec<_> = roles.into_iter().filter(role_exists).collect();
+        write_with_roles(&mut out, auth, name, &roles);
     }
-    let end: &[u8] = if next == b'[' { b"null}\n" } else { b"]}\n" };
+    let end: &[u8] = if separator == b'[' {
+        b"null}\n"
+    } else {
+        b"]}\n"
+    };
     out.extend_from_slice(end);
     out
 }
@@ -74,18 +78,18 @@ pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
         return Err(roles::missing(role));
     }
     let mut out = Vec::new();
-    with_roles(&mut out, auth, name, &roles);
+    write_with_roles(&mut out, auth, name, &roles);
     out.push(b'\n');
     Ok(out)
 }
 
 /// Creates or updates a user, depending on the request's fields and on whether the user exists.
-pub(super) fn put(auth: &Auth, wanted: &RequestBody) -> Result<Change, Failure> {
-    let name = &wanted.user;
+pub(super) fn put(auth: &Auth, request: &RequestBody) -> Result<Change, Failure> {
+    let name = &request.user;
     match auth.users().get(name) {
-        Some(user) if !wanted.names_roles() => change(name, user, wanted),
-        None if wanted.changes_roles() => Err(missing(name, ".")),
-        Some(_) | None if wanted.password.is_empty() => {
+        Some(user) if !request.sets_roles() => update(name, user, request),
+        None if request.grants_or_revokes() => Err(missing(name, ".")),
+        Some(_) | None if request.password.is_empty() => {
             let text = format!("auth: Cannot create user {name} with an empty password");
             Err(Failure::bad(text))
         }
@@ -95,17 +99,17 @@ pub(super) fn put(auth: &Auth, wanted: &RequestBody) -> Result<Change, Failure> 
         }
         None => {
             let user = User {
-                password: wanted.password.clone(),
-                roles: wanted.roles.clone(),
+                password: request.password.clone(),
+                roles: request.roles.clone(),
             };
             let roles = roles_of(name, &user);
             // etcd responds with 201 only when the new user has no roles.
-            let status = if wanted.names_roles() {
+            let status = if request.sets_roles() {
                 StatusCode::OK
             } else {
                 StatusCode::CREATED
             };
-            Ok(changed(status, name, user, roles))
+            Ok(store_user(status, name, user, roles))
         }
     }
 }
@@ -119,16 +123,19 @@ pub(super) fn remove(auth: &Auth, name: &str) -> Result<Change, Failure> {
     if !auth.users().contains_key(name) {
         return Err(missing(name, ""));
     }
-    Ok(Change::silent(vec![AuthEdit::User(name.to_owned(), None)]))
+    Ok(Change::without_body(vec![AuthEdit::User(
+        name.to_owned(),
+        None,
+    )]))
 }
 
-fn change(name: &str, user: &User, wanted: &RequestBody) -> Result<Change, Failure> {
+fn update(name: &str, user: &User, request: &RequestBody) -> Result<Change, Failure> {
     let before = roles_of(name, user);
     let mut roles = before.clone().unwrap_or_default();
     roles.sort();
     roles.dedup();
     let conflict = |text| Err(Failure::new(StatusCode::CONFLICT, text));
-    for role in &wanted.grant {
+    for role in &request.grant {
         match roles.binary_search(role) {
             Ok(_) => {
                 return conflict(format!(
@@ -138,7 +145,7 @@ fn change(name: &str, user: &User, wanted: &RequestBody) -> Result<Change, Failu
             Err(position) => roles.insert(position, role.clone()),
         }
     }
-    for role in &wanted.revoke {
+    for role in &request.revoke {
         match roles.binary_search(role) {
             Ok(position) => drop(roles.remove(position)),
             Err(_) => {
@@ -150,20 +157,20 @@ fn change(name: &str, user: &User, wanted: &RequestBody) -> Result<Change, Failu
     }
     check_list(&roles)?;
     let roles = Some(roles);
-    if wanted.password.is_empty() && roles == before {
+    if request.password.is_empty() && roles == before {
         let text = "auth: User not updated. Use grant/revoke/password to update the user.";
         return Err(Failure::bad(text));
     }
-    let password = if wanted.password.is_empty() {
+    let password = if request.password.is_empty() {
         &user.password
     } else {
-        &wanted.password
+        &request.password
     };
     let user = User {
         password: password.clone(),
         roles: roles.clone(),
     };
-    Ok(changed(StatusCode::OK, name, user, roles))
+    Ok(store_user(StatusCode::OK, name, user, roles))
 }
 
 /// A user's roles. The user `root` always has the role `root`.
@@ -178,11 +185,11 @@ fn roles_of(name: &str, user: &User) -> Option<Vec<String>> {
     roles
 }
 
-fn changed(status: StatusCode, name: &str, user: User, roles: Option<Vec<String>>) -> Change {
+fn store_user(status: StatusCode, name: &str, user: User, roles: Option<Vec<String>>) -> Change {
     let mut document = b"{\"user\":".to_vec();
     json::string(&mut document, name.as_bytes());
     document.extend_from_slice(b",\"roles\":");
-    names(&mut document, roles.as_deref());
+    write_names(&mut document, roles.as_deref());
     document.extend_from_slice(b"}\n");
     Change {
         edits: vec![AuthEdit::User(name.to_owned(), Some(user))],
@@ -192,13 +199,13 @@ fn changed(status: StatusCode, name: &str, user: User, roles: Option<Vec<String>
 }
 
 /// Encodes a user with its roles expanded. They must exist.
-fn with_roles(out: &mut Vec<u8>, auth: &Auth, name: &str, roles: &[String]) {
+fn write_with_roles(out: &mut Vec<u8>, auth: &Auth, name: &str, roles: &[String]) {
     out.extend_from_slice(b"{\"user\":");
     json::string(out, name.as_bytes());
-    let mut next: &[u8] = b",\"roles\":[";
+    let mut separator: &[u8] = b",\"roles\":[";
     for role in roles {
-        out.extend_from_slice(next);
-        next = b",";
+        out.extend_from_slice(separator);
+        separator = b",";
         roles::write(out, auth, role);
     }
     out.extend_from_slice(if roles.is_empty() { b"}" } else { b"]}" });
@@ -294,9 +301,9 @@ mod tests {
                 r#"{"user":"root","roles":["root"]}"#,
             ),
         ] {
-            let wanted: RequestBody = parse(document.as_bytes()).expect(document);
-            let change = put(table.auth(), &wanted);
-            let (found, text) = table.make(change);
+            let request: RequestBody = parse(document.as_bytes()).expect(document);
+            let change = put(table.auth(), &request);
+            let (found, text) = table.apply(change);
             assert_eq!((found, text.trim_end()), (status, expected), "{document}");
         }
     }
@@ -304,8 +311,8 @@ mod tests {
     #[test]
     fn an_invalid_user_is_refused_first() {
         let check = |document: &str, name: &str| {
-            let wanted: RequestBody = parse(document.as_bytes()).expect(document);
-            wanted.check(name).is_ok()
+            let request: RequestBody = parse(document.as_bytes()).expect(document);
+            request.check(name).is_ok()
         };
         assert!(check(r#"{"user":"a"}"#, "a"));
         assert!(!check(r#"{"user":"a"}"#, "b"));

@@ -1,4 +1,4 @@
-//! The Auth service: the switch and login here, users and roles in the submodules.
+//! The Auth service: enabling, disabling and login. Users and roles are in the submodules.
 
 pub(super) mod roles;
 pub(super) mod users;
@@ -25,7 +25,8 @@ const WRONG_PASSWORD: &str = "authentication failed, invalid user ID or password
 const NO_PASSWORD_USER: &str =
     "auth: authentication failed, password was given for no password user";
 
-/// Also turns guest access off, even if authentication is already on.
+/// Turns authentication on. It also turns v2 guest access off, even if authentication is already
+/// on.
 pub(super) async fn enable(
     call: &Call,
     _: pb::AuthEnableRequest,
@@ -65,8 +66,8 @@ pub(super) async fn status(
     })
 }
 
-/// Works without a quorum, so that operators can request Status and a backup. That is safe,
-/// because members that know a newer password reject the token.
+/// Checks a password and issues a token. This works without a quorum, so that operators can request
+/// Status and a backup. That is safe, because members that know a newer password reject the token.
 pub(super) async fn authenticate(
     call: &Call,
     request: pb::AuthenticateRequest,
@@ -144,14 +145,15 @@ async fn read_latest(call: &Call) -> Result<Arc<Auth>, Status> {
 
 type Edits = Result<Vec<AuthEdit>, Status>;
 
-/// Computes a change from the current users and roles, again if another change overtakes it.
+/// Computes a change from the current users and roles and commits it. `decide` runs again if
+/// another change commits first.
 async fn change(
     call: &Call,
     decide: &(dyn Fn(&Auth) -> Edits + Sync),
 ) -> Result<Option<pb::ResponseHeader>, Status> {
     // An error from `decide` never reaches the log, so it must not rest on outdated users.
     call.node().catch_up().await.map_err(from_request)?;
-    // Only root may wait for a turn.
+    // Changes to users and roles run one at a time. Only root may join that queue.
     call.caller.authorize_root(call.node()).await?;
     let _turn = call.node().auth_turn().await.map_err(from_request)?;
     let propose = |permit: Permit| async move {
