@@ -23,7 +23,7 @@ pub(crate) const NO_DATA: &str = "this member has no quorum and no data; use ano
 /// How long a backup waits for an election before it falls back on this member's own state.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
 
-/// An entry in the sorted list of keys for etcd's format.
+/// The size of one entry in the sorted list of keys that etcd's format needs.
 const SORTED_KEY_BYTES: usize = 32;
 
 /// Brings this member up to date, and returns whether a quorum has confirmed that.
@@ -39,7 +39,7 @@ pub(crate) async fn reaches_quorum(node: &Node) -> bool {
 }
 
 /// A response whose body is the backup file. `None` if too many large responses are in progress.
-/// `age` is that of a state that no quorum has confirmed.
+/// `age` is set only if no quorum has confirmed the snapshot, and says how stale it may be.
 pub(crate) async fn respond(
     app: &App,
     account: Option<&Account>,
@@ -52,7 +52,7 @@ pub(crate) async fn respond(
     .await
 }
 
-/// Like [`respond`], in etcd's format. `permit` is held as long as the sorted list of keys.
+/// Like [`respond`], in etcd's format. `permit` is held until the sorted list of keys is freed.
 pub(crate) async fn respond_as_etcd(
     app: &App,
     account: &Account,
@@ -109,6 +109,7 @@ struct Source<I> {
     taken: (Instant, Duration),
     node: Node,
     snapshot_bytes: u64,
+    /// [`Node::displaced_bytes`], the counter of overwritten and removed bytes, at the start.
     displaced_at_start: u64,
 }
 

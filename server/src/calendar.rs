@@ -1,4 +1,5 @@
-//! Converts cluster time to wall-clock dates. Expiry never uses them.
+//! Converts cluster time, the replicated clock by which TTLs expire, to wall-clock dates. The dates
+//! are only displayed; expiry never uses them.
 
 use std::io::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -61,7 +62,7 @@ pub fn write_rfc3339(out: &mut Vec<u8>, unix_nanos: u128) {
     const NANOS: u128 = 1_000_000_000;
     const DAY: u128 = 86_400;
     let seconds = unix_nanos / NANOS;
-    let (year, month, day) = civil(u64::try_from(seconds / DAY).unwrap_or(u64::MAX));
+    let (year, month, day) = civil_from_days(u64::try_from(seconds / DAY).unwrap_or(u64::MAX));
     let second = seconds % DAY;
     let (hour, minute) = (second / 3600, second / 60 % 60);
     let _ = write!(
@@ -80,7 +81,7 @@ pub fn write_rfc3339(out: &mut Vec<u8>, unix_nanos: u128) {
 }
 
 /// Converts days since the Unix epoch to a Gregorian year, month and day.
-const fn civil(days: u64) -> (u64, u64, u64) {
+const fn civil_from_days(days: u64) -> (u64, u64, u64) {
     // Count from 0000-03-01, 719,468 days before the epoch, so that leap days end a year.
     let days = days + 719_468;
     let (era, day_of_era) = (days / 146_097, days % 146_097);

@@ -93,7 +93,7 @@ fn worker_threads(options: &Options) -> usize {
 }
 
 fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {
-    let (_, _written) = logging::start(&options.log_level, options.log_format);
+    let (_, _flush_guard) = logging::start(&options.log_level, options.log_format);
     // Each relayed connection needs two descriptors: one for the client, one for the member.
     let connections = server::raise_files().saturating_sub(64) / 2;
     info!(connections, "starting gateway");

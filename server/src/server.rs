@@ -41,7 +41,7 @@ const ANNOUNCE_PAUSE: Duration = Duration::from_millis(20);
 const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The connection limit of the peer URLs' TCP listeners, in addition to the limit for clients.
-const OTHERS_MAX: usize = 64;
+const PEER_CONNECTIONS_MAX: usize = 64;
 
 /// The memory for the TCP connections to the peer ports.
 const PEER_BYTES_MAX: usize = 8 << 20;
@@ -60,7 +60,8 @@ const REMOVED_GRACE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Server {
     serving: Serving,
-    behind: Mode,
+    mode: Mode,
+    /// Set if the member runs in a Kubernetes StatefulSet and follows its membership.
     pod: Option<Arc<Pod>>,
 }
 
@@ -85,7 +86,7 @@ struct Serving {
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
     /// The tasks that reload certificates, which end when dropped.
-    refreshing: JoinSet<()>,
+    tls_reloads: JoinSet<()>,
     handles_sighup: bool,
 }
 
@@ -142,6 +143,8 @@ impl Server {
         let is_proxy = options.proxy.is_wanted;
         let state = (!is_proxy).then(|| DirectoryState::read(&options.data_dir));
         let mut state = state.transpose()?.unwrap_or_default();
+        // `swap` is set if `--data-dir` is etcd's. The member then runs on a converted copy in a
+        // subdirectory.
         let (swap, receipt) = etcd_swap::inspect(options, &state)?;
         let mut options = options.clone();
         if let Some(swap) = &swap {
@@ -167,14 +170,14 @@ impl Server {
         let versions = &options.extended().tls_versions;
         let load =
             |tls| Tls::load_for(Audience::Clients, tls, versions, &options.data_dir).map(Arc::new);
-        let given = client_tls.filter(|tls| tls.pair.is_some());
-        let given = given.map(load).transpose()?;
+        let configured_tls = client_tls.filter(|tls| tls.pair.is_some());
+        let configured_tls = configured_tls.map(load).transpose()?;
         let pod = Pod::new(options, runtime_options(options))?;
         let router = Router::starting(options, pod.clone())?;
         let tls = DeferredTls::default();
         let mut serving = Serving::begin(options, &router, &tls)?;
-        if let Some(given) = given {
-            serving.secure(&tls, given);
+        if let Some(configured_tls) = configured_tls {
+            serving.install_tls(&tls, configured_tls);
         }
         let mut options = options.clone();
         if options.advertise_client_urls.is_empty() {
@@ -185,7 +188,7 @@ impl Server {
         if let Some(swap) = swap
             && swap.prepare(&options).await?
         {
-            // The converted directory names the members.
+            // The converted data directory already lists the members.
         } else if let Some(pod) = &pod {
             pod.prepare(&mut options.cluster).await?;
         } else if is_forced_restore {
@@ -214,9 +217,9 @@ impl Server {
         );
         receipt.store().await;
         // A generated certificate is kept in the data directory, which is locked only from here on.
-        let made = client_tls.filter(|tls| tls.pair.is_none());
-        if let Some(made) = made.map(load).transpose()? {
-            serving.secure(&tls, made);
+        let auto_tls = client_tls.filter(|tls| tls.pair.is_none());
+        if let Some(auto_tls) = auto_tls.map(load).transpose()? {
+            serving.install_tls(&tls, auto_tls);
         }
         router.set_starting_member(node.clone());
         let (announced, ready) = oneshot::channel();
@@ -236,16 +239,12 @@ impl Server {
             _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, ready) => {}
             ended = running.ended() => {
                 ended?;
-                return Ok(Self { serving, behind: Mode::Removed, pod });
+                return Ok(Self { serving, mode: Mode::Removed, pod });
             }
         }
         router.open_member(App::new(node, &options, log_level), &options);
-        let behind = Mode::Member(running);
-        Ok(Self {
-            serving,
-            behind,
-            pod,
-        })
+        let mode = Mode::Member(running);
+        Ok(Self { serving, mode, pod })
     }
 
     /// Starts as a proxy.
@@ -255,20 +254,20 @@ impl Server {
         router: &Router,
         tls: &DeferredTls,
     ) -> Result<Self, ServeError> {
-        let made = options.client_tls.as_ref().filter(|tls| tls.pair.is_none());
-        if let Some(made) = made {
+        let auto_tls = options.client_tls.as_ref().filter(|tls| tls.pair.is_none());
+        if let Some(auto_tls) = auto_tls {
             let directory = options.data_dir.join("proxy");
             let versions = &options.extended().tls_versions;
-            let loaded = Tls::load_for(Audience::Clients, made, versions, &directory)?;
-            serving.secure(tls, Arc::new(loaded));
+            let loaded = Tls::load_for(Audience::Clients, auto_tls, versions, &directory)?;
+            serving.install_tls(tls, Arc::new(loaded));
         }
         let (proxy, tasks) = Proxy::start(options, serving.addresses.clone()).await?;
         info!(read_only = options.proxy.is_read_only, "proxy started");
         router.open(Backend::Proxy(proxy));
-        let behind = Mode::Proxy(tasks);
+        let mode = Mode::Proxy(tasks);
         Ok(Self {
             serving,
-            behind,
+            mode,
             pod: None,
         })
     }
@@ -326,14 +325,14 @@ impl Server {
         for address in self.metrics_addresses() {
             info!(%address, "serving metrics");
         }
-        let mut running = match self.behind {
+        let mut running = match self.mode {
             Mode::Member(running) => {
-                // Test containers wait for this phrase of etcd.
+                // Test containers wait for this log line of etcd.
                 info!("ready to serve client requests");
                 running
             }
             Mode::Removed => return Ok(()),
-            Mode::Proxy(_following) => {
+            Mode::Proxy(_tasks) => {
                 stop.await;
                 info!("stopping");
                 self.serving.stop.send_replace(true);
@@ -375,24 +374,25 @@ impl Serving {
         let (stop, stopped) = watch::channel(false);
         let (addresses, metrics_addresses) = (clients.addresses()?, metrics.addresses()?);
         let connections_max = options.connections_max;
-        let for_all = Arc::new(router.clone());
+        let client_router = Arc::new(router.clone());
         let tls = DeferredTls::clone(tls);
-        let mut refreshing = JoinSet::new();
-        let (peers, for_peers, peer_tls) = peers(options, router, &mut refreshing)?;
+        let mut tls_reloads = JoinSet::new();
+        let (peers, peer_router, peer_tls) =
+            bind_peer_listeners(options, router, &mut tls_reloads)?;
         if !options.proxy.is_wanted {
-            probes.stand_by(&mut clients, &for_all, connections_max, &stopped)?;
+            probes.stand_by(&mut clients, &client_router, connections_max, &stopped)?;
         }
         let metrics = probes.serve(metrics, router, Arc::clone(&tls), stopped.clone(), GRACE);
         let task = tokio::spawn(async move {
             let (_probes, stopping) = (probes, stopped.clone());
-            let slots = Slots::new(connections_max, for_all.budget());
-            let peer_slots = Slots::new(OTHERS_MAX, Budget::new(PEER_BYTES_MAX));
+            let slots = Slots::new(connections_max, client_router.budget());
+            let peer_slots = Slots::new(PEER_CONNECTIONS_MAX, Budget::new(PEER_BYTES_MAX));
             tokio::join!(
-                clients.serve_within(slots, &for_all, &tls, stopping, GRACE),
+                clients.serve_within(slots, &client_router, &tls, stopping, GRACE),
                 metrics,
-                peers.serve_within(peer_slots, &for_peers, &peer_tls, stopped, GRACE)
+                peers.serve_within(peer_slots, &peer_router, &peer_tls, stopped, GRACE)
             );
-            for_all.flush_audit_log().await;
+            client_router.flush_audit_log().await;
         });
         let sockets = options.listen.iter().filter_map(|url| url.socket_path());
         Ok(Self {
@@ -402,7 +402,7 @@ impl Serving {
             http3,
             stop,
             task,
-            refreshing,
+            tls_reloads,
             handles_sighup: options.extended().handles_sighup,
         })
     }
@@ -415,26 +415,26 @@ impl Serving {
     }
 
     /// Provides the TLS state that handshakes are waiting for, and starts reloading it.
-    fn secure(&mut self, later: &DeferredTls, tls: Arc<Tls>) {
-        self.refreshing
-            .spawn(Arc::clone(&tls).refresh_for_ever(self.handles_sighup));
-        let set = later.set(tls);
+    fn install_tls(&mut self, deferred: &DeferredTls, tls: Arc<Tls>) {
+        self.tls_reloads
+            .spawn(Arc::clone(&tls).reload_forever(self.handles_sighup));
+        let set = deferred.set(tls);
         assert!(set.is_ok(), "TLS is configured only once");
     }
 }
 
 /// Binds the TCP listeners on the peer URLs, which serve the member list. They do not conflict with
 /// the peer transport, which uses the same port numbers over UDP.
-fn peers(
+fn bind_peer_listeners(
     options: &Options,
     router: &Router,
-    refreshing: &mut JoinSet<()>,
+    tls_reloads: &mut JoinSet<()>,
 ) -> Result<(Listeners, Arc<Router>, DeferredTls), ServeError> {
     let cluster = &options.cluster;
     let tls = ClientTls::for_peers(&cluster.tls);
     let is_served = !options.proxy.is_wanted && (tls.is_some() || cluster.scheme() == "http");
     let urls = if is_served { &*cluster.listen } else { &[] };
-    let later = DeferredTls::default();
+    let deferred = DeferredTls::default();
     if let Some(mut tls) = tls {
         let extended = options.extended();
         tls.revoked.clone_from(&extended.peer_tls.crl);
@@ -446,8 +446,11 @@ fn peers(
             versions,
             &options.data_dir,
         )?);
-        refreshing.spawn(Arc::clone(&tls).refresh_for_ever(extended.handles_sighup));
-        assert!(later.set(tls).is_ok(), "peer TLS is configured only once");
+        tls_reloads.spawn(Arc::clone(&tls).reload_forever(extended.handles_sighup));
+        assert!(
+            deferred.set(tls).is_ok(),
+            "peer TLS is configured only once"
+        );
     }
     let common_name = match &cluster.tls {
         PeerTls::Files { allowed_cn, .. } => allowed_cn.clone(),
@@ -455,7 +458,7 @@ fn peers(
     };
     let router = Arc::new(router.for_peers(common_name));
     let listeners = Listeners::bind_spare(urls).with_few_streams();
-    Ok((listeners, router, later))
+    Ok((listeners, router, deferred))
 }
 
 /// Determines the initial members. Returns `None` if this process is to be a proxy, by
@@ -463,18 +466,20 @@ fn peers(
 async fn initial_members(options: &Options) -> Result<Option<Cluster>, BootstrapError> {
     let cluster = &options.cluster;
     if options.proxy.is_wanted {
-        if !proxy::memory(&options.data_dir).exists() {
+        if !proxy::saved_members_path(&options.data_dir).exists() {
             bootstrap::check_token(cluster).await?;
         }
         return Ok(None);
     }
-    let may_be_late = may_be_late(cluster);
-    if may_be_late && proxy::memory(&options.data_dir).exists() {
+    let falls_back_to_proxy = falls_back_to_proxy(cluster);
+    if falls_back_to_proxy && proxy::saved_members_path(&options.data_dir).exists() {
         info!("starting as a proxy: discovery found the cluster full on an earlier start");
         return Ok(None);
     }
     match bootstrap::initial_members(cluster, &runtime_options(options)).await {
-        Err(BootstrapError::Discovery(full @ DiscoveryError::Full { .. })) if may_be_late => {
+        Err(BootstrapError::Discovery(full @ DiscoveryError::Full { .. }))
+            if falls_back_to_proxy =>
+        {
             warn!("{full} and --data-dir; falling back to proxy mode");
             Ok(None)
         }
@@ -483,15 +488,15 @@ async fn initial_members(options: &Options) -> Result<Option<Cluster>, Bootstrap
 }
 
 /// Whether this process becomes a proxy if discovery finds the cluster full.
-const fn may_be_late(cluster: &Cluster) -> bool {
+const fn falls_back_to_proxy(cluster: &Cluster) -> bool {
     matches!(
         cluster.way,
         BootstrapMethod::Discovery { or_exit: false, .. }
     )
 }
 
-/// Publishes the flags through the log: the cluster-wide limits, and this member's name and client
-/// URLs. Signals `done` when that is finished, or as soon as another member is the leader.
+/// Proposes the settings from this member's flags: the cluster-wide limits, and its own name and
+/// client URLs. Signals `done` when that is finished, or as soon as another member is the leader.
 async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
     let mut done = Some(done);
     let mut pause = ANNOUNCE_PAUSE;
@@ -634,18 +639,22 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
 pub fn room_for_connections(options: &Options) -> Result<usize, ServeError> {
     let files = raise_files();
     let may_be_proxy = options.proxy.is_wanted
-        || may_be_late(&options.cluster) && !quorate_runtime::is_initialized(&options.data_dir);
+        || falls_back_to_proxy(&options.cluster)
+            && !quorate_runtime::is_initialized(&options.data_dir);
     // A proxy may need an upstream connection for each client connection.
-    let each = if may_be_proxy { 2 } else { 1 };
-    let (room, wanted) = (connections(files)? / each, options.connections_max);
-    if room < wanted {
+    let files_per_client = if may_be_proxy { 2 } else { 1 };
+    let (available, wanted) = (
+        connections(files)? / files_per_client,
+        options.connections_max,
+    );
+    if available < wanted {
         warn!(
             files,
-            connections = room,
+            connections = available,
             "the open file limit reduces --max-connections; raise ulimit -n"
         );
     }
-    Ok(room.min(wanted))
+    Ok(available.min(wanted))
 }
 
 /// Raises the soft limit on open files to the hard limit, and returns the limit in effect.

@@ -19,26 +19,26 @@ impl LastActivity {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn now(&self) {
+    fn record(&self) {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *last = Some(Instant::now());
     }
 }
 
-/// Wraps `stream` so that its reads are recorded in `spoken`.
-pub(super) fn listened<'a>(
+/// Wraps `stream` so that its reads are recorded in `activity`.
+pub(super) fn track<'a>(
     stream: &'a mut TcpStream,
-    spoken: &'a LastActivity,
+    activity: &'a LastActivity,
 ) -> Join<TrackedReader<'a>, WriteHalf<'a>> {
-    let (says, hears) = stream.split();
-    join(TrackedReader { says, spoken }, hears)
+    let (reader, writer) = stream.split();
+    join(TrackedReader { reader, activity }, writer)
 }
 
 /// A reader that records the time of each read.
 #[derive(Debug)]
 pub(super) struct TrackedReader<'a> {
-    says: ReadHalf<'a>,
-    spoken: &'a LastActivity,
+    reader: ReadHalf<'a>,
+    activity: &'a LastActivity,
 }
 
 impl AsyncRead for TrackedReader<'_> {
@@ -47,10 +47,10 @@ impl AsyncRead for TrackedReader<'_> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.says).poll_read(context, buffer);
+        let polled = Pin::new(&mut self.reader).poll_read(context, buffer);
         if polled.is_ready() {
             // End of stream and errors count as activity too.
-            self.spoken.now();
+            self.activity.record();
         }
         polled
     }

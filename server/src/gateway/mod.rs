@@ -39,7 +39,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an endpoint may leave a client's first request unanswered before it is probed. A
 /// working member responds, at least with an error, within a few seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -85,8 +85,8 @@ struct Relay {
     /// The gateway's own listen address.
     own: SocketAddr,
     pool: Mutex<Pool>,
-    prover: Verifier,
-    names: DnsCache,
+    verifier: Verifier,
+    dns_cache: DnsCache,
     throttle: LogThrottle<String>,
 }
 
@@ -101,25 +101,25 @@ impl Gateway {
             let address = options.listen.clone();
             GatewayError::Bind { address, error }
         })?;
-        let endpoints = source::first(&options).await?;
-        let places: Vec<_> = endpoints.all.iter().map(Endpoint::place).collect();
+        let endpoints = source::initial_endpoints(&options).await?;
+        let host_ports: Vec<_> = endpoints.all.iter().map(Endpoint::address).collect();
         let own = listener.local_addr()?;
-        let names = DnsCache::default();
-        if lead_back(&names, own, &endpoints.all).await {
+        let dns_cache = DnsCache::default();
+        if all_point_to_self(&dns_cache, own, &endpoints.all).await {
             return Err(GatewayError::Itself(own));
         }
         let relay = Arc::new(Relay {
             own,
             pool: Mutex::default(),
-            prover: Verifier::new(&options, &endpoints)?,
-            names,
+            verifier: Verifier::new(&options, &endpoints)?,
+            dns_cache,
             throttle: LogThrottle::default(),
         });
         relay.pool().replace(endpoints.all.clone());
         // Scripts wait for this exact message from etcd's gateway.
         info!(
             "tcpproxy: ready to proxy client requests to [{}]",
-            places.join(" ")
+            host_ports.join(" ")
         );
         Ok(Self {
             listener,
@@ -149,7 +149,7 @@ impl Gateway {
         } = self;
         tokio::join!(
             accept(&listener, &relay, connections_max),
-            look_after(&relay, options.retry_delay),
+            retry_failed_endpoints(&relay, options.retry_delay),
             source::follow(&options, &relay, endpoints),
         );
     }
@@ -193,14 +193,14 @@ async fn accept(listener: &TcpListener, relay: &Arc<Relay>, connections_max: usi
 }
 
 /// Periodically checks whether failed endpoints have recovered.
-async fn look_after(relay: &Relay, retry_delay: Duration) {
+async fn retry_failed_endpoints(relay: &Relay, retry_delay: Duration) {
     loop {
         sleep(retry_delay.max(Duration::from_millis(10))).await;
         let down = relay.pool().down();
         for endpoint in down {
             if relay.connect(&endpoint).await.is_ok() {
-                info!(endpoint = endpoint.place(), "endpoint recovered");
-                relay.pool().is_back(&endpoint);
+                info!(endpoint = endpoint.address(), "endpoint recovered");
+                relay.pool().mark_up(&endpoint);
             }
         }
     }
@@ -212,10 +212,10 @@ impl Relay {
     }
 
     /// Replaces the endpoints for new connections.
-    fn becomes(&self, endpoints: Vec<Endpoint>) {
-        let places: Vec<_> = endpoints.iter().map(Endpoint::place).collect();
+    fn set_endpoints(&self, endpoints: Vec<Endpoint>) {
+        let host_ports: Vec<_> = endpoints.iter().map(Endpoint::address).collect();
         if self.pool().replace(endpoints) {
-            info!("the endpoints are now [{}]", places.join(" "));
+            info!("the endpoints are now [{}]", host_ports.join(" "));
         }
     }
 
@@ -225,18 +225,21 @@ impl Relay {
         for endpoint in order {
             match self.connect(&endpoint).await {
                 Ok(server) => {
-                    self.pool().chosen(&endpoint);
+                    self.pool().mark_current(&endpoint);
                     // Disable Nagle's algorithm, which would delay small messages.
                     let _ = client.set_nodelay(true).and(server.set_nodelay(true));
                     let _ = tcp::keep_alive(&server);
-                    self.carry(client, server, &endpoint).await;
+                    self.copy_data(client, server, &endpoint).await;
                     return;
                 }
                 Err(reason) => {
-                    let place = endpoint.place();
-                    self.pool().failed(&endpoint);
-                    if self.throttle.allow(place.clone()) {
-                        warn!(endpoint = place, reason, "endpoint failed; trying another");
+                    let host_port = endpoint.address();
+                    self.pool().mark_down(&endpoint);
+                    if self.throttle.allow(host_port.clone()) {
+                        warn!(
+                            endpoint = host_port,
+                            reason, "endpoint failed; trying another"
+                        );
                     }
                 }
             }
@@ -248,66 +251,68 @@ impl Relay {
 
     /// Copies data in both directions until both sides have closed. Marks the endpoint as failed if
     /// it responds neither to the client nor to a probe.
-    async fn carry(&self, mut client: TcpStream, mut server: TcpStream, endpoint: &Endpoint) {
-        let (asks, answers) = (LastActivity::default(), LastActivity::default());
-        let mut client = activity::listened(&mut client, &asks);
-        let mut server = activity::listened(&mut server, &answers);
-        let mut carrying = pin!(copy_bidirectional(&mut client, &mut server));
+    async fn copy_data(&self, mut client: TcpStream, mut server: TcpStream, endpoint: &Endpoint) {
+        let (client_activity, server_activity) = (LastActivity::default(), LastActivity::default());
+        let mut client = activity::track(&mut client, &client_activity);
+        let mut server = activity::track(&mut server, &server_activity);
+        let mut copying = pin!(copy_bidirectional(&mut client, &mut server));
         let ended = loop {
-            if let Ok(ended) = timeout(SILENCE_MAX, &mut carrying).await {
+            if let Ok(ended) = timeout(RESPONSE_TIMEOUT, &mut copying).await {
                 break ended;
             }
-            if answers.last().is_some() {
-                break carrying.await;
+            if server_activity.last().is_some() {
+                break copying.await;
             }
-            let is_ignored = asks
+            let is_unanswered = client_activity
                 .last()
-                .is_some_and(|last| last.elapsed() >= SILENCE_MAX);
-            let is_mute = async { is_ignored && self.is_mute(endpoint).await };
-            let is_mute = tokio::select! {
-                ended = &mut carrying => break ended,
-                is_mute = is_mute => is_mute,
+                .is_some_and(|last| last.elapsed() >= RESPONSE_TIMEOUT);
+            let probe = async { is_unanswered && self.is_unresponsive(endpoint).await };
+            let is_unresponsive = tokio::select! {
+                ended = &mut copying => break ended,
+                is_unresponsive = probe => is_unresponsive,
             };
-            if is_mute {
+            if is_unresponsive {
                 warn!(
-                    endpoint = endpoint.place(),
+                    endpoint = endpoint.address(),
                     "endpoint accepts connections but does not respond; routing new connections \
                      elsewhere (restart it if it hangs)"
                 );
-                self.pool().failed(endpoint);
-                break carrying.await;
+                self.pool().mark_down(endpoint);
+                break copying.await;
             }
         };
-        debug!(?ended, endpoint = endpoint.place(), "connection closed");
+        debug!(?ended, endpoint = endpoint.address(), "connection closed");
     }
 
     /// Whether the endpoint fails to respond to `GET /version`, which every member serves at once.
     /// Silence toward a client proves nothing, because its request may be incomplete. A TLS
     /// endpoint rejects the plaintext probe, which also counts as a response.
-    async fn is_mute(&self, endpoint: &Endpoint) -> bool {
+    async fn is_unresponsive(&self, endpoint: &Endpoint) -> bool {
         let Ok(mut server) = self.connect(endpoint).await else {
             return true;
         };
-        let answer = async {
+        let response = async {
             server.write_all(b"GET /version HTTP/1.0\r\n\r\n").await?;
             server.read_u8().await
         };
-        timeout(CONNECT_TIMEOUT, answer).await.is_err()
+        timeout(CONNECT_TIMEOUT, response).await.is_err()
     }
 
+    /// Connects to an endpoint, after verifying its certificate if that is required.
+    ///
     /// # Errors
     ///
     /// The endpoint is unreachable, or its certificate fails verification.
     async fn connect(&self, endpoint: &Endpoint) -> Result<TcpStream, String> {
-        if self.pool().must_prove(endpoint) {
-            self.prover.check(&endpoint.target).await?;
+        if self.pool().needs_verification(endpoint) {
+            self.verifier.check(&endpoint.target).await?;
         }
-        let address = endpoint.place();
+        let address = endpoint.address();
         let connecting = async {
-            let addresses = addresses(&self.names, self.own, &address).await?;
+            let addresses = addresses(&self.dns_cache, self.own, &address).await?;
             Ok::<_, EndpointError>(connect_tcp(addresses).await?)
         };
-        in_time(connecting).await
+        with_timeout(connecting).await
     }
 }
 
@@ -321,10 +326,10 @@ enum EndpointError {
 }
 
 /// Whether every endpoint resolves to the gateway itself. A slow or failed lookup counts as no.
-async fn lead_back(names: &DnsCache, own: SocketAddr, endpoints: &[Endpoint]) -> bool {
+async fn all_point_to_self(dns_cache: &DnsCache, own: SocketAddr, endpoints: &[Endpoint]) -> bool {
     for endpoint in endpoints {
-        let address = endpoint.place();
-        let found = timeout(CONNECT_TIMEOUT, addresses(names, own, &address)).await;
+        let address = endpoint.address();
+        let found = timeout(CONNECT_TIMEOUT, addresses(dns_cache, own, &address)).await;
         if !matches!(found, Ok(Err(EndpointError::Itself))) {
             return false;
         }
@@ -332,29 +337,31 @@ async fn lead_back(names: &DnsCache, own: SocketAddr, endpoints: &[Endpoint]) ->
     true
 }
 
-/// Resolves `place`, omitting the gateway's own address, which would cause a connection loop.
+/// Resolves `host_port`, omitting the gateway's own address, which would cause a connection loop.
 async fn addresses(
-    names: &DnsCache,
+    dns_cache: &DnsCache,
     own: SocketAddr,
-    place: &str,
+    host_port: &str,
 ) -> Result<Vec<SocketAddr>, EndpointError> {
-    let mut found = names.addresses(place).await?;
-    found.retain(|&address| !tcp::leads_back(own, address));
+    let mut found = dns_cache.addresses(host_port).await?;
+    found.retain(|&address| !tcp::points_to_self(own, address));
     if found.is_empty() {
         return Err(EndpointError::Itself);
     }
     Ok(found)
 }
 
+/// Resolves `address` and connects to it.
+///
 /// # Errors
 ///
 /// The lookup or the connection failed or timed out.
 async fn connect(address: &str) -> Result<TcpStream, String> {
     let connecting = async { connect_tcp(lookup_host(address).await?).await };
-    in_time(connecting).await
+    with_timeout(connecting).await
 }
 
-async fn in_time<E: ToString>(
+async fn with_timeout<E: ToString>(
     connecting: impl Future<Output = Result<TcpStream, E>>,
 ) -> Result<TcpStream, String> {
     match timeout(CONNECT_TIMEOUT, connecting).await {

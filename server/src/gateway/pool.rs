@@ -7,24 +7,24 @@ use crate::net::dns::Target;
 pub(super) struct Endpoint {
     pub(super) target: Target,
     /// Its certificate must be verified before any client data is sent to it.
-    pub(super) must_prove: bool,
+    pub(super) needs_verification: bool,
 }
 
 /// The endpoints and their health.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
-    places: Vec<Place>,
+    entries: Vec<Entry>,
 }
 
 #[derive(Clone, Debug)]
-struct Place {
+struct Entry {
     endpoint: Endpoint,
     /// The last connection went to this endpoint.
     is_current: bool,
     /// The last attempt to use it failed.
     is_down: bool,
     /// It has passed any required certificate check since it last failed.
-    has_proved: bool,
+    is_verified: bool,
 }
 
 impl Pool {
@@ -32,42 +32,43 @@ impl Pool {
     /// changed.
     pub(super) fn replace(&mut self, endpoints: Vec<Endpoint>) -> bool {
         let known = |endpoint: &Endpoint| {
-            let mut places = self.places.iter();
-            places.find(|place| place.endpoint.place() == endpoint.place())
+            let mut entries = self.entries.iter();
+            entries.find(|entry| entry.endpoint.address() == endpoint.address())
         };
-        let place = |endpoint: Endpoint| {
+        let to_entry = |endpoint: Endpoint| {
             let known = known(&endpoint);
-            Place {
+            Entry {
                 is_current: known.is_some_and(|known| known.is_current),
                 is_down: known.is_some_and(|known| known.is_down),
-                has_proved: known.is_some_and(|known| known.has_proved),
+                is_verified: known.is_some_and(|known| known.is_verified),
                 endpoint,
             }
         };
-        let places: Vec<Place> = endpoints.into_iter().map(place).collect();
-        let is_new = !places.iter().map(|p| &p.endpoint).eq(self.endpoints());
-        self.places = places;
+        let entries: Vec<Entry> = endpoints.into_iter().map(to_entry).collect();
+        let is_new = !entries.iter().map(|p| &p.endpoint).eq(self.endpoints());
+        self.entries = entries;
         is_new
     }
 
     /// All endpoints, in their original order.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        self.places.iter().map(|place| &place.endpoint)
+        self.entries.iter().map(|entry| &entry.endpoint)
     }
 
-    /// The order in which to try the endpoints. `dice(n)` returns a random number below `n`.
-    pub(super) fn order(&self, mut dice: impl FnMut(u64) -> u64) -> Vec<Endpoint> {
-        let mut rest: Vec<&Place> = self.places.iter().collect();
+    /// The order in which to try the endpoints. `random_below(n)` returns a random number below
+    /// `n`.
+    pub(super) fn order(&self, mut random_below: impl FnMut(u64) -> u64) -> Vec<Endpoint> {
+        let mut rest: Vec<&Entry> = self.entries.iter().collect();
         let mut order = Vec::new();
         // Failed endpoints come last but are still tried, because they may have recovered.
-        while let Some(class) = rest.iter().map(|place| place.class()).min() {
-            let (mut equals, others) = rest.into_iter().partition(|p| p.class() == class);
+        while let Some(rank) = rest.iter().map(|entry| entry.rank()).min() {
+            let (mut equals, others) = rest.into_iter().partition(|p| p.rank() == rank);
             rest = others;
-            if let Some(current) = equals.iter().position(|place| place.is_current) {
+            if let Some(current) = equals.iter().position(|entry| entry.is_current) {
                 order.push(equals.remove(current).endpoint.clone());
             }
             while !equals.is_empty() {
-                let next = choose(&equals, &mut dice);
+                let next = choose(&equals, &mut random_below);
                 order.push(equals.remove(next).endpoint.clone());
             }
         }
@@ -75,81 +76,81 @@ impl Pool {
     }
 
     /// Makes `endpoint` the current one, after a successful connection.
-    pub(super) fn chosen(&mut self, endpoint: &Endpoint) {
-        for place in &mut self.places {
-            place.is_current = place.endpoint == *endpoint;
+    pub(super) fn mark_current(&mut self, endpoint: &Endpoint) {
+        for entry in &mut self.entries {
+            entry.is_current = entry.endpoint == *endpoint;
         }
-        self.is_back(endpoint);
+        self.mark_up(endpoint);
     }
 
     /// Marks `endpoint` as reachable and verified.
-    pub(super) fn is_back(&mut self, endpoint: &Endpoint) {
-        if let Some(place) = self.place(endpoint) {
-            (place.is_down, place.has_proved) = (false, true);
+    pub(super) fn mark_up(&mut self, endpoint: &Endpoint) {
+        if let Some(entry) = self.entry_mut(endpoint) {
+            (entry.is_down, entry.is_verified) = (false, true);
         }
     }
 
     /// Marks `endpoint` as down. It must be verified again before its next use.
-    pub(super) fn failed(&mut self, endpoint: &Endpoint) {
-        if let Some(place) = self.place(endpoint) {
-            (place.is_down, place.has_proved, place.is_current) = (true, false, false);
+    pub(super) fn mark_down(&mut self, endpoint: &Endpoint) {
+        if let Some(entry) = self.entry_mut(endpoint) {
+            (entry.is_down, entry.is_verified, entry.is_current) = (true, false, false);
         }
     }
 
     /// The endpoints that are marked as down.
     pub(super) fn down(&self) -> Vec<Endpoint> {
-        let down = self.places.iter().filter(|place| place.is_down);
-        down.map(|place| place.endpoint.clone()).collect()
+        let down = self.entries.iter().filter(|entry| entry.is_down);
+        down.map(|entry| entry.endpoint.clone()).collect()
     }
 
     /// Whether the endpoint's certificate still needs to be verified.
-    pub(super) fn must_prove(&self, endpoint: &Endpoint) -> bool {
-        let mut places = self.places.iter();
-        let place = places.find(|place| place.endpoint == *endpoint);
-        endpoint.must_prove && place.is_none_or(|place| !place.has_proved)
+    pub(super) fn needs_verification(&self, endpoint: &Endpoint) -> bool {
+        let mut entries = self.entries.iter();
+        let entry = entries.find(|entry| entry.endpoint == *endpoint);
+        endpoint.needs_verification && entry.is_none_or(|entry| !entry.is_verified)
     }
 
-    fn place(&mut self, endpoint: &Endpoint) -> Option<&mut Place> {
-        let mut places = self.places.iter_mut();
-        places.find(|place| place.endpoint == *endpoint)
+    fn entry_mut(&mut self, endpoint: &Endpoint) -> Option<&mut Entry> {
+        let mut entries = self.entries.iter_mut();
+        entries.find(|entry| entry.endpoint == *endpoint)
     }
 }
 
 impl Endpoint {
     /// `host:port`.
-    pub(super) fn place(&self) -> String {
+    pub(super) fn address(&self) -> String {
         self.target.place()
     }
 }
 
-impl Place {
-    /// Lower ones are tried first.
-    fn class(&self) -> (bool, u16) {
+impl Entry {
+    /// Entries with a lower rank are tried first.
+    fn rank(&self) -> (bool, u16) {
         (self.is_down, self.endpoint.target.priority)
     }
 }
 
-/// Picks one of `places` at random by weight (RFC 2782). One with weight 0 is rarely picked, unless
-/// all have weight 0.
-fn choose(places: &[&Place], dice: &mut impl FnMut(u64) -> u64) -> usize {
-    let weight = |place: &Place| u64::from(place.endpoint.target.weight);
-    let sum: u64 = places.iter().map(|place| weight(place)).sum();
+/// Picks one of `entries` at random by weight (RFC 2782). One with weight 0 is rarely picked,
+/// unless all have weight 0.
+fn choose(entries: &[&Entry], random_below: &mut impl FnMut(u64) -> u64) -> usize {
+    let weight = |entry: &Entry| u64::from(entry.endpoint.target.weight);
+    let sum: u64 = entries.iter().map(|entry| weight(entry)).sum();
     if sum == 0 {
-        let one = dice(places.len() as u64);
+        let one = random_below(entries.len() as u64);
         return usize::try_from(one).expect("the position fits usize");
     }
-    let mut roll = dice(sum + 1);
-    let light = places.iter().position(|place| weight(place) == 0);
-    if let (0, Some(light)) = (roll, light) {
-        return light;
+    let mut roll = random_below(sum + 1);
+    let zero_weight = entries.iter().position(|entry| weight(entry) == 0);
+    if let (0, Some(zero_weight)) = (roll, zero_weight) {
+        return zero_weight;
     }
     roll = roll.max(1);
-    let mut passed = 0;
-    let heavy = places.iter().position(|place| {
-        passed += weight(place);
-        passed >= roll
+    let mut running_sum = 0;
+    let picked = entries.iter().position(|entry| {
+        running_sum += weight(entry);
+        running_sum >= roll
     });
-    heavy.expect("the sum is reached")
+    picked.expect("the sum is reached")
 }
 
 #[cfg(test)]
@@ -166,7 +167,7 @@ mod tests {
         };
         Endpoint {
             target,
-            must_prove: false,
+            needs_verification: false,
         }
     }
 
@@ -186,15 +187,19 @@ mod tests {
     fn a_working_endpoint_is_kept() {
         let all = ["a", "b", "c"].map(|host| endpoint(host, 0, 1));
         let mut pool = pool(&all);
-        pool.chosen(&all[1]);
+        pool.mark_current(&all[1]);
         for roll in 0..4 {
             assert!(hosts(&pool, roll).starts_with("b "));
         }
-        pool.failed(&all[1]);
-        assert_eq!(hosts(&pool, 1), "a c b", "it may be back");
-        pool.chosen(&all[2]);
-        pool.is_back(&all[1]);
-        assert_eq!(hosts(&pool, 1), "c a b", "and is one of many then");
+        pool.mark_down(&all[1]);
+        assert_eq!(hosts(&pool, 1), "a c b", "a failed endpoint is tried last");
+        pool.mark_current(&all[2]);
+        pool.mark_up(&all[1]);
+        assert_eq!(
+            hosts(&pool, 1),
+            "c a b",
+            "a recovered endpoint is not the current one"
+        );
     }
 
     #[test]
@@ -202,11 +207,11 @@ mod tests {
         let (near, far) = (endpoint("near", 1, 0), endpoint("far", 2, 9));
         let mut pool = pool(&[far.clone(), near.clone()]);
         assert_eq!(hosts(&pool, 0), "near far");
-        pool.failed(&near);
-        pool.chosen(&far);
+        pool.mark_down(&near);
+        pool.mark_current(&far);
         assert_eq!(hosts(&pool, 0), "far near");
         assert_eq!(pool.down(), std::slice::from_ref(&near));
-        pool.is_back(&near);
+        pool.mark_up(&near);
         assert_eq!(hosts(&pool, 0), "near far");
     }
 
@@ -229,7 +234,7 @@ mod tests {
     fn endpoint_state_survives_a_new_list() {
         let (old, new) = (endpoint("old", 0, 1), endpoint("new", 0, 1));
         let mut pool = pool(&[old.clone(), new.clone()]);
-        pool.failed(&old);
+        pool.mark_down(&old);
         assert!(!pool.replace(vec![old.clone(), new.clone()]));
         assert_eq!(pool.down(), std::slice::from_ref(&old));
         assert!(pool.replace(vec![old.clone()]));

@@ -16,10 +16,10 @@ use crate::http::member_watch;
 use crate::net::dns::{Dns, DnsError};
 
 /// The total time allowed for the DNS lookups at startup.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay before a failed DNS lookup is retried.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How often the member list is fetched.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,7 +49,7 @@ pub(super) struct Endpoints {
 }
 
 /// Finds the endpoints at startup.
-pub(super) async fn first(options: &Options) -> Result<Endpoints, SourceError> {
+pub(super) async fn initial_endpoints(options: &Options) -> Result<Endpoints, SourceError> {
     let Source::Dns {
         domain,
         name,
@@ -59,23 +59,23 @@ pub(super) async fn first(options: &Options) -> Result<Endpoints, SourceError> {
         return Ok(listed(options));
     };
     let dns = Dns::of_system().map_err(SourceError::System)?;
-    let mut wrong = None;
-    let looking = async {
+    let mut last_error = None;
+    let retrying = async {
         loop {
-            match look(&dns, domain, name, *insecure).await {
+            match lookup_srv(&dns, domain, name, *insecure).await {
                 // At boot, the network may come up after this process, so retry.
-                Err(error @ DnsError::Unknown { .. }) => wrong = Some(error),
+                Err(error @ DnsError::Unknown { .. }) => last_error = Some(error),
                 found => return found,
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     };
-    let looked = timeout(FIRST_TIMEOUT, looking).await;
-    looked
+    let result = timeout(STARTUP_TIMEOUT, retrying).await;
+    result
         .unwrap_or_else(|_| {
-            Err(wrong.unwrap_or_else(|| DnsError::Unknown {
+            Err(last_error.unwrap_or_else(|| DnsError::Unknown {
                 name: domain.clone(),
-                what: format!("timed out after {FIRST_TIMEOUT:?}"),
+                what: format!("timed out after {STARTUP_TIMEOUT:?}"),
             }))
         })
         .map_err(SourceError::from)
@@ -84,10 +84,10 @@ pub(super) async fn first(options: &Options) -> Result<Endpoints, SourceError> {
 /// Keeps the endpoints of `relay` current, starting from `known`.
 pub(super) async fn follow(options: &Options, relay: &Relay, mut known: Endpoints) {
     loop {
-        let asked = options
+        let next_fetch = options
             .follow_members
             .then(|| Instant::now() + MEMBERS_INTERVAL);
-        let Some(next) = known.valid_until.into_iter().chain(asked).min() else {
+        let Some(next) = known.valid_until.into_iter().chain(next_fetch).min() else {
             return;
         };
         if options.follow_members {
@@ -96,7 +96,7 @@ pub(super) async fn follow(options: &Options, relay: &Relay, mut known: Endpoint
             } else {
                 // No member responds, but endpoints that DNS has added since may.
                 let current = relay.pool().endpoints().cloned().collect();
-                relay.becomes(with_last_resort(current, &known.all));
+                relay.set_endpoints(with_fallbacks(current, &known.all));
             }
         }
         sleep_until(next.into()).await;
@@ -104,16 +104,16 @@ pub(super) async fn follow(options: &Options, relay: &Relay, mut known: Endpoint
             .valid_until
             .is_some_and(|until| until <= Instant::now())
         {
-            known = again(options, known).await;
+            known = refresh_from_dns(options, known).await;
             if !options.follow_members {
-                relay.becomes(known.all.clone());
+                relay.set_endpoints(known.all.clone());
             }
         }
     }
 }
 
 /// Refreshes the endpoints from DNS. On failure, keeps `known` until the next attempt.
-async fn again(options: &Options, known: Endpoints) -> Endpoints {
+async fn refresh_from_dns(options: &Options, known: Endpoints) -> Endpoints {
     let Source::Dns {
         domain,
         name,
@@ -123,7 +123,7 @@ async fn again(options: &Options, known: Endpoints) -> Endpoints {
         return known;
     };
     let found = match Dns::of_system() {
-        Ok(dns) => look(&dns, domain, name, *insecure)
+        Ok(dns) => lookup_srv(&dns, domain, name, *insecure)
             .await
             .map_err(|e| e.to_string()),
         Err(error) => Err(error),
@@ -134,7 +134,7 @@ async fn again(options: &Options, known: Endpoints) -> Endpoints {
             "cannot refresh the endpoints; keeping the current list"
         );
         Endpoints {
-            valid_until: Some(Instant::now() + PAUSE),
+            valid_until: Some(Instant::now() + RETRY_DELAY),
             ..known
         }
     })
@@ -145,30 +145,35 @@ fn listed(options: &Options) -> Endpoints {
         Source::Listed(listed) => listed.clone(),
         Source::Dns { .. } => Vec::new(),
     };
-    let free = |target| Endpoint {
+    let to_endpoint = |target| Endpoint {
         target,
-        must_prove: false,
+        needs_verification: false,
     };
     Endpoints {
-        all: listed.into_iter().map(free).collect(),
+        all: listed.into_iter().map(to_endpoint).collect(),
         valid_until: None,
     }
 }
 
 /// Looks up the client SRV records of `domain`. Returns only plaintext or only TLS endpoints,
 /// because a client speaks one or the other. Prefers plaintext if `insecure`, otherwise TLS.
-async fn look(dns: &Dns, domain: &str, name: &str, insecure: bool) -> Result<Endpoints, DnsError> {
+async fn lookup_srv(
+    dns: &Dns,
+    domain: &str,
+    name: &str,
+    insecure: bool,
+) -> Result<Endpoints, DnsError> {
     let dash = if name.is_empty() { "" } else { "-" };
     let kinds = if insecure { ["", "-ssl"] } else { ["-ssl", ""] };
-    let mut wrong = None;
+    let mut last_error = None;
     for kind in kinds {
-        for maker in ["quorate", "etcd"] {
-            let service = format!("{maker}-client{kind}{dash}{name}");
+        for product in ["quorate", "etcd"] {
+            let service = format!("{product}-client{kind}{dash}{name}");
             match dns.targets(&service, domain).await {
                 Ok(found) => {
                     let endpoint = |target| Endpoint {
                         target,
-                        must_prove: kind == "-ssl" && !insecure,
+                        needs_verification: kind == "-ssl" && !insecure,
                     };
                     return Ok(Endpoints {
                         all: found.all.into_iter().map(endpoint).collect(),
@@ -176,16 +181,16 @@ async fn look(dns: &Dns, domain: &str, name: &str, insecure: bool) -> Result<End
                     });
                 }
                 // Keep a failed lookup as the error, rather than a later "no such record".
-                Err(_) if is_inconclusive(&wrong) => {}
-                Err(error) => wrong = Some(error),
+                Err(_) if is_inconclusive(&last_error) => {}
+                Err(error) => last_error = Some(error),
             }
         }
-        if is_inconclusive(&wrong) {
+        if is_inconclusive(&last_error) {
             // Records of the preferred kind may exist, so do not fall back to the other kind.
             break;
         }
     }
-    Err(wrong.expect("at least one request was sent"))
+    Err(last_error.expect("at least one request was sent"))
 }
 
 const fn is_inconclusive(error: &Option<DnsError>) -> bool {
@@ -197,7 +202,7 @@ struct Members {
     client: ApiClient,
     urls: Vec<String>,
     version: Option<String>,
-    must_prove: bool,
+    needs_verification: bool,
 }
 
 impl Members {
@@ -207,7 +212,7 @@ impl Members {
         for scheme in ["http", "https"] {
             let client = ApiClient::new(scheme == "https", options.trusted_ca.as_deref()).ok()?;
             for endpoint in &order {
-                let url = format!("{scheme}://{}", endpoint.place());
+                let url = format!("{scheme}://{}", endpoint.address());
                 let Ok(response) =
                     member_watch::get_members(&client, &url, "", MEMBERS_TIMEOUT).await
                 else {
@@ -224,7 +229,7 @@ impl Members {
                     client: client.clone(),
                     urls: MemberUrls::read(&response.body).clients,
                     version: response.members_version,
-                    must_prove: order.iter().any(|endpoint| endpoint.must_prove),
+                    needs_verification: order.iter().any(|endpoint| endpoint.needs_verification),
                 };
                 if !members.endpoints().is_empty() {
                     return Some(members);
@@ -237,7 +242,7 @@ impl Members {
     /// Applies this list and every later change to `relay`. Never returns.
     async fn follow(mut self, relay: &Relay, configured: &[Endpoint]) {
         loop {
-            relay.becomes(with_last_resort(self.endpoints(), configured));
+            relay.set_endpoints(with_fallbacks(self.endpoints(), configured));
             let (urls, version) =
                 member_watch::next_change(&self.client, &self.urls, self.version.as_deref()).await;
             (self.urls, self.version) = (urls.clients, Some(version));
@@ -245,20 +250,23 @@ impl Members {
     }
 
     fn endpoints(&self) -> Vec<Endpoint> {
-        let must_prove = self.must_prove;
+        let needs_verification = self.needs_verification;
         let targets = self.urls.iter().filter_map(|url| target(url).ok());
         targets
-            .map(|target| Endpoint { target, must_prove })
+            .map(|target| Endpoint {
+                target,
+                needs_verification,
+            })
             .collect()
     }
 }
 
 /// Appends the other `known` endpoints to `members` at the lowest priority, as a fallback.
-fn with_last_resort(mut members: Vec<Endpoint>, known: &[Endpoint]) -> Vec<Endpoint> {
+fn with_fallbacks(mut members: Vec<Endpoint>, known: &[Endpoint]) -> Vec<Endpoint> {
     for endpoint in known {
         if members
             .iter()
-            .all(|member| member.place() != endpoint.place())
+            .all(|member| member.address() != endpoint.address())
         {
             let mut last = endpoint.clone();
             last.target.priority = u16::MAX;

@@ -34,14 +34,18 @@ impl Verifier {
             Source::Dns { domain, .. } => domain.clone(),
             Source::Listed(_) => String::new(),
         };
-        let prover = Self {
+        let verifier = Self {
             domain,
             trusted_ca: options.trusted_ca.clone(),
         };
-        if endpoints.all.iter().any(|endpoint| endpoint.must_prove) {
-            prover.witness().map_err(SourceError::System)?;
+        if endpoints
+            .all
+            .iter()
+            .any(|endpoint| endpoint.needs_verification)
+        {
+            verifier.recording_verifier().map_err(SourceError::System)?;
         }
-        Ok(prover)
+        Ok(verifier)
     }
 
     /// Checks that the certificate at `target` is valid for its host or for the discovery domain.
@@ -50,20 +54,20 @@ impl Verifier {
     ///
     /// The connection or the verification failed.
     pub(super) async fn check(&self, target: &Target) -> Result<(), String> {
-        let by_host = shake(self.witness()?, target, &target.host).await;
+        let by_host = handshake(self.recording_verifier()?, target, &target.host).await;
         let Err(error) = by_host else {
             return Ok(());
         };
-        let by_domain = shake(self.witness()?, target, &self.domain).await;
+        let by_domain = handshake(self.recording_verifier()?, target, &self.domain).await;
         by_domain.map_err(|_| error)
     }
 
     /// Reads the CAs on every call, because the file may have changed.
-    fn witness(&self) -> Result<RecordingVerifier, String> {
+    fn recording_verifier(&self) -> Result<RecordingVerifier, String> {
         let roots = PemFile::read_ca(self.trusted_ca.as_deref(), "--trusted-ca-file")?;
         Ok(RecordingVerifier {
             verifier: tls::Verifier::new(&roots)?,
-            has_seen: AtomicBool::new(false),
+            is_server_verified: AtomicBool::new(false),
         })
     }
 }
@@ -72,27 +76,29 @@ impl Verifier {
 #[derive(Debug)]
 struct RecordingVerifier {
     verifier: tls::Verifier,
-    has_seen: AtomicBool,
+    is_server_verified: AtomicBool,
 }
 
 /// Performs a TLS handshake with `target`, expecting the server name `name`, and disconnects.
-async fn shake(witness: RecordingVerifier, target: &Target, name: &str) -> Result<(), String> {
+async fn handshake(recorder: RecordingVerifier, target: &Target, name: &str) -> Result<(), String> {
     let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
-    let witness = Arc::new(witness);
+    let recorder = Arc::new(recorder);
     let builder = ClientConfig::builder_with_provider(provider());
     let builder = builder.with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?.dangerous();
-    let tls = builder.with_custom_certificate_verifier(Arc::clone(&witness) as _);
+    let tls = builder.with_custom_certificate_verifier(Arc::clone(&recorder) as _);
     let tls = TlsConnector::from(Arc::new(tls.with_no_client_auth()));
     let stream = connect(&target.place()).await?;
-    let Ok(shaken) = timeout(CONNECT_TIMEOUT, tls.connect(name, stream)).await else {
+    let Ok(result) = timeout(CONNECT_TIMEOUT, tls.connect(name, stream)).await else {
         return Err(format!("no TLS within {CONNECT_TIMEOUT:?}"));
     };
-    match shaken {
+    match result {
         Ok(_) => Ok(()),
         // The server passed verification, and only then refused to go on without a client
         // certificate.
-        Err(error) if wants_certificate(&error) && witness.has_seen.load(Ordering::Relaxed) => {
+        Err(error)
+            if wants_certificate(&error) && recorder.is_server_verified.load(Ordering::Relaxed) =>
+        {
             Ok(())
         }
         Err(error) => Err(error.to_string()),
@@ -112,11 +118,12 @@ fn wants_certificate(error: &std::io::Error) -> bool {
 
 impl RecordingVerifier {
     /// Records the result of the handshake signature check, the last step of verifying a server.
-    fn hear(
+    fn record(
         &self,
         signature: Result<HandshakeSignatureValid, TlsError>,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        self.has_seen.store(signature.is_ok(), Ordering::Relaxed);
+        self.is_server_verified
+            .store(signature.is_ok(), Ordering::Relaxed);
         signature
     }
 }
@@ -140,7 +147,7 @@ impl ServerCertVerifier for RecordingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        self.hear(self.verifier.verify_tls12_signature(message, cert, dss))
+        self.record(self.verifier.verify_tls12_signature(message, cert, dss))
     }
 
     fn verify_tls13_signature(
@@ -149,7 +156,7 @@ impl ServerCertVerifier for RecordingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        self.hear(self.verifier.verify_tls13_signature(message, cert, dss))
+        self.record(self.verifier.verify_tls13_signature(message, cert, dss))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -166,7 +173,7 @@ mod tests {
 
     /// An alert about the client's certificate proves nothing if the server is not yet verified.
     #[tokio::test]
-    async fn an_alert_is_no_proof() {
+    async fn an_alert_before_verification_fails_the_check() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let port = listener.local_addr().expect("an address").port();
         tokio::spawn(async move {
@@ -180,7 +187,7 @@ mod tests {
         let ca = rcgen::generate_simple_self_signed(["ca".to_owned()]).expect("a certificate");
         let path = std::env::temp_dir().join(format!("quorate-proof-{port}.pem"));
         std::fs::write(&path, ca.cert.pem()).expect("written");
-        let prover = Verifier {
+        let verifier = Verifier {
             domain: "example.com".to_owned(),
             trusted_ca: Some(path.clone()),
         };
@@ -190,7 +197,7 @@ mod tests {
             priority: 0,
             weight: 0,
         };
-        let checked = prover.check(&target).await;
+        let checked = verifier.check(&target).await;
         std::fs::remove_file(path).expect("still there");
         assert!(checked.is_err());
     }

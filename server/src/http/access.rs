@@ -1,5 +1,6 @@
 //! Protects against foreign web pages in a browser that can reach this server: enforces `--cors`
-//! and `--host-whitelist`, and refuses ambient credentials. None of this restricts other programs.
+//! and `--host-whitelist`, and refuses credentials that the browser adds on its own. None of this
+//! restricts other programs.
 
 use std::time::{Duration, Instant};
 
@@ -125,10 +126,12 @@ impl AccessPolicy {
             Origins::Listed(origins) => {
                 // The response depends on the origin, so caches must not share it between origins.
                 fields.insert(header::VARY, HeaderValue::from_static("Origin"));
-                let asking = head.headers.get(header::ORIGIN);
-                let named = asking.and_then(|asking| origin(asking.to_str().ok()?));
-                match (asking, named) {
-                    (Some(asking), Some(named)) if origins.contains(&named) => asking.clone(),
+                let requested = head.headers.get(header::ORIGIN);
+                let normalized = requested.and_then(|requested| origin(requested.to_str().ok()?));
+                match (requested, normalized) {
+                    (Some(requested), Some(normalized)) if origins.contains(&normalized) => {
+                        requested.clone()
+                    }
                     (Some(_) | None, Some(_) | None) => return,
                 }
             }
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_known_by_where_they_come_from() {
+    fn only_listed_origins_are_allowed() {
         let listed = "http://a.com:80, https://B.com/,http://[::1]:8080";
         for origin in ["http://a.com", "https://b.com", "http://[::1]:8080"] {
             assert_eq!(allowed(listed, origin).as_deref(), Some(origin));

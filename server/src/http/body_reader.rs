@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The minimum average rate in bytes per second, after a grace period of `TIMEOUT`. Without it, a
 /// client could hold a connection forever by sending an occasional byte.
-const PACE_MIN: u64 = 16 << 10;
+const RATE_MIN: u64 = 16 << 10;
 
 /// How much of an oversized body is read and discarded, so that a client that sends everything
 /// before reading still gets the error. Beyond this, the connection is closed.
@@ -27,8 +27,8 @@ const DRAIN_MAX: usize = 64 << 20;
 
 /// How much of an unused body is discarded before responding, and for how long, to keep the
 /// connection reusable. The size matches etcd's.
-const PASSED_MAX: usize = 256 << 10;
-const PASSING_MAX: Duration = Duration::from_secs(1);
+const DISCARD_BYTES_MAX: usize = 256 << 10;
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request holds this many copies of its body: as received, as decoded, and as queued.
 pub(crate) const BODY_COPIES: usize = 3;
@@ -127,7 +127,7 @@ impl BodyReader {
     pub(crate) async fn read_charged<B>(
         &self,
         mut body: B,
-        waits: bool,
+        expects_continue: bool,
         account: Option<&Account>,
     ) -> Result<Bytes, BodyError>
     where
@@ -137,14 +137,14 @@ impl BodyReader {
             let held = account.hold(BODY_COPIES * bytes.len());
             held.map_err(|_| BodyError::Busy)
         };
-        let mut pace = Pace::begin();
+        let mut rate_check = RateCheck::begin();
         if body.size_hint().lower() > self.body_bytes_max as u64 {
-            if !waits {
-                drain(&mut body, &mut pace).await?;
+            if !expects_continue {
+                drain(&mut body, &mut rate_check).await?;
             }
             return Err(BodyError::TooLarge);
         }
-        let Some(first) = pace.piece(&mut body).await? else {
+        let Some(first) = rate_check.next_data(&mut body).await? else {
             return Ok(Bytes::new());
         };
         if body.is_end_stream() && first.len() <= self.body_bytes_max {
@@ -152,12 +152,12 @@ impl BodyReader {
             return Ok(first);
         }
         let mut share = Share::of(self);
-        let mut whole = Vec::new();
+        let mut data = Vec::new();
         let mut next = Some(first);
         while let Some(bytes) = next {
-            if whole.len() + bytes.len() > self.body_bytes_max {
-                drop((whole, share));
-                drain(&mut body, &mut pace).await?;
+            if data.len() + bytes.len() > self.body_bytes_max {
+                drop((data, share));
+                drain(&mut body, &mut rate_check).await?;
                 return Err(BodyError::TooLarge);
             }
             match account {
@@ -165,38 +165,38 @@ impl BodyReader {
                 None => share.add(bytes.len())?,
             }
             crate::parse_work::count(bytes.len());
-            whole.extend_from_slice(&bytes);
-            next = pace.piece(&mut body).await?;
+            data.extend_from_slice(&bytes);
+            next = rate_check.next_data(&mut body).await?;
         }
         let _share = share;
-        Ok(Bytes::from_owner(Held { whole, _share }))
+        Ok(Bytes::from_owner(AssembledBody { data, _share }))
     }
 }
 
 /// An assembled body, which holds its share of the memory limit until dropped.
-struct Held {
-    whole: Vec<u8>,
+struct AssembledBody {
+    data: Vec<u8>,
     _share: Share,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for AssembledBody {
     fn as_ref(&self) -> &[u8] {
-        &self.whole
+        &self.data
     }
 }
 
 /// One body's share of the total memory limit.
 struct Share {
     held: Arc<AtomicUsize>,
-    most: usize,
+    limit: usize,
     bytes: usize,
 }
 
 impl Share {
-    fn of(intake: &BodyReader) -> Self {
+    fn of(reader: &BodyReader) -> Self {
         Self {
-            held: Arc::clone(&intake.held),
-            most: intake.total_bytes_max,
+            held: Arc::clone(&reader.held),
+            limit: reader.total_bytes_max,
             bytes: 0,
         }
     }
@@ -204,7 +204,7 @@ impl Share {
     fn add(&mut self, bytes: usize) -> Result<(), BodyError> {
         self.bytes += bytes;
         let before = self.held.fetch_add(bytes, Ordering::Relaxed);
-        if before + bytes > self.most {
+        if before + bytes > self.limit {
             return Err(BodyError::Busy);
         }
         Ok(())
@@ -218,12 +218,12 @@ impl Drop for Share {
 }
 
 /// Enforces the timeout and the minimum rate for one body.
-struct Pace {
+struct RateCheck {
     began: Instant,
     bytes: u64,
 }
 
-impl Pace {
+impl RateCheck {
     fn begin() -> Self {
         Self {
             began: Instant::now(),
@@ -232,7 +232,7 @@ impl Pace {
     }
 
     /// The next data frame, or `None` at the end. Skips trailers.
-    async fn piece<B>(&mut self, body: &mut B) -> Result<Option<Bytes>, BodyError>
+    async fn next_data<B>(&mut self, body: &mut B) -> Result<Option<Bytes>, BodyError>
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
@@ -255,8 +255,8 @@ impl Pace {
     }
 
     fn deadline(&self) -> Instant {
-        let whole = Duration::from_secs(self.bytes / PACE_MIN) + TIMEOUT;
-        (self.began + whole).min(Instant::now() + TIMEOUT)
+        let time_allowed = Duration::from_secs(self.bytes / RATE_MIN) + TIMEOUT;
+        (self.began + time_allowed).min(Instant::now() + TIMEOUT)
     }
 }
 
@@ -267,24 +267,24 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     let rest = async {
-        let (mut pace, mut passed) = (Pace::begin(), 0);
-        while passed < PASSED_MAX
+        let (mut rate_check, mut discarded) = (RateCheck::begin(), 0);
+        while discarded < DISCARD_BYTES_MAX
             && !body.is_end_stream()
-            && let Ok(Some(bytes)) = pace.piece(body).await
+            && let Ok(Some(bytes)) = rate_check.next_data(body).await
         {
-            passed += bytes.len();
+            discarded += bytes.len();
         }
     };
-    let _ = tokio::time::timeout(PASSING_MAX, rest).await;
+    let _ = tokio::time::timeout(DISCARD_TIMEOUT, rest).await;
 }
 
-async fn drain<B>(body: &mut B, pace: &mut Pace) -> Result<(), BodyError>
+async fn drain<B>(body: &mut B, rate_check: &mut RateCheck) -> Result<(), BodyError>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     let mut drained = 0;
     while drained < DRAIN_MAX
-        && let Some(bytes) = pace.piece(body).await?
+        && let Some(bytes) = rate_check.next_data(body).await?
     {
         drained += bytes.len();
     }
@@ -324,23 +324,23 @@ mod tests {
         let mut short = Pieces(vec!["a", "bc"]);
         pass_over(&mut short).await;
         assert!(short.0.is_empty());
-        let long = str::from_utf8(&[b'x'; PASSED_MAX]).expect("letters");
+        let long = str::from_utf8(&[b'x'; DISCARD_BYTES_MAX]).expect("letters");
         let mut long = Pieces(vec!["a", Box::leak(long.into()), "rest"]);
         pass_over(&mut long).await;
         assert_eq!(long.0, ["rest"]);
     }
 
     async fn check(pieces: &[&'static str], expected: Result<&str, BodyError>) {
-        let intake = BodyReader::new(6, 8);
+        let reader = BodyReader::new(6, 8);
         let body = Pieces(pieces.to_vec());
-        let read = intake.read(body, false).await;
+        let read = reader.read(body, false).await;
         assert_eq!(
             read.as_deref().map_err(|error| *error),
             expected.map(str::as_bytes),
             "{pieces:?}"
         );
         drop(read);
-        assert_eq!(intake.held.load(Ordering::Relaxed), 0);
+        assert_eq!(reader.held.load(Ordering::Relaxed), 0);
     }
 
     #[tokio::test]
@@ -371,39 +371,39 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_may_not_take_for_ever() {
-        let intake = BodyReader::new(10 << 20, 20 << 20);
+    async fn a_slow_body_times_out() {
+        let reader = BodyReader::new(10 << 20, 20 << 20);
         for every in [Duration::from_secs(1), TIMEOUT - Duration::from_secs(1)] {
             let began = Instant::now();
             let body = Trickle(Box::pin(tokio::time::sleep(every)), every);
-            assert_eq!(intake.read(body, false).await, Err(BodyError::Slow));
+            assert_eq!(reader.read(body, false).await, Err(BodyError::Slow));
             assert!(began.elapsed() < 2 * TIMEOUT, "{:?}", began.elapsed());
         }
     }
 
     #[tokio::test]
-    async fn an_announced_length_is_believed() {
-        let intake = BodyReader::new(6, 8);
+    async fn the_declared_length_is_checked_before_reading() {
+        let reader = BodyReader::new(6, 8);
         let long = Body::Full(Bytes::from_static(b"abcdefg"));
-        assert_eq!(intake.read(long, true).await, Err(BodyError::TooLarge));
+        assert_eq!(reader.read(long, true).await, Err(BodyError::TooLarge));
         let short = Body::Full(Bytes::from_static(b"abcdef"));
         assert_eq!(
-            intake.read(short, true).await.as_deref(),
+            reader.read(short, true).await.as_deref(),
             Ok(&b"abcdef"[..])
         );
     }
 
     #[tokio::test]
     async fn all_bodies_together_are_bounded() {
-        let intake = BodyReader::new(6, 8);
-        let mut other = Share::of(&intake);
+        let reader = BodyReader::new(6, 8);
+        let mut other = Share::of(&reader);
         other.add(4).expect("room");
         let body = Pieces(vec!["abc", "def"]);
-        assert_eq!(intake.read(body, false).await, Err(BodyError::Busy));
+        assert_eq!(reader.read(body, false).await, Err(BodyError::Busy));
         drop(other);
         let body = Pieces(vec!["abc", "def"]);
         assert_eq!(
-            intake.read(body, false).await.as_deref(),
+            reader.read(body, false).await.as_deref(),
             Ok(&b"abcdef"[..])
         );
     }

@@ -1,6 +1,11 @@
-//! Charges the memory that clients hold, from a connection's first byte, and closes the connections
-//! that core's [`MemoryBudget`] or the [`Occupancy`] names. That is the only way to free what a
-//! connection has already queued.
+//! Tracks the memory that clients hold, and closes the connections that are selected for eviction.
+//!
+//! From a connection's first byte, memory is charged to the connection and to its user or IP
+//! address. Each may hold only its *share*, which core's [`MemoryBudget`] derives from the free
+//! memory. Root, probes, logins and lease keepalives may also use a *reserve*.
+//!
+//! [`MemoryBudget`] and [`Occupancy`] select the connections to evict. Closing a connection is the
+//! only way to free what it has already queued.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,11 +32,11 @@ use super::occupancy::{Occupancy, Owner};
 /// The buffers and state of a new TCP connection.
 pub(super) const CONNECTION_BYTES: usize = 16 << 10;
 
-/// The handler of a request or stream, besides what its transport has charged and its body.
+/// The memory of a request's or stream's handler, without its body and its transport's charge.
 const HANDLER_BYTES: usize = 12 << 10;
 
-/// Beyond its share, a connection that is not trusted is closed rather than buffer more than this.
-/// Up to this size, it gets as far as a refusal that says why.
+/// An untrusted connection (see [`Occupancy`]) that exceeds its share is closed if it buffers more
+/// than this. Up to this size, the client receives an error response instead of a disconnect.
 const UNTRUSTED_INPUT_BYTES_MAX: usize = 96 << 10;
 
 /// The time between checks while memory is scarce.
@@ -51,11 +56,12 @@ pub(crate) struct Budget {
     used: Gauge,
     refused: Counter,
     evicted: Counter,
+    /// Counts the idle or unauthenticated connections that were closed in favor of other clients.
     displaced: Counter,
     warnings: LogThrottle<&'static str>,
 }
 
-/// Whose share a request counts against, and which reserve it may use.
+/// The client that a request is charged to, and the reserve that the request may use.
 #[derive(Clone, Debug)]
 pub(crate) struct Payer {
     pub(crate) class: Class,
@@ -65,12 +71,14 @@ pub(crate) struct Payer {
 /// What is known about the sender of a request.
 #[derive(Clone, Debug)]
 pub(crate) enum Client {
-    /// It has no valid credentials, or this request does not show them. Its address pays.
+    /// The request has no valid credentials, or needs none. It is charged to the client's IP
+    /// address.
     Guest,
-    /// Authentication is off, or up to another server. Its address pays.
+    /// Authentication is off, or is left to another server. The request is charged to the client's
+    /// IP address.
     Unchecked,
     User(Arc<str>),
-    /// It has the root role.
+    /// A user with the root role.
     Root,
 }
 
@@ -78,12 +86,13 @@ pub(crate) enum Client {
 #[derive(Debug, Default)]
 pub(super) struct ConnectionShare(OnceLock<Arc<Registration>>);
 
+/// A connection's entry in a [`Budget`], which is removed when this is dropped.
 #[derive(Debug)]
 struct Registration {
     budget: Arc<Budget>,
     id: u64,
     address: IpAddr,
-    /// The name of the address's share.
+    /// The name under which the budget counts the memory of `address`.
     address_name: Arc<str>,
     transport: Mutex<Transport>,
     /// Held by the first message that waits for memory.
@@ -109,7 +118,9 @@ pub(crate) struct Account(Arc<AccountState>);
 #[derive(Debug)]
 struct AccountState {
     connection: Arc<Registration>,
+    /// A charge of zero bytes, from which further charges for the same payer are made.
     empty: Charge,
+    /// The memory that is held until the request ends.
     held: Mutex<Charge>,
 }
 
@@ -119,7 +130,7 @@ pub(crate) struct Charge {
     budget: Arc<Budget>,
     connection: u64,
     holder: Holder,
-    /// Whether it may evict connections that are busy without a login.
+    /// Whether this charge may evict active unauthenticated connections.
     is_urgent: bool,
     bytes: usize,
     overdraft: Option<OwnedMutexGuard<()>>,
@@ -132,11 +143,11 @@ pub(crate) struct Exhausted;
 
 impl Budget {
     pub(crate) fn new(total: usize) -> Arc<Self> {
-        Self::without(total, 0)
+        Self::with_set_aside(total, 0)
     }
 
-    /// A budget of `limit` less the `set_aside` bytes that another budget has.
-    pub(crate) fn without(limit: usize, set_aside: usize) -> Arc<Self> {
+    /// A budget of `limit` minus the `set_aside` bytes, which belong to another budget.
+    pub(crate) fn with_set_aside(limit: usize, set_aside: usize) -> Arc<Self> {
         let total = limit - set_aside;
         Arc::new(Self {
             limit,
@@ -217,7 +228,7 @@ impl Budget {
         payer: Payer,
     ) -> Result<Account, Exhausted> {
         let registration = self.register(connection);
-        let mut held = registration.adopt(&payer)?;
+        let mut held = registration.assign_payer(&payer)?;
         held.try_add(HANDLER_BYTES)?;
         Ok(Account(Arc::new(AccountState {
             connection: Arc::clone(registration),
@@ -231,11 +242,11 @@ impl Budget {
         self.empty_charge(0, Class::Ordinary, None)
     }
 
-    /// Evicts a connection for a newcomer at the connection limit, unless that one is younger than
-    /// `age_min`. Returns whether it did.
+    /// At the connection limit, evicts a connection for a new one from `address`, unless the victim
+    /// is younger than `age_min`. Returns whether it evicted one.
     pub(super) fn evict_for(&self, address: Option<IpAddr>, age_min: Duration) -> bool {
         let has_evicted = self.update(|occupancy| {
-            let victim = occupancy.victim_for(network(address));
+            let victim = occupancy.victim_for(address_key(address));
             victim.is_some_and(|(since, id)| since.elapsed() >= age_min && occupancy.evict(id))
         });
         self.displaced.inc_by(has_evicted.into());
@@ -257,7 +268,7 @@ impl Budget {
         }
     }
 
-    /// Returns whether memory is scarce.
+    /// Closes the connections that the budget selects, and returns whether memory is still scarce.
     fn evict_largest(&self) -> bool {
         let now = quorate_core::Instant::default() + self.started.elapsed();
         let (closed, is_scarce) = self.update(|occupancy| {
@@ -285,7 +296,7 @@ impl Budget {
 
     fn register<'a>(self: &Arc<Self>, connection: &'a Connection) -> &'a Arc<Registration> {
         connection.0.share.0.get_or_init(|| {
-            let address = network(connection.client().map(|it| it.ip()));
+            let address = address_key(connection.client().map(|it| it.ip()));
             let address_name: Arc<str> = format!("address {address}").into();
             let close = Arc::clone(&connection.0.close);
             let id = self.lock().add(address, close, Instant::now());
@@ -370,8 +381,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The address that has a share. One host can use a whole IPv6 /64, and Unix sockets count as one.
-fn network(address: Option<IpAddr>) -> IpAddr {
+/// The key under which a client address is charged. One host can use a whole IPv6 /64, so that is
+/// one key. All Unix socket clients share one key.
+fn address_key(address: Option<IpAddr>) -> IpAddr {
     match address.map(|it| it.to_canonical()) {
         Some(IpAddr::V6(address)) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         Some(address) => address,
@@ -380,8 +392,9 @@ fn network(address: Option<IpAddr>) -> IpAddr {
 }
 
 impl Payer {
-    /// A connection is charged to the first payer of the highest rank that it has had. It usually
-    /// begins with a login, but belongs to the user who has logged in.
+    /// Decides which payer the connection itself is charged to: the first one with the highest rank
+    /// so far. A connection usually begins with a login, and then belongs to the user who has
+    /// logged in.
     fn rank(&self) -> u8 {
         let client = match self.client {
             Client::Guest => 0,
@@ -397,8 +410,9 @@ impl Registration {
         lock(&self.transport)
     }
 
-    /// Returns an empty charge of `payer`, who takes over the connection if its rank is higher.
-    fn adopt(&self, payer: &Payer) -> Result<Charge, Exhausted> {
+    /// Returns an empty charge for `payer`. If `payer` has a higher rank than the connection's
+    /// current payer, the connection's own charge moves to it.
+    fn assign_payer(&self, payer: &Payer) -> Result<Charge, Exhausted> {
         let name = match &payer.client {
             Client::Guest | Client::Unchecked => Some(Arc::clone(&self.address_name)),
             Client::User(name) => Some(Arc::clone(name)),
@@ -447,8 +461,8 @@ impl ConnectionShare {
         Some(charge)
     }
 
-    /// Takes `bytes` that only serve speed, if memory is plentiful.
-    pub(super) fn charge_spare(&self, bytes: usize) -> Option<Charge> {
+    /// Reserves `bytes` for an optional performance buffer, if memory is plentiful.
+    pub(super) fn charge_optional(&self, bytes: usize) -> Option<Charge> {
         let registration = self.0.get().filter(|it| it.budget.is_plentiful())?;
         let mut charge = registration.transport().charge.sibling();
         charge.take(bytes).then_some(charge)
@@ -468,17 +482,17 @@ impl Account {
         head.extensions.get()
     }
 
-    /// The address whose share the request's connection began in.
+    /// The address that the request's connection was first charged to.
     pub(crate) fn address(&self) -> IpAddr {
         self.0.connection.address
     }
 
-    /// Takes `bytes` until the request ends.
+    /// Reserves `bytes` until the request ends.
     pub(crate) fn hold(&self, bytes: usize) -> Result<(), Exhausted> {
         lock(&self.0.held).try_add(bytes)
     }
 
-    /// Takes `bytes` for a buffer that is yet to be allocated.
+    /// Reserves `bytes` for a buffer that is yet to be allocated.
     pub(crate) fn try_charge(&self, bytes: usize) -> Result<Charge, Exhausted> {
         let mut charge = self.charge(0);
         charge.try_add(bytes)?;
@@ -500,13 +514,15 @@ impl Account {
         if charge.take_or_evict(bytes) {
             return charge;
         }
-        // A stream whose client stops reading is no longer polled, and must not keep its turn.
+        // Wait in a task: a stream whose client stops reading is no longer polled, and would keep
+        // the `waiting` lock.
         let (account, mut task) = (self.clone(), JoinSet::new());
         task.spawn(async move { account.wait_in_turn(bytes).await });
         let charged = task.join_next().await.and_then(Result::ok);
         charged.unwrap_or(charge)
     }
 
+    /// Waits behind the connection's earlier messages. One message at a time may exceed the share.
     async fn wait_in_turn(&self, bytes: usize) -> Charge {
         let (budget, connection) = (self.budget(), &self.0.connection);
         let mut charge = self.charge(0);
@@ -539,7 +555,7 @@ impl Account {
 }
 
 impl Charge {
-    /// Takes `bytes` more, if they are within the client's share or evictions make room.
+    /// Adds `bytes`, if they fit in the client's share or evictions free enough memory.
     pub(crate) fn try_add(&mut self, bytes: usize) -> Result<(), Exhausted> {
         if !self.take_or_evict(bytes) {
             return Err(self.budget.refuse(&self.holder, bytes));
@@ -558,9 +574,10 @@ impl Charge {
         }
     }
 
-    /// Sets the size of a buffer that the client fills. That cannot be refused, and goes on at the
-    /// speed of the network. So beyond the share, connections are closed at once: idle ones, else
-    /// this one if it is not trusted, else the largest if the total is exceeded.
+    /// Sets the size of a buffer that the client fills. Such input cannot be refused, and grows at
+    /// the speed of the network. If it exceeds the share, connections are therefore closed at once:
+    /// idle ones, or else this one if it is untrusted, or else the largest if the total is
+    /// exceeded.
     pub(crate) fn resize_input(&mut self, bytes: usize) {
         if bytes <= self.bytes {
             return self.resize(bytes);
@@ -610,7 +627,7 @@ impl Charge {
         let Some(closed) = self.budget.update(take) else {
             let closed = self
                 .budget
-                .update(|it| it.end_scarcity_for(id, Instant::now()));
+                .update(|it| it.evict_largest_for(id, Instant::now()));
             self.budget.report_evicted(closed);
             return closed > 0 && self.take(bytes);
         };
@@ -699,7 +716,7 @@ mod tests {
             .map(|it| it.charge(400 << 10))
             .collect();
         let id = accounts[0].0.connection.id;
-        let search = || budget.update(|it| it.end_scarcity_for(id, Instant::now()));
+        let search = || budget.update(|it| it.evict_largest_for(id, Instant::now()));
         assert_eq!(search(), 0);
         let _large = accounts[1].charge(20 * MIB);
         assert_eq!(search(), 0);
@@ -723,7 +740,7 @@ mod tests {
 
     #[test]
     fn an_ipv6_network_has_one_share() {
-        let of = |text: &str| network(text.parse().ok());
+        let of = |text: &str| address_key(text.parse().ok());
         assert_eq!(of("2001:db8:0:1::1"), of("2001:db8:0:1:ffff::2"));
         assert_ne!(of("2001:db8:0:1::1"), of("2001:db8:0:2::1"));
         assert_ne!(of("::ffff:10.0.0.1"), of("::ffff:10.0.0.2"));

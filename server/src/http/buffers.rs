@@ -1,7 +1,8 @@
 //! Estimates what TLS, hyper, h2 and the WebSocket codec have buffered for one connection.
 //!
 //! These libraries report no memory use, so it is derived from the bytes that go into them and the
-//! request data that comes out. The estimate is what exceeds the charge of a new connection.
+//! request data that comes out. The estimate excludes the fixed amount that the memory budget
+//! charges for every new connection.
 
 use std::time::{Duration, Instant};
 
@@ -53,9 +54,10 @@ const END_HEADERS: u8 = 0x04;
 pub(super) struct Buffers {
     /// Ciphertext read since the last plaintext.
     ciphertext: Option<Peak>,
-    /// For HTTP/1 and WebSockets: the input that no handler has got, with the buffer's free space.
+    /// For HTTP/1 and WebSockets: the input not yet delivered to a handler, plus the buffer's free
+    /// space.
     plaintext: Peak,
-    /// What HTTP/1 leaves allocated below a WebSocket.
+    /// The memory that stays allocated after HTTP/1 is upgraded to a WebSocket.
     upgraded_bytes: usize,
     http2: Option<Http2>,
     is_write_blocked: bool,
@@ -75,8 +77,9 @@ struct Http2 {
     frames: FrameScanner,
     /// The request bodies that may have unread data.
     unread_bodies: usize,
-    /// The DATA frames and all bytes read since no body had unread data, less those delivered. h2
-    /// discards the data of a canceled stream unseen, which is why both start over at that point.
+    /// The DATA frames and the bytes that were read but not yet delivered to a handler. Both are
+    /// reset whenever no body has unread data, because h2 discards the data of a canceled stream
+    /// without reporting it.
     unread_frames: usize,
     unread_bytes: usize,
     unsent_responses: usize,
@@ -140,7 +143,7 @@ impl Buffers {
         }
         if let Some(http2) = &mut self.http2 {
             // h2 has handled all earlier input, and written all that it could.
-            http2.settle();
+            http2.reset_if_all_read();
             if !self.is_write_blocked {
                 http2.unsent_responses = 0;
             }
@@ -181,7 +184,7 @@ impl Buffers {
         }
     }
 
-    /// Records that a handler has got a piece of a request body.
+    /// Records that a handler has received a piece of a request body.
     pub(super) fn on_delivery(&mut self, bytes: usize) {
         self.plaintext.current = 0;
         if let Some(http2) = self.http2.as_mut().filter(|_| bytes > 0) {
@@ -199,7 +202,7 @@ impl Buffers {
             http2.unread_bodies += 1;
         } else {
             http2.unread_bodies -= 1;
-            http2.settle();
+            http2.reset_if_all_read();
         }
     }
 }
@@ -223,7 +226,7 @@ impl Http2 {
             + self.unsent_responses * UNSENT_RESPONSE_BYTES
     }
 
-    const fn settle(&mut self) {
+    const fn reset_if_all_read(&mut self) {
         if self.unread_bodies == 0 {
             (self.unread_frames, self.unread_bytes) = (0, 0);
         }

@@ -16,7 +16,7 @@ use serde_json::Value;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The size limit for a response body.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// The header that identifies a member list, for use in a long poll.
 pub(crate) const MEMBERS_VERSION: &str = "x-quorate-members-version";
@@ -60,11 +60,11 @@ impl ApiClient {
     }
 
     /// Wraps an existing HTTP client.
-    pub(crate) const fn by(carrier: HttpClient) -> Self {
-        Self(carrier)
+    pub(crate) const fn from_client(client: HttpClient) -> Self {
+        Self(client)
     }
 
-    /// Sends a request and reads the whole response, within the timeout `patience`.
+    /// Sends a request and reads the whole response, within `timeout`.
     ///
     /// # Errors
     ///
@@ -83,10 +83,10 @@ impl ApiClient {
         }
         let request = request.body(Full::from(form.to_owned()));
         let request = request.expect("a method, a URI and a header");
-        let asking = async {
-            let answer = self.0.request(request).await.map_err(|e| causes(&e))?;
-            let (head, body) = answer.into_parts();
-            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+        let exchange = async {
+            let response = self.0.request(request).await.map_err(|e| causes(&e))?;
+            let (head, body) = response.into_parts();
+            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
             let body = body.map_err(|error| causes(&*error))?.to_bytes();
             let index = head.headers.get("X-Etcd-Index");
             let location = head
@@ -109,8 +109,10 @@ impl ApiClient {
                 body: serde_json::from_slice(&body).unwrap_or(Value::Null),
             })
         };
-        let late = |_| format!("timed out after {timeout:?}");
-        tokio::time::timeout(timeout, asking).await.map_err(late)?
+        let timed_out = |_| format!("timed out after {timeout:?}");
+        tokio::time::timeout(timeout, exchange)
+            .await
+            .map_err(timed_out)?
     }
 }
 
@@ -138,7 +140,7 @@ impl MemberUrls {
     }
 
     /// Whether every member in the response has published its client URLs.
-    pub(crate) fn are_whole(body: &Value) -> bool {
+    pub(crate) fn all_have_client_urls(body: &Value) -> bool {
         members(body).all(|member| member["clientURLs"].get(0).is_some())
     }
 }

@@ -49,7 +49,8 @@ const BUFFER_BYTES: usize = 128 << 10;
 pub(super) const HEADER_LIST_BYTES: u32 = 64 << 10;
 
 /// Streams that a client may cancel before the server has accepted them. A canceled stream takes
-/// more than 20 bytes, so one turn and the read that overshoots it cannot reach this limit.
+/// more than 20 bytes, so the [`TURN_BYTES`] of one poll, plus the read that overshoots them,
+/// cannot reach this limit.
 const EARLY_RESETS_MAX: usize = 2 * TURN_BYTES / 20;
 
 /// Streams that h2 may reset in the lifetime of a connection, as it does when a request's data
@@ -72,7 +73,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const PREFACE_PREFIX_LEN: usize = 6;
 
 /// The first byte of a TLS handshake record (RFC 8446 §5.1). No HTTP request starts with it.
-const TLS_BEGINS: u8 = 22;
+const TLS_HANDSHAKE_BYTE: u8 = 22;
 
 /// At shutdown, how long a new connection may take to send its first bytes, so that a request
 /// already in transit is served rather than cut off.
@@ -138,8 +139,12 @@ async fn serve(stream: Stream, handle: &Connection, service: Service<impl Handle
         alt_svc,
         stop,
     } = service;
-    let begun = until_shutdown(stop.clone(), timeout(HEAD_TIMEOUT, opening(&stream))).await;
-    let Some(Ok(Ok(opening))) = begun else {
+    let detected = until_shutdown(
+        stop.clone(),
+        timeout(HEAD_TIMEOUT, detect_protocol(&stream)),
+    )
+    .await;
+    let Some(Ok(Ok(protocol))) = detected else {
         return;
     };
     let session = Session {
@@ -153,9 +158,9 @@ async fn serve(stream: Stream, handle: &Connection, service: Service<impl Handle
         name: None,
         needs_tls: !http,
     };
-    let served = match (opening, tls) {
+    let served = match (protocol, tls) {
         // Boxed, or every connection's future would be as large as a TLS one.
-        (Protocol::Tls, Some(tls)) => Box::pin(secured(stream, &tls, session, stop)).await,
+        (Protocol::Tls, Some(tls)) => Box::pin(serve_tls(stream, &tls, session, stop)).await,
         (Protocol::Http2, _) => serve_http2(stream, session, stop).await,
         (Protocol::Http1 | Protocol::Tls, _) => serve_http1(stream, session, stop).await,
     };
@@ -164,7 +169,7 @@ async fn serve(stream: Stream, handle: &Connection, service: Service<impl Handle
     }
 }
 
-async fn secured(
+async fn serve_tls(
     mut stream: Stream,
     tls: &DeferredTls,
     session: Session<impl Handler>,
@@ -197,17 +202,17 @@ fn requires_certificate(tls: &DeferredTls) -> bool {
     tls.get().is_some_and(|tls| tls.requires_certificate())
 }
 
-/// Awaits `beginning`, or returns `None` if it is still pending shortly after shutdown begins.
+/// Awaits `future`, or returns `None` if it is still pending shortly after shutdown begins.
 pub(super) async fn until_shutdown<T>(
     mut stop: watch::Receiver<bool>,
-    beginning: impl Future<Output = T>,
+    future: impl Future<Output = T>,
 ) -> Option<T> {
     let shutdown = async {
         let _ = stop.wait_for(|&stop| stop).await;
         tokio::time::sleep(SHUTDOWN_GRACE).await;
     };
     tokio::select! {
-        begun = beginning => Some(begun),
+        output = future => Some(output),
         () = shutdown => None,
     }
 }
@@ -220,14 +225,14 @@ enum Protocol {
 }
 
 /// Detects the protocol by peeking, so that an idle connection needs no buffer.
-async fn opening(stream: &Stream) -> io::Result<Protocol> {
+async fn detect_protocol(stream: &Stream) -> io::Result<Protocol> {
     let mut first = [0; PREFACE.len()];
     loop {
         let seen = stream.peek(&mut first).await?;
         if seen == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if first[0] == TLS_BEGINS {
+        if first[0] == TLS_HANDSHAKE_BYTE {
             return Ok(Protocol::Tls);
         }
         let same = first[..seen] == PREFACE[..seen];
@@ -279,7 +284,7 @@ impl<H: Handler> Session<H> {
         }
     }
 
-    /// Responds to a request that [`Meter::begin`] has returned with `exchange`.
+    /// Runs the handler for a request. `request` and `exchange` come from [`Meter::begin`].
     pub(super) async fn respond(
         &self,
         mut request: Request<impl RequestBody>,
@@ -316,17 +321,17 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let socket = LenientStream::new(session.meter.observe(stream));
-    let turn = socket.turn();
+    let phase = socket.turn();
     let session = Arc::new(session);
     let accepted = Arc::new(Mutex::new(None));
     let shared = (Arc::clone(&session), Arc::clone(&accepted));
     let service = service_fn(move |mut request: Request<Incoming>| {
         let session = Arc::clone(&shared.0);
         let upgrade = Upgrade::of(&mut request).map(|it| (it, Arc::clone(&shared.1)));
-        let turn = turn.clone();
+        let phase = phase.clone();
         let cancels_on_eof = session.handler.cancels_on_eof(request.uri().path());
-        let answering = (!cancels_on_eof).then(|| turn.answer());
-        let (request, mut exchange) = session.meter.begin(request.map(|body| turn.hear(body)));
+        let request_guard = (!cancels_on_eof).then(|| phase.answer());
+        let (request, mut exchange) = session.meter.begin(request.map(|body| phase.hear(body)));
         async move {
             let reply = session.respond(request, &mut exchange).await;
             if let Some((upgrade, accepted)) = upgrade
@@ -335,21 +340,21 @@ where
                 *accepted.lock().unwrap_or_else(PoisonError::into_inner) =
                     Some((upgrade, messages));
             }
-            let answering = answering.unwrap_or_else(|| turn.answer());
+            let request_guard = request_guard.unwrap_or_else(|| phase.answer());
             // A client that has half-closed may still be waiting for its response. For a watch,
             // though, the end of input is the only sign that the client has gone.
-            let is_long = http_body::Body::size_hint(reply.body()).exact().is_none();
+            let is_open_ended = http_body::Body::size_hint(reply.body()).exact().is_none();
             let hook = reply.extensions().get::<AbortHook>();
             if let Some(hook) = hook {
                 hook.register(Arc::clone(&session.connection.0.close));
             }
-            let answering = if is_long && hook.is_none() {
-                answering.let_go();
+            let request_guard = if is_open_ended && hook.is_none() {
+                request_guard.let_go();
                 None
             } else {
-                Some(answering)
+                Some(request_guard)
             };
-            Ok::<_, Infallible>(reply.map(|body| Held::new(body, (answering, exchange))))
+            Ok::<_, Infallible>(reply.map(|body| GuardedBody::new(body, (request_guard, exchange))))
         }
     });
     let connection = http1::Builder::new()
@@ -405,7 +410,7 @@ where
         let (request, mut exchange) = session.meter.begin(request);
         async move {
             let reply = session.respond(request, &mut exchange).await;
-            Ok::<_, Infallible>(reply.map(|body| Held::new(body, (open, exchange))))
+            Ok::<_, Infallible>(reply.map(|body| GuardedBody::new(body, (open, exchange))))
         }
     });
     let pacer = Pacer::default();
@@ -479,18 +484,18 @@ impl Drop for Open {
 }
 
 /// A response body that keeps its request counted as open until it is dropped.
-pub(super) struct Held<T> {
+pub(super) struct GuardedBody<T> {
     body: Body,
     _open: T,
 }
 
-impl<T> Held<T> {
+impl<T> GuardedBody<T> {
     pub(super) const fn new(body: Body, open: T) -> Self {
         Self { body, _open: open }
     }
 }
 
-impl<T: Unpin> http_body::Body for Held<T> {
+impl<T: Unpin> http_body::Body for GuardedBody<T> {
     type Data = Bytes;
     type Error = Aborted;
 

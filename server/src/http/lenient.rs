@@ -20,11 +20,11 @@ use crate::parse_work;
 #[derive(Debug)]
 pub struct LenientStream<S> {
     stream: S,
-    turn: Turn,
+    phase: Turn,
     /// Whether the next input is part of a request line.
     in_line: bool,
     /// Escaped input that has not been returned to the reader yet.
-    left: Bytes,
+    pending_input: Bytes,
 }
 
 /// The connection's phase in the request-response cycle, shared by the stream and the handler.
@@ -34,18 +34,18 @@ pub struct Turn(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     /// A request is being handled.
-    answering: bool,
+    handling_request: bool,
     /// The handler is waiting for more of the request body, so it must see the end of input.
-    starving: bool,
+    awaiting_body: bool,
     /// The handler has returned a response, which may not be flushed yet.
-    leaving: bool,
+    flush_pending: bool,
     /// Input has been read since the last response.
-    listening: bool,
+    request_started: bool,
     /// The read task from which the end of input is being held back.
     reader: Option<Waker>,
 }
 
-/// Marks a request as being handled. Drop it when the response is ready to be written.
+/// A guard that marks a request as being handled. Drop it when the response is ready to be written.
 #[derive(Debug)]
 pub struct Answering(Turn);
 
@@ -53,7 +53,7 @@ pub struct Answering(Turn);
 #[derive(Debug)]
 pub struct Heard<B> {
     body: B,
-    turn: Turn,
+    phase: Turn,
 }
 
 impl<S> LenientStream<S> {
@@ -62,21 +62,21 @@ impl<S> LenientStream<S> {
     pub fn new(stream: S) -> Self {
         Self {
             stream,
-            turn: Turn::default(),
+            phase: Turn::default(),
             in_line: false,
-            left: Bytes::new(),
+            pending_input: Bytes::new(),
         }
     }
 
     /// A handle to the connection's phase, for the request handler.
     #[must_use]
     pub fn turn(&self) -> Turn {
-        self.turn.clone()
+        self.phase.clone()
     }
 
     /// Tracks request lines in newly read input. Returns an escaped copy if any byte needs it.
-    fn escaped(&mut self, read: &[u8]) -> Option<Vec<u8>> {
-        self.in_line |= self.turn.begins_to_listen() && begins_request(read);
+    fn escape_request_line(&mut self, read: &[u8]) -> Option<Vec<u8>> {
+        self.in_line |= self.phase.record_read() && begins_request(read);
         if !self.in_line {
             return None;
         }
@@ -100,10 +100,10 @@ impl<S> LenientStream<S> {
         Some(escaped)
     }
 
-    fn hand_on(&mut self, buffer: &mut ReadBuf<'_>) {
-        let length = self.left.len().min(buffer.remaining());
-        buffer.put_slice(&self.left[..length]);
-        self.left.advance(length);
+    fn copy_pending(&mut self, buffer: &mut ReadBuf<'_>) {
+        let length = self.pending_input.len().min(buffer.remaining());
+        buffer.put_slice(&self.pending_input[..length]);
+        self.pending_input.advance(length);
     }
 }
 
@@ -120,41 +120,42 @@ const fn is_escaped(byte: u8) -> bool {
 }
 
 impl Turn {
-    /// Marks the start of handling a request, whose body may still be arriving.
+    /// Marks the start of handling a request, whose body may still be arriving. Returns a guard
+    /// that holds back the end of input.
     #[must_use]
     pub fn answer(&self) -> Answering {
-        self.with(|state| state.answering = true);
+        self.with(|state| state.handling_request = true);
         Answering(self.clone())
     }
 
-    /// Wraps that request's body.
+    /// Wraps the request's body, to record when the handler is waiting for more of it.
     pub fn hear<B>(&self, body: B) -> Heard<B> {
         Heard {
             body,
-            turn: self.clone(),
+            phase: self.clone(),
         }
     }
 
     /// Records a read. Returns whether it is the first since the last response, and so may start a
     /// request.
-    fn begins_to_listen(&self) -> bool {
-        self.with(|state| !std::mem::replace(&mut state.listening, true))
+    fn record_read(&self) -> bool {
+        self.with(|state| !std::mem::replace(&mut state.request_started, true))
     }
 
     /// Called at the end of input. Returns whether to hold it back until the response is flushed.
-    fn puts_off_end(&self, context: &Context<'_>) -> bool {
+    fn should_defer_eof(&self, context: &Context<'_>) -> bool {
         self.with(|state| {
-            let waits = state.answering && !state.starving || state.leaving;
-            state.reader = waits.then(|| context.waker().clone());
-            waits
+            let is_deferred = state.handling_request && !state.awaiting_body || state.flush_pending;
+            state.reader = is_deferred.then(|| context.waker().clone());
+            is_deferred
         })
     }
 
     /// Called once the response is flushed. Releases a held-back end of input.
-    fn has_left(&self) {
+    fn on_flushed(&self) {
         let reader = self.with(|state| {
-            let was_leaving = std::mem::take(&mut state.leaving);
-            state.reader.take_if(|_| was_leaving)
+            let was_flush_pending = std::mem::take(&mut state.flush_pending);
+            state.reader.take_if(|_| was_flush_pending)
         });
         Self::wake(reader);
     }
@@ -175,9 +176,9 @@ impl Turn {
 impl Answering {
     /// Stops holding back the end of input, for a streaming response that may never finish.
     pub fn let_go(self) {
-        let turn = self.0.clone();
+        let phase = self.0.clone();
         drop(self);
-        turn.has_left();
+        phase.on_flushed();
     }
 }
 
@@ -185,7 +186,7 @@ impl Drop for Answering {
     fn drop(&mut self) {
         self.0.with(|state| {
             *state = State {
-                leaving: true,
+                flush_pending: true,
                 reader: state.reader.take(),
                 ..State::default()
             };
@@ -202,9 +203,9 @@ impl<B: Body + Unpin> Body for Heard<B> {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
-        let reader = self.turn.with(|state| {
-            state.starving = polled.is_pending();
-            state.reader.take_if(|_| state.starving)
+        let reader = self.phase.with(|state| {
+            state.awaiting_body = polled.is_pending();
+            state.reader.take_if(|_| state.awaiting_body)
         });
         Turn::wake(reader);
         polled
@@ -225,23 +226,23 @@ impl<S: AsyncRead + Unpin> AsyncRead for LenientStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.left.is_empty() {
+        if self.pending_input.is_empty() {
             let before = buffer.filled().len();
             ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
             let read = &buffer.filled()[before..];
             if read.is_empty() {
-                return match buffer.remaining() > 0 && self.turn.puts_off_end(context) {
+                return match buffer.remaining() > 0 && self.phase.should_defer_eof(context) {
                     true => Poll::Pending,
                     false => Poll::Ready(Ok(())),
                 };
             }
-            let Some(escaped) = self.escaped(read) else {
+            let Some(escaped) = self.escape_request_line(read) else {
                 return Poll::Ready(Ok(()));
             };
             buffer.set_filled(before);
-            self.left = escaped.into();
+            self.pending_input = escaped.into();
         }
-        self.hand_on(buffer);
+        self.copy_pending(buffer);
         Poll::Ready(Ok(()))
     }
 }
@@ -269,7 +270,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LenientStream<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
-        self.turn.has_left();
+        self.phase.on_flushed();
         Poll::Ready(Ok(()))
     }
 
@@ -285,76 +286,82 @@ mod tests {
     use super::*;
 
     /// Writes `pieces` one at a time, and returns what the stream yields for them.
-    async fn passed(pieces: &[&[u8]]) -> String {
+    async fn read_through(pieces: &[&[u8]]) -> String {
         let (mut client, server) = tokio::io::duplex(1 << 10);
         let mut socket = LenientStream::new(server);
-        let mut passed = Vec::new();
+        let mut output = Vec::new();
         for piece in pieces {
-            client.write_all(piece).await.expect("there is room");
+            client.write_all(piece).await.expect("the write succeeds");
             // A buffer that is smaller than the piece.
             let mut some = [0; 7];
-            let length = socket.read(&mut some).await.expect("there is more");
-            passed.extend_from_slice(&some[..length]);
+            let length = socket.read(&mut some).await.expect("the read succeeds");
+            output.extend_from_slice(&some[..length]);
         }
         drop(client);
-        socket.read_to_end(&mut passed).await.expect("it ends");
-        String::from_utf8(passed).expect("it is escaped")
+        socket
+            .read_to_end(&mut output)
+            .await
+            .expect("the input ends");
+        String::from_utf8(output).expect("it is escaped")
     }
 
     #[tokio::test]
     async fn a_request_line_is_escaped_and_nothing_else() {
         let request = b"PUT /a#b?prevValue={\"\xe4\"} HTTP/1.1\r\nX: \"<>\r\n\r\nGET /\"";
         let expected = "PUT /a%23b?prevValue={%22%E4%22} HTTP/1.1\r\nX: \"<>\r\n\r\nGET /\"";
-        assert_eq!(passed(&[request]).await, expected);
+        assert_eq!(read_through(&[request]).await, expected);
         let (first, second) = request.split_at(21);
-        assert_eq!(passed(&[first, second]).await, expected);
+        assert_eq!(read_through(&[first, second]).await, expected);
         let body = "{\"a\": 1}\n";
-        assert_eq!(passed(&[body.as_bytes()]).await, body);
+        assert_eq!(read_through(&[body.as_bytes()]).await, body);
     }
 
     #[tokio::test]
-    async fn the_next_request_line_is_escaped_once_there_is_an_answer() {
+    async fn the_next_request_line_is_escaped_after_a_response() {
         let (mut client, server) = tokio::io::duplex(1 << 10);
         let mut socket = LenientStream::new(server);
         let mut read = [0; 64];
-        let turn = socket.turn();
+        let phase = socket.turn();
         for (sent, expected) in [("GET /<", "GET /%3C"), ("\nGET /<", "\nGET /<")] {
             client
                 .write_all(sent.as_bytes())
                 .await
-                .expect("there is room");
-            let length = socket.read(&mut read).await.expect("there is more");
+                .expect("the write succeeds");
+            let length = socket.read(&mut read).await.expect("the read succeeds");
             assert_eq!(&read[..length], expected.as_bytes());
         }
-        turn.answer().let_go();
-        client.write_all(b"GET /<").await.expect("there is room");
-        let length = socket.read(&mut read).await.expect("there is more");
+        phase.answer().let_go();
+        client
+            .write_all(b"GET /<")
+            .await
+            .expect("the write succeeds");
+        let length = socket.read(&mut read).await.expect("the read succeeds");
         assert_eq!(&read[..length], b"GET /%3C");
     }
 
     #[tokio::test]
-    async fn the_end_waits_for_the_answer() {
+    async fn eof_is_deferred_until_the_response_is_flushed() {
         let (client, server) = tokio::io::duplex(1 << 10);
         let mut socket = LenientStream::new(server);
         drop(client);
-        let answering = socket.turn().answer();
+        let guard = socket.turn().answer();
         let mut byte = [0];
         let mut end = Box::pin(socket.read(&mut byte));
-        let is_put_off =
+        let is_eof_deferred =
             std::future::poll_fn(|context| Poll::Ready(end.as_mut().poll(context).is_pending()));
-        assert!(is_put_off.await);
-        answering.let_go();
-        assert_eq!(end.await.expect("it ends"), 0);
+        assert!(is_eof_deferred.await);
+        guard.let_go();
+        assert_eq!(end.await.expect("the input ends"), 0);
 
         // The end of input is held back until the response is flushed.
         drop(socket.turn().answer());
         let mut end = Box::pin(socket.read(&mut byte));
-        let is_put_off =
+        let is_eof_deferred =
             std::future::poll_fn(|context| Poll::Ready(end.as_mut().poll(context).is_pending()));
-        assert!(is_put_off.await);
+        assert!(is_eof_deferred.await);
         drop(end);
-        socket.flush().await.expect("nothing is in the way");
-        assert_eq!(socket.read(&mut byte).await.expect("it ends"), 0);
+        socket.flush().await.expect("the flush succeeds");
+        assert_eq!(socket.read(&mut byte).await.expect("the input ends"), 0);
     }
 
     #[test]
@@ -362,7 +369,11 @@ mod tests {
         let grammar = parse_work::Grammar::new(b"GET /", &["a", "<", "\u{e4}", " "], b"\r\n\r\n");
         parse_work::assert_linear(&grammar, 5, |pieces| {
             let mut socket = LenientStream::new(());
-            let escape = |piece: &&[u8]| socket.escaped(piece).unwrap_or_else(|| piece.to_vec());
+            let escape = |piece: &&[u8]| {
+                socket
+                    .escape_request_line(piece)
+                    .unwrap_or_else(|| piece.to_vec())
+            };
             pieces.iter().flat_map(escape).collect::<Vec<_>>()
         });
     }

@@ -75,11 +75,12 @@ impl Listeners {
         Self::bind_among(urls, urls)
     }
 
-    /// Binds `urls`, leaving room for the other URLs in `all`.
+    /// Binds `urls`. A wildcard covers only its own address family if a URL in `all` uses the same
+    /// port with the other family.
     fn bind_among(urls: &[Listen], all: &[Listen]) -> Result<Self, BindError> {
         let mut listeners = Vec::new();
         for url in urls {
-            let mut first = None;
+            let mut first_error = None;
             let mut is_open = false;
             let socket = url.socket_path().map(|path| Address::Unix(path.into()));
             for address in url
@@ -89,19 +90,19 @@ impl Listeners {
                 .map(Address::Tcp)
                 .chain(socket)
             {
-                match open(&mut listeners, &address, all) {
+                match get_or_bind(&mut listeners, &address, all) {
                     Ok(bound) => {
                         bound.http |= !url.is_https();
                         bound.https |= url.is_https();
                         is_open = true;
                     }
                     Err(error) if is_absent(&error) => {
-                        first.get_or_insert(BindError { address, error });
+                        first_error.get_or_insert(BindError { address, error });
                     }
                     Err(error) => return Err(BindError { address, error }),
                 }
             }
-            if let Some(error) = first
+            if let Some(error) = first_error
                 && !is_open
             {
                 return Err(error);
@@ -280,8 +281,8 @@ fn is_absent(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(no_family)
 }
 
-/// The listener for `address`, which is bound unless it already is.
-fn open<'a>(
+/// Returns the listener for `address`, and binds it first if necessary.
+fn get_or_bind<'a>(
     listeners: &'a mut Vec<Listener>,
     address: &Address,
     all: &[Listen],
@@ -328,7 +329,7 @@ async fn accept(listener: Acceptor, service: Service<impl Handler>, slots: Arc<S
                 {
                     start(stream, client, slot, &service, &slots);
                 }
-                // Let it read its request before a later one can evict it.
+                // Let the new connection read its request before a later one can evict it.
                 if !slots.budget.is_plentiful() {
                     yield_now().await;
                 }

@@ -1,5 +1,5 @@
-//! Observes a connection's socket and requests, and reports to the budget what it has buffered and
-//! whether it is idle.
+//! Observes a connection's socket and requests, and reports to the client memory budget how much
+//! the connection has buffered and whether it is idle.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -53,10 +53,12 @@ pub(super) struct Exchange {
 pub(super) struct MeteredBody<B> {
     body: B,
     progress: Arc<Progress>,
-    /// For HTTP/2, which buffers a body that nobody reads: the waker that notices new data.
+    /// Only for HTTP/2, which buffers a body even while it is not polled: the waker that notices
+    /// new data.
     waker: Option<Waker>,
 }
 
+/// The state that an [`Exchange`] shares with its request body.
 struct Progress {
     meter: Arc<Meter>,
     state: Mutex<ProgressState>,
@@ -64,9 +66,12 @@ struct Progress {
 
 #[derive(Default)]
 struct ProgressState {
+    /// Whether the server is working on the request, rather than waiting for the client.
     is_working: bool,
-    /// From then on, a stream that waits for input is a watch or the like, and not idle.
+    /// The handler has returned its response. From then on, a request that waits for input is a
+    /// stream such as a watch, and does not count as idle.
     has_responded: bool,
+    /// Whether h2 may hold body data that the handler has not read.
     is_unread: bool,
     is_body_done: bool,
     /// The task that has last polled the body, until data arrives.
@@ -108,7 +113,7 @@ impl Meter {
         }
     }
 
-    /// Begins an exchange. This must happen in the connection's task, before it reads on.
+    /// Begins an exchange. Call this in the connection's task, before that task reads more input.
     pub(super) fn begin<B: http_body::Body>(
         self: &Arc<Self>,
         request: Request<B>,
@@ -153,7 +158,8 @@ fn head_bytes<B>(request: &Request<B>) -> usize {
 }
 
 impl Exchange {
-    /// Records that the handler has returned `reply`. A refusal may have had no account to charge.
+    /// Records that the handler has returned `reply`. An error body is charged to the connection,
+    /// because a refused request may have no account.
     pub(super) fn respond(&mut self, reply: Reply) -> Reply {
         let mut state = self.progress.lock();
         state.has_responded = true;
@@ -279,8 +285,9 @@ impl<S> MeteredStream<S> {
         }
     }
 
-    /// A write that succeeds may only have filled a buffer, so it takes a flush to unblock.
-    fn written<T>(&mut self, polled: Poll<T>) -> Poll<T> {
+    /// Marks the connection as blocked if a write is pending. Only a flush clears that mark,
+    /// because a successful write may only have filled a buffer.
+    fn record_write<T>(&mut self, polled: Poll<T>) -> Poll<T> {
         if polled.is_pending() {
             self.set_write_blocked(true);
         }
@@ -310,7 +317,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.written(polled)
+        self.record_write(polled)
     }
 
     fn poll_write_vectored(
@@ -319,7 +326,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.written(polled)
+        self.record_write(polled)
     }
 
     fn is_write_vectored(&self) -> bool {

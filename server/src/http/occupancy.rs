@@ -1,9 +1,13 @@
-//! Tracks what each connection holds and does, and chooses the connections to evict at a limit.
+//! Tracks the memory and activity of each connection, and selects the connections to evict when the
+//! connection limit or the memory budget is reached.
 //!
 //! The victim is the oldest idle connection of the client that holds the most in idle connections.
-//! A client that holds less than the requester is spared. Until a connection is trusted, it can be
-//! evicted while it is busy too, and its activity does not make it younger. Otherwise a client
-//! without a login could keep out root by keeping its connections busy.
+//! A client that holds less than the requester is spared.
+//!
+//! A connection is *trusted* once it has carried a request of an authenticated user, or a request
+//! for data while authentication is off. An untrusted connection can also be evicted while it is
+//! busy, and its activity does not reset its age. Otherwise a client without a login could lock out
+//! root by keeping its connections busy.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -40,10 +44,10 @@ pub(super) enum Owner {
 pub(super) struct Occupancy {
     pub(super) memory: MemoryBudget,
     connections: BTreeMap<u64, Entry>,
-    /// No group is empty.
+    /// The connections by owner. No group is empty.
     groups: BTreeMap<Owner, Group>,
     last_id: u64,
-    /// When [`Self::end_scarcity_for`] last searched in vain.
+    /// When [`Self::evict_largest_for`] last found no connection to evict.
     searched_at: Option<Instant>,
 }
 
@@ -56,7 +60,7 @@ struct Entry {
     working: usize,
     /// When it was accepted, or, if it is trusted, when it last became idle or busy.
     since: Instant,
-    /// No size is zero.
+    /// The bytes that this connection holds, by holder. No size is zero.
     holdings: Vec<(Holder, usize)>,
     bytes: usize,
     close: Arc<Notify>,
@@ -94,7 +98,7 @@ impl Occupancy {
         }
     }
 
-    /// Adds an idle connection, which `close` is to end, and returns its ID.
+    /// Adds an idle connection and returns its ID. `close` is notified to evict it.
     pub(super) fn add(&mut self, address: IpAddr, close: Arc<Notify>, now: Instant) -> u64 {
         self.last_id += 1;
         let entry = Entry {
@@ -129,7 +133,7 @@ impl Occupancy {
         true
     }
 
-    /// Trusts a connection. It belongs to its first user from then on.
+    /// Marks a connection as trusted. It belongs to its first user from then on.
     pub(super) fn trust(&mut self, id: u64, owner: Owner, now: Instant) {
         self.relink(id, |entry| {
             (entry.is_trusted, entry.since) = (true, now);
@@ -169,7 +173,7 @@ impl Occupancy {
     pub(super) fn take(&mut self, id: u64, holder: &Holder, bytes: usize) -> bool {
         let is_taken = self.memory.take(holder, bytes);
         if is_taken {
-            self.record(id, holder, |held| held + bytes);
+            self.update_holding(id, holder, |held| held + bytes);
         }
         is_taken
     }
@@ -178,7 +182,7 @@ impl Occupancy {
     pub(super) fn take_free(&mut self, id: u64, holder: &Holder, bytes: usize) -> bool {
         let is_taken = self.memory.take_free(holder, bytes);
         if is_taken {
-            self.record(id, holder, |held| held + bytes);
+            self.update_holding(id, holder, |held| held + bytes);
         }
         is_taken
     }
@@ -186,20 +190,20 @@ impl Occupancy {
     /// See [`MemoryBudget::force`].
     pub(super) fn force(&mut self, id: u64, holder: &Holder, bytes: usize) {
         self.memory.force(holder, bytes);
-        self.record(id, holder, |held| held + bytes);
+        self.update_holding(id, holder, |held| held + bytes);
     }
 
     /// See [`MemoryBudget::release`].
     pub(super) fn release(&mut self, id: u64, holder: &Holder, bytes: usize) {
         self.memory.release(holder, bytes);
-        self.record(id, holder, |held| held.saturating_sub(bytes));
+        self.update_holding(id, holder, |held| held.saturating_sub(bytes));
     }
 
     /// Evicts other connections until `bytes` are within the holder's share, takes them, and
     /// returns the number of victims. Evicts nothing if that would not be enough.
     ///
-    /// Busy connections that are not trusted give way to a trusted one, and to an `is_urgent`
-    /// charge. They do not give way to each other, or their clients would take turns forever.
+    /// Busy untrusted connections are evicted for a trusted one, and for an `is_urgent` charge.
+    /// They are not evicted for each other, or their clients would evict each other forever.
     pub(super) fn take_by_evicting(
         &mut self,
         id: u64,
@@ -229,7 +233,7 @@ impl Occupancy {
                 break;
             }
         }
-        // That was a trial. Only `evict` releases their memory for good.
+        // Undo the trial releases above. Only `evict` releases the victims' memory permanently.
         for victim in &victims {
             for (holder, bytes) in &self.connections[victim].holdings {
                 self.memory.force(holder, *bytes);
@@ -238,16 +242,16 @@ impl Occupancy {
         if !is_taken {
             return None;
         }
-        self.record(id, holder, |held| held + bytes);
+        self.update_holding(id, holder, |held| held + bytes);
         for &victim in &victims {
             self.evict(victim);
         }
         Some(victims.len())
     }
 
-    /// Ends a scarcity now, if `id` is a trusted connection that holds little. Returns the number
-    /// of victims.
-    pub(super) fn end_scarcity_for(&mut self, id: u64, now: Instant) -> usize {
+    /// While memory is scarce, evicts the largest connections without the usual delay, if `id` is a
+    /// trusted connection that holds little. Returns the number of victims.
+    pub(super) fn evict_largest_for(&mut self, id: u64, now: Instant) -> usize {
         let own = self.connections.get(&id);
         let is_modest = own.is_some_and(|it| it.is_trusted && it.bytes <= MODEST_BYTES_MAX);
         let is_due = self
@@ -262,12 +266,12 @@ impl Occupancy {
         closed
     }
 
-    /// The connection that makes way for a newcomer from `address` at the connection limit, and
-    /// the time from which its age counts.
+    /// The connection to evict for a new one from `address` at the connection limit: the time from
+    /// which its age counts, and its ID.
     pub(super) fn victim_for(&self, address: IpAddr) -> Option<(Instant, u64)> {
         let own = Owner::Address(address);
         let first = candidates(&self.groups, &own, Limit::Connections, true).next();
-        // One client's watches must not keep everybody else out.
+        // One client's watches must not lock out all other clients.
         first.or_else(|| {
             let size = |group: &Group| group.size(Limit::Connections);
             let own_size = self.groups.get(&own).map_or(0, size);
@@ -282,7 +286,7 @@ impl Occupancy {
         self.connections.is_empty() && self.groups.is_empty()
     }
 
-    fn record(&mut self, id: u64, holder: &Holder, change: impl FnOnce(usize) -> usize) {
+    fn update_holding(&mut self, id: u64, holder: &Holder, change: impl FnOnce(usize) -> usize) {
         let Some(entry) = self.connections.get_mut(&id) else {
             return;
         };
@@ -357,7 +361,7 @@ fn candidates<'a>(
     };
     let is_address = |owner: &Owner| matches!(owner, Owner::Address(_));
     let own_size = groups.get(own).map_or(0, |it| it.size(limit));
-    // A stranger can have many addresses, so a user is compared with all of them together.
+    // An unauthenticated client can have many addresses, so a user is compared with their sum.
     let addresses = groups.iter().filter(|(owner, _)| is_address(owner));
     let yields_to_user =
         !is_address(own) && addresses.map(|(_, it)| it.size(limit)).sum::<usize>() >= own_size;
@@ -480,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_idle_connection_of_the_largest_client_makes_way() {
+    fn the_oldest_idle_connection_of_the_largest_client_is_evicted() {
         let mut it = Fixture::new();
         let _small = it.connect(1);
         let [watching, active, idle, _newest] = [(); 4].map(|()| it.connect(2));
@@ -494,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn trusted_watches_make_way_only_for_a_smaller_client() {
+    fn trusted_watches_are_evicted_only_for_a_smaller_client() {
         let mut it = Fixture::new();
         let watching = [(); 4].map(|()| it.connect(1));
         for id in watching {

@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The bytes that a connection reads in one poll of its task.
+/// The bytes that a connection reads in one turn, which is one poll of its task.
 pub(super) const TURN_BYTES: usize = 64 << 10;
 
 /// A stream that yields after [`TURN_BYTES`], until [`Pacer::drive`] begins the next turn.

@@ -1,4 +1,4 @@
-//! Limits the number of connections. At the limit, a newcomer takes the place of another.
+//! Limits the number of connections. At the limit, a new connection evicts an existing one.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,14 +11,14 @@ use tracing::warn;
 
 use super::budget::Budget;
 
-/// The clients of a burst have just connected, and would evict each other before their first
-/// request. For `BURST_DURATION` in each `BURST_INTERVAL`, newcomers therefore wait rather than
-/// evict a connection that is younger than `YOUNG`. A flood cannot make them wait for longer.
-const YOUNG: Duration = Duration::from_millis(250);
+/// In a burst of new connections, clients would evict each other before their first request. For
+/// `BURST_DURATION` in each `BURST_INTERVAL`, a new connection therefore waits rather than evict
+/// one that is younger than `BURST_AGE_MIN`. A flood cannot extend that wait.
+const BURST_AGE_MIN: Duration = Duration::from_millis(250);
 const BURST_DURATION: Duration = Duration::from_secs(1);
 const BURST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a newcomer waits for a slot before it looks for a victim again.
+/// How long a new connection waits for a slot before it looks for a victim again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The connection limit that a set of listeners shares.
@@ -45,8 +45,8 @@ impl Slots {
         }
     }
 
-    /// Never makes a newcomer wait. A probe would time out behind a flood.
-    pub(crate) const fn without_bursts(mut self) -> Self {
+    /// Turns off the wait during bursts, because a probe would time out behind a flood.
+    pub(crate) const fn without_burst_wait(mut self) -> Self {
         self.burst_duration = Duration::ZERO;
         self
     }
@@ -76,7 +76,11 @@ impl Slots {
         let mut has_evicted = false;
         loop {
             let is_burst = Instant::now() < burst_end;
-            let age_min = if is_burst { YOUNG } else { Duration::ZERO };
+            let age_min = if is_burst {
+                BURST_AGE_MIN
+            } else {
+                Duration::ZERO
+            };
             let evicts = self.budget.evict_for(address, age_min);
             if !evicts && !is_burst && !has_evicted {
                 return self.try_acquire();

@@ -43,8 +43,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A client counts as slow once its response has waited this long for it in total.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 
-/// Snapshots may be this many bytes of writes behind the store. Slow clients whose snapshots are
-/// further behind share a second budget of this size, which one large snapshot uses up alone.
+/// A snapshot is stale once the store has overwritten or removed this many bytes since it was
+/// taken. Slow clients with stale snapshots share a second budget of the same size, which one large
+/// snapshot can use up alone.
 const STALE_BYTES_MAX: u32 = 128 << 20;
 
 /// The content of a response, read from a snapshot.
@@ -61,13 +62,13 @@ pub(crate) trait ChunkSource: Send + 'static {
     /// The bytes overwritten or removed in the store since the snapshot was taken.
     fn stale_bytes(&self) -> u64;
 
-    /// The chunks of different owners are encoded in turn.
+    /// The client that the response is for. The chunks of different clients are encoded in turn.
     fn owner(&self) -> Owner {
         Owner::Client(None)
     }
 }
 
-/// Marks a streamed response, as an extension. An HTTP/1 connection registers here to be closed
+/// The extension that marks a streamed response. An HTTP/1 connection registers here to be closed
 /// on an abort, which it cannot notice while it is blocked on a write.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AbortHook(Arc<OnceLock<Arc<Notify>>>);

@@ -1,4 +1,4 @@
-//! Charges the events that wait for a watch's client to its account.
+//! Charges the events that a watch's client has not read yet to the client's memory account.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -6,7 +6,8 @@ use quorate_runtime::UnreadMeter;
 
 use super::budget::Account;
 
-/// The events already exist, so they can overdraw the budget, which then closes connections.
+/// Returns the callback that updates the charge. The events are already allocated, so they may
+/// overdraw the budget, which then closes connections.
 pub(crate) fn meter(account: &Account) -> UnreadMeter {
     let charge = Mutex::new(account.charge(0));
     Arc::new(move |bytes| {

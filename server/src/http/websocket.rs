@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_websockets::{Error, Limits, Message, ServerBuilder, WebSocketStream};
 
-use super::connection::{Handler, Held, Session};
+use super::connection::{GuardedBody, Handler, Session};
 use super::reply::{self, Reply};
 
 /// The largest message from a client.
@@ -161,7 +161,7 @@ async fn relay(
         .begin(request.map(|()| StreamBody::new(frames)));
     let response = async move {
         let reply = session.respond(request, &mut exchange).await;
-        Held::new(reply.into_body(), exchange).into_data_stream()
+        GuardedBody::new(reply.into_body(), exchange).into_data_stream()
     };
     let mut chunks = pin!(response.flatten_stream());
     let mut unread: Option<Bytes> = None;

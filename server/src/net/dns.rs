@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::net::{DnsError as Answered, NetError};
+use hickory_resolver::net::{DnsError as ResponseError, NetError};
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::{Name, RData};
 use hickory_resolver::{ResolverBuilder, TokioResolver};
@@ -132,7 +132,8 @@ impl Dns {
             Err(_) => return Err(unknown(format!("timed out after {TIMEOUT:?}"))),
             // A server that is not authoritative for the name responds with REFUSED.
             Ok(Err(NetError::Dns(
-                Answered::NoRecordsFound(_) | Answered::ResponseCode(ResponseCode::Refused),
+                ResponseError::NoRecordsFound(_)
+                | ResponseError::ResponseCode(ResponseCode::Refused),
             ))) => return Err(DnsError::None(name)),
             Ok(Err(error)) => return Err(unknown(error.to_string())),
             Ok(Ok(found)) => found,

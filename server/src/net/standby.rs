@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, mpsc};
 
-/// The permits bound the queue.
+/// A connection that the standby has accepted for the primary. The permits bound their queue.
 type Passed = (std::net::TcpStream, OwnedSemaphorePermit);
 
-/// The end of the listener's own threads.
+/// The side of the listener that its own threads accept on.
 #[derive(Debug)]
 pub(crate) struct Primary {
     listener: TcpListener,
@@ -19,7 +19,7 @@ pub(crate) struct Primary {
     passed: Mutex<mpsc::UnboundedReceiver<Passed>>,
 }
 
-/// The end of the second thread.
+/// The side of the listener that the second thread accepts on.
 #[derive(Debug)]
 pub(crate) struct Standby {
     listener: std::net::TcpListener,
@@ -27,7 +27,7 @@ pub(crate) struct Standby {
     passed: mpsc::UnboundedSender<Passed>,
 }
 
-/// Makes both ends, which replace `listener`.
+/// Creates both sides, which replace `listener`.
 pub(super) fn pair(listener: &TcpListener) -> io::Result<(Primary, Standby)> {
     let (sender, receiver) = mpsc::unbounded_channel();
     let socket: std::net::TcpListener = listener.as_fd().try_clone_to_owned()?.into();
@@ -71,7 +71,11 @@ impl Standby {
     }
 
     /// Queues a nonblocking connection for the primary, which releases `permit`.
-    pub(crate) fn pass_on(&self, stream: std::net::TcpStream, permit: OwnedSemaphorePermit) {
+    pub(crate) fn hand_to_primary(
+        &self,
+        stream: std::net::TcpStream,
+        permit: OwnedSemaphorePermit,
+    ) {
         // If the listener has stopped, this closes the connection.
         let _ = self.passed.send((stream, permit));
     }

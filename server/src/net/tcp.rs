@@ -67,14 +67,14 @@ pub(crate) fn keep_alive(socket: &impl AsFd) -> io::Result<()> {
 }
 
 /// Whether a connection to `to` would reach this process, which listens on `own`.
-pub(crate) fn leads_back(own: SocketAddr, to: SocketAddr) -> bool {
+pub(crate) fn points_to_self(own: SocketAddr, to: SocketAddr) -> bool {
     let can_bind = |ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok();
     // An address is local if it can be bound. That test fails if non-local binds are enabled, which
     // is detected by binding an address reserved for documentation (RFC 5737).
     let foreign = Ipv4Addr::new(192, 0, 2, 1).into();
-    let is_here = |ip: IpAddr| ip.is_loopback() || can_bind(ip) && !can_bind(foreign);
+    let is_local = |ip: IpAddr| ip.is_loopback() || can_bind(ip) && !can_bind(foreign);
     to.port() == own.port()
-        && (to.ip() == own.ip() || own.ip().is_unspecified() && is_here(to.ip()))
+        && (to.ip() == own.ip() || own.ip().is_unspecified() && is_local(to.ip()))
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const CONNECTIONS_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Probes(RuntimeThread);
 
-/// Takes one scrape at a time. Probes do not wait for that.
+/// Serves the metrics ports. Scrapes run one at a time; probes do not wait for them.
 #[derive(Clone)]
 struct MetricsHandler {
     router: Arc<Router>,
@@ -77,7 +77,7 @@ impl Probes {
             scrape: Arc::new(Semaphore::new(1)),
         });
         let task = self.0.handle().spawn(async move {
-            let slots = Slots::new(CONNECTIONS_MAX, handler.router.budget()).without_bursts();
+            let slots = Slots::new(CONNECTIONS_MAX, handler.router.budget()).without_burst_wait();
             let serving = listeners.serve_within(slots, &handler, &tls, stop, grace);
             serving.await;
         });
@@ -91,13 +91,13 @@ impl Handler for MetricsHandler {
         if request.uri().path() != "/metrics" {
             return self.router.handle(request, connection).await;
         }
-        // A body that never arrives must not keep the turn.
+        // Ignore the body, because one that never arrives would hold the permit forever.
         let request = request.map(|_| Empty::<Bytes>::new());
-        let turn = Arc::clone(&self.scrape).acquire_owned().await;
+        let permit = Arc::clone(&self.scrape).acquire_owned().await;
         let (router, connection) = (Arc::clone(&self.router), connection.clone());
         // In a task, because the encoding goes on even if the client cancels its request.
         let scrape = tokio::spawn(async move {
-            let _turn = turn;
+            let _permit = permit;
             router.handle(request, &connection).await
         });
         let failed = |_| reply::empty(StatusCode::INTERNAL_SERVER_ERROR);

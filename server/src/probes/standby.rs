@@ -1,8 +1,8 @@
 //! Responds to liveness probes on a client port while the client threads accept no connections.
 //!
-//! The probe thread then accepts them instead. It serves a first request that is a liveness probe
-//! in plain HTTP/1, and passes the connection on. Screening every connection would cost each of
-//! them a thread switch.
+//! The probe thread then accepts them instead. If a connection's first request is a liveness probe
+//! in plain HTTP/1, the probe thread serves it. It then hands the connection to the client threads.
+//! Inspecting every connection in this way would cost each of them a thread switch.
 
 use std::convert::Infallible;
 use std::io;
@@ -81,7 +81,7 @@ async fn accept(
         {
             let (standby, router) = (Arc::clone(&standby), Arc::clone(&router));
             tokio::spawn(async move {
-                if let Err(error) = screen(stream, slot, &standby, router).await {
+                if let Err(error) = serve_if_probe(stream, slot, &standby, router).await {
                     debug!(%error, "connection failed");
                 }
             });
@@ -90,7 +90,7 @@ async fn accept(
 }
 
 /// Serves the connection's first request if it is a probe, and passes the connection on.
-async fn screen(
+async fn serve_if_probe(
     stream: std::net::TcpStream,
     slot: OwnedSemaphorePermit,
     standby: &Standby,
@@ -109,7 +109,7 @@ async fn screen(
             return Ok(());
         }
     }
-    standby.pass_on(stream.into_std()?, slot);
+    standby.hand_to_primary(stream.into_std()?, slot);
     Ok(())
 }
 

@@ -21,7 +21,7 @@ use crate::http::member_watch;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for finding members through DNS or a discovery service.
-const NAMING_TIMEOUT: Duration = Duration::from_secs(3);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The retry interval while no member responds. While some member has no client URL yet, the
 /// interval doubles each time, because that member may never start.
@@ -30,10 +30,12 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The outcome of a refresh of the member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refresh {
-    Nobody,
+    /// No member returned a list.
+    Failed,
     /// The list was fetched, but some members have not published client URLs yet.
-    Some,
-    All,
+    Partial,
+    /// The list was fetched, and every member has a client URL.
+    Complete,
 }
 
 /// A source of URLs from which to fetch the member list.
@@ -43,7 +45,7 @@ enum MemberSources {
     /// The known peer URLs.
     Peers,
     /// The peer URLs from the flags, DNS or the discovery service.
-    Named,
+    Configured,
 }
 
 /// A member list, as returned by one member.
@@ -52,7 +54,7 @@ struct ListedMembers {
     version: Option<String>,
     is_quorate: bool,
     /// Every member has a client URL.
-    is_whole: bool,
+    is_complete: bool,
 }
 
 /// Keeps the proxy's member list current.
@@ -61,22 +63,23 @@ pub(super) struct Finder {
     cluster: Cluster,
     /// Whether the configured members are tried before the saved ones, so that an operator can
     /// redirect the proxy by changing its flags.
-    are_named: bool,
+    prefers_configured: bool,
     interval: Duration,
     known: MemberUrls,
     /// The version of `known`, if the members support long polls.
     version: Option<String>,
-    memory: PathBuf,
+    /// The file in which `known` is saved.
+    saved_path: PathBuf,
     throttle: LogThrottle<&'static str>,
 }
 
 impl Finder {
     /// Starts from the member list saved in the data directory, if there is one.
     pub(super) fn new(options: &Options) -> Self {
-        let memory = memory(&options.data_dir);
-        let known = match fs::read(&memory) {
+        let saved_path = saved_members_path(&options.data_dir);
+        let known = match fs::read(&saved_path) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
-                let path = memory.display();
+                let path = saved_path.display();
                 warn!(%path, %error,
                     "cannot read the saved member list; discovering members again");
                 MemberUrls::default()
@@ -85,7 +88,7 @@ impl Finder {
         };
         Self {
             cluster: options.cluster.clone(),
-            are_named: match options.cluster.way {
+            prefers_configured: match options.cluster.way {
                 BootstrapMethod::Dns { .. } => true,
                 BootstrapMethod::Listed => options.proxy.names_members,
                 BootstrapMethod::Discovery { .. } => false,
@@ -93,7 +96,7 @@ impl Finder {
             interval: options.proxy.refresh_interval,
             known,
             version: None,
-            memory,
+            saved_path,
             throttle: LogThrottle::default(),
         }
     }
@@ -103,32 +106,32 @@ impl Finder {
         let mut pause = PAUSE;
         loop {
             pause = match found {
-                Refresh::Nobody => PAUSE,
-                Refresh::Some => self.interval.min(2 * pause),
-                Refresh::All => self.interval,
+                Refresh::Failed => PAUSE,
+                Refresh::Partial => self.interval.min(2 * pause),
+                Refresh::Complete => self.interval,
             };
-            let (client, _) = proxy.callers();
+            let (client, _) = proxy.api_clients();
             let mut members = self.known.clients.clone();
-            members.retain(|url| !proxy.own.is_at(url));
+            members.retain(|url| !proxy.own.matches_url(url));
             let change = member_watch::next_change(&client, &members, self.version.as_deref());
             tokio::select! {
                 (urls, version) = change => {
-                    proxy.becomes(&urls.clients, true);
-                    self.remember(urls, Some(version));
+                    proxy.set_endpoints(&urls.clients, true);
+                    self.store(urls, Some(version));
                     continue;
                 }
                 () = sleep(pause) => {}
                 // Pause first, because many requests may exhaust the endpoints at once.
                 () = proxy.failover.exhausted.notified() => sleep(PAUSE.min(pause)).await,
             }
-            found = self.look(proxy).await;
+            found = self.refresh(proxy).await;
         }
     }
 
     /// Refreshes the member list once.
-    pub(super) async fn look(&mut self, proxy: &Proxy) -> Refresh {
-        let answer = match self.ask(proxy).await {
-            Ok(answer) => answer,
+    pub(super) async fn refresh(&mut self, proxy: &Proxy) -> Refresh {
+        let members = match self.query_sources(proxy).await {
+            Ok(members) => members,
             Err(reasons) => {
                 if self.throttle.allow("nobody") {
                     warn!(
@@ -137,52 +140,56 @@ impl Finder {
                         "cannot refresh the member list; using the known members and retrying"
                     );
                 }
-                return Refresh::Nobody;
+                return Refresh::Failed;
             }
         };
-        proxy.becomes(&answer.urls.clients, answer.is_quorate);
-        self.remember(answer.urls, answer.version);
-        if answer.is_whole {
-            Refresh::All
+        proxy.set_endpoints(&members.urls.clients, members.is_quorate);
+        self.store(members.urls, members.version);
+        if members.is_complete {
+            Refresh::Complete
         } else {
-            Refresh::Some
+            Refresh::Partial
         }
     }
 
     /// Stores the member list, on disk too if it changed.
-    fn remember(&mut self, urls: MemberUrls, version: Option<String>) {
+    fn store(&mut self, urls: MemberUrls, version: Option<String>) {
         self.version = version;
         if urls != self.known {
-            if let Err(error) = write(&self.memory, &urls) {
-                let path = self.memory.display();
+            if let Err(error) = write(&self.saved_path, &urls) {
+                let path = self.saved_path.display();
                 warn!(%path, %error, "cannot save the member list for the next start");
             }
             self.known = urls;
         }
     }
 
+    /// Tries each source of URLs in order, and returns the first member list.
+    ///
     /// # Errors
     ///
     /// The failure of each URL that was tried.
-    async fn ask(&self, proxy: &Proxy) -> Result<ListedMembers, Vec<String>> {
-        let (for_clients, for_peers) = proxy.callers();
+    async fn query_sources(&self, proxy: &Proxy) -> Result<ListedMembers, Vec<String>> {
+        let (for_clients, for_peers) = proxy.api_clients();
         let mut member_sources = [
             MemberSources::Clients,
             MemberSources::Peers,
-            MemberSources::Named,
+            MemberSources::Configured,
         ];
-        if self.are_named {
+        if self.prefers_configured {
             member_sources.rotate_right(1);
         }
         let mut reasons = Vec::new();
-        for these in member_sources {
-            let asked = match these {
+        for source in member_sources {
+            let result = match source {
                 MemberSources::Clients => query_all(&for_clients, self.known.clients.clone()).await,
                 MemberSources::Peers => query_all(&for_peers, self.known.peers.clone()).await,
-                MemberSources::Named => query_all(&for_peers, self.named().await).await,
+                MemberSources::Configured => {
+                    query_all(&for_peers, self.configured_urls().await).await
+                }
             };
-            match asked {
-                Ok(answer) => return Ok(answer),
+            match result {
+                Ok(members) => return Ok(members),
                 Err(more) => reasons.extend(more),
             }
         }
@@ -190,10 +197,10 @@ impl Finder {
     }
 
     /// The peer URLs from the flags, DNS or the discovery service.
-    async fn named(&self) -> Vec<String> {
-        let named = timeout(NAMING_TIMEOUT, bootstrap::peer_urls(&self.cluster)).await;
-        let late = |_| Err(format!("timed out after {NAMING_TIMEOUT:?}"));
-        named.unwrap_or_else(late).unwrap_or_else(|reason| {
+    async fn configured_urls(&self) -> Vec<String> {
+        let urls = timeout(DISCOVERY_TIMEOUT, bootstrap::peer_urls(&self.cluster)).await;
+        let timed_out = |_| Err(format!("timed out after {DISCOVERY_TIMEOUT:?}"));
+        urls.unwrap_or_else(timed_out).unwrap_or_else(|reason| {
             if self.throttle.allow("unnamed") {
                 warn!(reason, "no members found");
             }
@@ -203,7 +210,7 @@ impl Finder {
 }
 
 /// The path of the saved member list. Its location and format are those of etcd's proxy.
-pub(crate) fn memory(data_dir: &Path) -> PathBuf {
+pub(crate) fn saved_members_path(data_dir: &Path) -> PathBuf {
     data_dir.join("proxy/cluster")
 }
 
@@ -212,16 +219,16 @@ pub(crate) fn memory(data_dir: &Path) -> PathBuf {
 /// # Errors
 ///
 /// The failure of each URL.
-async fn query_all(caller: &ApiClient, urls: Vec<String>) -> Result<ListedMembers, Vec<String>> {
-    let mut asking = JoinSet::new();
+async fn query_all(client: &ApiClient, urls: Vec<String>) -> Result<ListedMembers, Vec<String>> {
+    let mut requests = JoinSet::new();
     for url in urls {
-        let caller = caller.clone();
-        asking.spawn(async move { ask(&caller, &url).await });
+        let client = client.clone();
+        requests.spawn(async move { fetch_members(&client, &url).await });
     }
     let mut reasons = Vec::new();
-    while let Some(asked) = asking.join_next().await {
-        match asked {
-            Ok(Ok(answer)) => return Ok(answer),
+    while let Some(result) = requests.join_next().await {
+        match result {
+            Ok(Ok(members)) => return Ok(members),
             Ok(Err(reason)) => reasons.push(reason),
             // The panic hook has already reported the panic.
             Err(_) => {}
@@ -235,19 +242,19 @@ async fn query_all(caller: &ApiClient, urls: Vec<String>) -> Result<ListedMember
 /// # Errors
 ///
 /// The request failed, or no member has a client URL.
-async fn ask(caller: &ApiClient, url: &str) -> Result<ListedMembers, String> {
+async fn fetch_members(client: &ApiClient, url: &str) -> Result<ListedMembers, String> {
     for path in ["/members", "/v2/members", "/admin/members"] {
         let url = format!("{}{path}", url.trim_end_matches('/'));
-        match caller.ask(Method::GET, &url, "", TIMEOUT).await {
-            Ok(answer) => {
-                let urls = MemberUrls::read(&answer.body);
+        match client.ask(Method::GET, &url, "", TIMEOUT).await {
+            Ok(response) => {
+                let urls = MemberUrls::read(&response.body);
                 // In a new cluster, the members may not have published their client URLs yet.
                 if !urls.clients.is_empty() {
                     return Ok(ListedMembers {
                         urls,
-                        version: answer.members_version,
-                        is_quorate: answer.is_quorate,
-                        is_whole: MemberUrls::are_whole(&answer.body),
+                        version: response.members_version,
+                        is_quorate: response.is_quorate,
+                        is_complete: MemberUrls::all_have_client_urls(&response.body),
                     });
                 }
             }

@@ -39,7 +39,7 @@ impl Proxy {
     /// Prepares a client's request for the members.
     pub(super) fn outgoing(&self, head: &Parts, body: Bytes) -> Outgoing {
         let mut headers = head.headers.clone();
-        strip(&mut headers);
+        strip_hop_by_hop(&mut headers);
         // The body is already buffered.
         headers.remove(header::EXPECT);
         headers.remove(header::CONTENT_LENGTH);
@@ -75,7 +75,7 @@ impl Proxy {
         };
         match self.failover.send(request).await {
             Ok(mut response) => {
-                strip(response.headers_mut());
+                strip_hop_by_hop(response.headers_mut());
                 // It names the member's port, not the proxy's.
                 response.headers_mut().remove(header::ALT_SVC);
                 response.map(|body| {
@@ -112,7 +112,7 @@ fn no_response(tried: usize) -> Reply {
 }
 
 /// Removes hop-by-hop headers.
-fn strip(headers: &mut HeaderMap) {
+fn strip_hop_by_hop(headers: &mut HeaderMap) {
     let named = headers.get_all(header::CONNECTION).iter();
     let named = named.filter_map(|names| names.to_str().ok());
     let named: Vec<HeaderName> = named

@@ -64,13 +64,13 @@ impl Counts {
     }
 
     /// Counts a received request.
-    pub(super) fn asked(&self, method: &Method) {
+    pub(super) fn received(&self, method: &Method) {
         let method = name(method);
         self.requests.get_or_create(&MethodLabel { method }).inc();
     }
 
     /// Counts a completed request.
-    pub(super) fn answered(&self, method: &Method, status: StatusCode) {
+    pub(super) fn completed(&self, method: &Method, status: StatusCode) {
         let (method, code) = (name(method), status.as_u16());
         let label = StatusLabel { code, method };
         self.handled.get_or_create(&label).inc();

@@ -46,13 +46,13 @@ use watches::Watches;
 
 #[doc(hidden)]
 pub use crate::http::body::{EventBody as Subscription, StreamedBody as Relayed};
-pub(crate) use discovery::memory;
+pub(crate) use discovery::saved_members_path;
 
 /// How long startup waits for the first member list before it serves clients anyway.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(5);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often the TLS files are checked for changes.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The v3 gateway paths that a read-only proxy forwards, although they use POST.
 const V3_READS: [&str; 11] = [
@@ -78,7 +78,7 @@ pub struct Proxy {
     enable_ui: bool,
     read_timeout: Option<Duration>,
     pub(crate) gatekeeper: AccessPolicy,
-    intake: BodyReader,
+    body_reader: BodyReader,
     failover: Arc<Failover>,
     /// Limits the requests in flight to members, each of which needs a connection.
     in_flight: Arc<Semaphore>,
@@ -109,13 +109,13 @@ impl Proxy {
     ) -> Result<(Arc<Self>, JoinSet<()>), ProxyError> {
         let proxy = Arc::new(Self::new(options, listening).map_err(ProxyError)?);
         let mut finder = Finder::new(options);
-        let looked = timeout(FIRST_TIMEOUT, finder.look(&proxy)).await;
-        let found = looked.unwrap_or(Refresh::Nobody);
+        let refreshed = timeout(STARTUP_TIMEOUT, finder.refresh(&proxy)).await;
+        let found = refreshed.unwrap_or(Refresh::Failed);
         let mut tasks = JoinSet::new();
         let following = Arc::clone(&proxy);
         tasks.spawn(async move { finder.follow(&following, found).await });
-        let renewing = Arc::clone(&proxy);
-        tasks.spawn(async move { renewing.renew().await });
+        let reloading = Arc::clone(&proxy);
+        tasks.spawn(async move { reloading.reload_tls().await });
         Ok((proxy, tasks))
     }
 
@@ -138,7 +138,7 @@ impl Proxy {
             enable_ui: options.extended().enable_ui,
             read_timeout: flags.read_timeout,
             gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
-            intake: BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX),
+            body_reader: BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX),
             failover: Arc::new(Failover::with_connector(
                 connector(&flags.for_clients)?,
                 flags.failure_wait,
@@ -168,7 +168,7 @@ impl Proxy {
 
     /// Charges the events of shared watches to the budget for clients.
     pub(crate) fn charge_events_to(&self, budget: &Arc<Budget>) {
-        self.watches.kept.charge_to(budget);
+        self.watches.buffered.charge_to(budget);
     }
 
     pub(crate) async fn respond_to<B>(self: &Arc<Self>, head: &Parts, body: B) -> Reply
@@ -178,9 +178,9 @@ impl Proxy {
         if let Some(refusal) = self.gatekeeper.refuse(head) {
             return reply::signed(refusal);
         }
-        self.counts.asked(&head.method);
+        self.counts.received(&head.method);
         let mut reply = self.serve(head, body).await;
-        self.counts.answered(&head.method, reply.status());
+        self.counts.completed(&head.method, reply.status());
         // The proxy's CORS policy applies, not the member's.
         for name in [
             header::ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -220,21 +220,21 @@ impl Proxy {
         if let Some(refusal) = v3_path.and_then(refusal) {
             return reply::signed(refusal);
         }
-        let changes = match v3_path {
+        let is_write = match v3_path {
             Some(path) => !V3_READS.contains(&path),
             None => head.method != Method::GET || is_discovery(path),
         };
-        if self.is_read_only && changes {
+        if self.is_read_only && is_write {
             return reply::signed(reply::empty(StatusCode::NOT_IMPLEMENTED));
         }
         match path {
             "/v2/config/local/proxy" => reply::signed(self.configuration(&head.method)),
             "/livez" => reply::signed(reply::full(StatusCode::OK, reply::TEXT, "ok\n")),
-            _ => self.forward_proposals(head, body).await,
+            _ => self.forward_or_watch(head, body).await,
         }
     }
 
-    async fn forward_proposals<B>(self: &Arc<Self>, head: &Parts, body: B) -> Reply
+    async fn forward_or_watch<B>(self: &Arc<Self>, head: &Parts, body: B) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
@@ -247,20 +247,20 @@ impl Proxy {
             let text = "httpproxy: a member's client URL leads back to this proxy";
             return reply::signed(Failure::new(StatusCode::LOOP_DETECTED, text).reply());
         }
-        let body = match self.intake.read_for(head, body).await {
+        let body = match self.body_reader.read_for(head, body).await {
             Ok(body) => body,
             Err(error) => return reply::signed(keys::refusal(&error.into())),
         };
         let request = self.outgoing(head, body);
-        let request_options = watches::shared(head);
-        let reply = match request_options {
-            Some(request_options) if self.failover.is_quorate() => {
-                self.watch(&request, request_options).await
+        let watch_request = watches::parse_shareable(head);
+        let reply = match watch_request {
+            Some(watch_request) if self.failover.is_quorate() => {
+                self.watch(&request, watch_request).await
             }
             Some(_) | None => self.forward(&request).await,
         };
         if reply.status().is_server_error()
-            && request_options.is_some_and(|request_options| request_options.form == Form::Events)
+            && watch_request.is_some_and(|watch_request| watch_request.form == Form::Events)
         {
             let error = Error::new(Code::Busy, "httpproxy: no member is reachable");
             return reply::signed(watch::put_off(&error));
@@ -287,15 +287,19 @@ impl Proxy {
     }
 
     /// The clients for the proxy's own requests: one for client URLs, one for peer URLs.
-    fn callers(&self) -> (ApiClient, ApiClient) {
-        let caller = |by: &Reloader<Connector>| ApiClient::by((*by.current()).clone());
-        (caller(&self.failover.connector), caller(&self.for_peers))
+    fn api_clients(&self) -> (ApiClient, ApiClient) {
+        let client = |connector: &Reloader<Connector>| {
+            ApiClient::from_client((*connector.current()).clone())
+        };
+        (client(&self.failover.connector), client(&self.for_peers))
     }
 
     /// Replaces the endpoints with `urls`, except those that point back at this proxy.
-    fn becomes(&self, urls: &[String], is_quorate: bool) {
-        let (own, others): (Vec<_>, Vec<_>) =
-            urls.iter().cloned().partition(|url| self.own.is_at(url));
+    fn set_endpoints(&self, urls: &[String], is_quorate: bool) {
+        let (own, others): (Vec<_>, Vec<_>) = urls
+            .iter()
+            .cloned()
+            .partition(|url| self.own.matches_url(url));
         if let Some(url) = own.first()
             && self.throttle.allow(url.clone())
         {
@@ -312,9 +316,9 @@ impl Proxy {
     }
 
     /// Reloads the TLS files periodically. Never returns.
-    async fn renew(self: Arc<Self>) {
+    async fn reload_tls(self: Arc<Self>) {
         loop {
-            sleep(LOOK_INTERVAL).await;
+            sleep(RELOAD_INTERVAL).await;
             let proxy = Arc::clone(&self);
             let refreshing = spawn_blocking(move || {
                 proxy.failover.connector.refresh();

@@ -4,36 +4,41 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use http::Uri;
 
-use crate::net::tcp::leads_back;
+use crate::net::tcp::points_to_self;
 
 /// The addresses of this process.
 #[derive(Debug)]
 pub(super) struct OwnAddresses {
     listening: Vec<SocketAddr>,
     /// `--advertise-client-urls`.
-    told: Vec<String>,
+    advertised: Vec<String>,
 }
 
 impl OwnAddresses {
-    pub(super) const fn new(listening: Vec<SocketAddr>, told: Vec<String>) -> Self {
-        Self { listening, told }
+    pub(super) const fn new(listening: Vec<SocketAddr>, advertised: Vec<String>) -> Self {
+        Self {
+            listening,
+            advertised,
+        }
     }
 
     /// Whether `url` points at this proxy, as when members advertise `http://localhost:2379`.
-    pub(super) fn is_at(&self, url: &str) -> bool {
-        if self.told.iter().any(|own| own == url) {
+    pub(super) fn matches_url(&self, url: &str) -> bool {
+        if self.advertised.iter().any(|own| own == url) {
             return true;
         }
-        let Some((host, port)) = place(url) else {
+        let Some((host, port)) = ip_and_port(url) else {
             return false;
         };
-        let place = SocketAddr::new(host, port);
-        self.listening.iter().any(|&own| leads_back(own, place))
+        let target = SocketAddr::new(host, port);
+        self.listening
+            .iter()
+            .any(|&own| points_to_self(own, target))
     }
 }
 
 /// The IP address and port of a URL whose host is an address or `localhost`.
-fn place(url: &str) -> Option<(IpAddr, u16)> {
+fn ip_and_port(url: &str) -> Option<(IpAddr, u16)> {
     let url: Uri = url.parse().ok()?;
     let host = url.host()?.trim_matches(['[', ']']);
     let host = match host {
@@ -48,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proxy_knows_where_it_is() {
+    fn the_proxy_recognizes_its_own_urls() {
         let listening = ["127.0.0.1:2379", "0.0.0.0:80", "[::1]:81"];
         let listening = listening.map(|address| address.parse().expect("an address"));
         let own = OwnAddresses::new(listening.to_vec(), vec!["http://proxy:2379".to_owned()]);
@@ -59,7 +64,7 @@ mod tests {
             "http://[::1]:81",
             "http://proxy:2379",
         ] {
-            assert!(own.is_at(url), "{url}");
+            assert!(own.matches_url(url), "{url}");
         }
         for url in [
             "http://127.0.0.1:2380",
@@ -68,7 +73,7 @@ mod tests {
             "http://member:2379",
             "http://localhost",
         ] {
-            assert!(!own.is_at(url), "{url}");
+            assert!(!own.matches_url(url), "{url}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One upstream watch and its subscribers.
+//! A [`Channel`]: one watch on a member, whose events the proxy fans out to its subscribers.
 //!
 //! Subscribers read a shared buffer of recent events at their own pace. One that falls behind the
 //! buffer continues on a dedicated upstream watch.
@@ -36,26 +36,26 @@ const EVENTS_MAX: usize = 1024;
 const BYTES_MAX: usize = 1 << 20;
 
 /// The limit on bytes in all channels. Above it, a channel that publishes drops its own events.
-const KEPT_MAX: usize = 256 << 20;
+const TOTAL_BYTES_MAX: usize = 256 << 20;
 
 /// The bytes buffered in all channels.
 #[derive(Debug, Default)]
-pub(super) struct KeptBytes(Mutex<Kept>);
+pub(super) struct BufferedBytes(Mutex<Buffered>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Buffered {
     bytes: usize,
-    /// Their charge, and the part of the budget that they may take.
+    /// The charge for these bytes in the client memory budget, and the most that it may reach.
     budget: Option<(Charge, usize)>,
 }
 
-impl KeptBytes {
+impl BufferedBytes {
     pub(super) fn charge_to(&self, budget: &Arc<Budget>) {
         self.lock().budget = Some((budget.shared_charge(), budget.total() / 4));
     }
 
     fn change(&self, change: impl FnOnce(usize) -> usize) {
-        let Kept { bytes, budget } = &mut *self.lock();
+        let Buffered { bytes, budget } = &mut *self.lock();
         *bytes = change(*bytes);
         if let Some((charge, _)) = budget {
             charge.resize(*bytes);
@@ -63,11 +63,11 @@ impl KeptBytes {
     }
 
     fn is_excessive(&self) -> bool {
-        let Kept { bytes, budget } = &*self.lock();
-        *bytes > KEPT_MAX || budget.as_ref().is_some_and(|(_, limit)| bytes > limit)
+        let Buffered { bytes, budget } = &*self.lock();
+        *bytes > TOTAL_BYTES_MAX || budget.as_ref().is_some_and(|(_, limit)| bytes > limit)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, Buffered> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -77,10 +77,10 @@ impl KeptBytes {
 pub(super) struct Channel {
     pub(super) topic: Topic,
     /// Notified when the last subscriber leaves, or when the watch starts without any.
-    left: Notify,
+    became_idle: Notify,
     /// Whether a member accepted the upstream watch.
-    begun: SetOnce<bool>,
-    kept: Arc<KeptBytes>,
+    accepted: SetOnce<bool>,
+    buffered: Arc<BufferedBytes>,
     state: Mutex<State>,
 }
 
@@ -91,37 +91,37 @@ struct State {
     recent: VecDeque<(u64, Bytes)>,
     bytes: usize,
     /// The subscribers, by ID.
-    clients: BTreeMap<u64, Listener>,
+    clients: BTreeMap<u64, Subscriber>,
     /// The last subscriber ID that was assigned.
-    came: u64,
+    last_id: u64,
     /// Since when the established watch has had no subscribers.
     idle_since: Option<Instant>,
     is_over: bool,
 }
 
 #[derive(Debug, Default)]
-struct Listener {
+struct Subscriber {
     /// Set while the subscriber has read everything and is waiting.
     waker: Option<Waker>,
     /// The subscriber has received all its events below this index, which advances even while there
     /// are none.
-    settled: u64,
+    caught_up_to: u64,
 }
 
 impl Channel {
     /// Creates a channel for the events from index `from` on. The upstream watch is not started.
-    pub(super) fn new(topic: Topic, from: u64, kept: Arc<KeptBytes>) -> Self {
+    pub(super) fn new(topic: Topic, from: u64, buffered: Arc<BufferedBytes>) -> Self {
         Self {
             topic,
-            left: Notify::new(),
-            begun: SetOnce::new(),
-            kept,
+            became_idle: Notify::new(),
+            accepted: SetOnce::new(),
+            buffered,
             state: Mutex::new(State {
                 from,
                 recent: VecDeque::new(),
                 bytes: 0,
                 clients: BTreeMap::new(),
-                came: 0,
+                last_id: 0,
                 idle_since: None,
                 is_over: false,
             }),
@@ -144,19 +144,19 @@ impl Channel {
     }
 
     /// Records that a member has accepted the upstream watch.
-    pub(super) fn begin(&self) {
+    pub(super) fn mark_accepted(&self) {
         // Hold the lock, so that the first subscriber clears `idle_since` after it is set here.
         let mut state = self.state();
         // Later calls have no effect.
-        if self.begun.set(true).is_ok() {
+        if self.accepted.set(true).is_ok() {
             state.idle_since = Some(Instant::now());
-            self.left.notify_one();
+            self.became_idle.notify_one();
         }
     }
 
     /// Waits until the upstream watch is accepted or fails, and returns whether it was accepted.
-    pub(super) async fn is_taken(&self) -> bool {
-        *self.begun.wait().await
+    pub(super) async fn wait_accepted(&self) -> bool {
+        *self.accepted.wait().await
     }
 
     /// Ends the channel. Remaining subscribers continue on dedicated watches.
@@ -164,14 +164,14 @@ impl Channel {
         let mut state = self.state();
         state.is_over = true;
         state.wake();
-        let _ = self.begun.set(false);
+        let _ = self.accepted.set(false);
     }
 
     /// Waits until the channel has had no subscribers for `LINGER`, and then ends it.
-    pub(super) async fn idle_since(&self) {
+    pub(super) async fn end_when_idle(&self) {
         loop {
             let Some(since) = self.state().idle_since else {
-                self.left.notified().await;
+                self.became_idle.notified().await;
                 continue;
             };
             sleep_until(since + LINGER).await;
@@ -179,7 +179,7 @@ impl Channel {
             // A subscriber may have come and gone during the sleep.
             if state.idle_since == Some(since) {
                 state.is_over = true;
-                self.forget_all(&mut state);
+                self.clear_buffer(&mut state);
                 return;
             }
         }
@@ -189,53 +189,53 @@ impl Channel {
     pub(super) fn publish(&self, index: u64, event: Bytes) {
         let mut state = self.state();
         state.bytes += event.len();
-        self.kept.change(|kept| kept + event.len());
+        self.buffered.change(|buffered| buffered + event.len());
         state.recent.push_back((index, event));
         while state.recent.len() > EVENTS_MAX
             || state.bytes > BYTES_MAX && state.recent.len() > 1
-            || self.kept.is_excessive() && !state.recent.is_empty()
+            || self.buffered.is_excessive() && !state.recent.is_empty()
         {
-            self.forget(&mut state);
+            self.drop_oldest(&mut state);
         }
         state.wake();
     }
 
     /// Handles a progress notification: no more events will arrive below `next`. If all subscribers
     /// are caught up, the buffer is freed rather than kept for returning clients.
-    pub(super) fn rest(&self, next: u64) {
+    pub(super) fn on_progress(&self, next: u64) {
         let mut state = self.state();
-        let mut all_wait = true;
+        let mut all_caught_up = true;
         for client in state.clients.values_mut() {
             if client.waker.is_some() {
-                client.settled = next;
+                client.caught_up_to = next;
             } else {
-                all_wait = false;
+                all_caught_up = false;
             }
         }
-        if all_wait {
-            self.forget_all(&mut state);
+        if all_caught_up {
+            self.clear_buffer(&mut state);
         }
     }
 
     /// The index at which `client` resumes after reading everything below `next`. It skips idle
     /// periods, because history may no longer reach back to `next`.
-    fn resume(&self, client: u64, next: u64) -> u64 {
+    fn resume_index(&self, client: u64, next: u64) -> u64 {
         let state = self.state();
         let client = state.clients.get(&client);
-        client.map_or(next, |client| client.settled.max(next))
+        client.map_or(next, |client| client.caught_up_to.max(next))
     }
 
-    fn forget_all(&self, state: &mut State) {
+    fn clear_buffer(&self, state: &mut State) {
         while !state.recent.is_empty() {
-            self.forget(state);
+            self.drop_oldest(state);
         }
     }
 
     /// Drops the oldest event.
-    fn forget(&self, state: &mut State) {
+    fn drop_oldest(&self, state: &mut State) {
         let (index, event) = state.recent.pop_front().expect("one of several");
         state.bytes -= event.len();
-        self.kept.change(|kept| kept - event.len());
+        self.buffered.change(|buffered| buffered - event.len());
         state.from = index + 1;
     }
 
@@ -245,23 +245,23 @@ impl Channel {
         self: Arc<Self>,
         proxy: &Arc<Proxy>,
         since: u64,
-        request_options: WatchRequest,
+        watch_request: WatchRequest,
     ) -> Option<Subscription> {
         let mut state = self.state();
         if state.is_over || since < state.from {
             return None;
         }
-        state.came += 1;
-        let client = state.came;
-        state.clients.insert(client, Listener::default());
+        state.last_id += 1;
+        let client = state.last_id;
+        state.clients.insert(client, Subscriber::default());
         state.idle_since = None;
         drop(state);
-        let opening = || event_stream::opening(&event_stream::position(before(since)));
+        let opening = || event_stream::opening(&event_stream::position(last_id_before(since)));
         Some(Subscription {
-            opening: (request_options.form == Form::Events).then(opening),
+            opening: (watch_request.form == Form::Events).then(opening),
             next: since,
-            request_options,
-            heartbeat: request_options.form.heartbeat(request_options.heartbeat),
+            watch_request,
+            heartbeat: watch_request.form.heartbeat(watch_request.heartbeat),
             is_over: false,
             source: Source::Shared { client },
             channel: self,
@@ -269,16 +269,16 @@ impl Channel {
         })
     }
 
-    fn leave(&self, client: u64) {
+    fn unsubscribe(&self, client: u64) {
         let mut state = self.state();
         state.clients.remove(&client);
         if state.clients.is_empty() {
             if state.is_over {
                 // Subscribers that moved to dedicated watches keep the channel alive.
-                self.forget_all(&mut state);
+                self.clear_buffer(&mut state);
             }
             state.idle_since = Some(Instant::now());
-            self.left.notify_one();
+            self.became_idle.notify_one();
         }
     }
 
@@ -305,7 +305,7 @@ impl Channel {
 impl Drop for Channel {
     fn drop(&mut self) {
         let bytes = self.state().bytes;
-        self.kept.change(|kept| kept - bytes);
+        self.buffered.change(|buffered| buffered - bytes);
     }
 }
 
@@ -320,7 +320,7 @@ impl State {
 }
 
 /// The position to report to a client that resumes at `next`.
-const fn before(next: u64) -> V2Index {
+const fn last_id_before(next: u64) -> V2Index {
     V2Index(next.saturating_sub(1))
 }
 
@@ -331,7 +331,7 @@ pub(super) struct Subscription {
     opening: Option<Bytes>,
     /// The lowest index that has not been delivered.
     next: u64,
-    request_options: WatchRequest,
+    watch_request: WatchRequest,
     heartbeat: Option<Heartbeat>,
     is_over: bool,
     source: Source,
@@ -345,13 +345,13 @@ enum Source {
     /// The shared channel, under this subscriber ID.
     Shared { client: u64 },
     /// A dedicated watch that is being requested from a member.
-    Asking(JoinSet<Reply>),
+    Connecting(JoinSet<Reply>),
     /// An established dedicated watch.
-    Own(Body),
+    Dedicated(Body),
 }
 
 impl Subscription {
-    fn cut(&mut self) -> Poll<Option<Result<Bytes, Aborted>>> {
+    fn abort(&mut self) -> Poll<Option<Result<Bytes, Aborted>>> {
         self.is_over = true;
         Poll::Ready(Some(Err(Aborted)))
     }
@@ -366,23 +366,23 @@ impl Subscription {
             return Poll::Pending;
         };
         ready!(heartbeat.poll(context));
-        Poll::Ready(Some(Ok(match self.request_options.form {
+        Poll::Ready(Some(Ok(match self.watch_request.form {
             Form::Poll | Form::Documents => EMPTY_LINE,
             Form::Events => {
-                let next = self.channel.resume(client, self.next);
-                event_stream::heartbeat(before(next))
+                let next = self.channel.resume_index(client, self.next);
+                event_stream::heartbeat(last_id_before(next))
             }
         })))
     }
 
-    fn go_alone(&mut self, client: u64) {
-        let next = self.channel.resume(client, self.next);
-        let request = self.channel.topic.request(next, self.request_options);
+    fn switch_to_dedicated_watch(&mut self, client: u64) {
+        let next = self.channel.resume_index(client, self.next);
+        let request = self.channel.topic.request(next, self.watch_request);
         let proxy = Arc::clone(&self.proxy);
-        let mut asking = JoinSet::new();
-        asking.spawn(async move { proxy.forward(&request).await });
-        self.source = Source::Asking(asking);
-        self.channel.leave(client);
+        let mut connecting = JoinSet::new();
+        connecting.spawn(async move { proxy.forward(&request).await });
+        self.source = Source::Connecting(connecting);
+        self.channel.unsubscribe(client);
     }
 }
 
@@ -401,30 +401,30 @@ impl EventSource for Subscription {
                     match self.channel.poll(client, self.next, context) {
                         Poll::Ready(Some((index, event))) => {
                             self.next = index + 1;
-                            self.is_over = self.request_options.form == Form::Poll;
+                            self.is_over = self.watch_request.form == Form::Poll;
                             if let Some(heartbeat) = &mut self.heartbeat {
                                 heartbeat.sent();
                             }
-                            return Poll::Ready(Some(Ok(self.request_options.form.shape(event))));
+                            return Poll::Ready(Some(Ok(self.watch_request.form.convert(event))));
                         }
-                        Poll::Ready(None) => self.go_alone(client),
+                        Poll::Ready(None) => self.switch_to_dedicated_watch(client),
                         Poll::Pending => return self.poll_heartbeat(client, context),
                     }
                 }
-                Source::Asking(asking) => {
-                    let reply = match ready!(asking.poll_join_next(context)) {
+                Source::Connecting(connecting) => {
+                    let reply = match ready!(connecting.poll_join_next(context)) {
                         Some(Ok(reply)) if index(&reply).is_some() => reply,
-                        _ => return self.cut(),
+                        _ => return self.abort(),
                     };
-                    self.source = Source::Own(reply.into_body());
+                    self.source = Source::Dedicated(reply.into_body());
                 }
-                Source::Own(body) => match ready!(Pin::new(body).poll_frame(context)) {
+                Source::Dedicated(body) => match ready!(Pin::new(body).poll_frame(context)) {
                     Some(Ok(frame)) => {
                         if let Ok(bytes) = frame.into_data() {
                             return Poll::Ready(Some(Ok(bytes)));
                         }
                     }
-                    Some(Err(Aborted)) => return self.cut(),
+                    Some(Err(Aborted)) => return self.abort(),
                     None => self.is_over = true,
                 },
             }
@@ -439,7 +439,7 @@ impl EventSource for Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         if let Source::Shared { client } = self.source {
-            self.channel.leave(client);
+            self.channel.unsubscribe(client);
         }
     }
 }

@@ -15,7 +15,7 @@ use quorate_client::{Outgoing, ResumingWatch, WatchUpdate, etcd_index};
 use quorate_core::store::Path;
 
 use super::Proxy;
-use super::shared_watch::{Channel, KeptBytes};
+use super::shared_watch::{BufferedBytes, Channel};
 use crate::http::body::{Body, EventBody};
 use crate::http::reply::Reply;
 use crate::v2::event_stream;
@@ -42,7 +42,7 @@ pub(super) struct Topic {
 #[derive(Debug, Default)]
 pub(super) struct Watches {
     topics: Mutex<BTreeMap<Topic, Vec<Arc<Channel>>>>,
-    pub(super) kept: Arc<KeptBytes>,
+    pub(super) buffered: Arc<BufferedBytes>,
 }
 
 /// The parameters of a client's watch request.
@@ -57,7 +57,7 @@ pub(super) struct WatchRequest {
 }
 
 /// Parses a request that is a watch and can be shared. Returns `None` for any other.
-pub(super) fn shared(head: &Parts) -> Option<WatchRequest> {
+pub(super) fn parse_shareable(head: &Parts) -> Option<WatchRequest> {
     let path = head.uri.path();
     let is_plain = head.method == Method::GET
         && path.starts_with("/v2/keys")
@@ -90,18 +90,19 @@ impl Proxy {
     pub(super) async fn watch(
         self: &Arc<Self>,
         request: &Outgoing,
-        request_options: WatchRequest,
+        watch_request: WatchRequest,
     ) -> Reply {
-        let topic = Topic::new(request, request_options.recursive);
-        let is_browser = request_options.form == Form::Events;
-        let mut beginning = if is_browser {
-            topic.watched(request_options.since, "")
+        let topic = Topic::new(request, watch_request.recursive);
+        let is_browser = watch_request.form == Form::Events;
+        // Let a member authorize the client and report the current index, without sending events.
+        let mut initial_request = if is_browser {
+            topic.build_request(watch_request.since, "")
         } else {
             request.clone()
         };
         let none = HeaderValue::from_static("none");
-        beginning.headers.insert(headers::EVENTS, none);
-        let mut reply = self.forward(&beginning).await;
+        initial_request.headers.insert(headers::EVENTS, none);
+        let mut reply = self.forward(&initial_request).await;
         let Some(index) = index(&reply) else {
             // Repeat the original request, so that the member formats the error as an event stream.
             return if is_browser && reply.status().is_client_error() {
@@ -113,10 +114,10 @@ impl Proxy {
         // Only the headers are needed. Dropping the body frees the upstream connection.
         reply = reply.map(|_| Body::Empty);
         let next = index + 1;
-        let since = request_options.since.unwrap_or(next);
+        let since = watch_request.since.unwrap_or(next);
         // A watch for a future index shares the channel that starts at the current one.
         let channel = self.channel(topic, since.min(next)).await;
-        let subscribe = |channel: Arc<Channel>| channel.subscribe(self, since, request_options);
+        let subscribe = |channel: Arc<Channel>| channel.subscribe(self, since, watch_request);
         match channel.and_then(subscribe) {
             Some(subscription) => {
                 let fields = reply.headers_mut();
@@ -144,8 +145,8 @@ impl Proxy {
                 Some(channel) => Arc::clone(channel),
                 None if channels.len() >= CHANNELS_MAX => return None,
                 None => {
-                    let kept = Arc::clone(&self.watches.kept);
-                    let channel = Arc::new(Channel::new(topic, since, kept));
+                    let buffered = Arc::clone(&self.watches.buffered);
+                    let channel = Arc::new(Channel::new(topic, since, buffered));
                     channels.push(Arc::clone(&channel));
                     let upstream_watch = UpstreamWatch {
                         proxy: Arc::clone(self),
@@ -153,15 +154,15 @@ impl Proxy {
                     };
                     tokio::spawn(async move {
                         tokio::select! {
-                            () = upstream_watch.keep() => {}
-                            () = upstream_watch.channel.idle_since() => {}
+                            () = upstream_watch.run() => {}
+                            () = upstream_watch.channel.end_when_idle() => {}
                         }
                     });
                     channel
                 }
             }
         };
-        channel.is_taken().await.then_some(channel)
+        channel.wait_accepted().await.then_some(channel)
     }
 }
 
@@ -178,7 +179,7 @@ struct UpstreamWatch {
 
 impl UpstreamWatch {
     /// Publishes events to the channel until the watch cannot continue.
-    async fn keep(&self) {
+    async fn run(&self) {
         let Ok(_permit) = self.proxy.in_flight.try_acquire() else {
             return;
         };
@@ -194,8 +195,8 @@ impl UpstreamWatch {
             match update {
                 WatchUpdate::Event(index, event) => channel.publish(index, event),
                 WatchUpdate::Progress(next) => {
-                    channel.begin();
-                    channel.rest(next);
+                    channel.mark_accepted();
+                    channel.on_progress(next);
                 }
             }
         }
@@ -205,7 +206,7 @@ impl UpstreamWatch {
 impl Drop for UpstreamWatch {
     fn drop(&mut self) {
         self.channel.end();
-        self.proxy.watches.forget(&self.channel);
+        self.proxy.watches.remove_channel(&self.channel);
     }
 }
 
@@ -223,23 +224,23 @@ impl Topic {
     }
 
     /// The request for a client's dedicated watch, from the index `since` on.
-    pub(super) fn request(&self, since: u64, request_options: WatchRequest) -> Outgoing {
-        let mut more = format!("&stream={}", request_options.form == Form::Documents);
-        if let Some(heartbeat) = request_options.heartbeat {
-            more.push_str(&format!("&heartbeat={}", heartbeat.as_secs()));
+    pub(super) fn request(&self, since: u64, watch_request: WatchRequest) -> Outgoing {
+        let mut extra_query = format!("&stream={}", watch_request.form == Form::Documents);
+        if let Some(heartbeat) = watch_request.heartbeat {
+            extra_query.push_str(&format!("&heartbeat={}", heartbeat.as_secs()));
         }
-        let mut request = self.watched(Some(since), &more);
-        if request_options.form == Form::Events {
+        let mut request = self.build_request(Some(since), &extra_query);
+        if watch_request.form == Form::Events {
             request.headers.insert(header::ACCEPT, event_stream::TYPE);
         }
         request
     }
 
-    fn watched(&self, since: Option<u64>, more: &str) -> Outgoing {
+    fn build_request(&self, since: Option<u64>, extra_query: &str) -> Outgoing {
         let Self {
             path, recursive, ..
         } = self;
-        let mut target = format!("{path}?wait=true&recursive={recursive}{more}");
+        let mut target = format!("{path}?wait=true&recursive={recursive}{extra_query}");
         if let Some(since) = since {
             target.push_str(&format!("&waitIndex={since}"));
         }
@@ -259,7 +260,7 @@ impl Watches {
         self.topics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn forget(&self, channel: &Arc<Channel>) {
+    fn remove_channel(&self, channel: &Arc<Channel>) {
         let mut topics = self.lock();
         if let Some(channels) = topics.get_mut(&channel.topic) {
             channels.retain(|one| !Arc::ptr_eq(one, channel));

@@ -126,7 +126,8 @@ impl Drop for PendingRecord<'_> {
             if let Some((name, value)) = effect {
                 result[name] = value;
             }
-            // The query of an export selects its data. Any other may hold a value.
+            // Only the query of an export is logged, because it selects the data. Others may hold
+            // values.
             let query = self.head.uri.query().filter(|_| self.kind == Kind::Export);
             Details {
                 user: self.user(),

@@ -1,4 +1,5 @@
-//! Applies the memory budget to the requests of a proxy, and of a member other than v3 calls.
+//! Charges requests and responses to the client memory budget: all those of a proxy, and those of a
+//! member other than v3 calls.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ const UNCHARGED_BYTES_MAX: usize = 4 << 10;
 /// The state of an HTTP/2 or HTTP/3 stream whose response waits for the client.
 const STREAM_BYTES: usize = 2 << 10;
 
-/// A proxy's connection to a member, for one request.
+/// The memory of a proxy's connection to a member, for one request.
 const UPSTREAM_BYTES: usize = 16 << 10;
 
 /// Opens the request's [`Account`]. A proxy has no `app`.
@@ -120,7 +121,8 @@ impl http_body::Body for ChargedRelay {
     }
 }
 
-/// A v2 watch costs as much as its request, because watchers share their encoded events.
+/// Keeps the request's account open while a v2 watch runs. Its events need no further charge,
+/// because watchers share their encoding.
 #[derive(Debug)]
 struct ChargedWatch {
     events: Box<EventBody>,

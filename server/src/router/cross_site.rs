@@ -15,12 +15,12 @@ use crate::http::reply::{self, Reply};
 
 impl Router {
     /// Returns the refusal of a cross-site request, or prepares it for its handler.
-    pub(super) async fn screen(
+    pub(super) async fn check_cross_site(
         &self,
         head: &mut Parts,
         body: &mut impl RequestBody,
     ) -> Option<Reply> {
-        // Browsers send a host's cookies to all of its ports, so their presence is no mistake.
+        // Browsers send a host's cookies to all of its ports, so cookies are dropped, not refused.
         head.headers.remove(header::COOKIE);
         let refusal = match self.access_policy().await {
             Some(policy) => reply::signed(policy.refuse_cross_site(head, self.route(head))?),

@@ -51,7 +51,7 @@ pub struct Router {
     security_log: Arc<SecurityLog>,
     pod: Option<Arc<Pod>>,
     budget: Arc<Budget>,
-    /// The metrics ports have a part of their own, so that other clients cannot fail a probe.
+    /// The metrics ports have their own budget, so that other clients cannot make a probe fail.
     metrics_budget: Arc<Budget>,
 }
 
@@ -112,7 +112,7 @@ impl Router {
             starting: Some(Arc::new(Starting::new(options))),
             security_log: Arc::new(SecurityLog::open(audit_file)?),
             pod,
-            budget: Budget::without(limit, set_aside),
+            budget: Budget::with_set_aside(limit, set_aside),
             metrics_budget: Budget::new(for_metrics),
             ..Self::new()
         })
@@ -140,7 +140,7 @@ impl Router {
     pub fn for_metrics(&self) -> Self {
         Self {
             budget: Arc::clone(&self.metrics_budget),
-            ..self.of(Audience::Scrapers)
+            ..self.with_audience(Audience::Scrapers)
         }
     }
 
@@ -148,10 +148,10 @@ impl Router {
     /// `common_name`, it requires a client certificate with that name.
     #[must_use]
     pub fn for_peers(&self, common_name: Option<String>) -> Self {
-        self.of(Audience::Peers(common_name))
+        self.with_audience(Audience::Peers(common_name))
     }
 
-    fn of(&self, audience: Audience) -> Self {
+    fn with_audience(&self, audience: Audience) -> Self {
         Self {
             audience,
             ..self.clone()
@@ -161,7 +161,7 @@ impl Router {
     /// Starts serving requests. A member opened this way has no v3 API and no memory budget.
     ///
     /// # Panics
-    /// The second time.
+    /// If the router is already open.
     pub fn open(&self, backend: Backend) {
         self.set(match backend {
             Backend::Member(app) => Opened::Member {
@@ -212,9 +212,9 @@ impl Router {
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         let (head, mut body) = request.into_parts();
-        let waits = head.headers.contains_key(header::EXPECT);
-        let reply = self.answer(head, &mut body, connection).await;
-        if !waits {
+        let expects_continue = head.headers.contains_key(header::EXPECT);
+        let reply = self.dispatch(head, &mut body, connection).await;
+        if !expects_continue {
             pass_over(&mut body).await;
         }
         reply
@@ -239,7 +239,7 @@ impl Router {
         Err(reply::signed(starting.respond(head, is_client).await).into())
     }
 
-    async fn answer<B>(&self, mut head: Parts, body: B, connection: Option<&Connection>) -> Reply
+    async fn dispatch<B>(&self, mut head: Parts, body: B, connection: Option<&Connection>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
@@ -353,7 +353,7 @@ impl Handler for Router {
     async fn handle(&self, request: Request<impl RequestBody>, connection: &Connection) -> Reply {
         let (mut head, mut body) = request.into_parts();
         if is_cross_site(&head)
-            && let Some(refusal) = Box::pin(self.screen(&mut head, &mut body)).await
+            && let Some(refusal) = Box::pin(self.check_cross_site(&mut head, &mut body)).await
         {
             return refusal;
         }

@@ -54,10 +54,10 @@ impl App {
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        let mut progress = RequestTimer::begin();
-        let reply = self.route(head, body, enabled, &mut progress).await;
+        let mut timer = RequestTimer::begin();
+        let reply = self.route(head, body, enabled, &mut timer).await;
         if !matches!(reply.body(), Body::Watch(_)) {
-            let times = progress.end();
+            let times = timer.end();
             self.counts.request(reply.status(), &times);
             // Probes are slow whenever there is no leader, and their responses already report that.
             if !health::is_probe(head.uri.path()) {
@@ -72,7 +72,7 @@ impl App {
         head: &Parts,
         body: B,
         enabled: Enabled,
-        progress: &mut RequestTimer,
+        timer: &mut RequestTimer,
     ) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -93,7 +93,7 @@ impl App {
             return reply::not_found();
         }
         if let Some(key) = below(&path, b"/v2/keys") {
-            return keys::serve(self, head, key, body, progress).await;
+            return keys::serve(self, head, key, body, timer).await;
         }
         if let Some(rest) = below(&path, b"/v2/members").or(below(&path, b"/admin/members")) {
             // The v2 API lists the members to anyone. Without it, v3's rule applies.
@@ -124,7 +124,7 @@ impl App {
             b"/v2/stats/self" => stats::member(self, &head.method).await,
             b"/v2/stats/store" => stats::store(self, &head.method).await,
             b"/v2/stats/leader" => stats::leader(self, &head.method).await,
-            b"/new" => token::serve(self, head, progress).await,
+            b"/new" => token::serve(self, head, timer).await,
             b"/version" => version::serve_for(&head.method, version::is_v3_active(&self.node)),
             b"/health" => self.probe(head).await,
             b"/metrics" => metrics::serve_charged(self, head).await,

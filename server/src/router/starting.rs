@@ -17,8 +17,8 @@ use crate::http::reply::{self, Reply};
 use crate::telemetry::process::ProcessMetrics;
 use crate::{telemetry, version};
 
-/// Requests still wait this long after launch. An ordinary start is over by then, and scripts that
-/// poll `/version` find the member ready.
+/// For this long after launch, these endpoints wait for the member too. An ordinary start is over
+/// by then, so scripts that poll `/version` find the member ready.
 const ORDINARY_START: Duration = Duration::from_secs(1);
 
 /// The endpoints that need no member.

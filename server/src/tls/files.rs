@@ -75,7 +75,7 @@ impl Files {
 
     /// Warns about defects that clients may reject. The certificate is still used, because some
     /// clients do not verify it and it can be replaced without a restart.
-    fn warn_of(&self, file: &PemFile, cert: &CertificateDer<'_>) {
+    fn warn_about_defects(&self, file: &PemFile, cert: &CertificateDer<'_>) {
         let Ok((_, parsed)) = x509_parser::parse_x509_certificate(cert) else {
             return;
         };
@@ -151,7 +151,7 @@ impl Source for Files {
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
-        self.warn_of(&read.cert, &cert);
+        self.warn_about_defects(&read.cert, &cert);
         Ok(Serving {
             config: Arc::new(config),
             cert,

@@ -38,17 +38,18 @@ use refusal::Refusal;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 thread_local! {
-    /// Places in the scheduler's queue for handshakes that are about to sign. A signature takes
-    /// milliseconds, so a burst of new clients would otherwise delay the others by seconds. Each
-    /// thread has its own, so that stalled client threads cannot hold up the probe thread.
-    static SIGNING_TURNS: Arc<Semaphore> = Arc::new(Semaphore::new(16));
+    /// Limits how many handshakes that are about to sign may be in the scheduler's run queue. A
+    /// signature takes milliseconds, so a burst of new clients would otherwise delay the others by
+    /// seconds. Each thread has its own limit, so that stalled client threads cannot hold up the
+    /// probe thread.
+    static SIGNING_PERMITS: Arc<Semaphore> = Arc::new(Semaphore::new(16));
 }
 
 /// How long to keep a refused connection open, so that the client can read the alert.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often the TLS files are checked for changes.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The ALPN name of HTTP/2.
 const H2: &[u8] = b"h2";
@@ -129,22 +130,22 @@ impl Tls {
     }
 
     /// Reloads the files periodically, and at once on SIGHUP if `handles_sighup`.
-    pub(crate) async fn refresh_for_ever(self: Arc<Self>, handles_sighup: bool) {
-        let mut ticks = interval(LOOK_INTERVAL);
+    pub(crate) async fn reload_forever(self: Arc<Self>, handles_sighup: bool) {
+        let mut ticks = interval(RELOAD_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut asked = handles_sighup
+        let mut sighup = handles_sighup
             .then(|| signal(SignalKind::hangup()).ok())
             .flatten();
         loop {
-            let asked = async {
-                match &mut asked {
-                    Some(asked) => asked.recv().await,
+            let sighup = async {
+                match &mut sighup {
+                    Some(sighup) => sighup.recv().await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 _ = ticks.tick() => {}
-                _ = asked => {}
+                _ = sighup => {}
             }
             let tls = Arc::clone(&self);
             // The panic hook has already reported any panic.
@@ -156,34 +157,35 @@ impl Tls {
     /// the client and logged.
     pub(crate) async fn accept(&self, stream: Stream) -> Option<Secured> {
         // This fails if the client has already disconnected.
-        let [here, client] = stream.ips().ok()?;
-        match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, here)).await {
+        let [local_ip, client] = stream.ips().ok()?;
+        match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, local_ip)).await {
             Ok(Ok(secured)) => return Some(secured),
-            Ok(Err(refusal)) => self.tell(client, &refusal),
-            Err(_) => self.tell(client, &Refusal::slow(HANDSHAKE_TIMEOUT)),
+            Ok(Err(refusal)) => self.log_failure(client, &refusal),
+            Err(_) => self.log_failure(client, &Refusal::slow(HANDSHAKE_TIMEOUT)),
         }
         None
     }
 
-    async fn handshake(&self, stream: Stream, here: IpAddr) -> Result<Secured, Refusal> {
+    async fn handshake(&self, stream: Stream, local_ip: IpAddr) -> Result<Secured, Refusal> {
         let audience = self.files.source().audience;
         let broken = |error: io::Error| Refusal::new(&error, audience, None);
-        let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
-        let begun = begun.map_err(broken)?;
+        let started = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
+        let started = started.map_err(broken)?;
         // SNI never carries an IP address, so without it the client expects the local address.
-        let asked = begun.client_hello().server_name().map(str::to_owned);
-        let asked = asked.unwrap_or_else(|| here.to_string());
-        let turn = SIGNING_TURNS.with(Arc::clone).acquire_owned().await;
+        let server_name = started.client_hello().server_name().map(str::to_owned);
+        let server_name = server_name.unwrap_or_else(|| local_ip.to_string());
+        let permit = SIGNING_PERMITS.with(Arc::clone).acquire_owned().await;
         yield_now().await;
-        // The signature is made before the next suspension. Slow clients hold no turn.
-        drop(turn);
+        // The signature is made before the task next yields, so the permit can go now. A slow
+        // client therefore never holds one.
+        drop(permit);
         let serving = self.files.current();
-        let finishing = begun.into_stream(Arc::clone(&serving.config));
+        let finishing = started.into_stream(Arc::clone(&serving.config));
         let stream = match finishing.into_fallible().await {
             Ok(stream) => stream,
             Err((error, stream)) => {
-                let refusal = Refusal::new(&error, audience, Some((&asked, &serving.cert)));
-                part(stream).await;
+                let refusal = Refusal::new(&error, audience, Some((&server_name, &serving.cert)));
+                close_after_alert(stream).await;
                 return Err(refusal);
             }
         };
@@ -204,23 +206,30 @@ impl Tls {
         Some(CommonName(common_name(cert).unwrap_or_default().into()))
     }
 
-    fn tell(&self, client: IpAddr, refusal: &Refusal) {
-        let Refusal { reason, words } = refusal;
+    fn log_failure(&self, client: IpAddr, refusal: &Refusal) {
+        let Refusal {
+            reason,
+            description,
+        } = refusal;
         let audience = self.files.source().audience.name();
         // One cause must not hide another. Messages differ in their details, such as the time.
-        let cause = words.chars().take_while(|&c| c != ':').take(64).collect();
+        let cause = description
+            .chars()
+            .take_while(|&c| c != ':')
+            .take(64)
+            .collect();
         match reason {
             Some(reason) if self.throttle.allow((client, cause)) => {
-                warn!(%client, reason, "{audience} TLS handshake failed: {words}");
+                warn!(%client, reason, "{audience} TLS handshake failed: {description}");
             }
-            _ => debug!(%client, "{audience} TLS handshake failed: {words}"),
+            _ => debug!(%client, "{audience} TLS handshake failed: {description}"),
         }
     }
 }
 
 /// Closes a connection so that the client receives the alert. It drains any request already sent,
 /// because closing with unread data would reset the connection.
-async fn part(mut stream: Stream) {
+async fn close_after_alert(mut stream: Stream) {
     let reading = async {
         let _ = stream.shutdown().await;
         let mut rest = [0; 1024];

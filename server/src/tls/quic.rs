@@ -46,8 +46,14 @@ impl Tls {
             Err(error) => {
                 // A timeout is not worth a warning, because the address may be forged.
                 let reason = (error != ConnectionError::TimedOut).then_some("quic");
-                let words = explain(&error.to_string()).to_owned();
-                self.tell(client, &Refusal { reason, words });
+                let description = explain(&error.to_string()).to_owned();
+                self.log_failure(
+                    client,
+                    &Refusal {
+                        reason,
+                        description,
+                    },
+                );
                 None
             }
         }

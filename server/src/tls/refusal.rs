@@ -14,7 +14,7 @@ use super::files::Audience;
 pub(super) struct Refusal {
     /// A short label. `None` if the connection simply ended, which is routine.
     pub(super) reason: Option<&'static str>,
-    pub(super) words: String,
+    pub(super) description: String,
 }
 
 impl Refusal {
@@ -29,14 +29,14 @@ impl Refusal {
         let Some(inner) = inner else {
             return Self {
                 reason: None,
-                words: error.to_string(),
+                description: error.to_string(),
             };
         };
         #[expect(
             clippy::wildcard_enum_match_arm,
             reason = "the enum is non-exhaustive, and rustls describes the other errors"
         )]
-        let (reason, words) = match inner {
+        let (reason, description) = match inner {
             Error::NoCertificatesPresented => (
                 "no_certificate",
                 format!(
@@ -57,25 +57,25 @@ impl Refusal {
                      type"
                 ),
             ),
-            Error::AlertReceived(alert) => ("alert", told(*alert, served)),
+            Error::AlertReceived(alert) => ("alert", describe_alert(*alert, served)),
             other => ("tls", other.to_string()),
         };
         Self {
             reason: Some(reason),
-            words,
+            description,
         }
     }
 
     pub(super) fn slow(timeout: Duration) -> Self {
         Self {
             reason: Some("slow"),
-            words: format!("the handshake took more than {timeout:?}"),
+            description: format!("the handshake took more than {timeout:?}"),
         }
     }
 }
 
 /// Describes a client's alert, adding the host name mismatch if there is one.
-fn told(alert: AlertDescription, served: Option<(&str, &CertificateDer<'_>)>) -> String {
+fn describe_alert(alert: AlertDescription, served: Option<(&str, &CertificateDer<'_>)>) -> String {
     let mismatch = served.and_then(|(host, cert)| verify_host(cert, host).err());
     match mismatch {
         Some(Error::InvalidCertificate(why)) => {

@@ -18,33 +18,33 @@ pub(super) fn pair(
 ) -> Result<(PathBuf, PathBuf), String> {
     let directory = data_dir.join("fixtures/client");
     let (cert, key) = (directory.join("cert.pem"), directory.join("key.pem"));
-    let at = |path: &Path| {
+    let error_at = |path: &Path| {
         let path = path.display().to_string();
         move |error: io::Error| format!("{path}: {error}")
     };
-    let exists = |path| files::exists(path).map_err(at(path));
+    let exists = |path| files::exists(path).map_err(error_at(path));
     if exists(&cert)? && exists(&key)? {
         return Ok((cert, key));
     }
     let (new_cert, new_key) =
-        make(hosts).map_err(|e| format!("cannot generate a certificate: {e}"))?;
-    let made = DirBuilder::new()
+        generate(hosts).map_err(|e| format!("cannot generate a certificate: {e}"))?;
+    let created = DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(&directory);
-    made.map_err(at(&directory))?;
+    created.map_err(error_at(&directory))?;
     for parent in directory.ancestors().skip(1).take(2) {
         let synced = File::open(parent).and_then(|it| it.sync_all());
-        synced.map_err(at(parent))?;
+        synced.map_err(error_at(parent))?;
     }
     // Write the certificate last, so that its presence implies that the key exists.
-    write(&key, &new_key).map_err(at(&key))?;
-    write(&cert, &new_cert).map_err(at(&cert))?;
+    write(&key, &new_key).map_err(error_at(&key))?;
+    write(&cert, &new_cert).map_err(error_at(&cert))?;
     info!(certificate = %cert.display(), "generated a self-signed certificate for --auto-tls");
     Ok((cert, key))
 }
 
-fn make(hosts: &[ServerName<'_>]) -> Result<(String, String), rcgen::Error> {
+fn generate(hosts: &[ServerName<'_>]) -> Result<(String, String), rcgen::Error> {
     let mut names: Vec<String> = hosts
         .iter()
         .map(|host| host.to_str().into_owned())

@@ -1,4 +1,4 @@
-//! `wait=true`: long polls, streams and server-sent events.
+//! Serves v2 watches (`wait=true`) as long polls, JSON streams or server-sent events.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -30,7 +30,7 @@ use crate::telemetry::counters::Open;
 pub use crate::http::body::EventBody as Stream;
 
 /// The default heartbeat interval of server-sent events, below the idle timeouts of common proxies.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(15);
 
 /// The keepalive between JSON documents. Parsers skip it as whitespace.
 pub(crate) const EMPTY_LINE: Bytes = Bytes::from_static(b"\n");
@@ -60,13 +60,13 @@ impl Form {
 
     /// The keepalive timer, if any. Only server-sent events have one by default.
     pub(crate) fn heartbeat(self, wanted: Option<Duration>) -> Option<Heartbeat> {
-        let default = (self == Self::Events).then_some(SILENCE_MAX);
+        let default = (self == Self::Events).then_some(DEFAULT_HEARTBEAT);
         let every = wanted.or(default).filter(|every| !every.is_zero());
         every.map(Heartbeat::new)
     }
 
     /// Converts an event's shared encoding, a server-sent event, to this format.
-    pub(crate) fn shape(self, event: Bytes) -> Bytes {
+    pub(crate) fn convert(self, event: Bytes) -> Bytes {
         match self {
             Self::Poll | Self::Documents => event_stream::document(&event),
             Self::Events => event,
@@ -113,14 +113,14 @@ pub(super) async fn serve_restricted(
         return Err(error.into());
     }
     let since = params.wait_index;
-    let standing = if params.stream {
+    let started = if params.stream {
         app.node.watch(filter, since).await
     } else {
         app.node.watch_once(filter, since).await
     };
-    let (header, watcher) = standing.map_err(refusal)?;
+    let (header, watcher) = started.map_err(start_error)?;
     let stream = WatchStream::new(app, watcher, form, params.heartbeat, denied_key, account);
-    let reply = begun(app, &header, reply::JSON, stream);
+    let reply = stream_reply(app, &header, reply::JSON, stream);
     if request_headers
         .get(headers::EVENTS)
         .is_some_and(|events| events == "none")
@@ -132,7 +132,7 @@ pub(super) async fn serve_restricted(
 
 /// Makes a watch end with error 110 when its client loses `access`.
 pub(super) fn revocable(reply: Reply, access: WatchAccess, headers: &HeaderMap) -> Reply {
-    let refusal = denial(event_stream::is_wanted(headers));
+    let refusal = denial_encoder(event_stream::is_wanted(headers));
     reply.map(|body| {
         let Body::Watch(events) = body else {
             return body;
@@ -142,7 +142,7 @@ pub(super) fn revocable(reply: Reply, access: WatchAccess, headers: &HeaderMap) 
 }
 
 /// Selects the encoder for the last chunk of a watch that ends with error 110.
-fn denial(is_event_stream: bool) -> fn() -> Bytes {
+fn denial_encoder(is_event_stream: bool) -> fn() -> Bytes {
     if is_event_stream {
         || event_stream::comment(&Denied::Credentials.into())
     } else {
@@ -165,9 +165,9 @@ async fn serve_events(
             let mut stream =
                 WatchStream::new(app, watcher, Form::Events, heartbeat, denied_key, account);
             stream.opening = Some(event_stream::opening(&first));
-            begun(app, &header, event_stream::TYPE, stream)
+            stream_reply(app, &header, event_stream::TYPE, stream)
         }
-        Err(error) => put_off(&refusal(error)),
+        Err(error) => put_off(&start_error(error)),
     };
     let no_cache = HeaderValue::from_static("no-cache");
     reply.headers_mut().insert(header::CACHE_CONTROL, no_cache);
@@ -176,8 +176,8 @@ async fn serve_events(
 
 /// An event stream that carries `error` as a comment and ends, so that a browser reconnects.
 pub fn put_off(error: &Error) -> Reply {
-    let words = event_stream::opening(&event_stream::comment(error));
-    reply::full(StatusCode::OK, event_stream::TYPE, words)
+    let body = event_stream::opening(&event_stream::comment(error));
+    reply::full(StatusCode::OK, event_stream::TYPE, body)
 }
 
 /// Watches from `since` or, if history no longer reaches back that far, from now on. Also returns
@@ -189,7 +189,7 @@ async fn begin_events(
 ) -> Result<(Header, Watcher, Bytes), WatchError> {
     match app.node.watch(filter.clone(), since).await {
         Ok((header, watcher)) => {
-            let last = since.map_or(header.revision, before);
+            let last = since.map_or(header.revision, last_id_before);
             Ok((header, watcher, event_stream::position(last)))
         }
         Err(WatchError::Ended(WatchEnd {
@@ -206,7 +206,7 @@ async fn begin_events(
 }
 
 /// The response that carries a watch's stream.
-fn begun(app: &App, header: &Header, kind: HeaderValue, stream: WatchStream) -> Reply {
+fn stream_reply(app: &App, header: &Header, kind: HeaderValue, stream: WatchStream) -> Reply {
     app.calendar.observe(header.now);
     let mut reply = Reply::new(Body::Watch(EventBody::boxed(stream)));
     let fields = reply.headers_mut();
@@ -270,7 +270,7 @@ impl WatchStream {
             calendar.observe_at(time, unix_nanos(wall_clock));
             event_stream::event(event.id.index(), |out| json::event(out, event, &calendar))
         });
-        self.form.shape(event)
+        self.form.convert(event)
     }
 
     /// The final chunk of a watch that the server ends, which tells the client where to resume.
@@ -281,11 +281,11 @@ impl WatchStream {
             Form::Documents
                 if end.reason == EndReason::Stopping && self.node.impairment().is_some() =>
             {
-                Ok(resumable(end, "the member has stepped aside")
+                Ok(resumable_error(end, "the member has stepped aside")
                     .document()
                     .into())
             }
-            Form::Poll | Form::Documents => Ok(Bytes::from(ended(end).document())),
+            Form::Poll | Form::Documents => Ok(Bytes::from(end_error(end).document())),
             Form::Events => Ok(last_block(end)),
         }
     }
@@ -322,7 +322,7 @@ impl EventSource for WatchStream {
         Poll::Ready(Some(match item {
             Some(WatchItem::Event(notice)) if self.is_denied(&notice.event) => {
                 self.watching = None;
-                Ok(denial(self.form == Form::Events)())
+                Ok(denial_encoder(self.form == Form::Events)())
             }
             Some(WatchItem::Event(notice)) => {
                 let event = self.event(&notice);
@@ -331,7 +331,7 @@ impl EventSource for WatchStream {
                     None => Ok(event),
                 }
             }
-            Some(WatchItem::Progress(next)) => Ok(event_stream::heartbeat(before(next))),
+            Some(WatchItem::Progress(next)) => Ok(event_stream::heartbeat(last_id_before(next))),
             Some(WatchItem::End(end)) => {
                 self.watching = None;
                 self.final_chunk(&end)
@@ -357,27 +357,27 @@ fn last_block(end: &WatchEnd) -> Bytes {
             index: now,
         },
         EndReason::Stopping | EndReason::Busy => {
-            return event_stream::position(before(end.resume));
+            return event_stream::position(last_id_before(end.resume));
         }
     };
     event_stream::cleared(&gap)
 }
 
 /// The position to report to a client that resumes at `next`.
-const fn before(next: V2Index) -> V2Index {
+const fn last_id_before(next: V2Index) -> V2Index {
     V2Index(next.0.saturating_sub(1))
 }
 
 /// Converts the failure to start a watch to a v2 error.
-fn refusal(error: WatchError) -> Error {
+fn start_error(error: WatchError) -> Error {
     match error {
         WatchError::Refused(error) => Error::from(error),
-        WatchError::Ended(end) => ended(&end),
+        WatchError::Ended(end) => end_error(&end),
     }
 }
 
 /// The end of a watch that can continue without a gap.
-fn resumable(end: &WatchEnd, why: &str) -> Error {
+fn resumable_error(end: &WatchEnd, why: &str) -> Error {
     Error {
         code: Code::WatcherCleared,
         cause: format!("{why}: watch again with waitIndex={}", end.resume).into_bytes(),
@@ -386,12 +386,12 @@ fn resumable(end: &WatchEnd, why: &str) -> Error {
 }
 
 /// The error document for an ended watch. If no events were lost, its index is where to resume.
-fn ended(end: &WatchEnd) -> Error {
-    let again = |why| resumable(end, why);
+fn end_error(end: &WatchEnd) -> Error {
+    let resumable = |why| resumable_error(end, why);
     match end.reason {
         EndReason::Cleared { oldest } => Error::cleared(oldest, end.resume, end.header.revision),
-        EndReason::HistoryLost => again("history could not be read"),
-        EndReason::Stopping => again("the member is shutting down"),
+        EndReason::HistoryLost => resumable("history could not be read"),
+        EndReason::Stopping => resumable("the member is shutting down"),
         EndReason::Busy => Error::from(RequestError::Busy),
     }
 }

@@ -145,7 +145,7 @@ impl Source for QuicSource {
         let chunk = self.stream.read_chunk(bytes_max, true).await?;
         Ok(chunk
             .map(|it| it.bytes)
-            .inspect(|it| self.windows.carry(it.len())))
+            .inspect(|it| self.windows.record_traffic(it.len())))
     }
 
     fn reserve(&mut self, bytes: usize) {

@@ -113,7 +113,7 @@ async fn accept(endpoint: &Endpoint, service: &Service<impl Handler>, slots: &Sl
     let handshakes = Arc::new(Semaphore::new(UNVALIDATED_MAX));
     loop {
         let incoming = endpoint.accept().await?;
-        // Packets with forged source addresses must not use up the slots, or evict anybody.
+        // Packets with forged source addresses must not use up the slots, or evict connections.
         let handshake = Arc::clone(&handshakes).try_acquire_owned();
         let is_scarce = handshake.is_err()
             || slots.available() <= UNVALIDATED_MAX

@@ -202,7 +202,7 @@ impl quic::SendStream<Bytes> for Stream {
             return Err(failure("the previous frame is not sent yet"));
         }
         self.windows
-            .carry(self.unsent.insert(data.into()).remaining());
+            .record_traffic(self.unsent.insert(data.into()).remaining());
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! Charges QUIC's flow-control windows, which bound what quinn buffers for a connection.
+//! Charges QUIC's flow-control windows to the client memory budget. They bound what quinn buffers
+//! for a connection.
 //!
 //! quinn does not report how full they are. They start small, and grow once the connection has
 //! carried enough data to benefit, if memory is plentiful.
@@ -11,16 +12,16 @@ use quorate_client::quic::WINDOW_BYTES;
 use crate::http::budget::Charge;
 use crate::http::handle::Connection;
 
-/// Unread and unacknowledged data of a new connection, each.
+/// The initial size of the receive window and of the send window.
 pub(super) const FIRST_WINDOW_BYTES: u32 = 64 << 10;
 
-/// A new connection: its first windows, its handshake and its table of streams.
+/// The memory of a new connection: its initial windows, its handshake and its table of streams.
 pub(super) const CONNECTION_BYTES: usize = 2 * FIRST_WINDOW_BYTES as usize + (128 << 10);
 
 pub(super) struct Windows {
     quic: quinn::Connection,
     pub(super) connection: Connection,
-    carried: AtomicUsize,
+    traffic_bytes: AtomicUsize,
     charge: OnceLock<Charge>,
 }
 
@@ -29,20 +30,21 @@ impl Windows {
         Self {
             quic,
             connection,
-            carried: AtomicUsize::new(0),
+            traffic_bytes: AtomicUsize::new(0),
             charge: OnceLock::new(),
         }
     }
 
-    /// Records data in either direction.
-    pub(super) fn carry(&self, bytes: usize) {
+    /// Counts data in either direction, and enlarges the windows once it exceeds their initial
+    /// size.
+    pub(super) fn record_traffic(&self, bytes: usize) {
         if self.charge.get().is_none()
-            && self.carried.fetch_add(bytes, Ordering::Relaxed) + bytes
+            && self.traffic_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes
                 > FIRST_WINDOW_BYTES as usize
             && let Some(charge) = self
                 .connection
                 .share()
-                .charge_spare(2 * WINDOW_BYTES as usize)
+                .charge_optional(2 * WINDOW_BYTES as usize)
             && self.charge.set(charge).is_ok()
         {
             self.quic.set_receive_window(WINDOW_BYTES.into());
