@@ -3,6 +3,9 @@
 //! A driver passes every event to [`Replica::handle_input`] as an [`Input`], and then carries out
 //! each [`Output`] from [`Replica::poll_output`]. Nothing else changes a replica. The
 //! [crate's documentation](crate) has an example.
+//!
+//! A *step* is the work done for one reading of the clock. Each kind of work has a budget per step,
+//! and the rest waits for the next one.
 
 mod budget;
 mod checkpoint;
@@ -106,24 +109,27 @@ pub struct Replica {
     config: Config,
     cluster: ClusterView,
     member_requests: MemberRequests,
+    /// The membership requests queued at this member as leader.
     coordinator: Coordinator,
     pub(crate) raft: Raft,
     pub(crate) store: Store,
     pub(crate) watches: Watches,
-    /// The store's position when each v2 watch was opened, until its first output.
-    openings: BTreeMap<WatchId, Header>,
+    /// The response header from when each v2 watch was opened, kept until its first output.
+    watch_headers: BTreeMap<WatchId, Header>,
     requests: Requests,
     policy: Policy,
     budget: Budget,
     v3: V3State,
-    /// Results that the released interface returns apart from their replies.
+    /// Results that the compatibility interface returns separately from their replies.
     pub(crate) unclaimed: BTreeMap<RequestId, ReplyBody>,
     /// Writes that are being forwarded to the leader.
     forwards: Forwards,
     /// Linearizable reads that wait for a read index.
     rounds: Rounds,
     expiry: Expiry,
+    /// Decides whether this member sends its clients to other members.
     fitness: Fitness,
+    /// Decides when to checkpoint.
     schedule: Schedule,
     purger: Purger,
     /// A received snapshot, until it is installed or dropped.
@@ -147,22 +153,22 @@ impl Replica {
     /// Opens an initial member that never raises the cluster format.
     ///
     /// # Panics
-    /// If `opening` is inconsistent. Recovery must refuse such a data directory.
+    /// If `recovered` is inconsistent. Recovery must refuse such a data directory.
     #[must_use]
-    pub fn new(config: Config, opening: RecoveredState, now: Instant) -> Self {
+    pub fn new(config: Config, recovered: RecoveredState, now: Instant) -> Self {
         let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
         options.format_max = ClusterFormat::V1;
-        Self::with_cluster(config, opening, options, now)
+        Self::with_cluster(config, recovered, options, now)
     }
 
     /// Opens a member from the state that recovery found on its disk.
     ///
     /// # Panics
-    /// If `opening` contradicts itself, or neither it nor the ticket names this member.
+    /// If `recovered` contradicts itself, or neither it nor the ticket names this member.
     #[must_use]
     pub fn with_cluster(
         config: Config,
-        opening: RecoveredState,
+        recovered: RecoveredState,
         options: ClusterOptions,
         now: Instant,
     ) -> Self {
@@ -177,7 +183,7 @@ impl Replica {
             persisted,
             held,
             seed,
-        } = opening;
+        } = recovered;
         // The log may start before the last applied entry, so the store's clock can be too late.
         let start_stamp = entries
             .first()
@@ -229,7 +235,7 @@ impl Replica {
                 config.cold_slices_max,
                 &store,
             ),
-            openings: BTreeMap::new(),
+            watch_headers: BTreeMap::new(),
             requests: Requests::default(),
             policy: Policy::default(),
             budget: Budget::default(),
@@ -253,7 +259,7 @@ impl Replica {
     /// Processes one input. It never fails: a request that cannot be served gets an error reply.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         self.notifying_at = None;
-        self.follow_clock(now);
+        self.begin_step_if_clock_moved(now);
         self.expiry.limit_clock(now, &mut self.raft, &self.store);
         self.propose_due_entries(now);
         match input {
@@ -297,7 +303,7 @@ impl Replica {
                 credit,
             } => {
                 let header = self.header(now);
-                self.openings.insert(watch, header);
+                self.watch_headers.insert(watch, header);
                 self.watches.open(&self.store, watch, filter, since, credit);
             }
             Input::WatchV3 {
@@ -315,7 +321,7 @@ impl Replica {
             Input::ReclaimCredit { watch, bytes } => self.watches.reclaim(watch, bytes),
             Input::Progress { watch } => self.watches.progress(&self.store, watch),
             Input::Unwatch { watch } => {
-                self.openings.remove(&watch);
+                self.watch_headers.remove(&watch);
                 self.watches.unwatch(watch);
             }
             Input::Persisted { through } => self.raft.persisted(now, through),
@@ -351,14 +357,15 @@ impl Replica {
             Input::Purged { index } => self.on_purged(index),
             Input::DiskFull(full) => {
                 self.raft.disk_full(now, full);
-                // The driver must know the impairment before the first refusal.
+                // Emit `Output::Impairment` before the first request is refused because of it.
                 self.assess_fitness(now);
             }
             Input::Shutdown => self.on_shutdown(now),
         }
     }
 
-    /// The first leader of a new cluster activates its format before it accepts a write.
+    /// Proposes the entries that must precede client writes: the activation of a cluster format,
+    /// and the reservation of a new cluster's first v2 indexes.
     pub(crate) fn propose_due_entries(&mut self, now: Instant) {
         self.maybe_activate(now);
         self.reserve_first_indexes(now);
@@ -380,9 +387,9 @@ impl Replica {
         (!garbage.is_empty()).then_some(Output::Free(garbage))
     }
 
-    /// The next output of the kinds that the released interface has too.
+    /// The next output, except for v3 watch updates and history to free.
     pub(crate) fn poll_action(&mut self, now: Instant) -> Option<Output> {
-        self.follow_clock(now);
+        self.begin_step_if_clock_moved(now);
         self.expiry.limit_clock(now, &mut self.raft, &self.store);
         loop {
             if let Some(output) = self.outbox.pop_front() {
@@ -436,10 +443,11 @@ impl Replica {
             self.raft.deadline(),
             self.expiry_deadline(),
             self.checkpoint_deadline(),
-            self.leader_to_notify().and(self.forwards.deadline()),
-            self.leader_to_ask()
+            self.leader_for_writes().and(self.forwards.deadline()),
+            self.leader_for_requests()
                 .and_then(|_| self.rounds.deadline(|| self.raft.read_window())),
-            self.leader_to_ask().and(self.member_requests.deadline()),
+            self.leader_for_requests()
+                .and(self.member_requests.deadline()),
             self.removal_query_deadline(),
             self.drain_until,
             self.fitness.deadline(),
@@ -571,7 +579,7 @@ impl Replica {
             RaftOutput::Fault { peer, fault } => return Some(Output::Fault { peer, fault }),
             RaftOutput::Commit(entries) => self.apply_batch(now, &entries),
             RaftOutput::ReadReady { request, index } => {
-                for (request, read) in self.rounds.done(request.0) {
+                for (request, read) in self.rounds.take_confirmed(request.0) {
                     self.requests.wait_for_index(index, request, read);
                 }
             }
@@ -611,7 +619,8 @@ impl Replica {
                 return self.raft.pause_delivery();
             }
             self.apply(now, entry);
-            // Reads have waited for this entry, and would wait for the next one too.
+            // This entry took several steps. Serve the reads that waited for it before the next
+            // entry blocks them again.
             if had_begun && self.requests.reads() > 0 {
                 return self.raft.pause_delivery();
             }
@@ -621,9 +630,10 @@ impl Replica {
         }
     }
 
-    /// If a large operation has just been completed, applies nothing more in this step, and returns
-    /// whether entries wait. Checkpoints, backups, hash checks and reads of past revisions need a
-    /// complete store, and would never see one if the next large operation began at once.
+    /// If the store has just finished the deferred work of a large operation, pauses the apply loop
+    /// for the rest of this step. Returns whether it paused, which it does only if entries are
+    /// waiting. Checkpoints, backups, hash checks and reads of past revisions need a complete
+    /// store, and would never see one if the next large operation began at once.
     fn pause_after_backlog(&mut self, had_backlog: bool) -> bool {
         let pauses = had_backlog && !self.store.has_backlog() && self.has_unapplied_entries();
         if pauses {
@@ -758,7 +768,8 @@ impl Replica {
         self.maybe_compact(now);
         self.v3.views.trim(now, &self.store);
         self.advance_purge(now);
-        self.expiry.forget(self.raft.cluster_time(now));
+        self.expiry
+            .remove_finished_holds(self.raft.cluster_time(now));
         if self.expiry_deadline().is_some_and(|at| at <= now) {
             self.propose_expiry(now);
         }
@@ -768,7 +779,10 @@ impl Replica {
         let Some(entry) = self.expiry.entry(now, &self.raft, &self.store) else {
             return self.expiry.refused(now);
         };
-        for _ in 0..self.expiry.copies(&entry, now, &self.raft, &self.store) {
+        for _ in 0..self
+            .expiry
+            .batch_count(&entry, now, &self.raft, &self.store)
+        {
             match self.raft.propose(now, entry.clone()) {
                 Ok(id) => self.expiry.proposed(now, id),
                 Err(_) => return self.expiry.refused(now),
@@ -798,8 +812,8 @@ impl Replica {
     fn checkpoint_if_due(&mut self, now: Instant) -> Option<Output> {
         let due = self.checkpoint_deadline()?;
         let is_quiet = self.requests.proposals() == 0 && self.raft.is_settled();
-        let is_last = self.stopping && is_quiet && !self.schedule.is_failing();
-        if due > now && !is_last {
+        let is_final = self.stopping && is_quiet && !self.schedule.is_failing();
+        if due > now && !is_final {
             return None;
         }
         let changes = self.store.take_changes();
@@ -830,7 +844,7 @@ impl Replica {
         match output {
             WatchOutput::Watching { watch } => Output::Watching {
                 watch,
-                header: self.opening(now, watch),
+                header: self.watch_header(now, watch),
             },
             WatchOutput::Notify { watches, event } => Output::Notify { watches, event },
             WatchOutput::Progress { watch, next } => Output::Progress { watch, next },
@@ -842,7 +856,7 @@ impl Replica {
                 watch,
                 reason,
                 resume,
-                header: self.opening(now, watch),
+                header: self.watch_header(now, watch),
             },
             WatchOutput::ReadHistory { slice } => Output::ReadHistory { slice },
         }
@@ -851,17 +865,18 @@ impl Replica {
     /// The header for a watch's output. Its first output reports the position at which it was
     /// opened, because events applied since then are still to be delivered. Later outputs report
     /// the current position.
-    fn opening(&mut self, now: Instant, watch: WatchId) -> Header {
-        let opening = self.openings.remove(&watch);
-        opening.unwrap_or_else(|| self.header(now))
+    fn watch_header(&mut self, now: Instant, watch: WatchId) -> Header {
+        let saved = self.watch_headers.remove(&watch);
+        saved.unwrap_or_else(|| self.header(now))
     }
 
-    /// Discards the reported time before the store moves on, if the cluster may never reach it. New
-    /// TTLs would otherwise appear shortened by the difference.
+    /// Resets `shown`, the cluster time last reported in a header, before the store advances, if
+    /// the cluster may never reach that time. New TTLs would otherwise appear shortened by the
+    /// difference.
     ///
     /// Without TTLs the log can be idle for any time, in which the members' clocks drift apart. A
     /// new leader continues from its own estimate, which after a restart is the last stamp. With
-    /// TTLs and one leader, each tick corrects the estimate.
+    /// TTLs and one leader, the leader's periodic entries correct the estimate.
     fn forget_stale_time(&mut self) {
         if !has_ttls(&self.store) || self.store.applied().term < self.raft.hard_state().term {
             self.shown = ClusterTime::ZERO;

@@ -1,4 +1,7 @@
 //! Estimates cluster time from the last log entry and a lower bound on the time elapsed since.
+//!
+//! Cluster time is the replicated clock for TTLs. An entry's *stamp* is the cluster time at which
+//! the leader appended it.
 
 use crate::raft::{Entry, Payload, Raft};
 use crate::time::{ClusterTime, Duration, Instant, certain, until_certain};
@@ -38,14 +41,15 @@ impl Raft {
         limit.map_or(estimate, |limit| estimate.min(limit))
     }
 
-    /// When [`cluster_time`](Self::cluster_time) reaches `time`, if no entry comes before and it
-    /// does not stop.
+    /// The local time at which [`cluster_time`](Self::cluster_time) reaches `time`, unless an entry
+    /// arrives or cluster time stops first.
     #[must_use]
     pub fn reaches(&self, time: ClusterTime) -> Instant {
         self.anchor.reaches(time)
     }
 
-    /// Sets where cluster time stops. If it had stopped, it resumes from there.
+    /// Sets the value at which cluster time stops. If it had stopped at the old limit, it resumes
+    /// from that value.
     pub(crate) fn limit_clock(&mut self, now: Instant, limit: Option<ClusterTime>) {
         if limit == self.clock_limit {
             return;
@@ -62,8 +66,8 @@ impl Raft {
         self.last_ttl > self.applied.index
     }
 
-    /// Records a new entry if it starts a TTL. A leader also records the time: the stamp does not
-    /// show how long the commit takes, because cluster time may stop meanwhile.
+    /// Records a new entry if it starts a TTL. A leader also records the local time, to measure the
+    /// commit delay. The stamp cannot measure it, because cluster time may stop meanwhile.
     pub(super) fn track_ttl(&mut self, now: Instant, entry: &Entry) {
         if starts_ttl(entry) {
             self.last_ttl = entry.id.index;

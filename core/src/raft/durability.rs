@@ -2,6 +2,9 @@
 //!
 //! A write is identified by its `WriteSeq`, not by its contents. Truncation clamps the write in
 //! flight, so its late completion cannot mark overwritten entries as durable.
+//!
+//! A *seal* is an empty write to an idle log. It proves that the previous write was synced, so
+//! recovery can tell corruption of that write from a torn write.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -18,8 +21,10 @@ use crate::time::Instant;
 /// - The entries on disk equal those in the log through `persisted`.
 #[derive(Clone, Debug)]
 pub(super) struct Durability {
+    /// The last write issued.
     issued: WriteSeq,
     in_flight: Option<InFlight>,
+    /// The term and vote on disk.
     hard_state: HardState,
     persisted: Index,
     /// A snapshot that replaced the log in memory, and whose write has not been issued yet.
@@ -130,7 +135,7 @@ impl Durability {
     }
 
     /// Queues a message until the hard state that it depends on is durable.
-    pub(super) fn hold(&mut self, to: NodeId, term: Term, body: MessageBody) {
+    pub(super) fn queue_message(&mut self, to: NodeId, term: Term, body: MessageBody) {
         if let MessageBody::ProposeRefused { tickets } = &body
             && let Some(waiting) = self.refusal(to, term)
         {
@@ -178,8 +183,8 @@ impl Durability {
     }
 
     /// Returns the next queued message, if `hard_state` is durable.
-    pub(super) fn release(&mut self, hard_state: HardState) -> Option<HeldMessage> {
-        if self.holds(hard_state) {
+    pub(super) fn pop_ready_message(&mut self, hard_state: HardState) -> Option<HeldMessage> {
+        if self.has_synced(hard_state) {
             self.messages.pop_front()
         } else {
             None
@@ -187,12 +192,12 @@ impl Durability {
     }
 
     /// The number of queued messages.
-    pub(super) fn held(&self) -> usize {
+    pub(super) fn queued_count(&self) -> usize {
         self.messages.len()
     }
 
     /// Whether `hard_state` is on disk.
-    pub(super) fn holds(&self, hard_state: HardState) -> bool {
+    pub(super) fn has_synced(&self, hard_state: HardState) -> bool {
         self.hard_state == hard_state
     }
 
@@ -283,16 +288,16 @@ mod tests {
         let mut disk = Durability::new(WriteSeq(0), hard_state(1), Index(0));
         disk.begin(Instant(0), hard_state(2), no_entries());
         let reply = MessageBody::VoteReply { granted: false };
-        disk.hold(NodeId(2), Term(2), reply.clone());
-        disk.hold(NodeId(2), Term(2), reply.clone());
-        assert_eq!(disk.release(hard_state(2)), None);
+        disk.queue_message(NodeId(2), Term(2), reply.clone());
+        disk.queue_message(NodeId(2), Term(2), reply.clone());
+        assert_eq!(disk.pop_ready_message(hard_state(2)), None);
         disk.complete(WriteSeq(1));
         assert_eq!(
-            disk.release(hard_state(2)),
+            disk.pop_ready_message(hard_state(2)),
             Some((NodeId(2), Term(2), reply))
         );
         assert_eq!(
-            disk.release(hard_state(2)),
+            disk.pop_ready_message(hard_state(2)),
             None,
             "a duplicate reply is released only once"
         );
@@ -304,17 +309,17 @@ mod tests {
         disk.begin(Instant(0), hard_state(2), no_entries());
         let reply = || MessageBody::PreVoteReply { granted: true };
         for term in [3, 4, 8, 5] {
-            disk.hold(NodeId(2), Term(term), reply());
-            disk.hold(NodeId(3), Term(term), reply());
+            disk.queue_message(NodeId(2), Term(term), reply());
+            disk.queue_message(NodeId(3), Term(term), reply());
         }
-        assert_eq!(disk.held(), 2);
+        assert_eq!(disk.queued_count(), 2);
         disk.complete(WriteSeq(1));
         assert_eq!(
-            disk.release(hard_state(2)),
+            disk.pop_ready_message(hard_state(2)),
             Some((NodeId(2), Term(8), reply()))
         );
         assert_eq!(
-            disk.release(hard_state(2)),
+            disk.pop_ready_message(hard_state(2)),
             Some((NodeId(3), Term(8), reply()))
         );
     }
@@ -326,13 +331,13 @@ mod tests {
             tickets: tickets.to_vec(),
         };
         for (peer, tickets) in [(2, [1, 2]), (3, [1, 5]), (2, [3, 4])] {
-            disk.hold(NodeId(peer), Term(1), refused(&tickets));
+            disk.queue_message(NodeId(peer), Term(1), refused(&tickets));
         }
-        assert_eq!(disk.held(), 2);
+        assert_eq!(disk.queued_count(), 2);
         let first = (NodeId(2), Term(1), refused(&[1, 2, 3, 4]));
-        assert_eq!(disk.release(hard_state(1)), Some(first));
+        assert_eq!(disk.pop_ready_message(hard_state(1)), Some(first));
         let second = (NodeId(3), Term(1), refused(&[1, 5]));
-        assert_eq!(disk.release(hard_state(1)), Some(second));
+        assert_eq!(disk.pop_ready_message(hard_state(1)), Some(second));
     }
 
     #[test]

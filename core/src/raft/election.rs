@@ -47,7 +47,7 @@ impl Raft {
         let granted = term > self.hard_state.term && self.would_vote(last);
         // A refusal carries this member's term, so that a peer with an older term catches up.
         let term = if granted { term } else { self.hard_state.term };
-        self.hold(from, term, MessageBody::PreVoteReply { granted });
+        self.send_when_durable(from, term, MessageBody::PreVoteReply { granted });
     }
 
     /// Handles a granted pre-vote for `term`.
@@ -103,7 +103,7 @@ impl Raft {
             self.role = RoleState::Follower(None);
             self.arm_election(now);
         }
-        self.hold(
+        self.send_when_durable(
             from,
             self.hard_state.term,
             MessageBody::VoteReply { granted },
@@ -116,7 +116,7 @@ impl Raft {
             return;
         }
         // Vote requests are only sent once the term and vote are durable.
-        if !self.durability.holds(self.hard_state) {
+        if !self.durability.has_synced(self.hard_state) {
             if granted {
                 let what = "a vote that was never asked for";
                 self.fault(from, PeerFault::Malformed { what });
@@ -191,7 +191,7 @@ impl Raft {
             for request in leadership.reads.into_requests() {
                 self.outputs.push_back(RaftOutput::ReadLost { request });
             }
-            self.lost = Some(self.committed);
+            self.leadership_lost_at = Some(self.committed);
         }
     }
 
@@ -229,7 +229,8 @@ impl Raft {
         self.timers.set(Timer::Election, now + least + extra);
     }
 
-    /// Whether this member may campaign: a voter with an intact log that is not shutting down.
+    /// Whether this member may campaign: it is a voter, has not lost synced entries, and is not
+    /// shutting down.
     ///
     /// A voter whose removal is uncommitted campaigns too, without counting its own vote. It may
     /// be the only holder of that entry, and then no other member can win (thesis §4.2.2).
@@ -242,7 +243,7 @@ impl Raft {
     }
 
     /// Whether this member alone is a quorum.
-    pub(super) fn is_alone(&self) -> bool {
+    pub(super) fn is_quorum_alone(&self) -> bool {
         let mut own = Tally::default();
         own.record(self.id, true);
         own.result(self.configurations.in_force()) == VoteResult::Won
@@ -271,8 +272,8 @@ impl Raft {
         }
     }
 
-    /// Raft §5.4.1: vote only for a candidate whose log is at least as up to date. A log under
-    /// repair lacks entries that this member acknowledged, so the comparison would be unsafe.
+    /// Raft §5.4.1: vote only for a candidate whose log is at least as up to date. A member under
+    /// repair has lost entries that it acknowledged, so the comparison would be unsafe.
     fn would_vote(&self, last: LogId) -> bool {
         last >= self.log.last() && self.held.is_none()
     }
@@ -309,7 +310,7 @@ impl Raft {
     /// §5.4.2, §8).
     fn become_leader(&mut self, now: Instant, tally: &Tally) {
         assert!(
-            self.durability.holds(self.hard_state),
+            self.durability.has_synced(self.hard_state),
             "elected before its vote was on disk"
         );
         assert_eq!(
@@ -322,10 +323,10 @@ impl Raft {
             progress: BTreeMap::new(),
             reads: Reads::default(),
             transfer: None,
-            offered: self.id,
+            last_transfer_target: self.id,
             quorum_full: false,
         });
-        self.meet_members(now, last.next());
+        self.update_tracked_peers(now, last.next());
         if let RoleState::Leader(leadership) = &mut self.role {
             // A peer that did not vote may be down, so it must not be chosen for a transfer.
             let silent = leadership.progress.iter_mut();
@@ -341,8 +342,8 @@ impl Raft {
             self.timers
                 .set(Timer::Transfer, now + self.config.election_timeout);
         }
-        let entry = self.next_entry(now, self.opening_payload());
-        self.lead_entry(now, entry);
+        let entry = self.next_entry(now, self.first_entry_payload());
+        self.append_as_leader(now, entry);
         if self.stopping {
             // Shutdown began during the election.
             self.retire(now);
@@ -359,7 +360,7 @@ impl Raft {
     /// since after a restart the commit index is only that of the checkpoint. The assumption fails
     /// if disks were stalled or full: such a write may already have expired when its client gets
     /// the response.
-    fn opening_payload(&self) -> Payload {
+    fn first_entry_payload(&self) -> Payload {
         let Some(last) = self.log.get(self.log.last().index) else {
             return Payload::Empty;
         };
@@ -389,7 +390,7 @@ impl Raft {
             .filter(|&node| node != self.id && configuration.is_voter(node))
             .collect();
         for voter in voters {
-            self.hold(voter, term, request.clone());
+            self.send_when_durable(voter, term, request.clone());
         }
     }
 }

@@ -73,7 +73,8 @@ impl Raft {
         })
     }
 
-    /// Whether nothing is known that would keep `peer` from taking over leadership.
+    /// Whether `peer` could take over leadership: it responds, has disk space and has lost no
+    /// entries.
     pub(crate) fn could_lead(&self, now: Instant, peer: NodeId) -> bool {
         self.progress(peer).is_some_and(|progress| {
             let is_up = progress.health.silence(now) < self.config.election_timeout;
@@ -81,7 +82,7 @@ impl Raft {
         })
     }
 
-    /// Of a follower: the highest commit index that its leader has reported.
+    /// On a follower, the highest commit index that its leader has reported.
     pub(crate) const fn leader_committed(&self) -> Option<Index> {
         match &self.role {
             RoleState::Follower(Some(following)) => Some(following.committed),

@@ -1,8 +1,8 @@
-//! Heartbeats that may overtake appends, and the disk space reports that they carry.
+//! Sends and handles heartbeats, which also report full disks.
 //!
-//! An empty append names the end of the batch in flight, so it detects a lost batch but must stay
-//! behind it on a slow link. From cluster format 2 on, the leader also sends a `Heartbeat`, which
-//! says nothing about the log and is therefore safe in any order.
+//! An empty append refers to the last entry in flight. It therefore detects a lost batch, but must
+//! queue behind that batch on a slow link. From cluster format 2 on, the leader also sends a
+//! `Heartbeat`, which does not refer to the log and may safely overtake appends.
 
 use crate::ids::{Index, NodeId};
 use crate::membership::ClusterFormat;
@@ -27,8 +27,8 @@ impl Raft {
         }
     }
 
-    /// Whether this member refuses its clients' new data instead of forwarding it. A full follower
-    /// may stop receiving entries, and would then never learn the result.
+    /// Whether this member refuses its clients' new data instead of forwarding it. A follower with
+    /// a full disk may stop receiving entries, and would then never learn the result.
     pub(crate) fn refuses_new_data(&self) -> bool {
         self.is_quorum_full() || self.disk_full && !self.is_leader()
     }
@@ -62,15 +62,16 @@ impl Raft {
         Some((to, body))
     }
 
-    /// Whether a peer's backlog is small enough to write to a full disk. Expiry, deletes and
-    /// membership changes would otherwise wait behind writes that the leader has already accepted.
+    /// Whether the entries that a peer lacks are few enough for it to *drain* them: to write them
+    /// to its reserved space although its disk is full. Expiry, deletes and membership changes
+    /// would otherwise wait behind writes that the leader has already accepted.
     pub(super) fn can_drain(&self, progress: &Progress) -> bool {
         let matched = progress.matched();
         self.uncommitted_bytes() <= self.thresholds.drain_bytes_max
             && matched >= self.log.start().index
             && self
                 .log
-                .is_light(matched, self.committed, self.thresholds.leftover_bytes_max)
+                .fits_in_bytes(matched, self.committed, self.thresholds.leftover_bytes_max)
     }
 
     pub(super) fn on_heartbeat(
@@ -102,14 +103,14 @@ impl Raft {
         let RoleState::Follower(Some(following)) = &mut self.role else {
             return None;
         };
-        if !following.heartbeat_reply_due || !self.durability.holds(self.hard_state) {
+        if !following.heartbeat_reply_due || !self.durability.has_synced(self.hard_state) {
             return None;
         }
         following.heartbeat_reply_due = false;
-        // A member under repair may have forgotten a vote, so it cannot confirm a leader.
-        following.vouched = self.held.map_or(following.round, |_| 0);
+        // A member that lost synced data may have forgotten a vote, so it cannot confirm a leader.
+        following.confirmed_round = self.held.map_or(following.round, |_| 0);
         let body = MessageBody::HeartbeatReply {
-            round: following.vouched,
+            round: following.confirmed_round,
             disk_full: self.disk_full,
         };
         Some((following.leader, body))

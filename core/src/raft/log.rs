@@ -1,4 +1,6 @@
 //! The retained part of the Raft log, held in memory.
+//!
+//! An entry's *weight* is its approximate size in bytes, and its *stamp* is its cluster time.
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
@@ -27,7 +29,8 @@ pub(super) struct Log {
 #[derive(Clone)]
 struct Offsets(VecDeque<u64>);
 
-/// Omits the sums, because the exhaustive search tells states apart by this text.
+/// Omits the sums, because the simulator's exhaustive search compares states by their `Debug`
+/// output.
 impl fmt::Debug for Offsets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Offsets")
@@ -93,7 +96,7 @@ impl Log {
     }
 
     /// Trims the first entry, which must exist.
-    pub(super) fn forget_first(&mut self) {
+    pub(super) fn trim_first(&mut self) {
         let entry = self.entries.pop_front().expect("the log is not empty");
         self.offsets.0.pop_front();
         self.start = entry.id;
@@ -206,7 +209,7 @@ impl Log {
     ///
     /// Another log that contains `limit` cannot match this one between the result and `limit`.
     /// Backtracking therefore takes one step per term instead of one per entry (Raft §5.3, end).
-    pub(super) fn agreement(&self, limit: LogId) -> Option<LogId> {
+    pub(super) fn last_possible_match(&self, limit: LogId) -> Option<LogId> {
         if limit.index < self.start.index || limit.term < self.start.term {
             return None;
         }
@@ -223,7 +226,7 @@ impl Log {
     }
 
     /// Whether those entries in `(after, through]` that are in memory weigh at most `most`.
-    pub(super) fn is_light(&self, after: Index, through: Index, most: usize) -> bool {
+    pub(super) fn fits_in_bytes(&self, after: Index, through: Index, most: usize) -> bool {
         self.weight(after.max(self.start.index), through.min(self.last().index)) <= most
     }
 
@@ -295,7 +298,7 @@ mod tests {
                     }
                     1 => {
                         let keep = trimmed + random_below(&mut rng, last - trimmed + 1);
-                        (trimmed..keep).for_each(|_| log.forget_first());
+                        (trimmed..keep).for_each(|_| log.trim_first());
                         trimmed = keep;
                     }
                     _ => {
@@ -341,7 +344,7 @@ mod tests {
         let expected = model[trimmed..]
             .iter()
             .rfind(|id| id.index <= limit.index && id.term <= limit.term);
-        assert_eq!(log.agreement(limit), expected.copied());
+        assert_eq!(log.last_possible_match(limit), expected.copied());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The history of the membership in the log (Raft §6).
+//! Tracks the membership changes in the log, so that a truncation can revert them (Raft §6).
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -11,7 +11,7 @@ use crate::raft::Entry;
 /// entry is appended (Raft §6).
 #[derive(Clone, Debug)]
 pub(super) struct Configurations {
-    /// In force at the log's start.
+    /// The membership in force at the log's start.
     base: Arc<Membership>,
     /// The changes in the log, in index order.
     in_log: Vec<(Index, Arc<Membership>)>,
@@ -62,7 +62,7 @@ impl Configurations {
         }
     }
 
-    /// The latest in the log, committed or not (Raft §6).
+    /// The latest configuration in the log, committed or not (Raft §6).
     pub(super) fn in_force(&self) -> &Configuration {
         self.latest().configuration()
     }

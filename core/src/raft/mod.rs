@@ -3,6 +3,13 @@
 //! [`Raft`] is a state machine without I/O: it takes inputs and computes outputs when polled.
 //! `election` elects the leader, `replication` appends and commits entries, `read` confirms
 //! linearizable reads, and `durability` delays messages until their writes are synced.
+//!
+//! Three terms go beyond the paper:
+//!
+//! - A member is *under repair* after it lost synced entries, through corruption or a start on an
+//!   old copy of its data. It neither votes nor counts toward a quorum until it has them again.
+//! - A *seal* is an empty write to an idle log, which proves that the previous write was synced.
+//! - *Cluster time* is the replicated clock for TTLs; see `clock`.
 
 mod clock;
 mod durability;
@@ -78,6 +85,7 @@ const TERMS_AHEAD_MAX: u64 = 1 << 32;
 #[derive(Clone, Debug)]
 pub struct Raft {
     id: NodeId,
+    /// The hash of the bootstrap record, which identifies the cluster in every message.
     bootstrap: u128,
     disks: BTreeMap<NodeId, DiskId>,
     config: Config,
@@ -91,12 +99,13 @@ pub struct Raft {
     durability: Durability,
     timers: Timers,
     round_trips: RoundTrips,
+    /// The base from which cluster time is estimated.
     anchor: Anchor,
     /// Cluster time stops here until more entries are applied.
     clock_limit: Option<ClusterTime>,
     /// When this leader appended its unapplied entries that start a TTL.
     ttl_appends: BTreeMap<Index, Instant>,
-    /// No later entry of the log starts a TTL.
+    /// An upper bound on the index of the last entry that starts a TTL.
     last_ttl: Index,
 
     committed: Index,
@@ -106,17 +115,19 @@ pub struct Raft {
     delivery_paused: bool,
     pub(crate) throttle: Throttle,
     applied: LogId,
-    /// After corruption, the highest index that the log once held. Cleared when the log is durable
-    /// through it again.
+    /// The repair target: the highest index that the log held before entries were lost. The member
+    /// is under repair while this is set. Cleared when the log is durable through it again.
     held: Option<Index>,
-    /// After a rollback: a committed entry that the log must hold again.
+    /// After a start on an old copy of the data: a committed entry that the log must contain again.
     missing: LogId,
     rollback: Option<Rollback>,
+    /// What each peer is known to have had on disk, for detecting its rollback.
     witnessed: BTreeMap<NodeId, PeerDurability>,
     trimming: Trimming,
     /// The last contact with a leader or, while this member was leader, with a quorum.
     last_contact: Option<Instant>,
     disk_full: bool,
+    /// How much client data may still be written to a full disk.
     allowance: Allowance,
     /// The member is shutting down and must not lead.
     stopping: bool,
@@ -125,7 +136,7 @@ pub struct Raft {
     /// The log is idle and must be sealed now.
     seal_due: bool,
     /// The commit index at which leadership was lost, until `LostLeadership` is emitted.
-    lost: Option<Index>,
+    leadership_lost_at: Option<Index>,
     /// Queued outputs, other than those that `poll` computes on demand.
     outputs: VecDeque<RaftOutput>,
 }
@@ -160,7 +171,7 @@ impl Raft {
         if let Err(fault) = self.admit(from, &message) {
             return self.fault(from, fault);
         }
-        self.witness_term(from, &message);
+        self.record_peer_term(from, &message);
         let Message { term, body, .. } = message;
         match body {
             // These two carry a proposed term, which must not change ours (thesis §9.6).
@@ -195,7 +206,7 @@ impl Raft {
             MessageBody::AppendReply { outcome, round } => {
                 if self.observe_term(now, term) {
                     self.on_append_reply(now, from, outcome, round);
-                    self.witness_log(from);
+                    self.record_peer_log(from);
                 }
             }
             MessageBody::Heartbeat {
@@ -267,7 +278,8 @@ impl Raft {
         if (self.disk_full || leadership.quorum_full) && payload.is_refused_when_full() {
             return Err(RequestError::DiskFull);
         }
-        // A leaving leader still appends the empty entries that a peer under repair needs.
+        // A leader that is being removed still appends the empty entries that a peer under repair
+        // needs.
         if leadership.transfer.is_some() || self.is_leaving() && payload != Payload::Empty {
             return Err(RequestError::Busy);
         }
@@ -284,7 +296,7 @@ impl Raft {
             return Err(RequestError::Busy);
         }
         let id = entry.id;
-        self.lead_entry(now, entry);
+        self.append_as_leader(now, entry);
         self.check_invariants();
         Ok(id)
     }
@@ -324,7 +336,7 @@ impl Raft {
     #[must_use]
     pub fn leader_to_ask(&self) -> Option<NodeId> {
         let leader = self.leader().filter(|leader| *leader != self.id);
-        leader.filter(|_| self.durability.holds(self.hard_state))
+        leader.filter(|_| self.durability.has_synced(self.hard_state))
     }
 
     /// Builds a message to the member `to` in the current term.
@@ -352,7 +364,7 @@ impl Raft {
             self.allowance.refill();
         }
         match &self.role {
-            RoleState::Candidate(_) if self.durability.holds(self.hard_state) => {
+            RoleState::Candidate(_) if self.durability.has_synced(self.hard_state) => {
                 self.on_own_vote_persisted(now);
             }
             RoleState::Leader(_) => self.maybe_commit(now),
@@ -389,9 +401,9 @@ impl Raft {
     /// because the next leader's entries may replace this one's proposals. Writes come next,
     /// because the disk is slowest.
     pub fn poll(&mut self, now: Instant) -> Option<RaftOutput> {
-        if let Some(committed) = self.lost {
+        if let Some(committed) = self.leadership_lost_at {
             return Some(self.poll_commit(committed).unwrap_or_else(|| {
-                self.lost = None;
+                self.leadership_lost_at = None;
                 RaftOutput::LostLeadership
             }));
         }
@@ -406,7 +418,7 @@ impl Raft {
     }
 
     /// The earliest deadline among the TTLs granted by the entries after `after`.
-    pub(crate) fn first_to_end_after(&self, after: Index) -> Option<ClusterTime> {
+    pub(crate) fn earliest_ttl_deadline_after(&self, after: Index) -> Option<ClusterTime> {
         let entries = (after.0 + 1..=self.log.last().index.0).map(Index);
         let deadlines = entries.filter_map(|index| {
             let entry = self.log.get(index)?;
@@ -452,7 +464,7 @@ impl Raft {
         }
         let persisted = self.durability.persisted();
         let through = if self.disk_full {
-            self.through_on_full_disk(persisted)
+            self.last_writable_on_full_disk(persisted)
         } else if self.throttle != Throttle::Off && !self.is_leader() {
             // Without acknowledgements, the leader's window fills and it stops sending.
             persisted
@@ -460,7 +472,7 @@ impl Raft {
             self.log.last().index
         };
         let entries = self.log.slice(persisted, through, self.batch_limits());
-        let has_changed = !entries.is_empty() || !self.durability.holds(self.hard_state);
+        let has_changed = !entries.is_empty() || !self.durability.has_synced(self.hard_state);
         if !has_changed && !self.durability.is_sealed() {
             if self.closed {
                 self.seal_due = true;
@@ -487,26 +499,29 @@ impl Raft {
 
     /// The last index that may be written to a full disk.
     ///
-    /// Terms, votes and the cluster's own entries are always written, but may wait behind client
-    /// writes. Those are written too in the following cases:
-    /// - They are from earlier terms and fit `LEFTOVER_BYTES_MAX`. They precede the leader's first
-    ///   entry, and no read can be served until a quorum has that.
+    /// Terms, votes and internal entries are always written, but such entries may follow client
+    /// writes in the log. Those client writes are written too in the following cases:
+    /// - They are from earlier terms and fit `Thresholds::leftover_bytes_max`. They precede the
+    ///   leader's first entry, and no read can be served until a quorum has that.
     /// - This member accepted them as leader before its disk filled, and they fit the same limit.
-    /// - The leader has asked this follower to drain them.
+    /// - The leader has asked this follower to write them, through `drain` in a heartbeat.
     /// - The [`Allowance`] covers them.
-    fn through_on_full_disk(&self, persisted: Index) -> Index {
+    fn last_writable_on_full_disk(&self, persisted: Index) -> Index {
         let last = self.log.last();
         let older = LogId {
             term: Term(self.hard_state.term.0.saturating_sub(1)),
             ..last
         };
-        let left = match self.is_leader() {
+        let leftover_end = match self.is_leader() {
             true => Some(last.index),
-            false => self.log.agreement(older).map(|id| id.index),
+            false => self.log.last_possible_match(older).map(|id| id.index),
         };
         let leftover_max = self.thresholds.leftover_bytes_max;
-        let fits_limit = |left: &Index| self.log.is_light(persisted, *left, leftover_max);
-        let mut through = left.filter(fits_limit).unwrap_or(persisted).max(persisted);
+        let fits_limit = |end: &Index| self.log.fits_in_bytes(persisted, *end, leftover_max);
+        let mut through = leftover_end
+            .filter(fits_limit)
+            .unwrap_or(persisted)
+            .max(persisted);
         if let RoleState::Follower(Some(following)) = &self.role {
             through = through.max(following.drain.min(following.matched));
         }
@@ -522,7 +537,7 @@ impl Raft {
     /// The next message that is ready to send.
     fn poll_message(&mut self, now: Instant) -> Option<(NodeId, Message)> {
         self.maybe_begin_round();
-        if let Some((to, term, body)) = self.durability.release(self.hard_state) {
+        if let Some((to, term, body)) = self.durability.pop_ready_message(self.hard_state) {
             return Some((to, self.message(to, term, body)));
         }
         let (to, body) = self
@@ -573,9 +588,9 @@ impl Raft {
     }
 
     /// Queues a message until the current term and vote are durable.
-    fn hold(&mut self, to: NodeId, term: Term, body: MessageBody) {
+    fn send_when_durable(&mut self, to: NodeId, term: Term, body: MessageBody) {
         if self.disks.contains_key(&to) {
-            self.durability.hold(to, term, body);
+            self.durability.queue_message(to, term, body);
         }
     }
 
@@ -649,7 +664,7 @@ impl Raft {
                     "leads without its own vote"
                 );
                 assert!(
-                    self.durability.holds(self.hard_state),
+                    self.durability.has_synced(self.hard_state),
                     "leads a term it may forget"
                 );
                 assert_eq!(

@@ -136,7 +136,7 @@ impl Raft {
             stopping: false,
             closed: false,
             seal_due: false,
-            lost: None,
+            leadership_lost_at: None,
             outputs: VecDeque::new(),
         };
         raft.learn_disks();
@@ -147,7 +147,7 @@ impl Raft {
             }
         }
         raft.arm_election(now);
-        if raft.is_promotable() && raft.is_alone() {
+        if raft.is_promotable() && raft.is_quorum_alone() {
             raft.pre_campaign(now);
         }
         raft

@@ -1,4 +1,4 @@
-//! Decides how many appends and read rounds may be in flight to a peer, and how often they start.
+//! Limits how many appends and ReadIndex rounds are in flight to a peer, and how often they start.
 //!
 //! With one message in flight, a request waits for the previous round trip and then for its own.
 //! On a fast network that is best, because the wait is short and fills the next batch. On a slow

@@ -21,6 +21,7 @@ pub(super) struct Progress {
     state: State,
     /// The unacknowledged batches, oldest first.
     in_flight: VecDeque<InFlight>,
+    /// Spaces out overlapping appends.
     pace: Pace,
     /// The last index of a delivered snapshot, until all later entries have been sent.
     catching_up: Option<Index>,
@@ -34,10 +35,10 @@ pub(super) struct Progress {
     sent_round: u64,
     sent_committed: Index,
     /// An append is due as a heartbeat, even without entries.
-    ping: bool,
+    append_due: bool,
     /// The heartbeat timer has fired, and nothing has been sent since.
-    control_ping: bool,
-    /// What the last `Heartbeat` said about disk space.
+    heartbeat_due: bool,
+    /// The value of `quorum_full` in the last `Heartbeat`.
     sent_quorum_full: bool,
     /// The start of the leader's log in the last `Heartbeat`.
     sent_trimmed: Index,
@@ -65,7 +66,7 @@ enum Sending {
     /// Not yet requested, or the last attempt failed. The peer's next rejection triggers a request.
     Due,
     /// Requested from the driver.
-    Asked,
+    Requested,
     /// In transit, with this last index.
     Through(Index),
 }
@@ -84,7 +85,7 @@ pub(super) enum Due {
     /// Entries from `next` on, as many as fit; possibly none.
     Entries,
     /// No entries: it serves as a heartbeat, or announces a read round or commit index.
-    Bare,
+    Empty,
 }
 
 impl Progress {
@@ -102,8 +103,8 @@ impl Progress {
             round: 0,
             sent_round: 0,
             sent_committed: Index::ZERO,
-            ping: false,
-            control_ping: false,
+            append_due: false,
+            heartbeat_due: false,
             sent_quorum_full: false,
             sent_trimmed: Index::ZERO,
             probed: Index::ZERO,
@@ -127,7 +128,7 @@ impl Progress {
     pub(super) fn on_matched(&mut self, through: Index) {
         self.repairing = false;
         self.matched = self.matched.max(through);
-        self.go_on(through);
+        self.continue_after(through);
     }
 
     /// Records that the peer holds the leader's entries through `through` but lost later ones, so
@@ -135,7 +136,7 @@ impl Progress {
     pub(super) fn on_repairing(&mut self, through: Index) {
         self.repairing = true;
         self.matched = through;
-        self.go_on(through);
+        self.continue_after(through);
     }
 
     /// Handles a rejected append whose previous index was `refused`. The logs match at `agreement`
@@ -145,7 +146,7 @@ impl Progress {
     /// that the peer once acknowledged is accepted, because corruption can lose entries and
     /// lowering `matched` is always safe.
     pub(super) fn on_conflict(&mut self, refused: Index, agreement: Option<Index>) -> bool {
-        if !self.is_requested(refused) {
+        if !self.is_outstanding(refused) {
             return false;
         }
         let Some(agreement) = agreement else {
@@ -176,10 +177,10 @@ impl Progress {
         }
     }
 
-    /// A heartbeat is due.
+    /// Records that a heartbeat is due.
     pub(super) fn on_heartbeat(&mut self) {
-        self.ping = true;
-        self.control_ping = true;
+        self.append_due = true;
+        self.heartbeat_due = true;
     }
 
     /// Whether to send a `Heartbeat`: an append might wait behind a batch, disk space is short, or
@@ -190,14 +191,14 @@ impl Progress {
             State::Replicate => !self.in_flight.is_empty(),
             State::Snapshot(_) => false,
         };
-        self.control_ping && (is_busy || quorum_full || self.health.disk_full)
+        self.heartbeat_due && (is_busy || quorum_full || self.health.disk_full)
             || is_busy && self.sent_round < round
             || self.sent_quorum_full != quorum_full
-            || self.control_ping && self.sent_trimmed < trimmed
+            || self.heartbeat_due && self.sent_trimmed < trimmed
     }
 
     pub(super) fn on_heartbeat_sent(&mut self, round: u64, quorum_full: bool, trimmed: Index) {
-        self.control_ping = false;
+        self.heartbeat_due = false;
         self.sent_trimmed = trimmed;
         self.sent_round = round;
         self.sent_quorum_full = quorum_full;
@@ -244,21 +245,21 @@ impl Progress {
 
     /// The index after which the log must be retained for this peer's snapshot: the last index of a
     /// snapshot in transit, or the peer's progress while it catches up after one.
-    pub(super) fn sending(&self) -> Option<Index> {
+    pub(super) fn snapshot_retention_index(&self) -> Option<Index> {
         match self.state {
             State::Snapshot(Sending::Through(last)) => Some(last),
-            State::Snapshot(Sending::Due | Sending::Asked) => None,
+            State::Snapshot(Sending::Due | Sending::Requested) => None,
             State::Probe { .. } | State::Replicate => {
                 self.catching_up.map(|last| last.max(self.matched))
             }
         }
     }
 
-    /// When the window admits new entries or a new commit index. `None` if there is neither, or
-    /// if an acknowledgement must come first.
+    /// The next send slot: the time at which the window admits an append with new entries or a new
+    /// commit index. `None` if there is nothing new, or if an acknowledgement must come first.
     pub(super) fn slot(&self, last: Index, committed: Index, window: Window) -> Option<Instant> {
-        let has_news = self.next <= last || self.sent_committed < committed;
-        if self.state != State::Replicate || !has_news {
+        let has_update = self.next <= last || self.sent_committed < committed;
+        if self.state != State::Replicate || !has_update {
             return None;
         }
         if self.in_flight.is_empty() {
@@ -270,13 +271,13 @@ impl Progress {
 
     /// The append that is due, if any. `has_slot` is whether the [`slot`](Self::slot) has come.
     pub(super) fn due(&self, last: Index, round: u64, has_slot: bool) -> Option<Due> {
-        let is_requested = self.ping || self.sent_round < round;
+        let is_requested = self.append_due || self.sent_round < round;
         match self.state {
             State::Probe { sent: false } => Some(Due::Entries),
             State::Replicate if has_slot && self.next <= last => Some(Due::Entries),
-            State::Replicate if has_slot => Some(Due::Bare),
+            State::Replicate if has_slot => Some(Due::Empty),
             State::Probe { sent: true } | State::Replicate | State::Snapshot(_) => {
-                is_requested.then_some(Due::Bare)
+                is_requested.then_some(Due::Empty)
             }
         }
     }
@@ -302,8 +303,8 @@ impl Progress {
     /// Records that an append with the entries `batch`, from `next` on, was sent.
     pub(super) fn on_sent(&mut self, due: Due, batch: &[Entry], committed: Index, round: u64) {
         let entries = batch.len() as u64;
-        self.ping = false;
-        self.control_ping = false;
+        self.append_due = false;
+        self.heartbeat_due = false;
         self.sent_round = round;
         self.sent_committed = committed;
         match (&mut self.state, due) {
@@ -322,14 +323,14 @@ impl Progress {
                 });
             }
             (State::Snapshot(_), Due::Entries) => panic!("entries to a peer that needs a snapshot"),
-            (State::Probe { .. } | State::Replicate | State::Snapshot(_), Due::Bare) => {
+            (State::Probe { .. } | State::Replicate | State::Snapshot(_), Due::Empty) => {
                 assert_eq!(entries, 0, "a bare message with entries");
             }
         }
     }
 
     /// The index that this peer contributes to the commit quorum.
-    pub(super) fn counted(&self) -> Index {
+    pub(super) fn quorum_index(&self) -> Index {
         if self.repairing {
             Index::ZERO
         } else {
@@ -362,7 +363,7 @@ impl Progress {
     }
 
     /// Continues replication after `through`, where the logs are known to match.
-    fn go_on(&mut self, through: Index) {
+    fn continue_after(&mut self, through: Index) {
         if matches!(self.state, State::Snapshot(_)) && through.next() < self.next {
             // A stale reply from before the log was trimmed. The peer still needs a snapshot.
             return;
@@ -371,7 +372,8 @@ impl Progress {
         let acknowledged = self.in_flight.partition_point(|it| it.through <= through);
         self.in_flight.drain(..acknowledged);
         // The probe's batch may still be in transit, or on its way to the peer's disk. An empty
-        // append behind it finds out whether it was lost. Until then it fills the window.
+        // append behind it finds out whether it was lost. Until then it counts as filling the
+        // window.
         if self.state == (State::Probe { sent: true }) && self.probed >= self.next {
             self.in_flight.push_back(InFlight {
                 previous: Index(self.next.0 - 1),
@@ -379,7 +381,7 @@ impl Progress {
                 bytes: usize::MAX / 2,
             });
             self.next = self.probed.next();
-            self.ping = true;
+            self.append_due = true;
         }
         self.state = State::Replicate;
     }
@@ -387,9 +389,9 @@ impl Progress {
     /// Marks a snapshot as requested. Returns `false` if it already was.
     fn request_snapshot(&mut self) -> bool {
         match self.state {
-            State::Snapshot(Sending::Asked | Sending::Through(_)) => false,
+            State::Snapshot(Sending::Requested | Sending::Through(_)) => false,
             State::Snapshot(Sending::Due) | State::Probe { .. } | State::Replicate => {
-                self.state = State::Snapshot(Sending::Asked);
+                self.state = State::Snapshot(Sending::Requested);
                 self.in_flight.clear();
                 true
             }
@@ -397,11 +399,13 @@ impl Progress {
     }
 
     /// Whether an outstanding append may have `refused` as its previous index.
-    fn is_requested(&self, refused: Index) -> bool {
-        let bare = refused.next() == self.next;
+    fn is_outstanding(&self, refused: Index) -> bool {
+        let matches_empty_append = refused.next() == self.next;
         match self.state {
-            State::Replicate => bare || self.in_flight.iter().any(|it| it.previous == refused),
-            State::Probe { .. } => bare,
+            State::Replicate => {
+                matches_empty_append || self.in_flight.iter().any(|it| it.previous == refused)
+            }
+            State::Probe { .. } => matches_empty_append,
             // The log may have been trimmed since the probe was sent.
             State::Snapshot(_) => refused < self.next,
         }

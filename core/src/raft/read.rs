@@ -90,7 +90,7 @@ impl Reads {
     }
 
     /// Whether a round is in flight.
-    pub(super) fn is_asking(&self) -> bool {
+    pub(super) fn has_round_in_flight(&self) -> bool {
         !self.in_flight.is_empty()
     }
 
@@ -137,7 +137,7 @@ impl Raft {
         let RoleState::Leader(leadership) = &mut self.role else {
             return;
         };
-        if !leadership.reads.is_asking() {
+        if !leadership.reads.has_round_in_flight() {
             return;
         }
         let newest = leadership.reads.round();
@@ -161,7 +161,11 @@ impl Raft {
                     .outputs
                     .push_back(RaftOutput::ReadReady { request, index }),
                 ReadOrigin::Peer(node, nonce) => {
-                    self.hold(node, term, MessageBody::ReadIndexReply { nonce, index });
+                    self.send_when_durable(
+                        node,
+                        term,
+                        MessageBody::ReadIndexReply { nonce, index },
+                    );
                 }
             }
         }
@@ -176,16 +180,16 @@ impl Raft {
     /// leadership and no round is needed. `counts` is false if the peer may have lost a vote to
     /// corruption.
     pub(super) fn on_read_index(&mut self, from: NodeId, nonce: u64, counts: bool) {
-        let is_round = counts && self.has_committed_in_term() && {
+        let confirms_leadership = counts && self.has_committed_in_term() && {
             let agrees = |node| node == self.id || node == from;
             quorum::reached(self.configurations.in_force(), agrees)
         };
         if let RoleState::Leader(leadership) = &mut self.role
             && !self.stopping
         {
-            if is_round {
+            if confirms_leadership {
                 let (term, index) = (self.hard_state.term, self.committed);
-                self.hold(from, term, MessageBody::ReadIndexReply { nonce, index });
+                self.send_when_durable(from, term, MessageBody::ReadIndexReply { nonce, index });
             } else {
                 leadership.reads.push(ReadOrigin::Peer(from, nonce));
             }

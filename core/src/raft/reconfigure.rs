@@ -70,25 +70,25 @@ impl Raft {
         };
         let peers = leadership.progress.iter();
         let voters = peers.filter(|(node, _)| self.configurations.in_force().is_voter(**node));
-        if let Some((&successor, _)) = voters.max_by_key(|(_, progress)| progress.counted()) {
-            self.hold(successor, self.hard_state.term, MessageBody::TimeoutNow);
+        if let Some((&successor, _)) = voters.max_by_key(|(_, progress)| progress.quorum_index()) {
+            self.send_when_durable(successor, self.hard_state.term, MessageBody::TimeoutNow);
         }
         self.become_follower(now, self.hard_state.term);
     }
 
-    /// The disk from which messages of `node` are accepted.
+    /// The disk ID that messages from `node` must carry.
     pub(crate) fn disk_of(&self, node: NodeId) -> Option<DiskId> {
         self.disks.get(&node).copied()
     }
 
-    /// Accepts messages of `peer` from `disk` only.
+    /// Sets the disk ID that messages from `peer` must carry.
     pub(crate) fn learn_disk(&mut self, peer: NodeId, disk: DiskId) {
         if peer != self.id {
             self.disks.insert(peer, disk);
         }
     }
 
-    /// Learns the disks of the latest membership. Those of former members are kept, because
+    /// Records the disk IDs of the latest membership. Those of former members are kept, because
     /// messages to them may still be queued.
     pub(super) fn learn_disks(&mut self) {
         for (peer, identity) in self.membership().clone().identities() {

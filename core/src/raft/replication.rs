@@ -1,4 +1,7 @@
 //! Log replication and commitment (Raft §5.3, §5.4.2).
+//!
+//! A member *under repair* has lost synced entries. It does not count toward a quorum until the
+//! leader has sent them again.
 
 use alloc::vec::Vec;
 
@@ -15,8 +18,8 @@ use crate::time::Instant;
 
 /// The result of matching an append against a follower's log.
 enum Reconciled {
-    /// The log now holds all its entries. `is_news` is whether any were appended.
-    Agrees { is_news: bool },
+    /// The log now holds all its entries. `has_appended` is whether any were appended.
+    Agrees { has_appended: bool },
     /// The log lacks the previous entry, and matches the leader's at `hint` at most.
     Conflicts { hint: LogId },
 }
@@ -53,15 +56,15 @@ impl Raft {
                 let refused = previous.index;
                 following.answer = Some(PendingReply::Conflict { refused, hint });
             }
-            Reconciled::Agrees { is_news } => {
+            Reconciled::Agrees { has_appended } => {
                 let through = entries
                     .last()
                     .map_or(previous.index, |entry| entry.id.index);
                 following.matched = following.matched.max(through);
                 // New entries are acknowledged once they are durable, but a read round must not
                 // wait for the disk. A round that arrived during repair is still unconfirmed.
-                let is_owed = self.held.is_none() && round > following.vouched;
-                if !is_news || round > following.round || is_owed {
+                let is_unconfirmed = self.held.is_none() && round > following.confirmed_round;
+                if !has_appended || round > following.round || is_unconfirmed {
                     following.answer = Some(PendingReply::Matched);
                 }
             }
@@ -93,13 +96,13 @@ impl Raft {
             hint: LogId::ZERO,
         };
         let term = self.hard_state.term;
-        self.hold(from, term, MessageBody::AppendReply { outcome, round: 0 });
+        self.send_when_durable(from, term, MessageBody::AppendReply { outcome, round: 0 });
     }
 
     /// The pending reply to the leader's appends, if any. It acknowledges only durable entries.
     pub(super) fn poll_acknowledgement(&mut self) -> Option<(NodeId, MessageBody)> {
         // Even the reply to a heartbeat carries the term, which must therefore be durable.
-        if !self.durability.holds(self.hard_state) {
+        if !self.durability.has_synced(self.hard_state) {
             return None;
         }
         let persisted = self.durability.persisted();
@@ -125,7 +128,7 @@ impl Raft {
         };
         // A member under repair may have forgotten a vote, so it cannot confirm a leader.
         let round = if is_repairing { 0 } else { following.round };
-        following.vouched = round;
+        following.confirmed_round = round;
         Some((
             following.leader,
             MessageBody::AppendReply { outcome, round },
@@ -144,11 +147,11 @@ impl Raft {
         let RoleState::Leader(leadership) = &mut self.role else {
             return;
         };
-        let named = match outcome {
+        let reported_index = match outcome {
             AppendOutcome::Matched { through } | AppendOutcome::Repairing { through } => through,
             AppendOutcome::Conflict { refused, .. } => refused,
         };
-        if named > last || round > leadership.reads.round() {
+        if reported_index > last || round > leadership.reads.round() {
             let what = "an answer to what was never sent";
             return self.fault(from, PeerFault::Malformed { what });
         }
@@ -156,7 +159,7 @@ impl Raft {
             return;
         };
         progress.on_contact(now, round);
-        let mut is_short = false;
+        let mut needs_padding = false;
         match outcome {
             AppendOutcome::Matched { through } => {
                 progress.on_matched(through);
@@ -164,10 +167,10 @@ impl Raft {
             }
             AppendOutcome::Repairing { through } => {
                 progress.on_repairing(through);
-                is_short = through == last;
+                needs_padding = through == last;
             }
             AppendOutcome::Conflict { refused, hint } => {
-                let agreement = self.log.agreement(hint).map(|id| id.index);
+                let agreement = self.log.last_possible_match(hint).map(|id| id.index);
                 if progress.on_conflict(refused, agreement) {
                     self.outputs
                         .push_back(RaftOutput::NeedsSnapshot { to: from });
@@ -176,7 +179,7 @@ impl Raft {
         }
         self.maybe_commit(now);
         self.maybe_finish_round();
-        if is_short {
+        if needs_padding {
             // The peer once held uncommitted entries beyond the end of this log. Its repair ends
             // only when its log is that long again, so without client writes it would never vote or
             // count toward a quorum.
@@ -195,9 +198,9 @@ impl Raft {
             }
         }
         // If the refusal cannot be sent now, the sender retries after its timeout instead.
-        if !tickets.is_empty() && self.durability.holds(self.hard_state) {
+        if !tickets.is_empty() && self.durability.has_synced(self.hard_state) {
             let term = self.hard_state.term;
-            self.hold(from, term, MessageBody::ProposeRefused { tickets });
+            self.send_when_durable(from, term, MessageBody::ProposeRefused { tickets });
         }
     }
 
@@ -214,7 +217,8 @@ impl Raft {
             if progress.next() <= start {
                 progress.on_trimmed();
             }
-            // A peer that cannot respond must fall behind, or it would not notice and step aside.
+            // Do not pipeline to a peer whose responses do not arrive. It must fall behind, because
+            // only then does it notice the problem and send its clients to other members.
             let responds = now.since(progress.last_contact()) < self.config.election_timeout;
             // Before cluster format 2, a heartbeat would wait behind every batch in flight.
             let window = match responds && uses_heartbeats {
@@ -236,7 +240,7 @@ impl Raft {
             let previous = self.log.id_at(after).expect("at or after the log's start");
             let through = match due {
                 Due::Entries => last,
-                Due::Bare => after,
+                Due::Empty => after,
             };
             let entries = self.log.slice(after, through, limits);
             progress.on_sent(due, &entries, self.committed, round);
@@ -272,8 +276,8 @@ impl Raft {
         self.maybe_trim();
     }
 
-    /// Builds the leader's next entry. Stamps never decrease, because each is estimated from that
-    /// of the last entry (TTLs in docs/guarantees.md).
+    /// Builds the leader's next entry. Stamps (cluster times) never decrease, because each is
+    /// estimated from that of the last entry (TTLs in docs/guarantees.md).
     pub(super) fn next_entry(&self, now: Instant, payload: Payload) -> Entry {
         let id = LogId {
             term: self.hard_state.term,
@@ -287,13 +291,13 @@ impl Raft {
     }
 
     /// Appends an entry that this leader created.
-    pub(super) fn lead_entry(&mut self, now: Instant, entry: Entry) {
+    pub(super) fn append_as_leader(&mut self, now: Instant, entry: Entry) {
         assert!(self.is_leader(), "only a leader appends by itself");
         let is_change = entry.payload.configuration().is_some();
         let index = entry.id.index;
         self.append(now, entry);
         if is_change {
-            self.meet_members(now, index);
+            self.update_tracked_peers(now, index);
             self.update_quorum_full(now);
         }
     }
@@ -312,7 +316,7 @@ impl Raft {
             leadership
                 .progress
                 .get(&node)
-                .map_or(Index::ZERO, Progress::counted)
+                .map_or(Index::ZERO, Progress::quorum_index)
         });
         // Raft §5.4.2: count replicas only for an entry of the current term; older ones commit with
         // it.
@@ -354,13 +358,15 @@ impl Raft {
                 };
                 let hint = self
                     .log
-                    .agreement(limit)
+                    .last_possible_match(limit)
                     .ok_or("terms older than what is committed")?;
                 return Ok(Reconciled::Conflicts { hint });
             }
         }
         let Some(new) = self.first_new(entries) else {
-            return Ok(Reconciled::Agrees { is_news: false });
+            return Ok(Reconciled::Agrees {
+                has_appended: false,
+            });
         };
         self.check_new(&new[0])?;
         // Raft §5.3: only a true conflict removes entries; a shorter or repeated append does not.
@@ -370,7 +376,7 @@ impl Raft {
         for entry in new {
             self.append(now, entry.clone());
         }
-        Ok(Reconciled::Agrees { is_news: true })
+        Ok(Reconciled::Agrees { has_appended: true })
     }
 
     /// The suffix of `entries` from the first one that the log lacks, if any.
@@ -446,7 +452,7 @@ impl Raft {
     }
 
     /// Tracks progress for exactly the other members whose disk ID is known.
-    pub(super) fn meet_members(&mut self, now: Instant, next: Index) {
+    pub(super) fn update_tracked_peers(&mut self, now: Instant, next: Index) {
         let members: Vec<NodeId> = self
             .configurations
             .in_force()

@@ -1,7 +1,8 @@
 //! Limits how much new data a follower writes to a full disk, and detects when it has stalled.
 //!
-//! The deletes that would free the disk come after other writes in the log, so the follower spends
-//! a part of its reserved space on those writes.
+//! Each member keeps a reserve of disk space, which it releases when the disk is full. The deletes
+//! that would free the disk come after other writes in the log, so the follower spends part of the
+//! reserve on those writes.
 
 use crate::ids::Index;
 use crate::raft::role::RoleState;
@@ -43,7 +44,8 @@ impl Raft {
         self.allowance.limit.saturating_sub(self.allowance.left)
     }
 
-    /// Records since when a full follower has lagged behind the leader without any progress.
+    /// Records since when a follower with a full disk has lagged behind the leader without any
+    /// progress.
     pub(super) fn track_lag(&mut self, now: Instant, leader_committed: Index) {
         if let RoleState::Follower(Some(following)) = &mut self.role {
             let lags = self.disk_full && leader_committed > self.committed;
@@ -63,7 +65,7 @@ impl Raft {
             && !self.is_installing()
             && persisted < self.committed
             && self.committed == self.log.last().index
-            && self.through_on_full_disk(persisted) == persisted;
+            && self.last_writable_on_full_disk(persisted) == persisted;
         // A write or a snapshot that does not fit shows only as a lack of progress.
         is_over_allowance
             || following.lag.is_some_and(|(at, since)| {

@@ -10,7 +10,7 @@ use crate::raft::role::RoleState;
 pub(super) struct Trimming {
     /// A durable checkpoint covers the entries below this index.
     pub(super) checkpointed_below: Index,
-    /// The entries below this index are not kept for peers.
+    /// The entries below this index were purged, so they are not kept for peers.
     purged_below: Index,
     /// The size of the state in the latest snapshot that was sent.
     snapshot_bytes: usize,
@@ -76,9 +76,10 @@ impl Raft {
             .checkpointed_below
             .min(unapplied)
             .min(unwritten);
-        let wanted = self.wanted_by_peers().max(self.trimming.purged_below);
+        let wanted = self.first_needed_by_peers().max(self.trimming.purged_below);
         // A snapshot transfer is wasted if the entries after it are trimmed before the peer has
-        // them. With room for the snapshot's size, that happens only if writes outrun the transfer.
+        // them. With the limit raised by the snapshot's size, that happens only if writes outrun
+        // the transfer.
         let usual = self.config.log_bytes_max;
         let bytes_max = match self.is_sending_snapshot() {
             true => usual.saturating_add(usual.max(self.trimming.snapshot_bytes)),
@@ -86,19 +87,19 @@ impl Raft {
         };
         // Trim faster than entries are appended, so that trimming finishes.
         let last = self.log.last().index;
-        let news = match self.trimming.is_under_way {
+        let appended = match self.trimming.is_under_way {
             true => last.0.saturating_sub(self.trimming.last.0),
             false => 0,
         };
         self.trimming.last = last;
         self.trimming.is_under_way = true;
-        for _ in 0..self.thresholds.trim_step.saturating_add(2 * news) {
+        for _ in 0..self.thresholds.trim_step.saturating_add(2 * appended) {
             let first = self.log.first();
             if first >= own || first >= wanted && self.log.bytes() <= bytes_max {
                 self.trimming.is_under_way = false;
                 break;
             }
-            self.log.forget_first();
+            self.log.trim_first();
         }
         self.configurations.trim(self.log.start().index);
     }
@@ -108,7 +109,10 @@ impl Raft {
         let start = self.log.start().index;
         match &self.role {
             RoleState::Leader(leadership) => {
-                let mut sending = leadership.progress.values().filter_map(Progress::sending);
+                let mut sending = leadership
+                    .progress
+                    .values()
+                    .filter_map(Progress::snapshot_retention_index);
                 sending.any(|last| last >= start)
             }
             RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => false,
@@ -118,7 +122,7 @@ impl Raft {
     /// The first entry that some peer may need. An unreachable peer counts, because the log is
     /// cheaper than a snapshot if it returns in time. A follower may lead next, so it keeps what
     /// its leader keeps.
-    fn wanted_by_peers(&self) -> Index {
+    fn first_needed_by_peers(&self) -> Index {
         let configuration = self.configurations.in_force();
         if configuration.members().all(|node| node == self.id) {
             return Index(u64::MAX);

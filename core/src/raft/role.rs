@@ -38,14 +38,15 @@ pub(super) struct Following {
     pub(super) acknowledged: Index,
     /// The latest read round received.
     pub(super) round: u64,
-    /// The latest read round confirmed to the leader. Zero while the log is under repair.
-    pub(super) vouched: u64,
+    /// The latest read round confirmed to the leader. Zero while this member is under repair, which
+    /// means that it lost synced entries and has not yet received them again.
+    pub(super) confirmed_round: u64,
     /// The pending reply to the last append.
     pub(super) answer: Option<PendingReply>,
     pub(super) heartbeat_reply_due: bool,
-    /// When the leader's report of a quorum without disk space expires.
+    /// Until when to trust the leader's report that too many voters' disks are full.
     pub(super) quorum_full_until: Option<Instant>,
-    /// The leader wants the log written through here even if the disk is full.
+    /// The leader has asked for the log to be written through this index even if the disk is full.
     pub(super) drain: Index,
     /// The leader has trimmed its log through here.
     pub(super) trimmed: Index,
@@ -81,7 +82,7 @@ pub(super) struct Leadership {
     /// The transfer under way (thesis §3.10).
     pub(super) transfer: Option<Transfer>,
     /// The target of the last transfer; initially this member.
-    pub(super) offered: NodeId,
+    pub(super) last_transfer_target: NodeId,
     /// Whether full disks leave no quorum that could store a client's write.
     pub(super) quorum_full: bool,
 }
@@ -116,7 +117,7 @@ impl Following {
             matched: committed,
             acknowledged: persisted,
             round: 0,
-            vouched: 0,
+            confirmed_round: 0,
             answer: None,
             heartbeat_reply_due: false,
             quorum_full_until: None,

@@ -1,9 +1,13 @@
 //! Detects that a member was started on an older copy of its data directory.
 //!
 //! Such a member has forgotten votes and acknowledgements, so it could help to elect a leader that
-//! lacks committed entries. The copy is intact, and only its peers know that it once held more.
-//! They remind it of that, and it compares the reminder with its own state. Terms never fall and
-//! committed entries are never removed, so no reminder, however late, accuses a sound member.
+//! lacks committed entries. The copy is intact, so only its peers can know that data is missing.
+//! Each peer sends a `Reminder` of the term and entries that the member once had, and the member
+//! compares it with its own state. If it lacks any, it begins a *repair*: it neither votes nor
+//! counts toward a quorum until it has those entries again.
+//!
+//! Terms never decrease and committed entries are never removed, so even a delayed reminder cannot
+//! cause a false alarm.
 
 use crate::ids::{Index, LogId, NodeId, Term};
 use crate::membership::Reminder;
@@ -42,7 +46,7 @@ impl Raft {
     }
 
     /// Records the term of an admitted message, if its sender must have synced that term.
-    pub(super) fn witness_term(&mut self, from: NodeId, message: &Message) {
+    pub(super) fn record_peer_term(&mut self, from: NodeId, message: &Message) {
         let is_synced = !matches!(
             message.body,
             MessageBody::PreVote { .. }
@@ -56,7 +60,7 @@ impl Raft {
     }
 
     /// Records the committed entries that `peer` has acknowledged to this leader.
-    pub(super) fn witness_log(&mut self, peer: NodeId) {
+    pub(super) fn record_peer_log(&mut self, peer: NodeId) {
         if let RoleState::Leader(leadership) = &self.role
             && let Some(progress) = leadership.progress.get(&peer)
             && let Some(id) = self.log.id_at(progress.matched().min(self.committed))
@@ -66,9 +70,9 @@ impl Raft {
         }
     }
 
-    /// What to remind `peer` of, if this process has heard from it.
+    /// The reminder to send to `peer`, if this process has heard from it.
     pub(crate) fn reminder(&mut self, peer: NodeId) -> Option<Reminder> {
-        self.witness_log(peer);
+        self.record_peer_log(peer);
         let witnessed = self.witnessed.get(&peer)?;
         Some(Reminder {
             term: witnessed.term,
@@ -97,7 +101,8 @@ impl Raft {
         if term > self.hard_state.term || !matches!(self.role, RoleState::Follower(_)) {
             self.become_follower(now, term.max(self.hard_state.term));
         }
-        // It may have voted in this term. A vote for itself, never asked for, prevents another.
+        // This member may have voted in this term and forgotten it. Recording a vote for itself,
+        // without campaigning, prevents a second vote.
         let vote = self.hard_state.vote.or(Some(self.id));
         self.hard_state = HardState {
             vote,
@@ -111,8 +116,9 @@ impl Raft {
         self.check_invariants();
     }
 
-    /// Whether the log is on disk through `held`. After a rollback it must also be the right log:
-    /// the copy may end in entries that were replaced later.
+    /// Whether the log is on disk through the repair target `held`. After a rollback it must also
+    /// contain the entry `missing`, because the old copy may end in entries that were replaced
+    /// later.
     pub(super) fn is_repaired(&self, held: Index) -> bool {
         self.durability.persisted() >= held && self.holds(self.missing)
     }

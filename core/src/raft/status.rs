@@ -160,7 +160,9 @@ impl Raft {
             RoleState::Leader(leadership) => {
                 let progress = leadership.progress.iter();
                 progress
-                    .filter_map(|(&node, progress)| Some((node, progress.sending()?)))
+                    .filter_map(|(&node, progress)| {
+                        Some((node, progress.snapshot_retention_index()?))
+                    })
                     .collect()
             }
             RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
@@ -204,7 +206,7 @@ impl Raft {
     /// The number of messages that wait for the hard state to become durable.
     #[must_use]
     pub fn held_messages(&self) -> usize {
-        self.durability.held()
+        self.durability.queued_count()
     }
 
     /// The number of reads that wait for a read round.
@@ -217,7 +219,8 @@ impl Raft {
     }
 }
 
-/// The prefix of a trace line: ID, term, role, and the commit, applied and persisted indexes.
+/// Formats the prefix of a trace line: ID, term, role, and the commit, applied and persisted
+/// indexes.
 impl fmt::Display for Raft {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -233,7 +236,7 @@ impl fmt::Display for Raft {
     }
 }
 
-/// A single letter.
+/// Formats the role as a single letter.
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

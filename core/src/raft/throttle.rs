@@ -8,7 +8,7 @@ pub(crate) enum Throttle {
     Off,
     /// Deletes and keepalives still pass.
     NewData,
-    /// Only the cluster's own entries pass.
+    /// Only internal entries pass, such as expiry and membership changes.
     AllWrites,
 }
 
@@ -23,7 +23,7 @@ impl Throttle {
 }
 
 impl Raft {
-    /// The weight of the committed entries that this member has yet to apply.
+    /// The size in bytes of the committed entries that this member has yet to apply.
     ///
     /// A leader also counts those that it has yet to write, because its followers can commit
     /// without it. A follower does not: its leader sends no more than it acknowledges.

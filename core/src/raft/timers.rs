@@ -14,7 +14,7 @@ pub(super) enum Timer {
     Heartbeat,
     /// A leadership transfer timed out, or the next attempt is due (thesis §3.10).
     Transfer,
-    /// The log is idle: seal its last batch.
+    /// The log is idle: append a seal, an empty write that proves that the last batch was synced.
     Seal,
     /// The next pipelined append may be sent.
     Pipeline,

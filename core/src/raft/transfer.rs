@@ -26,7 +26,7 @@ impl Raft {
             to,
             is_notified: false,
         });
-        leadership.offered = to;
+        leadership.last_transfer_target = to;
         self.timers
             .set(Timer::Transfer, now + self.config.election_timeout);
     }
@@ -41,7 +41,7 @@ impl Raft {
             self.update_quorum_full(now);
         }
         if is_full && !was_full {
-            self.hand_over(now);
+            self.transfer_to_best_voter(now);
         }
     }
 
@@ -49,10 +49,11 @@ impl Raft {
     /// continues as a follower.
     pub fn retire(&mut self, now: Instant) {
         self.stopping = true;
-        self.hand_over(now);
+        self.transfer_to_best_voter(now);
     }
 
-    /// Continues shutdown: also stops accepting entries, and seals the log.
+    /// Continues shutdown: also stops accepting entries, and seals the log with an empty write,
+    /// which proves that the last batch was synced.
     pub fn shutdown(&mut self, now: Instant) {
         self.closed = true;
         self.retire(now);
@@ -63,7 +64,7 @@ impl Raft {
     /// indefinitely and the unwritten entries were never acknowledged.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        let is_written = self.durability.holds(self.hard_state)
+        let is_written = self.durability.has_synced(self.hard_state)
             && self.durability.persisted() == self.log.last().index
             && !self.durability.is_writing()
             && self.durability.is_sealed();
@@ -84,7 +85,7 @@ impl Raft {
     pub(super) fn maybe_hand_over_stalled(&mut self, now: Instant) {
         let since = self.durability.writing_since();
         if since.is_some_and(|since| now.since(since) >= self.config.election_timeout) {
-            self.hand_over(now);
+            self.transfer_to_best_voter(now);
         }
     }
 
@@ -125,7 +126,7 @@ impl Raft {
             .transfer
             .as_mut()
             .filter(|transfer| !transfer.is_notified)?;
-        if leadership.progress.get(&transfer.to)?.counted() < last {
+        if leadership.progress.get(&transfer.to)?.quorum_index() < last {
             return None;
         }
         transfer.is_notified = true;
@@ -133,7 +134,8 @@ impl Raft {
     }
 
     /// Handles a failed transfer, or retries one on a full disk. The member stays leader unless it
-    /// is stopping or stuck, where it would keep the others from electing a working leader.
+    /// is stopping or client writes block its log, in which cases it would keep the others from
+    /// electing a working leader.
     pub(super) fn on_transfer_timeout(&mut self, now: Instant) {
         let RoleState::Leader(leadership) = &mut self.role else {
             unreachable!("only a leader hands over");
@@ -141,34 +143,35 @@ impl Raft {
         let was_tried = leadership.transfer.take().is_some();
         if self.stopping && was_tried {
             self.become_follower(now, self.hard_state.term);
-        } else if self.disk_full && was_tried && self.is_stuck() {
-            // In the next term, full disks accept these entries as leftovers.
+        } else if self.disk_full && was_tried && self.is_blocked_by_client_writes() {
+            // After a term change these entries belong to an earlier term, so full disks write
+            // them.
             self.become_follower(now, self.hard_state.term);
         } else if self.disk_full && was_tried {
             // Pause so that clients get `DiskFull` instead of `Busy`: all disks may be full.
             self.timers
                 .set(Timer::Transfer, now + self.config.election_timeout);
         } else if self.disk_full {
-            self.hand_over(now);
+            self.transfer_to_best_voter(now);
         }
     }
 
     /// Whether uncommitted client writes block the log, and are small enough that full disks would
-    /// accept them as leftovers of an earlier term. If no quorum has space, the cluster's own
-    /// entries wait behind them until the term changes.
-    fn is_stuck(&self) -> bool {
+    /// write them once they belong to an earlier term. If no quorum has space, internal entries
+    /// wait behind them until the term changes.
+    fn is_blocked_by_client_writes(&self) -> bool {
         let last = self.log.last().index;
         let mut rest = (self.committed.0 + 1..=last.0).filter_map(|at| self.log.get(Index(at)));
         rest.any(|entry| entry.payload.is_refused_when_full())
             && self
                 .log
-                .is_light(self.committed, last, self.thresholds.leftover_bytes_max)
+                .fits_in_bytes(self.committed, last, self.thresholds.leftover_bytes_max)
     }
 
     /// If this member is leader, starts a transfer to the most up-to-date active voter. On a full
     /// disk, the attempt is repeated. Ties rotate by ID so that every voter gets a turn, because a
     /// target whose disk is also full transfers leadership again.
-    fn hand_over(&mut self, now: Instant) {
+    fn transfer_to_best_voter(&mut self, now: Instant) {
         let RoleState::Leader(leadership) = &self.role else {
             return;
         };
@@ -177,15 +180,18 @@ impl Raft {
             .progress
             .iter()
             .filter(|&(&node, progress)| {
-                let is_useless = self.disk_full && progress.health.disk_full && !self.stopping;
-                !is_useless
+                let is_also_full = self.disk_full && progress.health.disk_full && !self.stopping;
+                !is_also_full
                     && configuration.is_voter(node)
                     && now.since(progress.last_contact()) < self.config.election_timeout
             })
             .max_by_key(|(node, progress)| {
                 // Rotate, so that the previous target comes last.
-                let steps = node.0.wrapping_sub(leadership.offered.0).wrapping_sub(1);
-                (progress.counted(), Reverse(steps))
+                let steps = node
+                    .0
+                    .wrapping_sub(leadership.last_transfer_target.0)
+                    .wrapping_sub(1);
+                (progress.quorum_index(), Reverse(steps))
             });
         if let Some((&to, _)) = best {
             self.transfer(now, to);

@@ -1,7 +1,8 @@
-//! Gives each step its budgets of work, and refuses writes that would hold up all others.
+//! Sets the work budgets of each step, and refuses writes that are costly enough to delay all
+//! others. A *step* is the work that a replica does for one reading of the clock.
 //!
 //! Entries are applied in order, so a costly one delays every later write even though it is divided
-//! into steps. It must be refused before it reaches the log: an entry that is in a log applies
+//! into steps. It must be refused before it reaches the log: once there, it must be applied
 //! whatever it costs.
 
 use alloc::collections::BTreeMap;
@@ -24,9 +25,9 @@ const CHEAP_WRITE_DIVISOR: u64 = 256;
 pub(super) struct Budget {
     /// The clock reading of the current step.
     step: Instant,
-    /// Reads that have waited.
+    /// The work of serving queued reads.
     pub(super) reads: Meter,
-    /// Local reads that are served on arrival. Those beyond the budget wait.
+    /// The work of serving local reads on arrival. Those beyond the budget are queued.
     pub(super) local_reads: Meter,
     /// The estimated costs of this member's costly writes in flight, and their sum.
     costs: BTreeMap<RequestId, u64>,
@@ -69,7 +70,7 @@ impl Replica {
     }
 
     /// Begins a step if the clock has moved.
-    pub(super) fn follow_clock(&mut self, now: Instant) {
+    pub(super) fn begin_step_if_clock_moved(&mut self, now: Instant) {
         if now != self.budget.step && self.policy.removal_step.is_some() {
             self.budget.step = now;
             self.begin_step();

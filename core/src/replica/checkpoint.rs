@@ -1,4 +1,6 @@
 //! Schedules checkpoints and tracks the one in flight.
+//!
+//! A checkpoint saves the store's changes to the tables on disk, so that the log can be trimmed.
 
 use crate::config::Config;
 use crate::ids::LogId;
@@ -61,8 +63,10 @@ impl Schedule {
         self.is_expedited = true;
     }
 
-    /// Brings a nearly due checkpoint forward. A checkpoint writes the open history slice into the
-    /// tables, and those rows are written again when it closes. Now there are none.
+    /// Brings a nearly due checkpoint forward, because a history slice (a run of events) has just
+    /// closed. A checkpoint writes the open slice's events into the tables, and they are written
+    /// again, to a file, when it closes. Right now the open slice is empty, so nothing is written
+    /// twice.
     pub(super) const fn on_slice_closed(&mut self) {
         self.is_expedited |= self.bytes >= self.bytes_max - self.bytes_max / 4;
     }
@@ -78,7 +82,7 @@ impl Schedule {
         self.changed_at.get_or_insert(now);
     }
 
-    /// When the next one is due; `None` while one is in flight or nothing has changed.
+    /// When the next checkpoint is due; `None` while one is in flight or nothing has changed.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let changed_at = self.changed_at?;
         if self.in_flight.is_some() {
@@ -157,7 +161,7 @@ impl Schedule {
         self.is_under_pressure
     }
 
-    /// Whether the last one failed and none has succeeded since.
+    /// Whether the last checkpoint failed.
     pub(super) const fn is_failing(&self) -> bool {
         self.failures > 0
     }

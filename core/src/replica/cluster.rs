@@ -14,21 +14,22 @@ use crate::raft::{Message, MessageBody};
 use crate::time::Instant;
 
 /// Peers outside the known membership are ignored once this many peers have connected.
-const INTRODUCED_MAX: usize = 4096;
+const CONNECTED_PEERS_MAX: usize = 4096;
 
 #[derive(Clone, Debug)]
 pub(super) struct ClusterView {
     pub(super) bootstrap: BootstrapRecord,
     pub(super) options: ClusterOptions,
-    /// The highest format that this member accepts. `options` has the highest that it activates
-    /// without a request.
+    /// The highest cluster format that this member accepts. `options.format_max` is the highest
+    /// that it activates without an operator's request.
     offered: ClusterFormat,
     /// The applied membership, or that of the join ticket while it is newer.
     committed: Arc<Membership>,
     directory: Arc<PeerDirectory>,
-    /// The highest format in each peer's latest hello.
+    /// The highest cluster format that each peer offered in its latest handshake.
     formats: BTreeMap<NodeId, ClusterFormat>,
     is_removed: bool,
+    /// When to next ask the peers whether this member was removed.
     next_query: Instant,
 }
 
@@ -78,7 +79,8 @@ impl Replica {
             .max(self.membership().format())
     }
 
-    /// The ticket for `node`, once this member has applied its claim.
+    /// The join ticket for `node`, once this member has applied the claim that binds that ID to a
+    /// data directory.
     #[must_use]
     pub fn join_ticket(&self, node: NodeId) -> Option<JoinTicket> {
         self.membership().identity(node).map(|_| JoinTicket {
@@ -98,12 +100,13 @@ impl Replica {
         let is_bound = self.membership().identity(peer).is_some()
             || self.raft.disk_of(peer).is_some()
                 && (self.raft.is_leader() || self.raft.configuration().is_voter(peer));
-        if !is_bound && self.cluster.formats.len() < INTRODUCED_MAX {
+        if !is_bound && self.cluster.formats.len() < CONNECTED_PEERS_MAX {
             self.raft.learn_disk(peer, disk);
         }
         if self.raft.disk_of(peer) == Some(disk) {
             self.cluster.formats.insert(peer, format_max);
-            // The peer may have restarted, so this goes ahead of any entry or vote request.
+            // The peer may have restarted on an old copy of its data. Tell it what it once had on
+            // disk before it gets any entry or vote request.
             if self.required_format() >= ClusterFormat::V2
                 && let Some(reminder) = self.raft.reminder(peer)
             {
@@ -112,7 +115,7 @@ impl Replica {
         }
     }
 
-    /// The highest format in the latest hello of `peer`.
+    /// The highest cluster format that `peer` offered in its latest handshake.
     #[must_use]
     pub fn peer_format(&self, peer: NodeId) -> Option<ClusterFormat> {
         self.cluster.formats.get(&peer).copied()
@@ -248,8 +251,8 @@ impl Replica {
         is_enabled && format.map_or(is_active, |format| format >= ClusterFormat::V2)
     }
 
-    /// When to ask peers whether this member was removed. A voter need not ask: its campaign
-    /// draws the same reply.
+    /// When to ask peers whether this member was removed. A voter need not ask: peers send the same
+    /// reply to its vote requests.
     pub(super) fn removal_query_deadline(&self) -> Option<Instant> {
         let must_query = self.raft.leader().is_none()
             && !self.raft.is_promotable()
@@ -258,7 +261,7 @@ impl Replica {
         must_query.then_some(self.cluster.next_query)
     }
 
-    /// Returns whether the query was due.
+    /// Asks all peers whether this member was removed, if that is due. Returns whether it was.
     pub(super) fn query_removal(&mut self, now: Instant) -> bool {
         if self.removal_query_deadline().is_none_or(|due| due > now) {
             return false;

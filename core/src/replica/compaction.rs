@@ -1,4 +1,4 @@
-//! Decides when the leader compacts v3 history by itself.
+//! Schedules automatic compaction of v3 history, which the leader proposes.
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
@@ -77,7 +77,7 @@ impl Replica {
             let revision = self.v3.compactor.check(now, mode, interval, current);
             if self.raft.is_leader() && revision > self.store.v3_compacted().max(1) {
                 let command = command(Request::Compact(revision).into(), None);
-                // The next check makes up for a refusal.
+                // If the proposal is refused, the next check proposes again.
                 let _ = self.raft.propose(now, Payload::Command(Arc::new(command)));
             }
         }

@@ -1,5 +1,5 @@
-//! The leader's membership duties: it activates formats, decides requests one at a time, promotes
-//! learners and leaves joint configurations.
+//! The leader's membership duties: it activates cluster formats, decides requests one at a time,
+//! promotes learners and leaves joint configurations.
 //!
 //! Nothing here needs a timer of its own, because a leader is polled at every heartbeat.
 
@@ -17,7 +17,7 @@ use crate::time::Instant;
 const REFUSALS_MAX: usize = 256;
 /// A queued request is dropped if its sender stops retrying for this many election timeouts.
 const ABANDONED_TIMEOUTS: u32 = 3;
-/// The latest index of the first leader's first entry in a new or restored cluster.
+/// In a new or restored cluster, the first leader's first entry has at most this index.
 const FIRST_LEADER_INDEX: Index = Index(2);
 
 /// The requests that a leader has received in one term.
@@ -40,7 +40,7 @@ struct Queued {
 }
 
 impl Coordinator {
-    fn enter(&mut self, term: Term) {
+    fn enter_term(&mut self, term: Term) {
         if self.term != term {
             *self = Self {
                 term,
@@ -86,7 +86,7 @@ impl Replica {
         if !self.raft.is_leader() || may_be_logged || is_ambiguous {
             return;
         }
-        self.coordinator.enter(self.raft.hard_state().term);
+        self.coordinator.enter_term(self.raft.hard_state().term);
         let queue_max = self.policy.thresholds.member_queue_max;
         let mut refusals = self.coordinator.refusals.iter();
         match refusals.find(|(refused, _)| *refused == token).cloned() {
@@ -100,15 +100,15 @@ impl Replica {
     /// Raises the cluster format once every member supports a higher one.
     pub(super) fn maybe_activate(&mut self, now: Instant) {
         let (latest, options) = (self.raft.membership(), &self.cluster.options);
-        // Data taken over from another cluster has its format, but no membership entry yet.
+        // Data restored from another cluster keeps its format, but has no membership entry yet.
         let lacks_entry = latest.format() >= ClusterFormat::V2 && latest.version() == 0;
         let may_rise = latest.format() < options.format_max;
         if !(may_rise || lacks_entry) || !self.raft.is_leader() || latest.configuration().is_joint()
         {
             return;
         }
-        // A member that is down may have been rolled back since its last hello. The members of a
-        // new cluster have only just met.
+        // A member that is down may have been downgraded since its last handshake, so only active
+        // members count. In a new cluster, all handshakes are recent.
         let is_new = self.raft.last().index <= FIRST_LEADER_INDEX;
         let supported = |peer| {
             let progress = self.raft.member_progress(now, peer);
@@ -131,7 +131,7 @@ impl Replica {
         if self.raft.configuration().is_joint() {
             return self.propose_membership(now, self.raft.membership().finalized());
         }
-        self.coordinator.enter(self.raft.hard_state().term);
+        self.coordinator.enter_term(self.raft.hard_state().term);
         let timeout = self.config.election_timeout;
         self.coordinator
             .queue

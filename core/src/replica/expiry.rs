@@ -1,4 +1,6 @@
 //! Schedules the leader's entries that expire keys and advance cluster time.
+//!
+//! Cluster time is the replicated clock for TTLs, and an entry's *stamp* is its cluster time.
 
 use alloc::collections::BTreeMap;
 
@@ -12,23 +14,24 @@ use crate::time::{ClusterTime, Duration, Instant};
 
 /// The maximum grace period after a deadline, in election timeouts. A leader that commits nothing
 /// for longer has lost leadership, unless it is the only voter.
-const HELD_TIMEOUTS_MAX: u32 = 2;
+const DELAY_TIMEOUTS_MAX: u32 = 2;
 
 /// The minimum interval between entries that only advance time, as a multiple of `seal_after`. The
-/// log must get idle enough to be sealed, or corruption of its end would go undetected.
-const SEALS_BETWEEN: u32 = 4;
+/// log must be idle for long enough to be sealed, which is an empty write that makes corruption of
+/// its last batch detectable.
+const SEAL_DELAYS_PER_TICK: u32 = 4;
 
 /// How often an idle leader appends an entry while anything has a TTL.
 pub(super) fn tick_interval(config: &Config) -> Duration {
-    let sealing = config.seal_after.saturating_mul(SEALS_BETWEEN);
+    let sealing = config.seal_after.saturating_mul(SEAL_DELAYS_PER_TICK);
     config.election_timeout.max(sealing)
 }
 
 /// Decides when the leader proposes `Expire` entries, and how far they may expire.
 ///
 /// One entry is in flight at a time, and at most one is proposed per interval, so that nearby
-/// deadlines share it. After a full batch, the next follows immediately, in as many
-/// [copies](Self::copies) as it takes to keep up with the writers.
+/// deadlines share it. After a full batch, more follow immediately: [as many](Self::batch_count) as
+/// it takes to keep up with the writers.
 ///
 /// Cluster time resumes from the last entry after a restart. While any TTL exists, an idle leader
 /// therefore appends an empty entry about once per election timeout, which bounds how much a
@@ -57,12 +60,13 @@ pub(super) struct Expiry {
     not_before: Instant,
     /// Whether the last entry reached its limit.
     was_full: bool,
+    /// The longest normal commit delay seen, which is added to every deadline.
     slack: Duration,
     /// Maps a deadline, rounded down to the interval, to the time before which neither it nor any
     /// later deadline may expire.
     holds: BTreeMap<ClusterTime, ClusterTime>,
     pub(super) holds_max: usize,
-    held_max: Duration,
+    delay_max: Duration,
     /// Deadlines through this one get `late_slack`, because a slow write found `holds` full.
     late: Option<ClusterTime>,
     late_slack: Duration,
@@ -86,7 +90,7 @@ impl Expiry {
             slack: Duration::ZERO,
             holds: BTreeMap::new(),
             holds_max: Thresholds::default().expiry_holds_max,
-            held_max: config.election_timeout * HELD_TIMEOUTS_MAX,
+            delay_max: config.election_timeout * DELAY_TIMEOUTS_MAX,
             late: None,
             late_slack: Duration::ZERO,
             inherited: LeaseId(0),
@@ -96,7 +100,8 @@ impl Expiry {
         }
     }
 
-    /// The store has applied an entry or installed a snapshot.
+    /// Updates the clock limit and the outage detection, after the store has applied an entry or
+    /// installed a snapshot.
     pub(super) fn on_progress(&mut self, now: Instant, raft: &mut Raft, store: &Store) {
         self.limit_clock(now, raft, store);
         if store.applied().term < raft.hard_state().term {
@@ -140,11 +145,11 @@ impl Expiry {
             return Some(Payload::Empty);
         }
         let now = raft.cluster_time(now);
-        let horizon = self.horizon(now, next);
+        let latest = self.latest_expirable(now, next);
         // Unapplied writes have had no response yet, but are applied before this entry. It must not
         // expire their nodes.
-        let granted = raft.first_to_end_after(store.applied().index);
-        let until = granted.map_or(horizon, |granted| horizon.min(before(granted)));
+        let granted = raft.earliest_ttl_deadline_after(store.applied().index);
+        let until = granted.map_or(latest, |granted| latest.min(before(granted)));
         let until = self.before_inherited(now, until, store);
         let until = self.before_grace(now, until, store);
         if next <= until {
@@ -156,10 +161,11 @@ impl Expiry {
 
     /// How many times to propose `entry` in a row.
     ///
-    /// Expiry entries queue behind the clients' writes, each of which can start a TTL. One entry
-    /// per round would fall behind them without limit, so a round may expire twice as many nodes as
-    /// entries were appended during the last. In a grace period only one batch has been examined.
-    pub(super) fn copies(
+    /// Expiry entries queue behind the clients' writes, each of which can start a TTL. Proposing
+    /// one at a time would fall behind without limit. The new entries may therefore expire twice as
+    /// many nodes as entries were appended since the previous one. During the grace period after an
+    /// outage the result is 1, because `before_grace` has examined only one batch.
+    pub(super) fn batch_count(
         &self,
         entry: &Payload,
         now: Instant,
@@ -181,9 +187,9 @@ impl Expiry {
         (due.take_while(|&(due, ..)| due <= until).count() / limit).max(1)
     }
 
-    /// The deadlines of v2 TTLs and v3 leases from `since` on, in order. Clients choose the IDs of
-    /// leases, so each appears with the lowest ID if it is inherited, and otherwise the highest.
-    /// The last element is the granted TTL.
+    /// The deadlines of v2 TTLs and v3 leases from `since` on, in order, each with a lease ID and
+    /// the granted TTL. The ID only serves for comparison with `inherited`. Clients choose v3 lease
+    /// IDs, so an inherited v3 lease is reported with the lowest ID and any other with the highest.
     fn due_from(
         &self,
         store: &Store,
@@ -219,13 +225,13 @@ impl Expiry {
             true => self.slack(next).max(self.inherited_slack),
             false => self.slack(next),
         };
-        let goes = next + slack;
-        held.map_or(goes, |(_, &until)| goes.max(until))
+        let earliest = next + slack;
+        held.map_or(earliest, |(_, &until)| earliest.max(until))
     }
 
     /// The latest deadline that may expire at `now`, where `next` is the earliest one. Finished
-    /// holds must have been removed by `forget`.
-    fn horizon(&self, now: ClusterTime, next: ClusterTime) -> ClusterTime {
+    /// holds must have been removed by `remove_finished_holds`.
+    fn latest_expirable(&self, now: ClusterTime, next: ClusterTime) -> ClusterTime {
         let first = self.holds.first_key_value();
         let free = first.map_or(now, |(&from, _)| before(from));
         free.min(now - self.slack(next))
@@ -242,7 +248,8 @@ impl Expiry {
         first.map_or(until, |(due, ..)| before(due))
     }
 
-    /// `until`, or before the first key that is in its grace period after an outage.
+    /// Lowers `until` to just before the first deadline that is in its grace period after an
+    /// outage.
     fn before_grace(&self, now: ClusterTime, mut until: ClusterTime, store: &Store) -> ClusterTime {
         if !self.outages.is_in_grace(now) {
             return until;
@@ -276,12 +283,12 @@ impl Expiry {
     /// inherited. Clients of the writes that it commits get their responses `after` its stamp.
     pub(super) fn inherit_leases(&mut self, last: LeaseId, after: Duration) {
         self.inherited = last;
-        self.inherited_slack = after.clamp(self.held_max / HELD_TIMEOUTS_MAX, self.held_max);
+        self.inherited_slack = after.clamp(self.delay_max / DELAY_TIMEOUTS_MAX, self.delay_max);
     }
 
     /// Records that a write with this `deadline` gets its response `after` its stamp.
     pub(super) fn record_response(&mut self, deadline: ClusterTime, after: Duration) {
-        let after = after.min(self.held_max);
+        let after = after.min(self.delay_max);
         if after <= self.interval {
             self.slack = self.slack.max(after);
             return;
@@ -298,7 +305,7 @@ impl Expiry {
     }
 
     /// Removes finished holds. Call this before `deadline` and `entry`.
-    pub(super) fn forget(&mut self, now: ClusterTime) {
+    pub(super) fn remove_finished_holds(&mut self, now: ClusterTime) {
         while let Some(first) = self.holds.first_entry()
             && *first.get() <= now
         {
@@ -368,7 +375,7 @@ mod tests {
         expiry.record_response(ClusterTime(5000), Duration::from_nanos(30));
         assert_eq!(expiry.expires_at(ClusterTime(200), OWN), ClusterTime(270));
         assert_eq!(
-            expiry.horizon(ClusterTime(270), ClusterTime(200)),
+            expiry.latest_expirable(ClusterTime(270), ClusterTime(200)),
             ClusterTime(200)
         );
     }
@@ -380,14 +387,14 @@ mod tests {
         assert_eq!(expiry.expires_at(ClusterTime(4999), OWN), ClusterTime(4999));
         assert_eq!(expiry.expires_at(ClusterTime(5000), OWN), ClusterTime(5650));
         assert_eq!(expiry.expires_at(ClusterTime(6000), OWN), ClusterTime(6000));
-        expiry.forget(ClusterTime(5649));
+        expiry.remove_finished_holds(ClusterTime(5649));
         assert_eq!(
-            expiry.horizon(ClusterTime(5649), ClusterTime(5000)),
+            expiry.latest_expirable(ClusterTime(5649), ClusterTime(5000)),
             ClusterTime(4999)
         );
-        expiry.forget(ClusterTime(5650));
+        expiry.remove_finished_holds(ClusterTime(5650));
         assert_eq!(
-            expiry.horizon(ClusterTime(5650), ClusterTime(5000)),
+            expiry.latest_expirable(ClusterTime(5650), ClusterTime(5000)),
             ClusterTime(5650)
         );
     }

@@ -21,7 +21,7 @@ impl Replica {
             return;
         }
         let path = Path::root().child(b"_quorate_bootstrap");
-        // A cluster that has served clients keeps its indexes, even if it has no writes yet.
+        // A cluster that has already served clients is not new, even if it has no writes yet.
         let mut is_new = revision == V2Index::ZERO && self.store.members().is_empty();
         let mut exists = self.store.get(&path, false).is_ok();
         let create = Operation::Put(Put {

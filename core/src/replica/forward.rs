@@ -29,8 +29,10 @@ const NEVER: Instant = Instant(u64::MAX);
 pub(super) struct Forwards {
     /// This process's unique session ID in the store.
     client: u64,
+    /// The last sequence number assigned in that session.
     sequence: u64,
     own: BTreeSet<u64>,
+    /// The pending writes.
     open: BTreeMap<RequestId, Open>,
     /// When each write is to be sent or resent.
     due: BTreeSet<(Instant, RequestId)>,
@@ -42,9 +44,11 @@ pub(super) struct Forwards {
     leader: Option<(Term, NodeId)>,
     /// The minimum time before a write is resent to the same leader.
     timeout: Duration,
+    /// See `Thresholds::forward_bytes_per_timeout`.
     pub(super) bytes_per_timeout: usize,
 }
 
+/// A pending write.
 #[derive(Clone, Debug)]
 struct Open {
     command: Arc<Command>,
@@ -93,7 +97,7 @@ impl Forwards {
             outcome == WriteOutcome::NotDone || command.client.is_some(),
             "request {request} could be applied twice"
         );
-        let command = self.named(command, since);
+        let command = self.with_request_id(command, since);
         let id = command.client.as_ref().expect("just named");
         let key = RequestKey::of(id);
         let holds_nothing = self.bytes == 0 && self.due.is_empty() && self.awaited.is_empty();
@@ -199,9 +203,14 @@ impl Forwards {
         requests
     }
 
-    /// Removes and returns the requests that wait for `id` and were not authorized under `current`.
-    /// The others may still take effect, although an earlier submission was just refused.
-    pub(super) fn outdated(&mut self, id: &ClientRequest, current: Index) -> BTreeSet<RequestId> {
+    /// Removes and returns the requests that wait for `id` and were authorized under a version of
+    /// the users and roles other than `current`. The remaining ones may still take effect, although
+    /// an earlier submission was just refused.
+    pub(super) fn take_outdated(
+        &mut self,
+        id: &ClientRequest,
+        current: Index,
+    ) -> BTreeSet<RequestId> {
         let awaited = self.awaited.get(&RequestKey::of(id));
         let mut requests = awaited.cloned().unwrap_or_default();
         requests.retain(|request| {
@@ -213,7 +222,7 @@ impl Forwards {
 
     /// Whether `id` is a numbered ID from a client's own session. Only then does `Expired` mean
     /// something to the client.
-    pub(super) fn is_of_client(&self, id: &ClientRequest) -> bool {
+    pub(super) fn is_client_session(&self, id: &ClientRequest) -> bool {
         matches!(id, ClientRequest::Numbered { client, .. } if *client != self.client)
     }
 
@@ -230,7 +239,7 @@ impl Forwards {
     }
 
     /// Removes a write only if it certainly had no effect, and returns whether it did.
-    pub(super) fn give_up(&mut self, request: RequestId) -> bool {
+    pub(super) fn cancel_if_not_done(&mut self, request: RequestId) -> bool {
         let open = self.open.get(&request);
         open.is_some_and(|open| open.outcome == WriteOutcome::NotDone)
             && self.cancel(request).is_some()
@@ -258,9 +267,9 @@ impl Forwards {
 
     /// Gives the command a request ID under which it executes at most once, however late a
     /// duplicate arrives.
-    fn named(&mut self, command: Arc<Command>, since: Index) -> Arc<Command> {
+    fn with_request_id(&mut self, command: Arc<Command>, since: Index) -> Arc<Command> {
         let client = match &command.client {
-            None => self.number(),
+            None => self.next_request_id(),
             Some(ClientRequest::Opaque(id)) => ClientRequest::Passed {
                 id: id.clone(),
                 since,
@@ -275,7 +284,7 @@ impl Forwards {
     }
 
     /// Allocates the next request ID of this process's session.
-    fn number(&mut self) -> ClientRequest {
+    fn next_request_id(&mut self) -> ClientRequest {
         self.sequence += 1;
         self.own.insert(self.sequence);
         // Acknowledge all requests below the oldest pending one, so the store drops their
@@ -435,8 +444,8 @@ mod tests {
         let id = ClientRequest::Opaque("x".into());
         let reauthorized = command(Some(id.clone()));
         forwards.add(RequestId(1), reauthorized, WriteOutcome::NotDone, Index(8));
-        assert_eq!(forwards.outdated(&id, Index(8)), [].into());
-        assert_eq!(forwards.outdated(&id, Index(9)), [RequestId(1)].into());
+        assert_eq!(forwards.take_outdated(&id, Index(8)), [].into());
+        assert_eq!(forwards.take_outdated(&id, Index(9)), [RequestId(1)].into());
         assert_eq!((forwards.len(), forwards.bytes()), (0, 0));
     }
 
@@ -476,9 +485,12 @@ mod tests {
             Index(8),
         );
         forwards.mark_sent(RequestId(1));
-        assert!(!forwards.give_up(RequestId(1)) && !forwards.give_up(RequestId(3)));
+        assert!(
+            !forwards.cancel_if_not_done(RequestId(1))
+                && !forwards.cancel_if_not_done(RequestId(3))
+        );
         assert_eq!(forwards.cancel(RequestId(1)), Some(WriteOutcome::Unknown));
-        assert!(forwards.give_up(RequestId(2)));
+        assert!(forwards.cancel_if_not_done(RequestId(2)));
         assert_eq!(forwards.cancel(RequestId(2)), None);
         assert_eq!(forwards.cancel(RequestId(3)), Some(WriteOutcome::Unknown));
         assert_eq!(forwards.bytes(), 0);

@@ -1,8 +1,9 @@
-//! Decides when a member steps aside, so that its clients fail over to the healthy majority.
+//! Decides when a member *steps aside*: it refuses requests and ends its watches, so that its
+//! clients fail over to the healthy majority. This is unrelated to a Raft leader stepping down.
 //!
-//! A member that cannot keep up would let requests time out and leave watches silent. It refuses
-//! the former at once and ends the latter. Without a healthy majority, no other member could do
-//! better, so requests wait as usual. None of this affects safety or replicated state.
+//! Otherwise a member that cannot keep up would let requests time out and leave watches silent.
+//! Without a healthy majority, no other member could do better, so requests wait as usual. None of
+//! this affects safety or replicated state.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -14,16 +15,19 @@ use crate::membership::{ClusterFormat, MembershipMessage};
 use crate::protocol::{MessageBody, RequestError};
 use crate::time::{Duration, Instant};
 
-/// The least unit of the waits below. Clients' timeouts do not shrink with the election timeout.
+/// The waits below are counted in units of one election timeout, but at least this long, because
+/// clients' timeouts do not shrink with the election timeout.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// A follower steps aside when it lacks an entry that was committed this many units ago.
 const LAG_UNITS: u32 = 2;
 
-/// After its own start or a peer's, a member waits this many units for a leader. Otherwise one.
+/// After its own start or a peer's, a member waits this many units for a leader. At other times it
+/// waits one unit.
 const STARTUP_UNITS: u32 = 5;
 
-/// A peer without a leader says so at least once in two election timeouts.
+/// A peer counts as leaderless for this many election timeouts after a message that shows it. Such
+/// a peer sends one at least every two timeouts.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
 /// Why clients should use another member.
@@ -84,10 +88,11 @@ pub(super) struct Fitness {
     is_corrupt: bool,
     /// When the wait for a leader ends.
     leader_expected: Option<Instant>,
-    /// Whether that time is still to come.
+    /// Whether `leader_expected` is still in the future.
     awaits_leader: bool,
     /// When each peer last showed that it has no leader either.
     leaderless: BTreeMap<NodeId, Instant>,
+    /// The peers that are known not to be running.
     down: BTreeSet<NodeId>,
 }
 
@@ -96,8 +101,8 @@ impl Fitness {
         self.leader_expected.filter(|_| self.awaits_leader)
     }
 
-    /// Tracks how long this member takes to store what is committed. It is behind from two units
-    /// on, and until it has caught up or needs less than one.
+    /// Tracks how long this member takes to store committed entries. It counts as behind once that
+    /// takes two units, and until it has caught up or takes less than one.
     fn track_lag(&mut self, now: Instant, stored: Index, committed: Index, unit: Duration) {
         if let Some((target, since)) = self.target {
             if stored < target {
@@ -184,7 +189,7 @@ impl Replica {
         let mut refused: Vec<_> = reads.collect();
         // A write that may have reached the leader keeps waiting, since it may still succeed.
         let writes = self.forwards.requests().into_iter();
-        refused.extend(writes.filter(|&request| self.forwards.give_up(request)));
+        refused.extend(writes.filter(|&request| self.forwards.cancel_if_not_done(request)));
         for request in refused {
             self.reply(request, Err(error.clone()));
         }
@@ -205,7 +210,7 @@ impl Replica {
             // The leader applies from memory, and transfers leadership if its disk is stuck.
             None => (fitness.target, fitness.is_behind) = (None, false),
         }
-        // In format 1, a member cannot know whether the others have space.
+        // In cluster format 1, a member cannot know whether the others have space.
         let reports_space = raft.membership().format() >= ClusterFormat::V2;
         match (raft.is_disk_full(), fitness.is_behind) {
             _ if raft.is_quorum_full() => None,
@@ -217,7 +222,7 @@ impl Replica {
     }
 
     /// A member cannot tell a partition from the failure of its peers. It assumes a partition,
-    /// unless so many peers are known to be down or leaderless that the rest is no quorum.
+    /// unless so many peers are known to be down or leaderless that the rest cannot form a quorum.
     fn assess_without_leader(&mut self, now: Instant, unit: Duration) -> Option<Impairment> {
         let (raft, fitness) = (&self.raft, &mut self.fitness);
         let units = raft.age(now).map_or(STARTUP_UNITS, |_| 1);

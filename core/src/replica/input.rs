@@ -221,11 +221,12 @@ pub enum Input {
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DiskPressure(bool),
     /// The peers that are known not to be running, as opposed to unreachable. A member without a
-    /// leader does not [step aside](super::Impairment) if the remaining peers are no quorum.
+    /// leader keeps its clients, instead of [sending them elsewhere](super::Impairment), if the
+    /// remaining peers cannot form a quorum.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     PeersDown(BTreeSet<NodeId>),
     /// Whether the [hash check](crate::hash_check) has found this member's state to differ from the
-    /// majority's. It then [steps aside](super::Impairment::Corrupt).
+    /// majority's. It then [refuses requests and ends its watches](super::Impairment::Corrupt).
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     Corrupt(bool),
     /// Takes credit from a v3 watch. Updates that are already queued are still delivered.

@@ -11,16 +11,18 @@ use crate::protocol::RequestError;
 use crate::store::v3::{Call, Request};
 use crate::time::Instant;
 
-/// A user, and the version of the permissions under which it was admitted.
+/// A user, and the version of the permissions under which its request was authorized.
 type Caller = (Option<String>, Option<Index>);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Keepalives {
+    /// The caller and lease ID of each request that is not in a batch yet.
     waiting: BTreeMap<RequestId, (Caller, i64)>,
     /// The requests of each batch. It is proposed under the ID of the first one.
     batches: BTreeMap<RequestId, (Caller, Vec<RequestId>)>,
     /// The lease of each unanswered request in a batch.
     proposed: BTreeMap<RequestId, i64>,
+    /// When the next batch may be proposed, if one is still in flight.
     not_before: Instant,
 }
 
@@ -39,7 +41,8 @@ impl Keepalives {
         (!self.waiting.is_empty()).then_some(due)
     }
 
-    /// Withdraws a request and returns true, unless it is unknown or stands for its whole batch.
+    /// Removes a request and returns `true`. Returns `false` if it is unknown, or if it is the
+    /// first of a batch, whose proposal uses its ID.
     pub(super) fn cancel(&mut self, request: RequestId) -> bool {
         self.waiting.remove(&request).is_some()
             || !self.batches.contains_key(&request) && self.proposed.remove(&request).is_some()
@@ -47,8 +50,9 @@ impl Keepalives {
 }
 
 impl Replica {
-    /// If `request` stands for a batch and is cancelled, the batch's proposal ends. The other
-    /// keepalives in it go into the next batch, since renewing a lease twice does no harm.
+    /// Prepares for cancelling `request`. If it is the first of a batch, that cancels the batch's
+    /// proposal, so the other keepalives move to the next batch. Renewing a lease twice does no
+    /// harm.
     pub(super) fn requeue_keepalives(&mut self, request: RequestId) {
         let keepalives = &mut self.v3.keepalives;
         if let Some((caller, requests)) =
@@ -105,7 +109,8 @@ impl Replica {
         true
     }
 
-    /// Answers every request of the batch `first`, and returns whether there is such a batch.
+    /// Replies to every request of the batch that was proposed under the ID `first`. Returns
+    /// whether there is such a batch.
     pub(super) fn reply_keepalives(
         &mut self,
         first: RequestId,

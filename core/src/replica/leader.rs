@@ -21,7 +21,7 @@ impl Replica {
         if self.writes() >= self.config.proposals_max {
             return self.reply(request, Err(RequestError::Busy));
         }
-        if let Err(error) = self.unguard_refresh(&mut command) {
+        if let Err(error) = self.resolve_guard_locally(&mut command) {
             return self.reply_applied(now, request, Err(error));
         }
         if self.refuse_undecodable(now, request, &command)
@@ -82,7 +82,7 @@ impl Replica {
     /// Forwards due writes to the leader, or proposes them if this member has become leader.
     /// Returns whether there were any.
     pub(super) fn forward_proposals(&mut self, now: Instant) -> bool {
-        let Some(leader) = self.leader_to_notify() else {
+        let Some(leader) = self.leader_for_writes() else {
             return false;
         };
         if !self.forwards.are_due(now, leader) {
@@ -102,7 +102,7 @@ impl Replica {
             let request = RequestId(forwarded.ticket);
             match self.raft.propose(now, Payload::Command(forwarded.command)) {
                 Ok(_) => self.forwards.proposed(request),
-                Err(RequestError::DiskFull) if self.forwards.give_up(request) => {
+                Err(RequestError::DiskFull) if self.forwards.cancel_if_not_done(request) => {
                     self.reply(request, Err(RequestError::DiskFull));
                 }
                 Err(_) => self.forwards.refused(request, due),
@@ -113,7 +113,7 @@ impl Replica {
 
     /// Requests a read index for the waiting reads, and returns whether a request was due.
     pub(super) fn request_read_index(&mut self, now: Instant) -> bool {
-        let Some(leader) = self.leader_to_ask() else {
+        let Some(leader) = self.leader_for_requests() else {
             return false;
         };
         let Some(nonce) = self.rounds.next(now, leader, || self.raft.read_window()) else {
@@ -140,7 +140,7 @@ impl Replica {
     }
 
     /// The leader and its term, if it can be sent requests now. It may be this member.
-    pub(super) fn leader_to_ask(&self) -> Option<(Term, NodeId)> {
+    pub(super) fn leader_for_requests(&self) -> Option<(Term, NodeId)> {
         let leader = match self.raft.is_leader() {
             true => Some(self.raft.id()),
             false => self.raft.leader_to_ask(),
@@ -148,10 +148,10 @@ impl Replica {
         leader.map(|leader| (self.raft.hard_state().term, leader))
     }
 
-    /// Like `leader_to_ask`, but for writes, which this member does not propose while it is giving
-    /// up leadership.
-    pub(super) fn leader_to_notify(&self) -> Option<(Term, NodeId)> {
-        self.leader_to_ask()
+    /// Like `leader_for_requests`, but for writes, which this member does not propose while it is
+    /// giving up leadership.
+    pub(super) fn leader_for_writes(&self) -> Option<(Term, NodeId)> {
+        self.leader_for_requests()
             .filter(|_| !self.raft.is_handing_over() && !self.raft.is_leaving())
     }
 
@@ -171,15 +171,15 @@ impl Replica {
         result: &Result<ReplyBody, StoreError>,
     ) {
         let is_expired = matches!(result, Err(error) if matches!(error.reason, Refusal::Expired));
-        let is_of_client = self.forwards.is_of_client(id);
+        let is_client_session = self.forwards.is_client_session(id);
         let requests = match result {
             Err(error) if error.reason == Refusal::AuthChanged => {
-                self.forwards.outdated(id, self.store.auth().changed())
+                self.forwards.take_outdated(id, self.store.auth().changed())
             }
             Ok(_) | Err(_) => self.forwards.applied(id),
         };
         for request in requests {
-            if is_expired && !is_of_client {
+            if is_expired && !is_client_session {
                 // The client has no session that could expire, so report an unknown outcome. Either
                 // this copy of the write came too late and the results of the others were evicted,
                 // or this member lagged so far that the store cannot tell whether there were

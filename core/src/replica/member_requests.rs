@@ -80,7 +80,7 @@ impl Replica {
 
     /// Sends one request that is due to the leader, and returns whether there was one.
     pub(super) fn send_change(&mut self, now: Instant) -> bool {
-        let Some(leader @ (_, to)) = self.leader_to_ask() else {
+        let Some(leader @ (_, to)) = self.leader_for_requests() else {
             return false;
         };
         let is_due = |open: &Open| open.sent_to != Some(leader) || open.retry_at <= now;

@@ -1,10 +1,12 @@
 //! Keeps an outage from expiring the TTLs and leases of clients that could not renew them.
 //!
-//! While anything has a TTL, a healthy cluster applies an entry at least once per tick. A longer
-//! gap is an outage, whatever caused it: a lost quorum, stalled disks or paused processes.
+//! While anything has a TTL, a healthy cluster applies an entry at least once per *tick*, which is
+//! usually one election timeout. A longer gap is an outage, whatever caused it: a lost quorum,
+//! stalled disks or paused processes.
 //!
-//! * Cluster time stops one and a half ticks after the last applied entry, so the rest of the
-//!   outage counts against no TTL. The stamps in the log carry this to every later leader.
+//! * Cluster time, the replicated clock for TTLs, stops one and a half ticks after the last applied
+//!   entry, so the rest of the outage counts against no TTL. Each entry records cluster time, so
+//!   later leaders inherit the stop.
 //! * Afterwards, clients get a grace period to reconnect. It grows with the outage, as their
 //!   back-off does. Every member tracks it, because any may become leader before it ends.
 //!
@@ -32,9 +34,11 @@ pub(super) struct Outages {
     grace: Option<Grace>,
 }
 
+/// When this member last applied an entry of the current term.
 #[derive(Clone, Copy, Debug)]
 enum LastApplied {
-    /// No later than this, when the process started or first learned of TTLs from earlier terms.
+    /// No later than this time, at which the process started or first learned of TTLs from earlier
+    /// terms.
     Before(Instant),
     /// Nothing has a TTL, so an idle log is no outage.
     Irrelevant,
@@ -118,7 +122,8 @@ impl Outages {
     }
 
     /// How long clients may take to reconnect after `outage`. An exponential back-off waits about
-    /// as long again as it has already waited. That does not matter for an ordinary election.
+    /// as long again as it has already waited. An outage no longer than an ordinary election gets
+    /// no extra time.
     fn back_off(&self, outage: Duration) -> Duration {
         let stopped = outage.saturating_sub(self.clock_lead_max());
         stopped.saturating_sub(self.election_timeout) * 2

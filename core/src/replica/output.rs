@@ -97,8 +97,8 @@ pub enum Output {
     WatchUpdate(v3::Notification),
     /// Drop this history, which has left the store. That can take long, so use another thread.
     Free(Vec<SliceEvents>),
-    /// Send clients to other members from now on, or stop doing so. This precedes the refusals
-    /// that it causes.
+    /// With `Some`, send clients to other members from now on; with `None`, stop doing so. This
+    /// output precedes the refusals that the impairment causes.
     Impairment(Option<Impairment>),
     /// Log that a message violated the protocol and was ignored.
     Fault {

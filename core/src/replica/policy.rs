@@ -19,15 +19,17 @@ use crate::work;
 /// Under disk pressure, the log kept for lagging peers shrinks by this factor.
 const PRESSURE_LOG_DIVISOR: usize = 8;
 
-/// A full follower accepts new data up to this fraction of its reserve. The data is stored in the
-/// WAL, the tables and history, and votes, deletes and compaction need the remaining space.
+/// A follower with a full disk accepts new data up to this fraction of its reserved space. The data
+/// is stored in the WAL, the tables and history, and votes, deletes and compaction need the
+/// remaining space.
 const RESERVE_DIVISOR: u64 = 8;
 
-/// The log that may wait for a checkpoint: this much, or four checkpoints' worth if that is more.
+/// The bytes of log that may wait for a checkpoint: this many, or four checkpoints' worth if that
+/// is more.
 const CHECKPOINT_BACKLOG_BYTES: usize = 256 << 20;
 
-/// The committed log that may wait to be applied. It takes a few seconds, which is less than the
-/// timeout of a request.
+/// The bytes of committed log that may wait to be applied. Applying them takes a few seconds, which
+/// is less than the timeout of a request.
 const APPLY_BACKLOG_BYTES: usize = 64 << 20;
 
 /// Behavior that a driver opts into. The default enables nothing; servers use
@@ -46,8 +48,8 @@ pub struct Policy {
     /// Large events use more watch credit, which the driver must return: see
     /// [`Event::credits`](crate::store::Event::credits).
     pub watch_credit_bytes: Option<NonZeroUsize>,
-    /// Concerns only the released [`Output`](crate::Output): its replies omit a directory's
-    /// children, and the driver must call [`Replica::take_listing`] for each.
+    /// Affects only the [`Output`](crate::Output) of the first releases: its replies omit a
+    /// directory's children, and the driver must call [`Replica::take_listing`] for each.
     #[doc(hidden)]
     pub lazy_listings: bool,
     /// As the leader of a new cluster, use up v2 indexes 1 and 2 before any client write.
@@ -66,9 +68,9 @@ pub struct Policy {
     /// watches: see [`Impairment`](super::Impairment).
     #[serde(default)]
     pub steps_aside: bool,
-    /// A v3 transaction is refused if applying it would take more than this much work, which is
-    /// one unit per compared key. So is one that would raise the work of this member's writes in
-    /// flight beyond it.
+    /// A v3 transaction is refused if applying it would take more than this much work, which is one
+    /// unit per compared key. It is also refused if the total work of this member's writes in
+    /// flight would exceed this.
     #[serde(default)]
     pub write_cost_max: Option<u64>,
     /// The sizes at which the member switches to another code path.
@@ -136,7 +138,8 @@ impl Replica {
         &self.policy
     }
 
-    /// Records one step of a large removal, as every [`Input::Deadline`](super::Input) does.
+    /// Adds the next part of a large removal to history, as every [`Input::Deadline`](super::Input)
+    /// does.
     pub(crate) fn record_backlog(&mut self) {
         self.store
             .work_off_backlog(|store| self.watches.applied(store));
@@ -154,8 +157,8 @@ impl Replica {
             .set_log_bytes_max(self.config.log_bytes_max / divisor);
     }
 
-    /// Slows down writes that outrun this member, because they stay in memory until it has applied
-    /// them and a checkpoint holds them.
+    /// Throttles writes that arrive faster than this member can apply and checkpoint them, because
+    /// they stay in memory until then.
     pub(super) fn update_throttle(&mut self) {
         let excess =
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));

@@ -1,4 +1,5 @@
-//! Erases this member's remaining copies of old values, once it has applied a purge.
+//! Erases this member's remaining copies of old values, once it has applied a purge: a log entry
+//! that removes history through a revision.
 //!
 //! The log holds every value that was written, and the tables keep overwritten rows until they are
 //! merged. Each member removes both by itself, in the order of [`PurgeStage`]. The work follows
@@ -18,13 +19,13 @@ const GRACE_TIMEOUTS: u32 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PurgeStage {
-    /// It writes a checkpoint, and deletes the older WAL segments.
+    /// The member writes a checkpoint, and deletes the older WAL segments.
     Log,
-    /// The same, but the disk has no space for a new segment.
+    /// As `Log`, but the disk has no space for a new segment.
     DiskFull,
-    /// It drops the purged entries from the log in memory.
+    /// The member drops the purged entries from the log in memory.
     Memory,
-    /// It rewrites its tables, and deletes leftover files.
+    /// The member rewrites its tables, and deletes leftover files.
     Tables,
     /// Nothing remains.
     Done,
@@ -32,23 +33,24 @@ pub enum PurgeStage {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Purger {
-    /// The entry of the last purge that this member has finished.
+    /// The log index of the last purge that this member has finished.
     finished: Index,
-    /// The entry of the purge in progress.
+    /// The log index of the purge in progress, and its current step.
     task: Option<(Index, Step)>,
     is_disk_full: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Asks the WAL when a checkpoint covers `awaits`. It also asks at `retry_at`, because that
-    /// entry can be overwritten.
+    /// Emits `PurgeLog` once a checkpoint covers the entry `awaits`. It also does so at `retry_at`,
+    /// because that entry can be overwritten.
     Log {
         awaits: Option<Index>,
         retry_at: Instant,
     },
     LogRequested,
-    /// `grace` ends when the entries are dropped even if peers need them.
+    /// Trims the log in memory. At the time `grace`, the entries are dropped even if peers need
+    /// them.
     Memory {
         grace: Option<Instant>,
     },
@@ -56,7 +58,7 @@ enum Step {
 }
 
 impl Replica {
-    /// How far this member is with the [latest purge](crate::store::Store::last_purge).
+    /// This member's progress with the [latest purge](crate::store::Store::last_purge).
     #[must_use]
     pub fn purge_stage(&self) -> PurgeStage {
         let Some(index) = self.unfinished_purge() else {

@@ -11,7 +11,7 @@ use crate::raft::Throttle;
 pub struct Queues {
     /// Pending writes, whether forwarded or in the log. At most `proposals_max`.
     pub writes: usize,
-    /// The weight of the forwarded writes. It exceeds `uncommitted_bytes_max` only by a single
+    /// The bytes of the forwarded writes. It exceeds `uncommitted_bytes_max` only by a single
     /// write, or by writes that were in the log until a snapshot hid their outcome.
     pub forwarded_bytes: usize,
     /// Pending reads. At most `reads_max`.
@@ -24,7 +24,7 @@ pub struct Queues {
     pub watched_paths: usize,
     /// History slices on disk that watches need. While there are any, some are being read.
     pub slices: usize,
-    /// On a leader, the weight of the uncommitted entries. It exceeds `uncommitted_bytes_max` only
+    /// On a leader, the bytes of the uncommitted entries. It exceeds `uncommitted_bytes_max` only
     /// by entries inherited from earlier terms, by a single entry, or by a membership change.
     pub uncommitted_bytes: usize,
     /// Messages that wait for the hard state to become durable; a few per peer.
@@ -45,17 +45,17 @@ pub struct Holdings {
     pub membership_changes: usize,
     /// Snapshots that are cached for paged reads.
     pub cached_views: usize,
-    /// The part of [`full_disk_allowance`](super::Policy::full_disk_allowance) that is missing.
-    /// It is refilled by the first write to a disk with space.
+    /// The used part of [`full_disk_allowance`](super::Policy::full_disk_allowance). It is refilled
+    /// by the first write to a disk with space.
     pub full_disk_bytes: usize,
-    /// Whether it keeps its log from growing, because too much is unapplied or unsaved.
+    /// Whether the member keeps its log from growing, because too much is unapplied or unsaved.
     pub is_throttled: bool,
-    /// Whether it checkpoints early or keeps less log, to save disk space.
+    /// Whether the member checkpoints early or keeps less log, to save disk space.
     pub is_saving_space: bool,
 }
 
 impl Replica {
-    /// Returns what this member holds now.
+    /// Returns this member's current reservations and restrictions.
     #[must_use]
     pub fn holdings(&self) -> Holdings {
         Holdings {
@@ -86,7 +86,7 @@ impl Replica {
             forwarded_bytes: self.forwards.bytes(),
             reads: self.reads(),
             watches: self.watches.len(),
-            unanswered: self.openings.len(),
+            unanswered: self.watch_headers.len(),
             watched_paths: self.watches.live_paths(),
             slices: self.watches.slices_needed(),
             uncommitted_bytes: self.raft.uncommitted_bytes(),

@@ -18,13 +18,13 @@ use crate::time::{Duration, Instant};
 pub(super) struct Rounds {
     waiting: BTreeMap<RequestId, Read>,
     /// The unanswered requests, oldest first.
-    asked: VecDeque<PendingRound>,
+    in_flight: VecDeque<PendingRound>,
     /// The nonce of the latest request. It starts at a random value, so that a reply to an earlier
     /// process of this member is not mistaken for one to this process.
     nonce: u64,
     /// The term and leader that the latest request was last sent to.
     sent_to: Option<(Term, NodeId)>,
-    /// When to resend it.
+    /// When to resend the latest request.
     due: Instant,
     pace: Pace,
     timeout: Duration,
@@ -41,7 +41,7 @@ impl Rounds {
     pub(super) fn new(nonce: u64, timeout: Duration) -> Self {
         Self {
             waiting: BTreeMap::new(),
-            asked: VecDeque::new(),
+            in_flight: VecDeque::new(),
             nonce,
             sent_to: None,
             due: Instant::default(),
@@ -62,14 +62,14 @@ impl Rounds {
         leader: (Term, NodeId),
         window: impl Fn() -> Window,
     ) -> Option<u64> {
-        if self.slot(&window).is_some_and(|at| at <= now) {
+        if self.next_request_time(&window).is_some_and(|at| at <= now) {
             self.nonce = self.nonce.wrapping_add(1);
-            self.asked.push_back(PendingRound {
+            self.in_flight.push_back(PendingRound {
                 nonce: self.nonce,
                 reads: mem::take(&mut self.waiting),
             });
             self.pace.on_sent(now, window());
-        } else if self.asked.is_empty() || self.sent_to == Some(leader) && self.due > now {
+        } else if self.in_flight.is_empty() || self.sent_to == Some(leader) && self.due > now {
             return None;
         }
         self.sent_to = Some(leader);
@@ -88,16 +88,16 @@ impl Rounds {
     }
 
     /// Removes and returns the reads that a leader's reply to the request `nonce` has confirmed.
-    pub(super) fn done(&mut self, nonce: u64) -> impl Iterator<Item = (RequestId, Read)> {
-        let position = self.asked.iter().position(|asked| asked.nonce == nonce);
-        let confirmed = self.asked.drain(..position.map_or(0, |it| it + 1));
-        confirmed.flat_map(|asked| asked.reads)
+    pub(super) fn take_confirmed(&mut self, nonce: u64) -> impl Iterator<Item = (RequestId, Read)> {
+        let position = self.in_flight.iter().position(|round| round.nonce == nonce);
+        let confirmed = self.in_flight.drain(..position.map_or(0, |it| it + 1));
+        confirmed.flat_map(|round| round.reads)
     }
 
     /// Removes a read, and returns whether it was pending.
     pub(super) fn cancel(&mut self, request: RequestId) -> bool {
-        let asked = self.asked.iter_mut().map(|asked| &mut asked.reads);
-        asked
+        let in_flight = self.in_flight.iter_mut().map(|round| &mut round.reads);
+        in_flight
             .chain([&mut self.waiting])
             .any(|reads| reads.remove(&request).is_some())
     }
@@ -105,31 +105,35 @@ impl Rounds {
     /// When to send next.
     pub(super) fn deadline(&self, window: impl Fn() -> Window) -> Option<Instant> {
         let retry = self.sent_to.map_or(Instant::default(), |_| self.due);
-        let retry = (!self.asked.is_empty()).then_some(retry);
-        retry.into_iter().chain(self.slot(window)).min()
+        let retry = (!self.in_flight.is_empty()).then_some(retry);
+        retry
+            .into_iter()
+            .chain(self.next_request_time(window))
+            .min()
     }
 
-    /// When the waiting reads get a request; `None` if there are none, or a reply must come first.
-    fn slot(&self, window: impl Fn() -> Window) -> Option<Instant> {
+    /// When a new request may be sent for the waiting reads. `None` if there are none, or a reply
+    /// must come first.
+    fn next_request_time(&self, window: impl Fn() -> Window) -> Option<Instant> {
         if self.waiting.is_empty() {
             None
-        } else if self.asked.is_empty() {
+        } else if self.in_flight.is_empty() {
             Some(Instant::default())
         } else {
-            (self.asked.len() < window().depth).then_some(self.pace.next)
+            (self.in_flight.len() < window().depth).then_some(self.pace.next)
         }
     }
 
     /// Removes all pending reads.
     pub(super) fn take(&mut self) -> impl Iterator<Item = RequestId> + use<> {
-        let asked = mem::take(&mut self.asked).into_iter();
-        let asked = asked.flat_map(|asked| asked.reads.into_keys());
-        asked.chain(mem::take(&mut self.waiting).into_keys())
+        let in_flight = mem::take(&mut self.in_flight).into_iter();
+        let in_flight = in_flight.flat_map(|round| round.reads.into_keys());
+        in_flight.chain(mem::take(&mut self.waiting).into_keys())
     }
 
     pub(super) fn len(&self) -> usize {
-        let asked = self.asked.iter().map(|asked| asked.reads.len());
-        self.waiting.len() + asked.sum::<usize>()
+        let in_flight = self.in_flight.iter().map(|round| round.reads.len());
+        self.waiting.len() + in_flight.sum::<usize>()
     }
 }
 
@@ -165,13 +169,13 @@ mod tests {
             "only one request is in flight"
         );
         assert!(
-            rounds.done(u64::MAX).next().is_none(),
+            rounds.take_confirmed(u64::MAX).next().is_none(),
             "a reply with another nonce is ignored"
         );
-        assert!(rounds.done(0).eq([(RequestId(1), query())]));
+        assert!(rounds.take_confirmed(0).eq([(RequestId(1), query())]));
         assert_eq!(rounds.next(Instant(1), LEADER, single), Some(1));
         assert!(
-            rounds.done(0).next().is_none(),
+            rounds.take_confirmed(0).next().is_none(),
             "a repeated reply is ignored"
         );
         assert_eq!(rounds.len(), 1);
@@ -189,8 +193,13 @@ mod tests {
             let sent = rounds.next(Instant(0), LEADER, window);
             assert_eq!(sent, (number <= 3).then_some(number));
         }
-        assert!(rounds.done(2).map(|(request, _)| request.0).eq([1, 2]));
-        assert!(rounds.done(1).next().is_none());
+        assert!(
+            rounds
+                .take_confirmed(2)
+                .map(|(request, _)| request.0)
+                .eq([1, 2])
+        );
+        assert!(rounds.take_confirmed(1).next().is_none());
         assert_eq!(rounds.next(Instant(0), LEADER, window), Some(4));
     }
 

@@ -82,7 +82,8 @@ impl Replica {
         let (applied, revision) = (self.store.applied().index, self.store.revision());
         let parked = (!self.store.has_backlog()).then(|| self.requests.unpark());
         let next = parked.flatten();
-        let Some((request, read)) = next.or_else(|| self.requests.answerable(applied, revision))
+        let Some((request, read)) =
+            next.or_else(|| self.requests.pop_ready_read(applied, revision))
         else {
             return false;
         };

@@ -8,7 +8,8 @@ use super::reads::Read;
 use crate::ids::{Index, LogId, RequestId, V2Index};
 use crate::store::Command;
 
-/// An index that is never applied, under which parked reads wait.
+/// A log index that is never applied. *Parked* reads, which wait for the store to finish recording
+/// history, are queued under it.
 const PARKED: Index = Index(u64::MAX);
 
 /// A write that this member appended to its log as leader.
@@ -90,7 +91,7 @@ impl Requests {
     }
 
     /// Removes and returns the proposals through `at`, whose outcome a snapshot has made unknown.
-    pub(super) fn hidden(&mut self, at: Index) -> Vec<Proposal> {
+    pub(super) fn take_covered_by_snapshot(&mut self, at: Index) -> Vec<Proposal> {
         let positions = self.proposals.keys();
         let hidden: Vec<LogId> = positions
             .filter(|position| position.index <= at)
@@ -147,7 +148,7 @@ impl Requests {
     }
 
     /// Removes and returns a read that can be served now, if any.
-    pub(super) fn answerable(
+    pub(super) fn pop_ready_read(
         &mut self,
         applied: Index,
         revision: V2Index,
@@ -273,7 +274,10 @@ mod tests {
     #[test]
     fn a_snapshot_hides_the_outcomes_of_its_entries() {
         let mut waiting = requests(&[id(5, 2), id(6, 2), id(7, 2)]);
-        assert_eq!(request_ids(waiting.hidden(Index(6))), [1, 2]);
+        assert_eq!(
+            request_ids(waiting.take_covered_by_snapshot(Index(6))),
+            [1, 2]
+        );
         assert!(waiting.cancel_proposal(RequestId(3)));
         assert!(!waiting.cancel_proposal(RequestId(3)));
     }

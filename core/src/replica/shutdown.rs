@@ -22,7 +22,7 @@ impl Replica {
         self.watches.stop(&self.store);
         self.drop_changes();
         self.flush_keepalives(now);
-        self.drop_arrived();
+        self.drop_received_snapshot();
     }
 
     /// During shutdown, closes the replica once all writes have replies or the drain timeout has

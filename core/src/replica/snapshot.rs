@@ -22,15 +22,15 @@ impl Replica {
 
     /// Keeps a snapshot until it can be installed, replacing any that is already waiting.
     pub(super) fn on_snapshot(&mut self, store: Box<Store>) {
-        self.drop_arrived();
+        self.drop_received_snapshot();
         self.arrived = Some(store);
         if self.stopping {
-            self.drop_arrived();
+            self.drop_received_snapshot();
         }
     }
 
     /// Discards the waiting snapshot, if any.
-    pub(super) fn drop_arrived(&mut self) {
+    pub(super) fn drop_received_snapshot(&mut self) {
         if let Some(store) = self.arrived.take() {
             let last = store.applied();
             self.outbox.push_back(Output::DropSnapshot { last });
@@ -62,7 +62,7 @@ impl Replica {
         self.schedule.superseded();
         self.watches.replaced(&self.store);
         self.on_membership_applied(now);
-        for Proposal { request, command } in self.requests.hidden(last.index) {
+        for Proposal { request, command } in self.requests.take_covered_by_snapshot(last.index) {
             // The snapshot hides whether these proposals committed. One with a request ID can be
             // retried safely, because the snapshot has its response if it was applied. It was
             // appended after `before`, since it had not been applied here.

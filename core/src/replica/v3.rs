@@ -89,9 +89,10 @@ impl Replica {
         }
     }
 
-    /// The log has no guarded writes before cluster format 3. So that restricted users can still
-    /// refresh their keys during an upgrade, this checks the guard against the local state instead.
-    pub(super) fn unguard_refresh(&self, command: &mut Command) -> Result<(), StoreError> {
+    /// Converts a guarded refresh to a plain put before cluster format 3, whose log cannot hold
+    /// guarded writes. The guard, which requires a key rather than a directory, is checked against
+    /// the local state instead. This lets restricted users refresh their keys during an upgrade.
+    pub(super) fn resolve_guard_locally(&self, command: &mut Command) -> Result<(), StoreError> {
         if let Operation::Guarded {
             directory: false,
             write: GuardedWrite::Put(put),
