@@ -11,8 +11,8 @@ use crate::membership::ClusterFormat;
 const PREFIX: &str = "advance-index ";
 
 impl Operation {
-    /// Raises the index to `to` if it is lower, and then clears the history, which has no gaps.
-    /// Propose it only once cluster format 2 is active.
+    /// Raises the index to `to` if it is lower, and then clears the history, because history cannot
+    /// have gaps. Propose it only once cluster format 2 is active.
     ///
     /// It is encoded as a [`Publish`] by member 0, an ID that no member has, because released
     /// programs match exhaustively on this enum.

@@ -29,8 +29,9 @@ use crate::work;
 /// A step is divided into units: one per row, plus one per this many bytes hashed.
 pub(super) const BYTES_PER_UNIT: usize = 2048;
 
-/// The units that must be recorded for each unit that an entry adds to a backlog. Two would not
-/// shrink it, because a value is hashed when it is written and again when it is removed.
+/// For each unit of work that an entry adds to a backlog, this many units must be done. A factor of
+/// two would not shrink the backlog, because a value is hashed when it is written and again when it
+/// is removed.
 const PACE: usize = 3;
 
 #[derive(Clone, Debug, Default)]
@@ -42,9 +43,10 @@ pub(super) struct Backlog {
     pub(super) recorded_v3: V3Revision,
     /// Units of work per step; `None` finishes every entry at once.
     pub(super) step: Option<NonZeroUsize>,
-    /// The units that must still be recorded for the entries that were applied behind the backlog.
+    /// The units of work that are owed for entries applied while there was a backlog. The next
+    /// entry waits while this exceeds one step.
     debt: usize,
-    /// The keys and directories before the entry being applied.
+    /// The number of keys and directories before the entry being applied.
     pub(super) nodes_before: usize,
 }
 
@@ -86,9 +88,10 @@ impl Store {
 
     /// Whether the next entry must wait until more of the backlog is recorded.
     ///
-    /// This keeps the backlog bounded and makes it end, however fast clients write. An entry pays
-    /// for its events, and in advance for the removal of the nodes that it creates. A removal thus
-    /// costs nothing by its size, and the entries after it are slowed down but never stopped.
+    /// This keeps the backlog bounded and makes it end, however fast clients write. Each entry adds
+    /// to `debt` for its events, and in advance for the later removal of the nodes that it creates.
+    /// A removal's debt therefore does not depend on its size, and the entries after it are slowed
+    /// down but never stopped.
     pub(crate) fn is_outpacing_history(&self) -> bool {
         let Backlog { step, debt, .. } = self.backlog;
         step.is_some_and(|step| debt > step.get())
@@ -131,23 +134,23 @@ impl Store {
     }
 
     /// Locates the event of `index`.
-    pub(super) fn place(&self, index: V2Index) -> Option<EventLocation<'_>> {
-        Some(self.recorded_part(self.history.place(index)?))
+    pub(super) fn locate(&self, index: V2Index) -> Option<EventLocation<'_>> {
+        Some(self.recorded_part(self.history.locate(index)?))
     }
 
     /// Locates the first row of a v3 revision.
-    pub(super) fn place_v3(&self, revision: V3Revision) -> EventLocation<'_> {
-        self.recorded_part(self.history.place_v3(revision))
+    pub(super) fn locate_v3(&self, revision: V3Revision) -> EventLocation<'_> {
+        self.recorded_part(self.history.locate_v3(revision))
     }
 
     /// Leaves out the rows of a partly recorded entry.
-    fn recorded_part<'a>(&self, place: EventLocation<'a>) -> EventLocation<'a> {
-        match place {
+    fn recorded_part<'a>(&self, location: EventLocation<'a>) -> EventLocation<'a> {
+        match location {
             EventLocation::Hot(rows) if self.has_backlog() => {
                 let end = rows.partition_point(|row| row.id.revision <= self.backlog.recorded);
                 EventLocation::Hot(&rows[..end])
             }
-            EventLocation::Hot(_) | EventLocation::Cold(_) => place,
+            EventLocation::Hot(_) | EventLocation::Cold(_) => location,
         }
     }
 
@@ -167,7 +170,7 @@ impl Store {
         self.backlog.tasks.push_back(task);
     }
 
-    /// Ends the history of the entry being applied.
+    /// Queues the end of the current entry's history, and does a first part of the queued work.
     pub(super) fn record_end_of_entry(&mut self) {
         let created = self.node_count().saturating_sub(self.backlog.nodes_before);
         self.backlog.debt += PACE * (1 + created);
@@ -215,16 +218,17 @@ impl Store {
                         continue;
                     };
                     // A v3 lease may have changed since the removal, so a record omits its TTL.
-                    let node = self.leases.table().state(taken.found());
+                    let node = self.leases.table().state(taken.node_ref());
                     let audience = v3_revision.map_or(Audience::Records, |revision| {
                         Audience::Versioned(RevisionTag::removal(
                             Visibility::Records,
                             revision,
-                            taken.found().meta(),
+                            taken.node_ref().meta(),
                         ))
                     });
                     self.release(&node);
-                    self.keyspace.write_off(&mut self.tracker, &path, taken);
+                    self.keyspace
+                        .untrack_removed(&mut self.tracker, &path, taken);
                     let id = advance(next, 1);
                     let event = Event::removal(id, at, action, audience, path, node);
                     self.backlog.tasks.push_front(task);
@@ -239,8 +243,14 @@ impl Store {
                 } => {
                     self.backlog.recorded_v3 = v3_revisions.end;
                     let (tracker, revision) = (&mut self.tracker, revisions.end);
-                    self.history
-                        .settle(tracker, &settings, clock, revisions, v3_revisions, index);
+                    self.history.enforce_limits(
+                        tracker,
+                        &settings,
+                        clock,
+                        revisions,
+                        v3_revisions,
+                        index,
+                    );
                     let floor = self.history.first_row().unwrap_or(ChangeId {
                         revision: revision.next(),
                         sub: 0,

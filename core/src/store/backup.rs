@@ -31,7 +31,7 @@ use crate::membership::ClusterFormat;
 use crate::store::SystemTable;
 use crate::time::{ClusterTime, Duration};
 
-/// The log position of a restored state. It is above zero so that the log alone is never taken
+/// The log position of a restored state. It is above zero so that the log alone is never mistaken
 /// for the whole state, either by recovery or by a member that joins later.
 pub const RESTORED_AT: LogId = LogId {
     term: Term(1),
@@ -82,7 +82,7 @@ pub enum Record {
         /// Whether it was last written through v2.
         by_v2: bool,
     },
-    /// A directory that goes with its last child, sorted among the others.
+    /// A directory that is removed with its last child. It sorts among the `Directory` records.
     TransientDirectory(Node),
     /// A v3 lease.
     Lease {
@@ -182,7 +182,7 @@ pub struct RowBuilder {
 }
 
 impl RowBuilder {
-    /// Starts on a backup that was taken at `index`.
+    /// Creates a builder for a backup that was taken at the v2 index `index`.
     #[must_use]
     pub fn new(index: u64) -> Self {
         let root = Row::Directory(DirectoryRow {
@@ -306,7 +306,8 @@ impl RowBuilder {
             }
             rows.push(self.encode(&key, &row));
         }
-        // A new lease is named after the index that grants it, so those IDs must still be free.
+        // A new v2 TTL gets its lease ID from the index that grants it, so those IDs must still be
+        // free.
         let revision = self.index.max(self.leases);
         let head = |hash| {
             Row::Head(Arc::new(Head {

@@ -1,4 +1,7 @@
 //! The contents of a checkpoint: rows changed and history slices closed since the previous one.
+//!
+//! A *slice* is a run of consecutive history events. The open slice is saved as table rows, and a
+//! closed one as a file.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

@@ -1,6 +1,6 @@
 //! The store's record of the cluster format and the membership.
 //!
-//! It occupies one reserved row of the key table, which is absent in cluster format 1.
+//! It occupies one system row of the key table, which is absent in cluster format 1.
 
 use alloc::sync::Arc;
 use core::mem;

@@ -2,6 +2,8 @@
 //!
 //! Watches share one read per slice. A slice stays cached while a watch reads it, so watches at
 //! different positions cannot evict each other's slices. Other watches wait for a free slot.
+//!
+//! A *slice* is a run of consecutive history events. It is *cold* when it is only on disk.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 

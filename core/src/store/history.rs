@@ -1,4 +1,6 @@
-//! Table `hist`: the event history, divided into slices. Its *floor* is the oldest retained index.
+//! Table `hist`: the event history, divided into *slices* of consecutive events. The newest slice
+//! is open; the others are closed, and each is saved as an immutable file. Its *floor* is the
+//! oldest retained index.
 //!
 //! A slice is closed between two log entries, once its encoding reaches [`Settings::slice_bytes`]
 //! or an eighth of the retention limit. The age and size limits advance the floor by whole slices,
@@ -84,7 +86,7 @@ impl SliceInfo {
     }
 
     /// Cheaply checks that `events` have the expected first ID, last ID and count.
-    pub(super) fn frames(&self, events: &[Arc<Event>]) -> bool {
+    pub(super) fn has_expected_bounds(&self, events: &[Arc<Event>]) -> bool {
         events.first().map(|event| event.id) == Some(self.id)
             && events.last().map(|event| event.id) == Some(self.last)
             && events.len() as u64 == self.rows
@@ -109,11 +111,11 @@ impl SliceSum {
         let mut sum = Self::default();
         for record in records {
             let id = Event::id_in(record)?;
-            let weight = hash_encoded(&RowKey::Event(id), record, &mut scratch);
+            let row_hash = hash_encoded(&RowKey::Event(id), record, &mut scratch);
             let (first, _) = sum.ends.unwrap_or((id, id));
             sum.ends = Some((first, id));
             sum.rows += 1;
-            sum.hash = sum.hash.wrapping_add(weight);
+            sum.hash = sum.hash.wrapping_add(row_hash);
         }
         Some(sum)
     }
@@ -136,9 +138,10 @@ pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
         if events.is_empty() {
             let revision = rows.first()?.id.revision;
             let command;
-            (command, rows) = rows.split_at(first(rows, |row| row.id.revision != revision));
+            (command, rows) =
+                rows.split_at(first_position(rows, |row| row.id.revision != revision));
             let is_record = |row: &Event| row.audience.v2() == Audience::Records;
-            (events, records) = command.split_at(first(command, is_record));
+            (events, records) = command.split_at(first_position(command, is_record));
         }
         let (event, others) = events
             .split_first()
@@ -147,7 +150,7 @@ pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
         // directory's records end at the first path outside it.
         let outside = |row: &Event| row.path.below(&event.path).is_none();
         let gone;
-        (gone, records) = records.split_at(first(records, outside));
+        (gone, records) = records.split_at(first_position(records, outside));
         events = others;
         Some(Change { event, gone })
     })
@@ -155,7 +158,7 @@ pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
 
 /// Returns the first position where the monotonic `predicate` holds. It checks two rows before the
 /// binary search, because most commands have only one.
-pub(super) fn first(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> bool) -> usize {
+pub(super) fn first_position(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> bool) -> usize {
     let near = rows.iter().take(2).position(|row| predicate(row));
     near.unwrap_or_else(|| rows.partition_point(|row| !predicate(row)))
 }
@@ -168,13 +171,14 @@ struct Closed {
     revision: V3Revision,
     /// `None` if the events are only on disk.
     events: Option<SliceEvents>,
+    /// A Bloom filter of the keys that the slice changes.
     keys: KeyFilter,
     /// How many leading rows may be in the tables from when the slice was open.
     stored: usize,
     /// The entry that closed the slice. The first checkpoint that includes it writes the file.
     closed_at: Index,
-    /// Whether no checkpoint has taken it yet.
-    fresh: bool,
+    /// Whether the slice has yet to be included in a checkpoint.
+    is_unsaved: bool,
     /// Whether it is on disk.
     durable: bool,
 }
@@ -183,15 +187,15 @@ struct Closed {
 #[derive(Clone, Debug, Default)]
 struct Open {
     events: Vec<Arc<Event>>,
-    /// For the [`KeyFilter`].
+    /// The hash of each event's key, for the [`KeyFilter`].
     key_hashes: Vec<u64>,
-    /// Shared copies of the first `rows_in_parts` events.
+    /// Immutable copies of the first `rows_in_parts` events, which reads can share.
     parts: Vec<Segment>,
     rows_in_parts: usize,
     bytes: u64,
     hash: u128,
     /// Rows from here on have not been taken by a checkpoint.
-    fresh: usize,
+    first_unsaved: usize,
     /// Rows below here may be in the tables on disk.
     stored: usize,
 }
@@ -284,7 +288,7 @@ impl History {
                 revision: 0,
                 stored: 0,
                 closed_at: Index::ZERO,
-                fresh: false,
+                is_unsaved: false,
                 durable: true,
             });
         }
@@ -292,8 +296,8 @@ impl History {
             history.push(tracker, row);
         }
         history.end_part(0);
-        history.open.fresh = history.open.events.len();
-        history.open.stored = history.open.fresh;
+        history.open.first_unsaved = history.open.events.len();
+        history.open.stored = history.open.first_unsaved;
         history
     }
 
@@ -322,12 +326,13 @@ impl History {
             if next.is_some_and(|next| next != row.id.revision) {
                 return Err("an index is missing");
             }
-            let command = &rows[..first(rows, |other| other.id.revision != row.id.revision)];
+            let command =
+                &rows[..first_position(rows, |other| other.id.revision != row.id.revision)];
             let dense = command.iter().zip(0..).all(|(row, sub)| row.id.sub == sub);
             let events = command
                 .iter()
                 .filter(|row| row.audience.v2() != Audience::Records);
-            let leading = first(command, |row| row.audience.v2() == Audience::Records);
+            let leading = first_position(command, |row| row.audience.v2() == Audience::Records);
             if !dense || leading == 0 || events.count() != leading {
                 return Err("a command's rows are incomplete");
             }
@@ -362,7 +367,7 @@ impl History {
     /// over `revisions`. Closes the open slice if it is too large or too old, and advances the
     /// floor. This entry's events are kept until the next entry regardless of the limits, so that
     /// watches that are caught up receive them.
-    pub(super) fn settle(
+    pub(super) fn enforce_limits(
         &mut self,
         tracker: &mut ChangeTracker,
         settings: &Settings,
@@ -435,7 +440,7 @@ impl History {
     }
 
     /// Locates the event of `index`. Returns `None` if there is none to read yet.
-    pub(super) fn place(&self, index: V2Index) -> Option<EventLocation<'_>> {
+    pub(super) fn locate(&self, index: V2Index) -> Option<EventLocation<'_>> {
         assert!(
             index >= self.oldest,
             "{index} is below the floor {}",
@@ -451,7 +456,7 @@ impl History {
             },
             None => &self.open.events,
         };
-        from(rows, index).map(EventLocation::Hot)
+        rows_from_index(rows, index).map(EventLocation::Hot)
     }
 
     /// The slice of the row `id`, which must be in memory.
@@ -472,8 +477,8 @@ impl History {
     /// Takes what the next checkpoint must write: newly closed slices and new rows of the open one.
     pub(super) fn take(&mut self) -> (Vec<ClosedSlice>, Vec<Arc<Event>>) {
         let mut closed = Vec::new();
-        for slice in self.closed.iter_mut().filter(|slice| slice.fresh) {
-            slice.fresh = false;
+        for slice in self.closed.iter_mut().filter(|slice| slice.is_unsaved) {
+            slice.is_unsaved = false;
             closed.push(ClosedSlice {
                 info: slice.info.clone(),
                 events: slice
@@ -483,10 +488,10 @@ impl History {
                 stored: slice.stored,
             });
         }
-        let rows = self.open.events[self.open.fresh..].to_vec();
-        self.open.fresh = self.open.events.len();
+        let rows = self.open.events[self.open.first_unsaved..].to_vec();
+        self.open.first_unsaved = self.open.events.len();
         // From now on they may be on disk, even if the checkpoint fails.
-        self.open.stored = self.open.fresh;
+        self.open.stored = self.open.first_unsaved;
         (closed, rows)
     }
 
@@ -494,11 +499,11 @@ impl History {
     pub(super) fn merge_back(&mut self, closed: &[ClosedSlice], rows: &[Arc<Event>]) {
         let taken: BTreeSet<_> = closed.iter().map(|slice| slice.info.id).collect();
         for slice in &mut self.closed {
-            slice.fresh |= taken.contains(&slice.info.id);
+            slice.is_unsaved |= taken.contains(&slice.info.id);
         }
         if let Some(first) = rows.first() {
             let before = self.open.events.partition_point(|row| row.id < first.id);
-            self.open.fresh = self.open.fresh.min(before);
+            self.open.first_unsaved = self.open.first_unsaved.min(before);
         }
     }
 
@@ -506,7 +511,7 @@ impl History {
     /// from memory, oldest first, until at most `hot_bytes` remain.
     pub(super) fn checkpointed(&mut self, applied: LogId, hot_bytes: u64) {
         for slice in &mut self.closed {
-            slice.durable |= !slice.fresh && slice.closed_at <= applied.index;
+            slice.durable |= !slice.is_unsaved && slice.closed_at <= applied.index;
         }
         let hot = self.closed.iter().filter(|slice| slice.events.is_some());
         let mut hot: u64 = hot.map(|slice| slice.info.bytes).sum();
@@ -564,7 +569,7 @@ impl History {
             keys: KeyFilter::new(&open.key_hashes),
             stored: open.stored,
             closed_at: at,
-            fresh: true,
+            is_unsaved: true,
             durable: false,
         };
         if let Some((key, row)) = slice.revision_row() {
@@ -601,7 +606,7 @@ impl History {
 
 /// Returns the rows from the last command that starts at or before `index`, or `None` if there is
 /// no such command.
-pub(super) fn from(rows: &[Arc<Event>], index: V2Index) -> Option<&[Arc<Event>]> {
+pub(super) fn rows_from_index(rows: &[Arc<Event>], index: V2Index) -> Option<&[Arc<Event>]> {
     // An index is at least its command's revision, and below the next command's.
     let behind = rows.partition_point(|row| row.id.revision <= index);
     let revision = rows[..behind].last()?.id.revision;

@@ -86,7 +86,8 @@ pub struct DirectoryRow {
     pub changed: Changed,
     /// The number of direct children, including hidden ones.
     pub children: u64,
-    /// Its TTL. The value 1 instead marks a parent that v3 created, which goes with its last child.
+    /// Its TTL. The value 1 instead marks a parent that v3 created, which is removed with its last
+    /// child.
     pub lease: Option<NonZeroU64>,
     /// False if it was created implicitly, as the parent of another node.
     pub explicit: bool,
@@ -116,7 +117,7 @@ pub(super) enum RemovedNode {
 }
 
 impl RemovedNode {
-    pub(super) fn found(&self) -> NodeRef<'_> {
+    pub(super) fn node_ref(&self) -> NodeRef<'_> {
         match self {
             Self::Key(row) => NodeRef::Key(row),
             Self::Directory(row) => NodeRef::Directory(row),
@@ -231,7 +232,7 @@ impl Keyspace {
         self.insert_key(tracker, path, true, Key::legacy(row.clone()), Row::Key(row));
     }
 
-    /// Writes the key that a tagged history row describes, creating its missing parents.
+    /// Writes the key that a history row with v3 fields describes, creating its missing parents.
     pub(super) fn put_versioned(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -256,7 +257,7 @@ impl Keyspace {
         let old = self.keys.tree(is_path).insert(path.as_key().clone(), key);
         match &old {
             Some(old) => tracker.subtract_key(&name, old),
-            None if is_path => self.count_in(tracker, path, id, origin == Origin::V3),
+            None if is_path => self.count_new_child(tracker, path, id, origin == Origin::V3),
             None => {}
         }
         tracker.save(name, saved);
@@ -280,7 +281,7 @@ impl Keyspace {
             .remove(&**path)
             .expect("the key exists");
         if is_path {
-            self.count_out(tracker, path);
+            self.uncount_child(tracker, path);
         }
         self.leases.reattach(path.as_key(), key.lease(), 0);
         let name = reserved::escape(path.as_key());
@@ -298,14 +299,14 @@ impl Keyspace {
         id: ChangeId,
     ) {
         if !self.directories.contains_key(&**path) {
-            self.count_in(tracker, path, id, false);
+            self.count_new_child(tracker, path, id, false);
         }
         self.make_parents_permanent(tracker, path);
         self.write_directory(tracker, path.as_key(), row);
     }
 
     /// Removes an existing node and its subtree in O(log n). The descendants stay in the tracker
-    /// until the caller passes each to [`write_off`](Self::write_off).
+    /// until the caller passes each to [`untrack_removed`](Self::untrack_removed).
     pub(super) fn take(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -314,7 +315,7 @@ impl Keyspace {
         if !self.is_directory(path) {
             return (RemovedNode::Key(self.take_key(tracker, path, true)), None);
         }
-        self.count_out(tracker, path);
+        self.uncount_child(tracker, path);
         let key = path.as_key().clone();
         let row = self.directories.remove(&key).expect("the node exists");
         tracker.change(
@@ -331,9 +332,9 @@ impl Keyspace {
         (RemovedNode::Directory(row), descendants.map(Box::new))
     }
 
-    /// Takes a removed descendant out of the tracker. If its path has been written again since, the
-    /// next checkpoint must keep the new row.
-    pub(super) fn write_off(
+    /// Removes a detached descendant from the state hash, and queues its deletion from the tables.
+    /// If its path has been written again since, the next checkpoint must keep the new row.
+    pub(super) fn untrack_removed(
         &mut self,
         tracker: &mut ChangeTracker,
         path: &Path,
@@ -466,7 +467,7 @@ impl Keyspace {
     }
 
     /// Counts a new child in its parent, creating any missing ancestors.
-    fn count_in(
+    fn count_new_child(
         &mut self,
         tracker: &mut ChangeTracker,
         path: &Path,
@@ -504,7 +505,7 @@ impl Keyspace {
         }
     }
 
-    fn count_out(&mut self, tracker: &mut ChangeTracker, path: &Path) {
+    fn uncount_child(&mut self, tracker: &mut ChangeTracker, path: &Path) {
         let parent = path.parent().expect("the root is never taken out");
         let row = self.directories.get(&*parent);
         let mut row = row.expect("every node has a parent").clone();

@@ -68,6 +68,7 @@ impl LeaseTable {
     }
 }
 
+/// An entry of the expiry queue: the deadline, the node's creation, its path and the lease ID.
 type Due = (ClusterTime, ChangeId, Path, LeaseId);
 
 impl ByteSize for Due {}
@@ -75,9 +76,9 @@ impl ByteSize for Due {}
 /// All leases. Cloning costs O(1), because a full backup clones the store in one step.
 ///
 /// Invariant: `due` holds the lease of each live node once, in expiry order: by deadline, creation
-/// of the node, and path. A lease below a removed directory is an orphan until the backlog reaches
-/// it: its row stays unchanged, and it may or may not be in `due`. The same holds below a
-/// directory that the next entry expires.
+/// of the node, and path. A lease below a removed directory is an *orphan* until the deferred
+/// cleanup in `backlog` reaches it: its row stays unchanged, and it may or may not be in `due`. The
+/// same holds below a directory that the next entry expires.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leases {
     rows: LeaseTable,

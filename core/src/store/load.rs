@@ -32,7 +32,7 @@ use crate::thresholds::Thresholds;
 const COUNTER_MAX: u64 = 1 << 62;
 
 /// The error text for a repeated or misplaced row.
-const TWICE: &str = "duplicate row, or row does not match its key";
+const DUPLICATE_ROW: &str = "duplicate row, or row does not match its key";
 
 /// Why saved rows do not form a valid store. None of these errors is recoverable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,13 +150,13 @@ impl LoadedRows {
             return Ok(());
         }
         let row = Row::decode(&row_key, row).ok_or_else(|| LoadError::Row { key: escaped() })?;
-        let elsewhere = matches!(row_key, RowKey::Head | RowKey::Event(_))
+        let is_hashed_elsewhere = matches!(row_key, RowKey::Head | RowKey::Event(_))
             || matches!(&row_key, RowKey::Key(name) if **name == *SystemTable::Revisions.prefix());
-        let bytes = match elsewhere {
+        let bytes = match is_hashed_elsewhere {
             true => 0,
             false => self.tracker.hash_add(&row_key, &row),
         };
-        let first = match (row_key, row) {
+        let is_valid = match (row_key, row) {
             (_, Row::Head(head)) => self.head.replace(head).is_none(),
             (_, Row::Settings(settings)) => {
                 self.settings = settings;
@@ -186,32 +186,33 @@ impl LoadedRows {
                 self.leases.push((id, row));
                 true
             }
-            (RowKey::Opaque(id), Row::Answer(answer)) => {
-                self.requests.insert(RequestKey::Opaque(id), answer, bytes)
+            (RowKey::Opaque(id), Row::Answer(response)) => {
+                self.requests
+                    .insert(RequestKey::Opaque(id), response, bytes)
             }
-            (RowKey::Numbered(client, sequence), Row::Answer(answer)) => {
+            (RowKey::Numbered(client, sequence), Row::Answer(response)) => {
                 let name = RequestKey::Numbered(client, sequence);
-                self.requests.insert(name, answer, bytes)
+                self.requests.insert(name, response, bytes)
             }
             (RowKey::Session(client), Row::Session(session)) => {
                 self.requests.restore_session(client, session)
             }
             (_, Row::Forgotten(at)) => self.requests.restore_forgotten(at),
             (RowKey::Slice(id), Row::Slice(info)) => {
-                let named = info.id == id;
+                let matches_key = info.id == id;
                 self.slices.push(info);
-                named
+                matches_key
             }
             (RowKey::Event(id), Row::Event(event)) => {
-                let named = event.id == id;
+                let matches_key = event.id == id;
                 self.events.push(event);
-                named
+                matches_key
             }
             (key, row) => self.auth.restore(key, row),
         };
-        first
+        is_valid
             .then_some(())
-            .ok_or_else(|| inconsistent(escaped(), TWICE))
+            .ok_or_else(|| inconsistent(escaped(), DUPLICATE_ROW))
     }
 
     fn read_reserved(&mut self, name: &[u8], row: &KeyRow) -> Option<()> {
@@ -261,9 +262,9 @@ impl LoadedRows {
         let slices = core::mem::take(&mut self.slices);
         let events = core::mem::take(&mut self.events);
         let keyspace = Keyspace::restore(self.keys, self.directories, self.shared_leases)
-            .map_err(|key| inconsistent(key, TWICE))?;
+            .map_err(|key| inconsistent(key, DUPLICATE_ROW))?;
         let tombstones =
-            Tombstones::restore(self.tombstones).map_err(|key| inconsistent(key, TWICE))?;
+            Tombstones::restore(self.tombstones).map_err(|key| inconsistent(key, DUPLICATE_ROW))?;
         let mut history = History::restore(&mut self.tracker, head.oldest, slices, events);
         history.v3_floor = self.revisions.retained;
         let mut store = Store {

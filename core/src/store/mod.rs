@@ -1,13 +1,13 @@
-//! The store: one deterministic `apply` over keys, leases, history and request records.
+//! The store: the deterministic state machine of keys, leases, history and stored responses.
 //!
-//! | table | file |
-//! |---|---|
-//! | `cur`, `dir` | keyspace and tombstones, on btree; read through snapshot and listing |
-//! | `lease` | lease |
-//! | `hist` | history, written through backlog |
-//! | `req` | request |
-//! | `meta` | here, auth |
-//! | v3 revisions and leases | [`v3`], in reserved rows; tag holds the v3 fields of history |
+//! | Table | Contents | Modules |
+//! |---|---|---|
+//! | `cur`, `dir` | Keys and directories | `keyspace`, `tombstones`, `snapshot`, `listing` |
+//! | `lease` | v2 TTLs | `lease` |
+//! | `hist` | Events, in runs called slices | `history`, written through `backlog` |
+//! | `req` | Stored responses for retries | `request` |
+//! | `meta` | Settings, members, users and roles | This module and `auth` |
+//! | System rows | v3 revisions and leases | [`v3`]; `tag` has the v3 fields of history |
 //!
 //! `row` defines the tables' rows; `tracker`, `changes` and `load` save and restore them.
 //!
@@ -214,7 +214,7 @@ impl Store {
         self.begin(id, stamp);
         let result = match (&command.operation, &command.client) {
             (Operation::V3(call), _) => self.apply_v3(command, call),
-            (_, Some(request)) => self.answer(request, command),
+            (_, Some(request)) => self.apply_once(request, command),
             (_, None) => self.perform(command).map(|event| self.done(event)),
         };
         self.finish();
@@ -355,7 +355,7 @@ impl Store {
         if index < self.oldest() {
             return None;
         }
-        match self.place(index)? {
+        match self.locate(index)? {
             EventLocation::Hot(rows) => changes(rows)
                 .map(|change| change.event)
                 .find(|event| event.id.index() == index),
@@ -432,10 +432,11 @@ impl Store {
     fn finish(&mut self) {
         self.record_end_of_entry();
         self.requests
-            .forget(&mut self.tracker, &self.settings, self.clock);
+            .evict(&mut self.tracker, &self.settings, self.clock);
     }
 
-    fn answer(
+    /// Executes a command with a request ID and stores its response, or returns the stored one.
+    fn apply_once(
         &mut self,
         request: &ClientRequest,
         command: &Command,
@@ -445,9 +446,9 @@ impl Store {
         let tracker = &mut self.tracker;
         match self.requests.admit(tracker, request, (at, stamp), age) {
             CacheLookup::Expired => Err(self.refusal(Refusal::Expired)),
-            CacheLookup::Answered(answer) => answer.outcome.clone().map(|event| Applied {
+            CacheLookup::Answered(response) => response.outcome.clone().map(|event| Applied {
                 event,
-                revision: answer.revision,
+                revision: response.revision,
                 replay: true,
             }),
             CacheLookup::New => {
@@ -459,14 +460,15 @@ impl Store {
                     // same ID.
                     return Err(error.clone());
                 }
-                let answer = CachedResponse {
+                let response = CachedResponse {
                     at,
                     stamp,
                     revision: self.revision,
                     outcome: outcome.clone(),
                 };
                 let name = RequestKey::of(request);
-                self.requests.keep(&mut self.tracker, name, answer);
+                self.requests
+                    .store_response(&mut self.tracker, name, response);
                 outcome.map(|event| self.done(event))
             }
         }
@@ -505,7 +507,8 @@ impl Store {
         };
         self.stats.count(&command.operation, outcome.is_ok());
         let events = u64::from(matches!(outcome, Ok(Some(_))));
-        // A removal takes a second index if it reveals a shadowed key.
+        // A removal takes a second index if a v3 key with the directory's path becomes visible to
+        // v2.
         assert!(
             (before.plus(events)..=before.plus(2 * events)).contains(&self.revision),
             "the counter counts v2 events"

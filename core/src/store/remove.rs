@@ -59,8 +59,9 @@ impl Store {
             .expect("one removal makes one event"))
     }
 
-    /// Dequeues some of the orphaned leases that an expiry would have to skip, and returns whether
-    /// none is left. That expiry must be the next entry applied; its result is unaffected.
+    /// Dequeues some of the leases of already removed nodes, which an expiry would have to skip.
+    /// Returns whether none is left. That expiry must be the next entry applied; its result is
+    /// unaffected.
     pub(super) fn prepare_expiry(&mut self, until: ClusterTime, limit: u32) -> bool {
         let step = self.thresholds.orphans_per_step;
         self.backlog.step.is_none()
@@ -116,7 +117,7 @@ impl Store {
             });
         }
         if top.meta.is_none() {
-            self.reveal(&row.path);
+            self.unshadow_key(&row.path);
         }
         self.prune_parents(&row.path);
         row
@@ -125,12 +126,12 @@ impl Store {
     /// Takes the node at `path` and its subtree out of the keyspace, and releases its own lease.
     pub(super) fn take_node(&mut self, path: &Path) -> Removed {
         let (taken, descendants) = self.keyspace.take(&mut self.tracker, path);
-        let node = self.state(taken.found());
+        let node = self.state(taken.node_ref());
         self.release(&node);
         Removed {
             path: path.clone(),
             node,
-            meta: taken.found().meta(),
+            meta: taken.node_ref().meta(),
             descendants,
         }
     }

@@ -1,4 +1,7 @@
 //! Table `req`: caches the first response for each request ID, which makes retries idempotent.
+//!
+//! A client chooses an *opaque* request ID freely. A *numbered* ID is a session ID and a sequence
+//! number.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -85,32 +88,33 @@ impl RequestKey {
 ///
 /// Eviction must not let a late duplicate of a forwarded write execute twice. Each lookup of an
 /// opaque ID moves its response to the current entry. The duplicate therefore either finds the
-/// response, or `forgotten` has passed the entry that executed the write. That entry came after the
-/// duplicate's `since`, so the duplicate is refused.
+/// response, or `evicted_through` has passed the entry that executed the write. That entry came
+/// after the duplicate's `since`, so the duplicate is refused.
 ///
-/// Invariant: `idle` holds every session, keyed by the index of its latest entry.
+/// Invariant: `sessions_by_use` holds every session, keyed by the index of its latest entry.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
     opaque: ResponseCache<Value>,
     numbered: ResponseCache<(u64, u64)>,
     sessions: BTreeMap<u64, Session>,
-    idle: BTreeMap<Index, u64>,
+    sessions_by_use: BTreeMap<Index, u64>,
     /// The highest entry index of an evicted response to an opaque ID.
-    forgotten: Index,
+    evicted_through: Index,
 }
 
 /// The stored responses for one kind of request ID.
 ///
-/// Invariants: `arrivals` holds each response once, keyed by its entry index; `bytes` is their
+/// Invariants: `by_index` holds each response once, keyed by its entry index; `bytes` is their
 /// total encoded size.
 #[derive(Clone, Debug)]
 struct ResponseCache<N> {
-    named: BTreeMap<N, Arc<CachedResponse>>,
-    arrivals: BTreeMap<Index, N>,
+    by_id: BTreeMap<N, Arc<CachedResponse>>,
+    by_index: BTreeMap<Index, N>,
     bytes: u64,
 }
 
-/// How far a purge has got: for each kind of request ID, the next entry index to visit.
+/// The progress of a purge, which erases old values from stored responses: for each kind of request
+/// ID, the next entry index to visit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Redaction {
     opaque: Index,
@@ -129,13 +133,13 @@ impl Requests {
     ) -> CacheLookup {
         match *request {
             ClientRequest::Opaque(ref id) => {
-                let answer = self.cached_response(tracker, id, (at, stamp), age);
-                answer.map_or(CacheLookup::New, CacheLookup::Answered)
+                let response = self.cached_response(tracker, id, (at, stamp), age);
+                response.map_or(CacheLookup::New, CacheLookup::Answered)
             }
             ClientRequest::Passed { ref id, since } => {
                 match self.cached_response(tracker, id, (at, stamp), age) {
-                    Some(answer) => CacheLookup::Answered(answer),
-                    None if self.forgotten > since => CacheLookup::Expired,
+                    Some(response) => CacheLookup::Answered(response),
+                    None if self.evicted_through > since => CacheLookup::Expired,
                     None => CacheLookup::New,
                 }
             }
@@ -147,8 +151,8 @@ impl Requests {
                 // A client cannot have received the response to this request or a later one.
                 let acked = acked.min(sequence.saturating_sub(1));
                 let dropped = self.acknowledge(tracker, client, acked, at);
-                match self.numbered.named.get(&(client, sequence)) {
-                    Some(answer) => CacheLookup::Answered(answer.clone()),
+                match self.numbered.by_id.get(&(client, sequence)) {
+                    Some(response) => CacheLookup::Answered(response.clone()),
                     None if sequence <= dropped => CacheLookup::Expired,
                     None => CacheLookup::New,
                 }
@@ -159,9 +163,9 @@ impl Requests {
     /// Whether a response to `request` is stored.
     pub(super) fn is_answered(&self, request: &ClientRequest) -> bool {
         match RequestKey::of(request) {
-            RequestKey::Opaque(id) => self.opaque.named.contains_key(&id),
+            RequestKey::Opaque(id) => self.opaque.by_id.contains_key(&id),
             RequestKey::Numbered(client, sequence) => {
-                self.numbered.named.contains_key(&(client, sequence))
+                self.numbered.by_id.contains_key(&(client, sequence))
             }
         }
     }
@@ -174,54 +178,54 @@ impl Requests {
         (at, stamp): (Index, ClusterTime),
         age: Duration,
     ) -> Option<Arc<CachedResponse>> {
-        let answer = self.opaque.named.get(id)?.clone();
+        let response = self.opaque.by_id.get(id)?.clone();
         self.opaque.remove(tracker, id, RowKey::Opaque(id.clone()));
         // Eviction only runs when entries are applied, so an idle store can hold outdated
         // responses.
-        if stamp.since(answer.stamp) > age {
-            self.forget_through(tracker, self.forgotten.max(answer.at));
+        if stamp.since(response.stamp) > age {
+            self.record_eviction(tracker, self.evicted_through.max(response.at));
             return None;
         }
         let renewed = CachedResponse {
             at,
             stamp,
-            ..(*answer).clone()
+            ..(*response).clone()
         };
-        self.keep(tracker, RequestKey::Opaque(id.clone()), renewed);
-        Some(answer)
+        self.store_response(tracker, RequestKey::Opaque(id.clone()), renewed);
+        Some(response)
     }
 
     /// Stores the response to a request that was [`CacheLookup::New`].
-    pub(super) fn keep(
+    pub(super) fn store_response(
         &mut self,
         tracker: &mut ChangeTracker,
         name: RequestKey,
-        answer: CachedResponse,
+        response: CachedResponse,
     ) {
-        let answer = Arc::new(answer);
-        let row = Row::Answer(answer.clone());
+        let response = Arc::new(response);
+        let row = Row::Answer(response.clone());
         let (old, bytes) = tracker.change(name.key(), None, Some(row));
-        let is_new = old == 0 && self.insert(name, answer, bytes);
+        let is_new = old == 0 && self.insert(name, response, bytes);
         assert!(is_new, "a request was answered before");
     }
 
     /// Evicts a bounded number of responses that exceed the limits, oldest first.
-    pub(super) fn forget(
+    pub(super) fn evict(
         &mut self,
         tracker: &mut ChangeTracker,
         settings: &Settings,
         clock: ClusterTime,
     ) {
-        let mut forgotten = self.forgotten;
+        let mut evicted_through = self.evicted_through;
         for _ in 0..Settings::FORGOTTEN_PER_ENTRY_MAX {
-            let Some(id) = self.opaque.first_over(settings, clock) else {
+            let Some(id) = self.opaque.oldest_over_limit(settings, clock) else {
                 break;
             };
-            forgotten = self.opaque.remove(tracker, &id, RowKey::Opaque(id.clone()));
+            evicted_through = self.opaque.remove(tracker, &id, RowKey::Opaque(id.clone()));
         }
-        self.forget_through(tracker, self.forgotten.max(forgotten));
+        self.record_eviction(tracker, self.evicted_through.max(evicted_through));
         for _ in 0..Settings::FORGOTTEN_PER_ENTRY_MAX {
-            let Some((client, sequence)) = self.numbered.first_over(settings, clock) else {
+            let Some((client, sequence)) = self.numbered.oldest_over_limit(settings, clock) else {
                 break;
             };
             self.remove_numbered(tracker, client, sequence);
@@ -231,7 +235,10 @@ impl Requests {
             }
         }
         while self.sessions.len() > Settings::SESSIONS_MAX {
-            let (_, &client) = self.idle.first_key_value().expect("each session was used");
+            let (_, &client) = self
+                .sessions_by_use
+                .first_key_value()
+                .expect("each session was used");
             self.write_session(tracker, client, None);
         }
     }
@@ -251,9 +258,9 @@ impl Requests {
     }
 
     /// Records that responses to opaque IDs were evicted through the entry `last`.
-    fn forget_through(&mut self, tracker: &mut ChangeTracker, last: Index) {
-        if last != self.forgotten {
-            let old = core::mem::replace(&mut self.forgotten, last);
+    fn record_eviction(&mut self, tracker: &mut ChangeTracker, last: Index) {
+        if last != self.evicted_through {
+            let old = core::mem::replace(&mut self.evicted_through, last);
             let old = (old != Index::ZERO).then_some(Row::Forgotten(old));
             tracker.change(RowKey::Forgotten, old, Some(Row::Forgotten(last)));
         }
@@ -263,49 +270,49 @@ impl Requests {
     pub(super) fn insert(
         &mut self,
         name: RequestKey,
-        answer: Arc<CachedResponse>,
+        response: Arc<CachedResponse>,
         bytes: u64,
     ) -> bool {
         match name {
-            RequestKey::Opaque(id) => self.opaque.insert(id, answer, bytes),
+            RequestKey::Opaque(id) => self.opaque.insert(id, response, bytes),
             RequestKey::Numbered(client, sequence) => {
-                self.numbered.insert((client, sequence), answer, bytes)
+                self.numbered.insert((client, sequence), response, bytes)
             }
         }
     }
 
     /// Restores a saved session. Returns `false` if it is a duplicate.
     pub(super) fn restore_session(&mut self, client: u64, session: Session) -> bool {
-        let first = self.idle.insert(session.used, client).is_none();
-        self.sessions.insert(client, session).is_none() && first
+        let is_new = self.sessions_by_use.insert(session.used, client).is_none();
+        self.sessions.insert(client, session).is_none() && is_new
     }
 
     /// Restores the saved eviction mark. Returns `false` if it was already set.
     pub(super) fn restore_forgotten(&mut self, at: Index) -> bool {
-        core::mem::replace(&mut self.forgotten, at) == Index::ZERO
+        core::mem::replace(&mut self.evicted_through, at) == Index::ZERO
     }
 
     /// The number of stored responses.
     pub(super) fn len(&self) -> usize {
-        self.opaque.named.len() + self.numbered.named.len()
+        self.opaque.by_id.len() + self.numbered.by_id.len()
     }
 
     /// Every row of this table.
     pub(super) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
-        let opaque = self.opaque.named.iter();
-        let opaque = opaque.map(|(id, answer)| (RowKey::Opaque(id.clone()), answer));
-        let numbered = self.numbered.named.iter();
-        let numbered = numbered.map(|(&(client, sequence), answer)| {
+        let opaque = self.opaque.by_id.iter();
+        let opaque = opaque.map(|(id, response)| (RowKey::Opaque(id.clone()), response));
+        let numbered = self.numbered.by_id.iter();
+        let numbered = numbered.map(|(&(client, sequence), response)| {
             let key = RowKey::Numbered(client, sequence);
-            (key, answer)
+            (key, response)
         });
-        let answers = opaque.chain(numbered);
-        let answers = answers.map(|(key, answer)| (key, Row::Answer(answer.clone())));
+        let responses = opaque.chain(numbered);
+        let responses = responses.map(|(key, response)| (key, Row::Answer(response.clone())));
         let sessions = self.sessions.iter();
         let sessions = sessions.map(|(id, row)| (RowKey::Session(*id), Row::Session(*row)));
-        let forgotten = (self.forgotten != Index::ZERO).then_some(self.forgotten);
-        let forgotten = forgotten.map(|at| (RowKey::Forgotten, Row::Forgotten(at)));
-        answers.chain(sessions).chain(forgotten)
+        let evicted_through = (self.evicted_through != Index::ZERO).then_some(self.evicted_through);
+        let evicted_through = evicted_through.map(|at| (RowKey::Forgotten, Row::Forgotten(at)));
+        responses.chain(sessions).chain(evicted_through)
     }
 
     /// Marks the session as used and drops its responses through `acked`. Returns the session's new
@@ -317,9 +324,9 @@ impl Requests {
         acked: u64,
         used: Index,
     ) -> u64 {
-        let had = self.numbered.named.range((client, 0)..=(client, acked));
-        let had: Vec<u64> = had.map(|(&(_, sequence), _)| sequence).collect();
-        for sequence in had {
+        let acknowledged = self.numbered.by_id.range((client, 0)..=(client, acked));
+        let acknowledged: Vec<u64> = acknowledged.map(|(&(_, sequence), _)| sequence).collect();
+        for sequence in acknowledged {
             self.remove_numbered(tracker, client, sequence);
         }
         let session = self.sessions.get(&client).copied().unwrap_or_default();
@@ -339,13 +346,13 @@ impl Requests {
             None => self.sessions.remove(&client),
         };
         if let Some(old) = old {
-            self.idle.remove(&old.used);
+            self.sessions_by_use.remove(&old.used);
         }
         if let Some(new) = new {
-            self.idle.insert(new.used, client);
+            self.sessions_by_use.insert(new.used, client);
         }
         assert_eq!(
-            self.idle.len(),
+            self.sessions_by_use.len(),
             self.sessions.len(),
             "an entry is of one session"
         );
@@ -360,18 +367,18 @@ impl Requests {
 impl<N> Default for ResponseCache<N> {
     fn default() -> Self {
         Self {
-            named: BTreeMap::new(),
-            arrivals: BTreeMap::new(),
+            by_id: BTreeMap::new(),
+            by_index: BTreeMap::new(),
             bytes: 0,
         }
     }
 }
 
 impl<N: Ord + Clone> ResponseCache<N> {
-    fn insert(&mut self, name: N, answer: Arc<CachedResponse>, bytes: u64) -> bool {
+    fn insert(&mut self, name: N, response: Arc<CachedResponse>, bytes: u64) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
-        let first = self.arrivals.insert(answer.at, name.clone()).is_none();
-        self.named.insert(name, answer).is_none() && first
+        let is_new = self.by_index.insert(response.at, name.clone()).is_none();
+        self.by_id.insert(name, response).is_none() && is_new
     }
 
     fn redact(
@@ -381,24 +388,24 @@ impl<N: Ord + Clone> ResponseCache<N> {
         next: &mut Index,
         budget: &mut usize,
     ) -> bool {
-        for (at, name) in self.arrivals.range(*next..) {
+        for (at, name) in self.by_index.range(*next..) {
             if *budget == 0 {
                 return false;
             }
             (*next, *budget) = (at.next(), *budget - 1);
-            let answer = self.named.get_mut(name).expect("each arrival is named");
-            let may_hold_values = match &answer.outcome {
+            let response = self.by_id.get_mut(name).expect("each arrival is named");
+            let may_hold_values = match &response.outcome {
                 // An event at the root encodes a v3 reply, which is stored without keys.
                 Ok(event) => event.as_ref().is_some_and(|it| !it.path.is_root()),
                 Err(error) => error.reason != Refusal::Expired,
             };
             if may_hold_values {
-                let (reason, revision) = (Refusal::Expired, answer.revision);
+                let (reason, revision) = (Refusal::Expired, response.revision);
                 let redacted = Arc::new(CachedResponse {
                     outcome: Err(StoreError { reason, revision }),
-                    ..**answer
+                    ..**response
                 });
-                let old = Row::Answer(core::mem::replace(answer, redacted.clone()));
+                let old = Row::Answer(core::mem::replace(response, redacted.clone()));
                 let (old, new) = tracker.change(key(name), Some(old), Some(Row::Answer(redacted)));
                 self.bytes = self.bytes - old + new;
                 let hashed = usize::try_from(old).unwrap_or(usize::MAX);
@@ -409,21 +416,21 @@ impl<N: Ord + Clone> ResponseCache<N> {
     }
 
     /// Returns the ID of the oldest response, if a limit requires evicting it.
-    fn first_over(&self, settings: &Settings, clock: ClusterTime) -> Option<N> {
-        let (_, name) = self.arrivals.first_key_value()?;
-        let too_old = clock.since(self.named[name].stamp) > settings.request_age;
-        let too_many = self.arrivals.len() as u64 > settings.requests_max;
+    fn oldest_over_limit(&self, settings: &Settings, clock: ClusterTime) -> Option<N> {
+        let (_, name) = self.by_index.first_key_value()?;
+        let too_old = clock.since(self.by_id[name].stamp) > settings.request_age;
+        let too_many = self.by_index.len() as u64 > settings.requests_max;
         let too_much = self.bytes > settings.request_bytes_max;
         (too_old || too_many || too_much).then(|| name.clone())
     }
 
     /// Removes an existing response, whose row is `key`, and returns its entry index.
     fn remove(&mut self, tracker: &mut ChangeTracker, name: &N, key: RowKey) -> Index {
-        let answer = self.named.remove(name);
-        let answer = answer.expect("an answer that arrived is kept until it is removed");
-        let at = answer.at;
-        self.arrivals.remove(&at);
-        let (bytes, _) = tracker.change(key, Some(Row::Answer(answer)), None);
+        let response = self.by_id.remove(name);
+        let response = response.expect("an answer that arrived is kept until it is removed");
+        let at = response.at;
+        self.by_index.remove(&at);
+        let (bytes, _) = tracker.change(key, Some(Row::Answer(response)), None);
         assert!(
             bytes <= self.bytes,
             "{bytes} of {} bytes of answers",
@@ -458,7 +465,7 @@ mod tests {
         admit(&mut requests, 0, 2);
         admit(&mut requests, u64::MAX, 2);
         let settings = Settings::default();
-        requests.forget(&mut ChangeTracker::default(), &settings, ClusterTime::ZERO);
+        requests.evict(&mut ChangeTracker::default(), &settings, ClusterTime::ZERO);
         assert_eq!(requests.sessions.len(), Settings::SESSIONS_MAX);
         assert!(
             !requests.sessions.contains_key(&1),

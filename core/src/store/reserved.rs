@@ -1,4 +1,4 @@
-//! Rows of the key table that hold other state.
+//! System rows: replicated state other than keys, stored in the key table under reserved names.
 //!
 //! Their names are `\0` and a letter. A client's key that starts with `\0` gets a second `\0`,
 //! which keeps the two apart and preserves the order of keys.
@@ -13,8 +13,8 @@ use crate::ids::ChangeId;
 
 /// A kind of replicated state that is stored under reserved names in the key table.
 ///
-/// [`RowKey`] and [`Row`] are released and cannot gain variants, so a new kind of state gets a
-/// variant here.
+/// [`RowKey`] and [`Row`] are public, exhaustive enums and cannot gain variants, so a new kind of
+/// state gets a variant here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SystemTable {

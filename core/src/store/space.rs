@@ -1,7 +1,8 @@
 //! Space accounting: the size of the live data, and evicting history from a disk that fills up.
 //!
-//! Eviction is local to a member. The replicated state still lists an evicted slice, so it needs
-//! neither a quorum nor free space, and one small disk does not shorten the others' history.
+//! Eviction is local to a member. The replicated state still lists an evicted slice (a file of
+//! history events), so eviction needs neither a quorum nor free space, and one small disk does not
+//! shorten the others' history.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,6 @@
 //! The v3 fields of a history row. From cluster format 3 on, one row serves both APIs.
+//!
+//! A row with these fields is *tagged*.
 
 use alloc::sync::Arc;
 
@@ -18,7 +20,7 @@ pub struct RevisionTag {
     pub(super) by_v2: bool,
     /// The store's revision after the row. It never decreases along history.
     pub(super) revision: V3Revision,
-    /// The key before the row; all zero if it did not exist.
+    /// The key's metadata before this change; all zero if it did not exist.
     pub(super) before: Meta,
     /// The key's lease after a put.
     pub(super) lease: i64,
@@ -42,7 +44,7 @@ impl Visibility {
     }
 }
 
-/// The v3 event of a row.
+/// The v3 event that a history row represents, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Effect {
     None,
@@ -192,7 +194,7 @@ impl Event {
         }
     }
 
-    /// The store's v3 revision after this row; 0 before activation.
+    /// The store's v3 revision after this row; 0 before cluster format 3.
     pub(super) fn v3_revision(&self) -> V3Revision {
         self.tag().map_or(0, |tag| tag.revision)
     }

@@ -31,10 +31,10 @@ impl ChangeTracker {
             old.is_some() || new.is_some(),
             "no row, before or after: {key:?}"
         );
-        let gone = old.map_or(0, |row| self.hash_remove(&key, &row));
-        let come = new.as_ref().map_or(0, |row| self.hash_add(&key, row));
+        let old_bytes = old.map_or(0, |row| self.hash_remove(&key, &row));
+        let new_bytes = new.as_ref().map_or(0, |row| self.hash_add(&key, row));
         self.rows.insert(key, new);
-        (gone, come)
+        (old_bytes, new_bytes)
     }
 
     /// Adds a key to the hash only.
@@ -68,11 +68,11 @@ impl ChangeTracker {
 
     /// Computes a row's hash and encoded size, without recording anything.
     pub(super) fn hash_and_size(&mut self, key: &RowKey, row: &Row) -> (u128, u64) {
-        let weight = hash_and_size(key, row, &mut self.scratch);
+        let result = hash_and_size(key, row, &mut self.scratch);
         if self.scratch.capacity() > SCRATCH_MAX {
             self.scratch = Vec::new();
         }
-        weight
+        result
     }
 
     /// Adds the hash of rows that the caller tracks itself.

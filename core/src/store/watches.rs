@@ -1,5 +1,7 @@
 //! A member's open watches, kept as cursors into history.
 //!
+//! History is divided into *slices*, of which older ones must be loaded from disk.
+//!
 //! A watch has a filter, its next v2 index, and flow-control credit. Each event sent consumes
 //! credit, so a slow reader costs only a cursor. Up-to-date watches with credit are indexed by
 //! path, so an event touches only the watches that it matches. The others take turns scanning
@@ -73,7 +75,7 @@ impl Target {
         }
     }
 
-    /// The oldest position from which this member can serve it.
+    /// The oldest position from which this member can serve such a watch.
     fn floor(&self, store: &Store) -> V2Index {
         match self {
             Self::Path(_) => store.oldest_available(),
@@ -92,7 +94,7 @@ struct Cursor {
     state: State,
     /// The slice on disk that it is reading or waiting for.
     slice: Option<SliceId>,
-    /// The member has put off its events, and it has not caught up since.
+    /// Whether the member made this watch lag to shed load, and it has not caught up since.
     is_demoted: bool,
 }
 
@@ -108,8 +110,8 @@ impl Cursor {
         }
     }
 
-    /// The oldest position from which it can continue. Compaction ends only watches that lag by
-    /// their client's doing.
+    /// The oldest position from which the watch can continue. v3 compaction ends only watches that
+    /// lag because of their client, not those that the member made lag.
     fn floor(&self, store: &Store) -> V2Index {
         match (self.is_demoted, self.filter.api()) {
             (true, Api::V3) => position(store.history.v3_floor.max(store.history.evicted_floor())),
@@ -142,7 +144,7 @@ pub struct Watches {
     live: BTreeMap<Path, Listeners>,
     lagging: BTreeSet<WatchId>,
     /// The watch that scanned last, for round-robin order.
-    turn: WatchId,
+    last_scanned: WatchId,
     cold: ColdSlices,
     seen: V2Index,
     /// Indexed by [`Api`].
@@ -155,7 +157,7 @@ pub struct Watches {
     ranges: Ranges,
     ready: VecDeque<WatchOutput>,
     /// Watches that were closed while `ready` may still hold output for them.
-    gone: BTreeSet<WatchId>,
+    unwatched: BTreeSet<WatchId>,
     /// The member is shutting down and refuses new watches.
     stopping: bool,
 }
@@ -174,7 +176,7 @@ impl Watches {
             cursors: BTreeMap::new(),
             live: BTreeMap::new(),
             lagging: BTreeSet::new(),
-            turn: WatchId::ZERO,
+            last_scanned: WatchId::ZERO,
             cold: ColdSlices::new(cold_max),
             seen: store.recorded_revision(),
             fan_outs: Default::default(),
@@ -183,7 +185,7 @@ impl Watches {
             last_copy: None,
             ranges: Ranges::default(),
             ready: VecDeque::new(),
-            gone: BTreeSet::new(),
+            unwatched: BTreeSet::new(),
             stopping: false,
         }
     }
@@ -231,7 +233,7 @@ impl Watches {
         };
         let cursor = Cursor::new(Target::Path(filter), next, credit);
         self.cursors.insert(watch, cursor);
-        self.resume(watch);
+        self.recompute_state(watch);
     }
 
     /// Grants a watch more credit. An unknown ID is ignored, because the watch may have ended.
@@ -240,7 +242,7 @@ impl Watches {
         if let Some(cursor) = self.cursors.get_mut(&watch) {
             cursor.credit = cursor.credit.saturating_add(events.into());
             if cursor.state == State::Idle {
-                self.resume(watch);
+                self.recompute_state(watch);
             }
         }
     }
@@ -254,7 +256,7 @@ impl Watches {
         cursor.credit -= i64::from(bytes);
         if cursor.credit <= 0 {
             cursor.next = owed;
-            self.settle(watch, State::Idle);
+            self.set_state(watch, State::Idle);
         }
     }
 
@@ -281,11 +283,12 @@ impl Watches {
     pub fn unwatch(&mut self, watch: WatchId) {
         self.remove(watch);
         if !self.ready.is_empty() {
-            self.gone.insert(watch);
+            self.unwatched.insert(watch);
         }
     }
 
-    /// Gives live delivery in each API, and catching up, this much work until the next call.
+    /// Sets the work budget until the next call, separately for v2 delivery, v3 delivery and
+    /// catching up.
     pub(crate) const fn begin_step(&mut self, budget: u64) {
         self.fan_out(Api::V2).work.begin_step(budget);
         self.fan_out(Api::V3).work.begin_step(budget);
@@ -330,7 +333,7 @@ impl Watches {
         self.seen = store.recorded_revision();
         let watches: Vec<_> = self.cursors.keys().copied().collect();
         for watch in watches {
-            self.resume(watch);
+            self.recompute_state(watch);
         }
     }
 
@@ -349,12 +352,13 @@ impl Watches {
             if lost && cursor.next >= cursor.floor(store) {
                 self.end(watch, EndReason::HistoryLost);
             } else {
-                self.settle(watch, State::Lagging);
+                self.set_state(watch, State::Lagging);
             }
         }
     }
 
-    /// Ends all watches and refuses new ones, when the member shuts down or steps aside.
+    /// Ends all watches and refuses new ones, when the member shuts down or sends its clients to
+    /// other members.
     pub fn stop(&mut self, store: &Store) {
         self.stopping = true;
         self.applied(store);
@@ -379,11 +383,11 @@ impl Watches {
             self.scan(store);
         }
         while let Some(mut output) = self.ready.pop_front() {
-            if self.is_awaited(&mut output) {
+            if self.retain_open_recipients(&mut output) {
                 return Some(output);
             }
         }
-        self.gone.clear();
+        self.unwatched.clear();
         let slice = self.cold.next_to_load()?;
         Some(WatchOutput::ReadHistory { slice })
     }
@@ -401,18 +405,18 @@ impl Watches {
     }
 
     /// Removes closed watches from `output`, and returns whether it still has a recipient.
-    fn is_awaited(&self, output: &mut WatchOutput) -> bool {
-        if self.gone.is_empty() {
+    fn retain_open_recipients(&self, output: &mut WatchOutput) -> bool {
+        if self.unwatched.is_empty() {
             return true;
         }
         match output {
             WatchOutput::Notify { watches, .. } => {
-                watches.retain(|watch| !self.gone.contains(watch));
+                watches.retain(|watch| !self.unwatched.contains(watch));
                 !watches.is_empty()
             }
             WatchOutput::Watching { watch }
             | WatchOutput::Progress { watch, .. }
-            | WatchOutput::End { watch, .. } => !self.gone.contains(watch),
+            | WatchOutput::End { watch, .. } => !self.unwatched.contains(watch),
             WatchOutput::ReadHistory { .. } => true,
         }
     }
@@ -458,7 +462,7 @@ impl Watches {
     }
 
     /// Charges a watch for an event that is sent to it.
-    fn spend(&mut self, watch: WatchId, event: &Event) {
+    fn charge_credit(&mut self, watch: WatchId, event: &Event) {
         let index = event.id.index();
         let cursor = self
             .cursors
@@ -468,12 +472,12 @@ impl Watches {
         cursor.credit -= i64::from(event.credits(self.credit_bytes));
         cursor.next = index.next();
         if cursor.credit <= 0 {
-            self.settle(watch, State::Idle);
+            self.set_state(watch, State::Idle);
         }
     }
 
-    /// Sets a watch's state from its credit and position.
-    fn resume(&mut self, watch: WatchId) {
+    /// Recomputes a watch's state from its credit and position.
+    fn recompute_state(&mut self, watch: WatchId) {
         let cursor = &self.cursors[&watch];
         let is_offering = self.fan_outs[cursor.filter.api() as usize].offer.is_some();
         let state = match cursor.credit {
@@ -482,7 +486,7 @@ impl Watches {
             _ => State::Lagging,
         };
         if state != State::Lagging || cursor.state != State::Lagging {
-            self.settle(watch, state);
+            self.set_state(watch, state);
         }
     }
 
@@ -526,7 +530,7 @@ impl Watches {
 
     /// Removes a watch. Its pending output is still delivered.
     fn remove(&mut self, watch: WatchId) {
-        self.settle(watch, State::Idle);
+        self.set_state(watch, State::Idle);
         if let Some(Target::Range { stream, .. }) = self.cursors.remove(&watch).map(|it| it.filter)
         {
             self.ranges.forget(stream, watch);
@@ -534,7 +538,7 @@ impl Watches {
     }
 
     /// Moves a watch to `state` and updates the indexes. An unknown ID is ignored.
-    fn settle(&mut self, watch: WatchId, state: State) {
+    fn set_state(&mut self, watch: WatchId, state: State) {
         let Some(cursor) = self.cursors.get_mut(&watch) else {
             return;
         };

@@ -16,7 +16,7 @@ use crate::protocol::{
 };
 use crate::time::Duration;
 
-/// The resulting node and event fields of a write.
+/// The new state of a node, and the fields of its event.
 struct WriteResult<'a> {
     path: &'a Path,
     /// The value of a key, `None` for a directory.
@@ -124,12 +124,14 @@ impl Store {
     /// Updates an existing node. For a directory, only the TTL can change.
     fn update(&mut self, put: &Put) -> Result<Arc<Event>, Refusal> {
         match self.keyspace.find(&put.path)? {
-            NodeRef::Key(_) => Ok(self.change(put, Action::Update)),
+            NodeRef::Key(_) => Ok(self.update_key(put, Action::Update)),
             NodeRef::Directory(_) => match &put.content {
                 Content::Value(value) if !value.is_empty() => {
                     Err(Refusal::NotAKey(Some(put.path.clone())))
                 }
-                Content::Value(_) | Content::Directory | Content::Kept => Ok(self.renew(put)),
+                Content::Value(_) | Content::Directory | Content::Kept => {
+                    Ok(self.set_directory_ttl(put))
+                }
             },
         }
     }
@@ -140,7 +142,7 @@ impl Store {
             NodeRef::Directory(_) => Err(Refusal::NotAKey(Some(put.path.clone()))),
             NodeRef::Key(row) => {
                 compare_with(row, compare)?;
-                Ok(self.change(put, Action::CompareAndSwap))
+                Ok(self.update_key(put, Action::CompareAndSwap))
             }
         }
     }
@@ -172,7 +174,7 @@ impl Store {
     }
 
     /// Updates the value and TTL of an existing key.
-    fn change(&mut self, put: &Put, action: Action) -> Arc<Event> {
+    fn update_key(&mut self, put: &Put, action: Action) -> Arc<Event> {
         let id = self.next_change();
         let Ok(NodeRef::Key(old)) = self.keyspace.find(&put.path) else {
             unreachable!("the caller found a key at {}", put.path);
@@ -201,7 +203,7 @@ impl Store {
 
     /// Sets a directory's TTL. The event shows a new modified index, but the stored one is
     /// unchanged.
-    fn renew(&mut self, put: &Put) -> Arc<Event> {
+    fn set_directory_ttl(&mut self, put: &Put) -> Arc<Event> {
         let id = self.next_change();
         let Ok(NodeRef::Directory(old)) = self.keyspace.find(&put.path) else {
             unreachable!("the caller found a directory at {}", put.path);

@@ -6,7 +6,8 @@ use super::error::WalError;
 use super::files::{FileError, Files};
 
 /// Wraps [`Files`] and makes the first failure permanent. After a failed write or sync it is
-/// unknown what is durable, and a retried sync may falsely report success (fault D11).
+/// unknown what is durable, and a retried sync may falsely report success (fault D11 in
+/// docs/simulation.md).
 #[derive(Debug)]
 pub(super) struct Disk<F> {
     pub(super) files: F,
@@ -32,7 +33,7 @@ impl<F: Files> Disk<F> {
     }
 
     /// Records a failure and returns `result`. `Full` does not count, because nothing was written.
-    pub(super) fn note<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
+    pub(super) fn record_failure<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
         let failed = result.as_ref().is_err_and(|e| *e != WalError::Full);
         self.failed |= failed;
         result
@@ -76,6 +77,6 @@ impl<F: Files> Disk<F> {
 
     fn finish(&mut self, name: &str, result: Result<(), FileError>) -> Result<(), WalError> {
         let file = String::from(name);
-        self.note(result.map_err(|error| WalError::File { file, error }))
+        self.record_failure(result.map_err(|error| WalError::File { file, error }))
     }
 }

@@ -78,9 +78,9 @@ impl MemoryFiles {
     /// Simulates a power loss. `keep` decides whether each unsynced sector, length change and
     /// directory change survives.
     pub fn crash(&mut self, mut keep: impl FnMut() -> bool) {
-        for naming in self.renames.drain(..) {
+        for change in self.renames.drain(..) {
             if keep() {
-                apply(&mut self.durable_names, &naming);
+                apply(&mut self.durable_names, &change);
             }
         }
         self.names.clone_from(&self.durable_names);
@@ -175,9 +175,9 @@ impl MemoryFiles {
         Ok(&self.contents[content])
     }
 
-    fn name(&mut self, naming: NameChange) {
-        apply(&mut self.names, &naming);
-        self.renames.push(naming);
+    fn name(&mut self, change: NameChange) {
+        apply(&mut self.names, &change);
+        self.renames.push(change);
     }
 
     /// Counts a mutating call, and fails once the limit from `fail_after` is used up.
@@ -298,12 +298,12 @@ impl Files for MemoryFiles {
     }
 }
 
-fn apply(names: &mut BTreeMap<String, u64>, naming: &NameChange) {
-    if let Some(from) = &naming.from {
+fn apply(names: &mut BTreeMap<String, u64>, change: &NameChange) {
+    if let Some(from) = &change.from {
         names.remove(from);
     }
-    match naming.content {
-        Some(content) => names.insert(naming.name.clone(), content),
-        None => names.remove(&naming.name),
+    match change.content {
+        Some(content) => names.insert(change.name.clone(), content),
+        None => names.remove(&change.name),
     };
 }

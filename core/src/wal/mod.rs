@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `wal.0000000007` | A segment: an opening record, one record per sync, a closing record |
 //! | `wal.segments` | The ordered segment list, and the state at the start of the log |
-//! | `wal.seals` | The end of the log when it was last idle |
+//! | `wal.seals` | The *seal*: the end of the log when it was last idle |
 //! | `slice.<revision>.<sub>` | A history slice; see [`slice`](mod@slice) |
 //! | Others | Metadata, replaced atomically; see [`metadata_file`] |
 //!

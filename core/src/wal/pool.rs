@@ -1,4 +1,8 @@
-//! Manages active, preallocated and recyclable segments.
+//! Manages the log's segment files: live ones that hold the log, ready ones that are preallocated,
+//! and spare ones that are kept for recycling.
+//!
+//! A segment's *generation* is the number in its file name. It is *listed* while the segment list
+//! on disk names it.
 
 use alloc::collections::VecDeque;
 use alloc::string::String;
@@ -33,9 +37,9 @@ pub(super) struct Pool {
     /// The generation of the next segment.
     generation: u64,
     /// The segments below this generation may hold purged entries, and are never recycled.
-    condemned_below: u64,
-    /// After corruption, the index through which the log must be repaired.
-    pub(super) held: Option<Index>,
+    delete_below: u64,
+    /// After corruption, the index through which the log must be fetched again from the leader.
+    pub(super) repair_target: Option<Index>,
 }
 
 impl Pool {
@@ -44,7 +48,7 @@ impl Pool {
         limits: WalLimits,
         live: Vec<Live>,
         ready: Vec<Listed>,
-        held: Option<Index>,
+        repair_target: Option<Index>,
         files: &[String],
     ) -> Self {
         let mut pool = Self {
@@ -53,8 +57,8 @@ impl Pool {
             ready: ready.into(),
             spare: Vec::new(),
             generation: 1,
-            condemned_below: 0,
-            held,
+            delete_below: 0,
+            repair_target,
         };
         // Exceed the generation of every existing file, so that stale records never verify.
         let found = files.iter().filter_map(|name| generation_of(name));
@@ -76,7 +80,7 @@ impl Pool {
     }
 
     /// Records that the active segment contains an entry at `index`.
-    pub(super) fn note(&mut self, index: Index) {
+    pub(super) fn record_entry(&mut self, index: Index) {
         let live = self.live.back_mut().expect("a log has a segment");
         live.last = live.last.max(index);
     }
@@ -146,20 +150,21 @@ impl Pool {
         self.unlist(disk, old)
     }
 
-    /// Marks all existing files for deletion, and replaces the ready ones with a new file.
-    pub(super) fn condemn<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
-        self.condemned_below = self.generation;
-        self.sweep(disk)?;
-        self.replace_ready(disk, self.limits.segment_bytes)
-    }
-
-    /// Unlists and deletes the condemned segments, which must not include the active one.
-    pub(super) fn remove_condemned<F: Files>(
+    /// For a purge, marks all existing files for deletion instead of recycling, and replaces the
+    /// ready ones with a new file.
+    pub(super) fn mark_for_deletion<F: Files>(
         &mut self,
         disk: &mut Disk<F>,
     ) -> Result<(), WalError> {
-        let is_condemned = |live: &&Live| live.listed.generation < self.condemned_below;
-        let old = self.live.iter().take_while(is_condemned).count();
+        self.delete_below = self.generation;
+        self.remove_unlisted(disk)?;
+        self.replace_ready(disk, self.limits.segment_bytes)
+    }
+
+    /// Unlists and deletes the segments marked for deletion, which must not include the active one.
+    pub(super) fn remove_marked<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
+        let is_marked = |live: &&Live| live.listed.generation < self.delete_below;
+        let old = self.live.iter().take_while(is_marked).count();
         assert!(old < self.live.len(), "the active segment is condemned");
         self.unlist(disk, old)?;
         disk.sync_dir()
@@ -188,20 +193,21 @@ impl Pool {
     ) -> Result<(), WalError> {
         self.prepare_one(disk, 0)?;
         let dropped = mem::take(&mut self.live);
-        let held = self.held;
-        self.heal(start.last);
+        let repair_target = self.repair_target;
+        self.clear_repair_target_if_reached(start.last);
         self.enter_next(start);
         if let Err(error) = self.store(disk) {
             let entered = mem::replace(&mut self.live, dropped);
             self.ready.push_front(entered[0].listed);
-            self.held = held;
+            self.repair_target = repair_target;
             return Err(error);
         }
         self.retire(disk, dropped.into_iter().map(|live| live.listed))
     }
 
-    /// Abandons everything after `cut` in the active segment and continues in a new one.
-    pub(super) fn give_up<F: Files>(
+    /// Records the truncation point `cut`, which abandons the rest of the active segment, and
+    /// continues in a new segment.
+    pub(super) fn abandon_after<F: Files>(
         &mut self,
         disk: &mut Disk<F>,
         cut: Cut,
@@ -222,8 +228,8 @@ impl Pool {
     }
 
     /// Clears the repair target once the log has regained its former length.
-    pub(super) fn heal(&mut self, last: LogId) {
-        self.held = self.held.filter(|&held| last.index < held);
+    pub(super) fn clear_repair_target_if_reached(&mut self, last: LogId) {
+        self.repair_target = self.repair_target.filter(|&target| last.index < target);
     }
 
     /// Writes the segment list to disk.
@@ -234,7 +240,7 @@ impl Pool {
                 .front()
                 .map_or_else(Position::default, |live| live.start),
             segments: self.listed().copied().collect(),
-            held: self.held,
+            held: self.repair_target,
         };
         let mut stored = list.store(&mut disk.files);
         if stored == Err(WalError::Full)
@@ -244,16 +250,16 @@ impl Pool {
             disk.remove(&spare)?;
             stored = list.store(&mut disk.files);
         }
-        disk.note(stored)
+        disk.record_failure(stored)
     }
 
     /// Removes unlisted segments and leftover temporary files. Spare files of an earlier process
     /// are not recycled, because they may have bad sectors that this process has not seen.
-    pub(super) fn sweep<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
+    pub(super) fn remove_unlisted<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
         let names = disk.files.list().map_err(|error| WalError::of("", error));
         let known: Vec<u64> = self.listed().map(|listed| listed.generation).collect();
         self.spare.clear();
-        for name in disk.note(names)? {
+        for name in disk.record_failure(names)? {
             let unlisted = generation_of(&name).is_some_and(|g| !known.contains(&g));
             if unlisted || metadata_file::is_leftover(&name) {
                 disk.remove(&name)?;
@@ -301,7 +307,7 @@ impl Pool {
                 // Never recycle a corrupt segment. If the log later ended just before an unreadable
                 // sector, recovery could not tell whether records were lost there.
                 disk.remove(&name)?;
-            } else if listed.generation < self.condemned_below {
+            } else if listed.generation < self.delete_below {
                 disk.remove(&name)?;
             } else {
                 self.retire_file(disk, name)?;

@@ -29,7 +29,7 @@ pub(super) const EMPTY_BYTES: usize = frame::HEADER_BYTES + FIXED_BYTES;
 
 const _: () = assert!(EMPTY_BYTES.is_multiple_of(frame::ALIGNMENT));
 
-/// The state of the log at one point.
+/// The state of the log at one point: its last write, term, vote, last entry and chain hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
     /// The last write up to this point.

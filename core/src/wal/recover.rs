@@ -4,6 +4,12 @@
 //! is then scanned. An intact record of a later write proves that the missing data was once
 //! durable, which means corruption; otherwise it is the torn tail of an unacknowledged write. If
 //! read errors prevent this distinction, the log cannot be trusted.
+//!
+//! - The *repair target* is the last index that the log held before corruption. The member must
+//!   fetch the entries through it from the leader before it votes again.
+//! - A *cut* is a truncation point in the segment list, where an earlier start abandoned corrupt
+//!   data and continued in the next segment.
+//! - A *seal* is a record in a separate file that holds the end of the log when it was last idle.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,7 +19,7 @@ use super::files::Files;
 use super::list::{LIST, List};
 use super::record::{EMPTY_BYTES, Kind, Position, Record};
 use super::seals::Seals;
-use super::segment::{Cut, Image, Listed, Live};
+use super::segment::{Cut, Listed, Live, SegmentImage};
 use crate::ids::{Index, LogId, WriteSeq};
 use crate::protocol::{Entry, HardState};
 
@@ -105,30 +111,34 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     let mut log = Log::new(&list);
     let (image, at) = read_segments(files, &list, &mut log)?;
 
-    let passed = log.live.len();
-    let mut known = LaterWrites::at_the_end();
-    known.search(&image, at, log.position)?;
-    let in_segment = known.newest;
+    let segments_read = log.live.len();
+    let mut later_writes = LaterWrites::new();
+    later_writes.search(&image, at, log.position)?;
+    let newest_in_last_segment = later_writes.newest;
     let mut ready = Vec::new();
     let mut stale = false;
-    known.skip(list.segments[passed - 1].cut);
-    for listed in &list.segments[passed..] {
-        let image = Image::read(files, listed)?;
-        known.search(&image, 0, log.position)?;
-        known.skip(listed.cut);
-        if image.is_whole() {
+    later_writes.skip(list.segments[segments_read - 1].cut);
+    for listed in &list.segments[segments_read..] {
+        let image = SegmentImage::read(files, listed)?;
+        later_writes.search(&image, 0, log.position)?;
+        later_writes.skip(listed.cut);
+        if image.is_intact() {
             ready.push(*listed);
         } else {
             stale = true;
         }
     }
-    if list.segments[passed - 1..].iter().any(|s| s.cut.is_some()) {
-        // The log may have reached the repair target before this cut, but that is no repair.
-        log.held = list.held;
+    if list.segments[segments_read - 1..]
+        .iter()
+        .any(|s| s.cut.is_some())
+    {
+        // Reaching the repair target before this cut does not complete the repair, so restore the
+        // target.
+        log.repair_target = list.held;
     }
     // The lost end of this segment may have held any number of writes, unless a later segment shows
-    // that the log moved on.
-    if (image.missing || image.short) && known.newest == in_segment {
+    // that the log continued there.
+    if (image.missing || image.short) && later_writes.newest == newest_in_last_segment {
         return Err(if image.missing {
             WalError::Missing { file: image.name }
         } else {
@@ -137,10 +147,10 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     }
     // An unreadable range where the log may continue could hide acknowledged writes. A seal does
     // not help, because it does not show whether writes followed it.
-    if let Some(unread) = known.unread {
-        return Err(unread);
+    if let Some(error) = later_writes.read_error {
+        return Err(error);
     }
-    let mut newest = known.newest;
+    let mut newest = later_writes.newest;
     if let Some(seal) = seals.newest
         && seal.seq > log.position.seq
     {
@@ -162,7 +172,7 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
         offset: at as u64,
     });
     if let Some(newest) = newest {
-        log.give_up(newest);
+        log.abandon_lost_writes(newest);
         ready.clear();
     }
     Ok(log.end(at, ready, seals, stale, damage, torn))
@@ -173,10 +183,10 @@ fn read_segments<F: Files>(
     files: &F,
     list: &List,
     log: &mut Log,
-) -> Result<(Image, usize), WalError> {
+) -> Result<(SegmentImage, usize), WalError> {
     for (number, listed) in list.segments.iter().enumerate() {
         log.enter(listed);
-        let image = Image::read(files, listed)?;
+        let image = SegmentImage::read(files, listed)?;
         if let Some(at) = log.read(&image, listed.cut, list.held)? {
             let next = list.segments.get(number + 1);
             if listed.cut.is_some() || !log.continues_in(files, next)? {
@@ -194,24 +204,29 @@ struct LaterWrites {
     /// The newest write that any record shows.
     newest: Option<Position>,
     /// Whether the write after that one would start where the next search begins.
-    moved_on: bool,
+    next_write_starts_here: bool,
     /// Set if the location of that next write is unreadable.
-    unread: Option<WalError>,
+    read_error: Option<WalError>,
 }
 
 impl LaterWrites {
     /// The initial state: the log may continue where reading stopped.
-    const fn at_the_end() -> Self {
+    const fn new() -> Self {
         Self {
             newest: None,
-            moved_on: true,
-            unread: None,
+            next_write_starts_here: true,
+            read_error: None,
         }
     }
 
     /// Scans a segment, from offset `from`, for writes later than `position`.
-    fn search(&mut self, image: &Image, from: usize, position: Position) -> Result<(), WalError> {
-        let mut end = core::mem::take(&mut self.moved_on).then_some(from);
+    fn search(
+        &mut self,
+        image: &SegmentImage,
+        from: usize,
+        position: Position,
+    ) -> Result<(), WalError> {
+        let mut end = core::mem::take(&mut self.next_write_starts_here).then_some(from);
         for found in image.records(from) {
             let (record, after) = found?;
             let seq = self.newest.map_or(position.seq, |newest| newest.seq);
@@ -222,13 +237,15 @@ impl LaterWrites {
                 .newest
                 .is_some_and(|newest| newest.seq == record.after.seq)
             {
-                self.moved_on = record.kind == Kind::Close;
+                self.next_write_starts_here = record.kind == Kind::Close;
                 end = Some(after);
             }
         }
         if let Some(end) = end {
-            let unread = image.unread_at(end).filter(|_| !self.moved_on);
-            self.unread = unread.map(|at| image.damaged(at, "read error"));
+            let unread = image
+                .unread_at(end)
+                .filter(|_| !self.next_write_starts_here);
+            self.read_error = unread.map(|at| image.damaged(at, "read error"));
         }
         Ok(())
     }
@@ -237,7 +254,7 @@ impl LaterWrites {
     fn skip(&mut self, cut: Option<Cut>) {
         if let Some(Cut { then, .. }) = cut {
             self.newest = newer(self.newest, then);
-            (self.moved_on, self.unread) = (true, None);
+            (self.next_write_starts_here, self.read_error) = (true, None);
         }
     }
 }
@@ -263,7 +280,7 @@ struct Log {
     live: Vec<Live>,
     last_write: UnsyncedRecord,
     /// The repair target that an earlier start recorded.
-    held: Option<Index>,
+    repair_target: Option<Index>,
 }
 
 impl Log {
@@ -274,7 +291,7 @@ impl Log {
             position: list.start,
             live: Vec::new(),
             last_write: UnsyncedRecord::default(),
-            held: list.held,
+            repair_target: list.held,
         };
         log.clear_repair_target_if_reached();
         log
@@ -292,9 +309,9 @@ impl Log {
     /// continues in the next segment.
     fn read(
         &mut self,
-        image: &Image,
+        image: &SegmentImage,
         cut: Option<Cut>,
-        held: Option<Index>,
+        repair_target: Option<Index>,
     ) -> Result<Option<usize>, WalError> {
         let mut at = 0;
         let mut opened = false;
@@ -302,7 +319,7 @@ impl Log {
             if let Some(cut) = cut
                 && cut.at == at as u64
             {
-                self.jump(cut.then, held)?;
+                self.skip_abandoned_range(cut.then, repair_target)?;
                 return Ok(None);
             }
             let Some((record, end)) = image.record(at)? else {
@@ -321,7 +338,8 @@ impl Log {
             if record.before != self.position.chain {
                 return Ok(Some(at));
             }
-            // The first batch was written together with the opening before it.
+            // A segment's first batch was written together with the preceding `Open` record, so
+            // keep both.
             if !opened {
                 self.last_write.bytes.clear();
                 self.last_write.generation = image.generation;
@@ -332,7 +350,7 @@ impl Log {
             match record.kind {
                 Kind::Open => {}
                 Kind::Batch => self
-                    .absorb(&record)
+                    .apply_batch(&record)
                     .map_err(|what| image.damaged(at, what))?,
                 Kind::Close => return Ok(None),
                 Kind::Seal => return Err(image.damaged(at, "a seal in a segment")),
@@ -345,7 +363,7 @@ impl Log {
     /// of this segment is corrupt.
     fn continues_in<F: Files>(&self, files: &F, next: Option<&Listed>) -> Result<bool, WalError> {
         let Some(next) = next else { return Ok(false) };
-        let image = Image::read(files, next)?;
+        let image = SegmentImage::read(files, next)?;
         let first = match image.record(0)? {
             Some(opening) => Some(opening),
             None => image.record(EMPTY_BYTES)?,
@@ -359,7 +377,7 @@ impl Log {
     ///
     /// # Errors
     /// Describes why the record cannot follow the log so far, despite a valid checksum and chain.
-    fn absorb(&mut self, record: &Record<'_>) -> Result<(), &'static str> {
+    fn apply_batch(&mut self, record: &Record<'_>) -> Result<(), &'static str> {
         if record.after.seq <= self.position.seq {
             return Err("duplicate write sequence number");
         }
@@ -406,7 +424,11 @@ impl Log {
     }
 
     /// Skips corrupt data that an earlier start abandoned.
-    fn jump(&mut self, then: Position, held: Option<Index>) -> Result<(), WalError> {
+    fn skip_abandoned_range(
+        &mut self,
+        then: Position,
+        repair_target: Option<Index>,
+    ) -> Result<(), WalError> {
         if then.last.index <= self.start.index {
             // The log was cut back to an entry that has since been trimmed.
             self.entries.clear();
@@ -422,19 +444,19 @@ impl Log {
         }
         self.position = then;
         self.last_write.bytes.clear();
-        self.held = held;
+        self.repair_target = repair_target;
         self.clear_repair_target_if_reached();
         Ok(())
     }
 
     /// Abandons the unreadable writes between the current position and `newest`.
-    fn give_up(&mut self, newest: Position) {
+    fn abandon_lost_writes(&mut self, newest: Position) {
         if newest.last.index <= self.start.index {
             // The lost writes overwrote all entries here and were trimmed, so no repair is needed.
             self.entries.clear();
             self.start = newest.last;
         } else if newest.last != self.position.last {
-            self.held = self.held.max(Some(newest.last.index));
+            self.repair_target = self.repair_target.max(Some(newest.last.index));
             // The lost writes may have overwritten entries that are still here. Keep the log
             // shorter than it was: then only a leader's append can complete the repair, and its
             // consistency check verifies all earlier entries.
@@ -450,7 +472,9 @@ impl Log {
     /// Clears the repair target once the log has regained its former length. Later truncations are
     /// ordinary Raft truncations.
     fn clear_repair_target_if_reached(&mut self) {
-        self.held = self.held.filter(|&held| self.position.last.index < held);
+        self.repair_target = self
+            .repair_target
+            .filter(|&target| self.position.last.index < target);
     }
 
     fn last(&self) -> LogId {
@@ -473,7 +497,7 @@ impl Log {
                 entries: self.entries,
                 hard_state: self.position.hard_state,
                 persisted: self.position.seq,
-                held: self.held,
+                held: self.repair_target,
                 damage,
                 torn,
             },

@@ -1,6 +1,6 @@
-//! The seal file, which records the end of the log when it was last idle.
+//! The seal file. A *seal* records the end of the log when it was last idle.
 //!
-//! Without it, losing the last record would be indistinguishable from an unfinished write.
+//! Without a seal, losing the last record would be indistinguishable from an unfinished write.
 
 use alloc::vec;
 
@@ -20,7 +20,7 @@ pub(super) struct Seals {
     /// The newest seal.
     pub(super) newest: Option<Position>,
     /// The slot to overwrite next.
-    turn: u64,
+    next_slot: u64,
 }
 
 impl Seals {
@@ -41,7 +41,7 @@ impl Seals {
                 && seals.newest.is_none_or(|seal| seal.seq < record.after.seq)
             {
                 seals.newest = Some(record.after);
-                seals.turn = 1 - slot;
+                seals.next_slot = 1 - slot;
             }
         }
         seals
@@ -55,7 +55,7 @@ impl Seals {
         }
         let mut bytes = vec![0; usize::try_from(2 * SPACING).expect("two pages")];
         if let Some(seal) = &self.newest {
-            let slot = 1 - self.turn;
+            let slot = 1 - self.next_slot;
             let at = usize::try_from(slot * SPACING).expect("a page");
             let record = record::empty(Kind::Seal, seal, owner_of_slot(slot), 0);
             bytes[at..at + record.len()].copy_from_slice(&record);
@@ -69,11 +69,11 @@ impl Seals {
         files: &mut F,
         position: &Position,
     ) -> Result<(), FileError> {
-        let bytes = record::empty(Kind::Seal, position, owner_of_slot(self.turn), 0);
-        files.write_at(SEALS, self.turn * SPACING, &bytes)?;
+        let bytes = record::empty(Kind::Seal, position, owner_of_slot(self.next_slot), 0);
+        files.write_at(SEALS, self.next_slot * SPACING, &bytes)?;
         files.sync(SEALS)?;
         self.newest = Some(*position);
-        self.turn = 1 - self.turn;
+        self.next_slot = 1 - self.next_slot;
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! Names, describes and reads WAL segments.
+//! Names, describes and reads segments, the files that make up the WAL. A segment's *generation* is
+//! the number in its file name.
 
 use alloc::format;
 use alloc::string::String;
@@ -37,7 +38,7 @@ pub(super) fn generation_of(name: &str) -> Option<u64> {
     (segment_name(generation) == name).then_some(generation)
 }
 
-/// A segment in the list.
+/// An entry of the segment list on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Listed {
     /// Higher than that of any earlier segment, so that stale records in a recycled file never
@@ -69,7 +70,7 @@ pub(super) struct Live {
 
 /// The readable contents of a segment.
 #[derive(Clone, Debug)]
-pub(super) struct Image {
+pub(super) struct SegmentImage {
     pub(super) name: String,
     pub(super) generation: u64,
     /// The file contents, with zeros in place of unreadable pieces.
@@ -81,7 +82,7 @@ pub(super) struct Image {
     pub(super) short: bool,
 }
 
-impl Image {
+impl SegmentImage {
     pub(super) fn read<F: Files>(files: &F, listed: &Listed) -> Result<Self, WalError> {
         let name = segment_name(listed.generation);
         let found = match files.len(&name) {
@@ -134,7 +135,7 @@ impl Image {
     }
 
     /// Whether the file is complete and fully readable.
-    pub(super) const fn is_whole(&self) -> bool {
+    pub(super) const fn is_intact(&self) -> bool {
         !self.missing && !self.short && self.unread.is_empty()
     }
 

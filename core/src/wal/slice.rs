@@ -1,4 +1,5 @@
-//! History slice files: immutable sequences of opaque records.
+//! Reads and writes history slice files. A slice is an immutable run of consecutive events, which
+//! this module treats as opaque records.
 //!
 //! A file has a header frame, one frame per record, and a final frame with a hash of them all. The
 //! store provides the records. A slice is written before the checkpoint that lists it.

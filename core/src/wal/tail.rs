@@ -1,4 +1,7 @@
 //! Reconciles the recovered log with the last checkpoint.
+//!
+//! The *tables* are the store's rows on disk, as of that checkpoint. To *repair* a log is to fetch
+//! its lost entries from the leader.
 
 use alloc::vec::Vec;
 use core::fmt;

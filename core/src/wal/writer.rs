@@ -1,4 +1,7 @@
 //! Writing the log: append, trim, reset, purge.
+//!
+//! The log is a list of preallocated files called *segments*. A *purge* deletes every segment that
+//! holds entries through an index, so that old values leave the disk.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -58,7 +61,7 @@ impl Default for WalLimits {
     }
 }
 
-/// How far [`Wal::purge`] has got.
+/// The progress of [`Wal::purge`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LogPurge {
@@ -73,7 +76,7 @@ pub enum LogPurge {
 /// The switch to new files for a purge.
 #[derive(Clone, Copy, Debug)]
 struct Rotation {
-    /// The entry of the purge.
+    /// The log index of the purge.
     index: Index,
     /// The last entry in the old segments.
     last: Index,
@@ -96,8 +99,8 @@ pub struct Wal<F> {
     pending: Option<Pending>,
     /// The record being built, kept to reuse its allocation.
     buffer: Vec<u8>,
-    /// Cleared when the last entry of the old segments is replaced, since the log may never reach
-    /// its index again.
+    /// The purge in progress. Cleared when the last entry of the old segments is replaced, since
+    /// the log may never reach its index again.
     rotation: Option<Rotation>,
 }
 
@@ -143,7 +146,7 @@ impl<F: Files> Wal<F> {
             rotation: None,
         };
         wal.pool.begin(secret);
-        wal.pool.sweep(&mut wal.disk)?;
+        wal.pool.remove_unlisted(&mut wal.disk)?;
         wal.seals.create(&mut wal.disk.files)?;
         wal.pool.prepare_one(&mut wal.disk, 0)?;
         wal.pool.enter_next(wal.position);
@@ -200,23 +203,24 @@ impl<F: Files> Wal<F> {
         let Some(pending) = self.pending.take() else {
             return Ok(());
         };
-        let accepted = self.accept(&pending);
-        if accepted.is_err() {
+        let result = self.fix_pending(&pending);
+        if result.is_err() {
             self.pending = Some(pending);
         }
-        accepted
+        result
     }
 
-    fn accept(&mut self, pending: &Pending) -> Result<(), WalError> {
+    /// Fixes the problems that recovery found.
+    fn fix_pending(&mut self, pending: &Pending) -> Result<(), WalError> {
         let made = self.seals.create(&mut self.disk.files);
-        self.disk.note(made)?;
+        self.disk.record_failure(made)?;
         if pending.damaged {
             let (at, then) = (self.offset, self.position);
-            self.pool.give_up(&mut self.disk, Cut { at, then })?;
+            self.pool.abandon_after(&mut self.disk, Cut { at, then })?;
             self.offset = 0;
         } else {
             if pending.torn {
-                self.clear_the_rest()?;
+                self.zero_after_end()?;
             }
             // The last write may exist only in the page cache. If the previous process died of a
             // failed sync, its pages are marked clean and another sync alone would write nothing.
@@ -230,8 +234,9 @@ impl<F: Files> Wal<F> {
                 self.pool.store(&mut self.disk)?;
             }
         }
-        // Sweep last: until the list is stored, unlisted files are the evidence of corruption.
-        self.pool.sweep(&mut self.disk)
+        // Remove unlisted files last: until the list is stored, unlisted files are the evidence of
+        // corruption.
+        self.pool.remove_unlisted(&mut self.disk)
     }
 
     /// Makes `write` durable. See [`append_all`](Self::append_all).
@@ -343,8 +348,8 @@ impl<F: Files> Wal<F> {
             None => {
                 self.rotation = None;
                 self.buffer = Vec::new();
-                self.pool.condemn(&mut self.disk)?;
-                self.leave(0)?;
+                self.pool.mark_for_deletion(&mut self.disk)?;
+                self.close_segment(0)?;
                 let last = self.position.last.index;
                 self.rotation.insert(Rotation { index, last }).last
             }
@@ -352,7 +357,7 @@ impl<F: Files> Wal<F> {
         if last >= below {
             return Ok(LogPurge::Awaits(last));
         }
-        self.pool.remove_condemned(&mut self.disk)?;
+        self.pool.remove_marked(&mut self.disk)?;
         Ok(LogPurge::Done)
     }
 
@@ -413,7 +418,9 @@ impl<F: Files> Wal<F> {
         self.disk.files
     }
 
-    /// Appends a padded record and syncs it. A write that changes nothing also seals the log.
+    /// Appends a padded record and syncs it. A write that changes nothing also seals the log: it
+    /// records the log's end in the seal file, so that recovery can detect the loss of the last
+    /// record.
     fn write_record(
         &mut self,
         record: &mut [u8],
@@ -422,7 +429,7 @@ impl<F: Files> Wal<F> {
         is_empty: bool,
     ) -> Result<(), WalError> {
         if !self.fits_here(record.len()) {
-            self.leave(record.len())?;
+            self.close_segment(record.len())?;
         }
         let tail = self.pool.tail();
         let name = segment_name(tail.generation);
@@ -438,24 +445,25 @@ impl<F: Files> Wal<F> {
         let seals = is_empty && after.hard_state == self.position.hard_state;
         self.offset += record.len() as u64;
         self.position = after;
-        self.pool.note(highest);
-        self.pool.heal(after.last);
+        self.pool.record_entry(highest);
+        self.pool.clear_repair_target_if_reached(after.last);
         assert!(
             self.offset + EMPTY_BYTES as u64 <= tail.bytes,
             "no room to close {name}"
         );
         if seals {
             let sealed = self.seals.write(&mut self.disk.files, &self.position);
-            self.disk.note(sealed.map_err(|error| WalError::File {
-                file: SEALS.into(),
-                error,
-            }))?;
+            self.disk
+                .record_failure(sealed.map_err(|error| WalError::File {
+                    file: SEALS.into(),
+                    error,
+                }))?;
         }
         Ok(())
     }
 
     /// Closes the active segment and continues in one with space for a record of `bytes`.
-    fn leave(&mut self, bytes: usize) -> Result<(), WalError> {
+    fn close_segment(&mut self, bytes: usize) -> Result<(), WalError> {
         self.pool.prepare_one(&mut self.disk, space_for(bytes))?;
         // Sync the closing record before using the next segment, or it would look like a lost
         // record.
@@ -478,7 +486,7 @@ impl<F: Files> Wal<F> {
     }
 
     /// Zeroes the active segment after the end of the log, so that a torn write can never reappear.
-    fn clear_the_rest(&mut self) -> Result<(), WalError> {
+    fn zero_after_end(&mut self) -> Result<(), WalError> {
         const PIECE_BYTES: u64 = 1 << 20;
         let tail = self.pool.tail();
         let name = segment_name(tail.generation);

@@ -87,7 +87,8 @@ impl NodeKinds {
         (self.key || !other.key) && (self.directory || !other.directory)
     }
 
-    /// The path whose events a watch of `watched` must check with [`NodeKinds::reveals_key`].
+    /// Returns `watched` if the user may not read the key at that path. The watch must then filter
+    /// its events with [`NodeKinds::reveals_key`].
     #[must_use]
     pub fn hidden_key(self, watched: &Path) -> Option<Path> {
         (!self.key).then(|| watched.clone())
@@ -106,7 +107,8 @@ impl NodeKinds {
 pub(super) struct Coverage {
     read: RangeSet,
     write: RangeSet,
-    /// These two omit the patterns, which v2 matches by etcd's own rules.
+    /// The two `granted_` sets hold only v3 grants. They omit the v2 patterns, which v2 matches by
+    /// etcd's own rules.
     granted_read: RangeSet,
     granted_write: RangeSet,
 }
@@ -124,7 +126,7 @@ impl Coverage {
 }
 
 impl Role {
-    /// What the patterns allow in the v3 API.
+    /// Converts the role's v2 patterns to the equivalent v3 grants.
     #[must_use]
     pub fn to_grants(&self) -> Vec<Grant> {
         let mut patterns = BTreeMap::<&str, (bool, bool)>::new();
@@ -160,8 +162,8 @@ impl Auth {
         roles.unwrap_or_default()
     }
 
-    /// What patterns and grants allow a v2 request by `user`, or by a guest. The key must be a
-    /// clean path, apart from one trailing slash.
+    /// The kinds of node that patterns and grants let `user`, or a guest, access through v2. The
+    /// key must be a clean path, apart from one trailing slash.
     #[must_use]
     pub fn allowed_kinds(&self, user: Option<&str>, access: Access<'_>) -> NodeKinds {
         if self.allows(user, access) {

@@ -56,7 +56,8 @@ impl RangeSet {
     }
 }
 
-/// Whether the union of `sets` contains a range. An inverted range needs its first key.
+/// Whether the union of `sets` contains a range. For an inverted range, only its first key must be
+/// contained.
 pub(super) fn covers<'a>(
     sets: impl Iterator<Item = &'a RangeSet> + Clone,
     key: &'a [u8],

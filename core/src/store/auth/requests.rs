@@ -44,7 +44,7 @@ impl Permissions<'_> {
 }
 
 impl Operation {
-    /// Whether it gives a TTL to a directory, or would if one were at its path.
+    /// Whether the operation gives a TTL to a directory, or would if one were at its path.
     pub(super) fn may_expire_directory(&self) -> bool {
         match self {
             Self::Put(put) => put.may_expire_directory(),

@@ -1,5 +1,5 @@
-//! The authentication state that cluster format 3 adds. Each item is stored in a reserved row, as
-//! the edit that sets it. An item with its default value has no row.
+//! The authentication state that cluster format 3 adds. Each item is stored in a system row of the
+//! key table, as the edit that sets it. An item with its default value has no row.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

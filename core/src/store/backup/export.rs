@@ -9,7 +9,8 @@ use crate::store::keyspace::NodeRef;
 use crate::store::v3::{KeyRange, KeyValue};
 use crate::store::{Auth, Path, Role, Row, RowKey, Snapshot, User, Value};
 
-/// Omitted, so that a backup file cannot be used to forge tokens.
+/// The name of the token secret's row. Backups omit it, so that a backup file cannot be used to
+/// forge tokens.
 pub(super) const TOKEN_SECRET: &[u8] = b"/token-secret";
 
 impl Snapshot {

@@ -1,4 +1,4 @@
-//! The exact state and the log entries that a continuous backup stores.
+//! Removes secrets from the state and the log entries that a continuous backup stores.
 //!
 //! Both leave out the token secret and the cluster secret, so that a backup cannot be used to
 //! forge logins or to join the cluster. Neither secret affects how an entry is applied.

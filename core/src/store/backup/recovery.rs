@@ -1,4 +1,5 @@
-//! Recovery without a quorum: the state in one member's log, and the index to continue at.
+//! Recovery without a quorum: rebuilds the state from one member's log, and chooses a safe index to
+//! continue at.
 //!
 //! A member does not store its commit index, and learns of commits later than the leader's clients
 //! do. Any entry in its log may therefore have been acknowledged, so recovery applies them all.
@@ -16,14 +17,15 @@ use crate::time::Duration;
 /// The least distance between a recovered state's index and the new cluster's.
 const BUMP_MIN: u64 = 1_000_000_000;
 
-/// More writes than a cluster sustains: 100,000 per second.
+/// An upper bound on a cluster's write rate: 100,000 per second.
 const INDEXES_PER_MILLISECOND: u128 = 100;
 
 /// 2026-01-01 in Unix time. A recent origin keeps indexes within the 14 digits that Lua prints.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
 
-/// An index that neither the cluster that was at `index` at the time `then`, nor an earlier
-/// recovery of that state, can have reached by `now`. Both times are Unix times.
+/// Returns a v2 index that cannot have been issued by `now`: neither by the original cluster, which
+/// was at `index` at the time `then`, nor by an earlier recovery of the same state. Both times are
+/// Unix times.
 #[must_use]
 pub fn safe_index(index: u64, then: Duration, now: Duration) -> u64 {
     let since = |start| {

@@ -1,7 +1,8 @@
-//! Removes the beginning of history for a purge.
+//! Removes the oldest history for a purge, which erases all events through a revision.
 //!
-//! A closed slice goes as a whole, because its events may be only on disk, where applying an entry
-//! cannot read them. The open slice is in memory, and is cut exactly.
+//! History is divided into slices. A closed slice is removed as a whole, because its events may be
+//! only on disk, where applying an entry cannot read them. The open slice is in memory, and is cut
+//! exactly.
 
 use super::History;
 use crate::ids::{V2Index, V3Revision};
@@ -14,8 +15,9 @@ use crate::store::tracker::ChangeTracker;
 pub(in crate::store) struct Cut {
     /// The last revision that is removed.
     pub(in crate::store) through: V3Revision,
+    /// The number of closed slices to remove.
     slices: usize,
-    /// Leading rows of the open slice.
+    /// The number of leading rows to remove from the open slice.
     rows: usize,
     /// How many of those rows `hash` and `bytes` cover.
     measured: usize,
@@ -57,8 +59,8 @@ impl History {
         }
     }
 
-    /// Adds up the rows that `cut` takes from the open slice, and queues their deletion from the
-    /// tables. Returns whether the budget sufficed.
+    /// Sums the hashes and sizes of the rows that `cut` removes from the open slice, and queues
+    /// their deletion from the tables. Returns whether the budget sufficed.
     pub(in crate::store) fn measure_cut(
         &self,
         tracker: &mut ChangeTracker,
@@ -94,7 +96,7 @@ impl History {
             open.key_hashes.drain(..cut.rows);
             open.parts.clear();
             open.rows_in_parts = 0;
-            open.fresh = open.fresh.saturating_sub(cut.rows);
+            open.first_unsaved = open.first_unsaved.saturating_sub(cut.rows);
             open.stored = open.stored.saturating_sub(cut.rows);
             open.hash = open.hash.wrapping_sub(cut.hash);
             open.bytes -= cut.bytes;

@@ -1,4 +1,5 @@
-//! A Bloom filter of the keys that a slice changes, with which a read of one key skips the others.
+//! A Bloom filter of the keys that a history slice changes. A read of one key uses it to skip the
+//! slices that do not change that key.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -12,8 +13,9 @@ const ROWS_PER_WORD: usize = 4;
 /// Limits the allocation for a number of rows that comes from the disk.
 const WORDS_MAX: usize = 1 << 20;
 
-/// Each key sets four bits in one word. It is local to a member, and not stored: after a restart,
-/// the first read that loads a slice fills its filter, on any thread. Clones share the bits.
+/// Each key sets four bits in one word. The filter is local to a member, and not stored: after a
+/// restart, the first read that loads a slice fills its filter, on any thread. Clones share the
+/// bits.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct KeyFilter(Arc<Bits>);
 

@@ -1,4 +1,7 @@
 //! Addresses history by v3 revision. A slice never ends inside a revision's events.
+//!
+//! History is divided into *slices* of consecutive events. The *floor* is the oldest revision that
+//! is retained.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -11,10 +14,10 @@ use crate::store::SystemTable;
 use crate::store::{Row, RowKey, Settings, reserved};
 use crate::time::ClusterTime;
 
-/// The most slices that are kept for the sake of the newest revision.
+/// The most slices that are kept beyond the limits because the first is pinned; see `is_pinned`.
 const PINNED_SLICES_MAX: usize = 1024;
 
-/// Consecutive rows, in a form that outlives the store.
+/// Consecutive history rows, which a read can hold after the store has changed.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Segment {
     /// The revision at its end.
@@ -36,7 +39,7 @@ impl Closed {
         (self.revision > 0).then(|| (key, reserved::row(&self.revision)))
     }
 
-    /// The v3 floor without this slice.
+    /// The v3 floor once this slice is dropped.
     pub(super) const fn floor_after(&self) -> i64 {
         if self.revision > 0 {
             self.revision + 1
@@ -47,7 +50,7 @@ impl Closed {
 }
 
 impl Open {
-    /// The rows that are in no part yet, if there are any.
+    /// The rows after the last of `parts` as a segment, if there are any.
     fn last_part(&self, keys: Option<KeyFilter>) -> Option<Segment> {
         let rows = &self.events[self.rows_in_parts..];
         Some(Segment {
@@ -59,8 +62,8 @@ impl Open {
 }
 
 impl History {
-    /// Makes the newest rows of the open slice a part, if there are more than `rows_min`. Reads
-    /// share the parts, so that none has to copy the slice.
+    /// Copies the newest rows of the open slice into a new immutable part, if there are more than
+    /// `rows_min`. Reads share the parts, so that none has to copy the slice.
     pub(in crate::store) fn end_part(&mut self, rows_min: usize) {
         let open = &mut self.open;
         let hashes = &open.key_hashes[open.rows_in_parts..];
@@ -71,7 +74,7 @@ impl History {
         }
     }
 
-    /// The most references that [`segments`](Self::segments) takes.
+    /// An upper bound on the `Arc` clones that [`segments`](Self::segments) makes.
     pub(in crate::store) fn references(&self) -> usize {
         let open = &self.open;
         self.closed.len() + open.parts.len() + open.events.len() - open.rows_in_parts
@@ -107,7 +110,7 @@ impl History {
     }
 
     /// The rows from `revision` to the end of their slice.
-    pub(in crate::store) fn place_v3(&self, revision: V3Revision) -> EventLocation<'_> {
+    pub(in crate::store) fn locate_v3(&self, revision: V3Revision) -> EventLocation<'_> {
         let rows = match self
             .closed
             .get(self.closed.partition_point(|it| it.revision < revision))
@@ -157,7 +160,8 @@ impl History {
         segments
     }
 
-    /// Applies the limit by count to the revisions, after an entry that moved over `revisions`.
+    /// Applies `Settings::history_events` to the v3 floor, after an entry that advanced the
+    /// revision over `revisions`.
     pub(super) fn limit_revisions(&mut self, settings: &Settings, revisions: &Range<i64>) {
         if settings.history_events > 0 {
             let by_count = (revisions.end + 1).saturating_sub_unsigned(settings.history_events);
@@ -165,8 +169,9 @@ impl History {
         }
     }
 
-    /// Whether the first slice must stay because it holds the newest revision, from which clients
-    /// watch an idle cluster. v2 refreshes add rows without revisions, so this has limits too.
+    /// Whether the first slice is pinned: it must stay because it holds the newest revision, from
+    /// which clients watch an idle cluster. v2 refreshes add rows without revisions, so pinning is
+    /// limited in bytes and slices too.
     pub(super) fn is_pinned(
         &self,
         first: &Closed,

@@ -12,7 +12,8 @@ use crate::store::v3::SharedLeases;
 use crate::store::{Path, Value};
 
 impl Keyspace {
-    /// Fastest with rows in key order. The caller must [`check`](Self::check) the result.
+    /// Builds the keyspace from saved rows, fastest if they are in key order. The caller must
+    /// [`check`](Self::check) the result.
     ///
     /// # Errors
     /// A key that occurs twice.
@@ -45,7 +46,7 @@ impl Keyspace {
         self.check_v3(revision)?;
         let mut counts: BTreeMap<&[u8], u64> = BTreeMap::new();
         // Adjacent nodes usually share a parent, so count them in runs.
-        let mut family: (&[u8], u64) = (b"", 0);
+        let mut siblings: (&[u8], u64) = (b"", 0);
         for (key, found) in self.nodes() {
             let broken = |description| Err((key.clone(), description));
             if Path::from_key(key.clone()).is_none() {
@@ -54,12 +55,12 @@ impl Keyspace {
             match (parent(key), found) {
                 (None, NodeRef::Directory(_)) => {}
                 (None, NodeRef::Key(_)) => return broken("the root is a key"),
-                (Some(parent), _) if parent == family.0 => family.1 += 1,
+                (Some(parent), _) if parent == siblings.0 => siblings.1 += 1,
                 (Some(parent), _) if !self.directories.contains_key(parent) => {
                     return broken("its parent is not a directory");
                 }
                 (Some(parent), _) => {
-                    let (before, count) = mem::replace(&mut family, (parent, 1));
+                    let (before, count) = mem::replace(&mut siblings, (parent, 1));
                     *counts.entry(before).or_default() += count;
                 }
             }
@@ -70,7 +71,7 @@ impl Keyspace {
                 return broken("both a key and a directory");
             }
         }
-        *counts.entry(family.0).or_default() += family.1;
+        *counts.entry(siblings.0).or_default() += siblings.1;
         if !self.directories.contains_key(b"/".as_slice()) {
             return Err((Value::from("/"), "the root is missing"));
         }

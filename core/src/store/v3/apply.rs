@@ -29,13 +29,13 @@ use crate::work;
 /// How far the current entry has been applied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
-    /// The store's real counters, between two steps.
+    /// Between two steps: the store's counters within the entry, which readers must not see yet.
     suspended: Option<Position>,
     write: Option<Write>,
     result: Option<Result<Applied, StoreError>>,
-    /// The nodes and leases that have expired.
+    /// The number of nodes and leases that the entry has expired so far.
     expired: Option<u32>,
-    /// The revision of the lease that is being deleted.
+    /// While a lease is being revoked: the revision at which its keys are deleted.
     revoking: Option<i64>,
 }
 
@@ -52,7 +52,7 @@ struct Position {
 struct Write {
     planner: Planner,
     steps: Option<Vec<Step>>,
-    /// One for each step that has begun.
+    /// The result of each step that has begun.
     parts: Vec<Part>,
     /// The number of finished steps, or of imported keys.
     done: usize,
@@ -193,7 +193,7 @@ impl Store {
         true
     }
 
-    /// Returns whether the command has its result.
+    /// Runs a command within `budget`, and returns whether it has its result.
     fn run_command(&mut self, command: &Command, call: &Call, budget: usize) -> bool {
         if self.v3.progress.result.is_none() && self.v3.progress.write.is_none() {
             self.v3.progress.result = self.early_result(command);
@@ -211,14 +211,14 @@ impl Store {
             }
         };
         if let Some(request) = &command.client {
-            let answer = CachedResponse {
+            let response = CachedResponse {
                 at: self.applied.index,
                 stamp: self.clock,
                 revision: self.revision,
                 outcome: Ok(Some(outcome.to_stored())),
             };
             self.requests
-                .keep(&mut self.tracker, RequestKey::of(request), answer);
+                .store_response(&mut self.tracker, RequestKey::of(request), response);
         }
         self.v3.outcome = Some(outcome);
         self.v3.progress.result = Some(Ok(self.done(None)));
@@ -231,11 +231,11 @@ impl Store {
         let request = command.client.as_ref();
         match request.map(|it| self.requests.admit(&mut self.tracker, it, entry, age)) {
             Some(CacheLookup::Expired) => Some(Err(self.refusal(Refusal::Expired))),
-            Some(CacheLookup::Answered(answer)) => {
-                self.v3.outcome = Some(Outcome::from_stored(&answer));
+            Some(CacheLookup::Answered(response)) => {
+                self.v3.outcome = Some(Outcome::from_stored(&response));
                 Some(Ok(Applied {
                     event: None,
-                    revision: answer.revision,
+                    revision: response.revision,
                     replay: true,
                 }))
             }
@@ -246,7 +246,8 @@ impl Store {
         }
     }
 
-    /// Returns `None` if the budget ran out. It fails only before the first change.
+    /// Runs or continues a request, and returns `None` if the budget ran out. It fails only before
+    /// the first change.
     fn run_call(
         &mut self,
         write: &mut Write,

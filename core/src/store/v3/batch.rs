@@ -1,4 +1,6 @@
-//! What a v3 watch delivers.
+//! The updates that a v3 watch delivers, and their batches of events.
+//!
+//! *Credit* is flow control: the number of bytes that may still be sent to a watch.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

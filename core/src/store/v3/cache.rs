@@ -1,4 +1,5 @@
-//! Keeps the trees behind recent pages, so that the next page needs no history.
+//! Caches the key trees that recent paged reads used, so that the next page at the same revision
+//! need not be rebuilt from history.
 
 use alloc::collections::VecDeque;
 
@@ -14,9 +15,10 @@ pub struct View {
     keys: Keys,
     range: KeyRange,
     revision: V3Revision,
-    /// The store's count of displaced bytes when the underlying snapshot was taken.
+    /// The store's cumulative count of overwritten, removed or copied bytes when the underlying
+    /// snapshot was taken.
     taken_at: u64,
-    /// Bounds what undoing events has added to that snapshot.
+    /// An upper bound on the bytes that undoing later events has added to that snapshot.
     own_bytes: u64,
 }
 
@@ -39,7 +41,8 @@ impl View {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ViewCache {
     views: VecDeque<(Instant, View)>,
-    /// The limit holds until the store has displaced this many bytes.
+    /// The cache is within its memory limit until the store's count of displaced bytes reaches
+    /// this.
     valid_until: u64,
     /// No view is older than this revision, through which history was purged.
     purged: V3Revision,
@@ -101,6 +104,7 @@ impl ViewCache {
             .map(|(_, view)| (&view.keys, view.revision))
     }
 
+    /// Recomputes `valid_until`.
     fn measure(&mut self, store: &Store) {
         let views = self.views.iter().map(|(_, view)| view);
         let own = views.clone().map(|view| view.own_bytes);

@@ -20,7 +20,7 @@ impl Store {
         self.auth.permissions(call.user.as_deref())
     }
 
-    /// Checks the chosen path in etcd's order: all puts, then all ranges.
+    /// Checks the operations of the chosen branches in etcd's order: all puts, then all ranges.
     pub(super) fn check_steps(&mut self, call: &Call, steps: &[Step]) -> Result<(), Error> {
         let mut permitted_leases = BTreeSet::new();
         for step in steps {
@@ -79,7 +79,7 @@ impl Store {
                 None if self.keyspace.lease_of(key) == lease => {
                     return Err(Error::PermissionDenied);
                 }
-                // The key went with a v2 directory, and is not detached yet.
+                // The key was removed with a v2 directory, and is not yet detached from its lease.
                 None => [&**key, &[0]].concat().into(),
             };
         }
@@ -109,7 +109,8 @@ impl Store {
         )
     }
 
-    /// Hiding a key from v2 clients needs permission to delete it.
+    /// Putting `/a/b` creates the directory `/a`, which hides a key `/a` from v2 clients. That
+    /// needs permission to delete the hidden key.
     fn check_shadowing(&self, call: &Call, put: &Put) -> Result<(), Error> {
         let Some(path) = Path::from_key(put.key.clone()) else {
             return Ok(());

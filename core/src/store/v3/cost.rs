@@ -6,10 +6,10 @@ use crate::work;
 
 /// The least cost of a range comparison. Writes in flight may fill the range before it applies.
 const COMPARISON_MIN: u64 = 1024;
-/// The cost of a range, whose first keys every member may copy.
+/// The cost of a range inside a write, of which every member may copy the first keys.
 const RANGE: u64 = 128;
 /// A range keeps a snapshot of the keys, so the next write copies a path of the tree, and each
-/// later one may copy a leaf. These two weights are for that memory, at about 16 bytes each.
+/// later one may copy a leaf. These two costs account for that memory, at about 16 bytes per unit.
 const PATH_COPY: u64 = 2048;
 const LEAF_COPY: u64 = 256;
 /// Each directory of a deep key also takes memory, and a row in the next checkpoint.
@@ -29,9 +29,9 @@ impl Store {
         work::ROW + work::of_bytes(4 * call.weight()) + references as u64 / 8
     }
 
-    /// An upper bound on the work of a write beyond what its own size pays for, whichever branches
-    /// run in the current state. It stops counting beyond `limit`. Deletes are free, because each
-    /// deleted key had to be written first.
+    /// An upper bound on the work of a write beyond the part that is proportional to its size,
+    /// whichever branches run in the current state. It stops counting beyond `limit`. Deletes are
+    /// free, because each deleted key had to be written first.
     pub(crate) fn write_cost(&self, request: &Request, limit: u64) -> u64 {
         let Request::Kv(root) = request else {
             return 0;

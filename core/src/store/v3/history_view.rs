@@ -1,6 +1,8 @@
 //! Lists the retained changes in pages, and finds the revision at a cluster time.
 //!
 //! Unlike watches, these reads disregard v3 compaction, which hides history without deleting it.
+//!
+//! History is divided into *slices* of consecutive events, of which older ones are only on disk.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -33,7 +35,7 @@ pub struct HistoryView {
     segments: Vec<Segment>,
 }
 
-/// A place in the events of a key range. It is the same on every member.
+/// A position in the events of a key range. It is the same on every member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HistoryPosition {
@@ -59,9 +61,9 @@ pub struct HistoryQuery {
     pub bytes_max: usize,
     /// Whether values count toward the size.
     pub has_values: bool,
-    /// Instead of the keys' changes, list those by which a v2 directory among or above the keys
-    /// gained or lost a TTL, or a v2 refresh gave one of the keys a TTL. Such a change has the
-    /// revision that was current after it.
+    /// Lists TTL changes instead of the keys' changes: those in which a v2 directory among or above
+    /// the keys gained or lost a TTL, or a v2 refresh gave one of the keys a TTL. Such a change has
+    /// the revision that was current after it.
     pub lists_directories: bool,
 }
 
@@ -121,7 +123,7 @@ impl Store {
 }
 
 impl HistoryPosition {
-    /// The place after the first `offset` events of `revision`.
+    /// The position after the first `offset` events of `revision`.
     #[must_use]
     pub const fn new(revision: V3Revision, offset: usize) -> Self {
         Self { revision, offset }

@@ -37,7 +37,7 @@ impl SharedLease {
         Duration::from_secs(self.ttl.unsigned_abs())
     }
 
-    /// The TTL that v2 shows for an attached key. ID 0 tells it from a v2 TTL.
+    /// The TTL that v2 shows for an attached key. ID 0 distinguishes it from a v2 TTL.
     pub(in crate::store) const fn to_v2(self) -> Lease {
         Lease {
             id: LeaseId::ZERO,
@@ -63,7 +63,8 @@ pub(in crate::store) struct SharedLeases {
     rows: BTree<i64, SharedLease>,
     /// Maps deadline and ID to the time of the last renewal.
     due: BTree<(ClusterTime, i64), ClusterTime>,
-    /// Also holds the keys below a removed v2 directory, until the backlog reaches them.
+    /// The keys of each lease. Keys below a removed v2 directory stay here until the deferred
+    /// cleanup in `backlog` reaches them.
     attached: BTree<(i64, Value), ()>,
 }
 
@@ -178,7 +179,7 @@ impl Store {
         self.keyspace.leases.rows.len()
     }
 
-    /// What has happened to v3 leases since this member started.
+    /// Counts of v3 lease operations since this member started.
     #[must_use]
     pub const fn lease_stats(&self) -> LeaseStats {
         self.lease_stats
@@ -218,7 +219,7 @@ impl Store {
         })
     }
 
-    /// Returns the TTL, or 0 if the lease does not exist.
+    /// Restarts a lease. Returns its TTL, or 0 if the lease does not exist.
     pub(super) fn renew_lease(&mut self, call: &Call, id: i64) -> Result<i64, Error> {
         self.work.add(work::ROW);
         self.check_lease_access(call, id)?;

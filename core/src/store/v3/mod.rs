@@ -63,7 +63,7 @@ pub(super) struct State {
     pub(super) outcome: Option<Outcome>,
 }
 
-/// The row of the counters. Like the head row, it is built on demand.
+/// The table row that stores the v3 counters. Like the head row, it is built on demand.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Revisions {
     pub(super) current: V3Revision,
@@ -107,7 +107,8 @@ impl Store {
         self.v3.compacted.unwrap_or(-1)
     }
 
-    /// The floor without this member's evictions.
+    /// The oldest readable revision in the replicated state, ignoring the history that this member
+    /// has evicted from its own disk.
     fn replicated_floor(&self) -> i64 {
         self.history.v3_floor.max(self.v3_compacted())
     }
@@ -116,7 +117,8 @@ impl Store {
         self.v3.revision > 0
     }
 
-    /// Starts the revision above those that existing keys derive from their indexes.
+    /// Sets the first v3 revision, above the revisions that existing keys derive from their v2
+    /// indexes.
     pub(super) fn activate_v3(&mut self) {
         if self.revision <= RESERVED_INDEXES && self.key_count() == 0 {
             self.v3.revision = 1;

@@ -1,7 +1,7 @@
 //! Puts or deletes one key, and keeps the v2 view consistent.
 //!
 //! Each row takes its own v2 index. A key is *shadowed* while a directory has its path; v2 watchers
-//! see it deleted, and set again when the directory goes.
+//! see it deleted, and set again when the directory is removed.
 
 use alloc::sync::Arc;
 
@@ -44,7 +44,8 @@ impl Store {
                 node.value.clone_from(&previous.value);
             }
             if put.ignore_lease && old.ttl().is_some() {
-                // The expiry queue knows a TTL by the creation of its node.
+                // The expiry queue identifies a TTL by its node's creation, so that must not
+                // change.
                 (node.lease, node.created) = (previous.lease, previous.created);
             } else {
                 self.release(previous);
@@ -104,12 +105,12 @@ impl Store {
                 return;
             }
             self.keyspace.take(&mut self.tracker, &parent);
-            self.reveal(&parent);
+            self.unshadow_key(&parent);
         }
     }
 
-    /// Shows v2 the key that a removed directory has shadowed, if there is one.
-    pub(in crate::store) fn reveal(&mut self, path: &Path) {
+    /// Makes the key that a removed directory shadowed visible to v2 again, if there is one.
+    pub(in crate::store) fn unshadow_key(&mut self, path: &Path) {
         let Some(key) = self.keyspace.keys().get(&**path) else {
             return;
         };
@@ -167,7 +168,7 @@ impl Store {
         self.record_versioned(Event::removal(id, self.clock, action, audience, path, node));
     }
 
-    /// Adds a tagged row to history, and moves both counters to it.
+    /// Adds a row with v3 fields to history, and advances the v2 index and the v3 revision to it.
     pub(in crate::store) fn record_versioned(&mut self, row: Arc<Event>) {
         self.revision = row.id.revision;
         self.v3.revision = row.v3_revision();

@@ -1,4 +1,5 @@
-//! The result of a request, whose expensive parts are evaluated away from the replica.
+//! The result of a v3 request. Its expensive parts are evaluated later, outside the replica's
+//! thread.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -27,7 +28,8 @@ const OVERLAP_BYTES_MAX: u64 = 256 << 20;
 /// The keys that a read compares between two checks of whether it is still wanted.
 const UNCHECKED_KEYS_MAX: usize = 1 << 18;
 
-/// A decided request. Later changes to the store do not affect it.
+/// The result of a request, possibly not yet evaluated. Later changes to the store do not affect
+/// it.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     revision: V3Revision,
@@ -230,7 +232,7 @@ impl Outcome {
         (reply, view)
     }
 
-    /// The share of one keepalive in the outcome of its batch.
+    /// Extracts the outcome of the keepalive at `position` from that of its batch.
     pub(crate) fn of_keepalive(&self, position: usize, id: i64) -> Self {
         let ttl = match &self.body {
             Body::Ready(Ok(Reply::Renewed(ttls))) => ttls.get(position).copied(),
@@ -268,9 +270,9 @@ impl Outcome {
         })
     }
 
-    pub(super) fn from_stored(answer: &CachedResponse) -> Self {
+    pub(super) fn from_stored(response: &CachedResponse) -> Self {
         // No v2 write has an event at the root, so a client's value is never decoded here.
-        let event = answer
+        let event = response
             .outcome
             .iter()
             .flatten()
@@ -323,7 +325,7 @@ impl Read {
                     hash = crc32c::crc32c_append(hash, &bytes);
                 }
                 Reply::Hash {
-                    // Tools take 0 for a missing hash.
+                    // Tools treat 0 as a missing hash.
                     hash: if hash == 0 { EMPTY_HASH } else { hash },
                     compact_revision,
                 }
@@ -362,7 +364,8 @@ impl Read {
     }
 }
 
-/// Builds a reply from parts in pre-order. Deferred parts bring the size of their own store.
+/// Builds a reply from parts in pre-order. `store_bytes` is the size of all keys, for the response
+/// limit. A deferred part raises it to the size of the state that it reads.
 fn assemble(
     parts: Vec<Part>,
     store_bytes: u64,

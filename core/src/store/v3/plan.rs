@@ -22,6 +22,7 @@ pub(super) enum Step {
 /// Remembers the comparisons made so far, because one over many keys can take several calls.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Planner {
+    /// The results of the finished comparisons, in order.
     verdicts: Vec<bool>,
     /// The number of verdicts that the current call has used.
     used: usize,

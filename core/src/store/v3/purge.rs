@@ -66,7 +66,8 @@ impl Store {
         }
     }
 
-    /// Returns whether the budget sufficed. It fails only before the first change.
+    /// Runs or continues a purge, and returns whether it finished within `budget`. It fails only
+    /// before the first change.
     pub(super) fn run_purge(
         &mut self,
         progress: &mut Option<Box<Purging>>,

@@ -31,7 +31,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Keys that are correct within `range` at `revision`.
+    /// Returns the keys with `range` as it was at `revision`. Keys outside `range` are unspecified.
     pub(super) fn rewind(
         &self,
         range: &KeyRange,
@@ -76,8 +76,9 @@ impl Source {
         load: &mut Loader<'_>,
     ) -> Result<Option<Key>, Error> {
         let newest = self.keys.get(name).cloned();
-        // Each version names the revision of its event, which holds the version before. Unlike the
-        // filters, this works at once after a restart, but it ends where the key was created.
+        // A key's `mod_revision` leads to its event, which holds the previous version. Unlike the
+        // Bloom filters, following this chain works right after a restart, but the chain ends at
+        // the key's creation.
         let mut key = newest.clone();
         for _ in 0..VERSIONS_FOLLOWED_MAX {
             let meta = key.as_ref().map(Key::meta);
@@ -132,7 +133,9 @@ impl Segment {
             SegmentRows::Hot(rows) => Ok(rows.clone()),
             // Retention may have deleted the file since the read began.
             SegmentRows::Cold(info) => {
-                let rows = load(info.id).ok().filter(|rows| info.frames(rows));
+                let rows = load(info.id)
+                    .ok()
+                    .filter(|rows| info.has_expected_bounds(rows));
                 let rows = rows.ok_or(Error::Compacted)?;
                 if let Some(keys) = &self.keys {
                     keys.fill(rows.iter().map(|row| KeyFilter::hash(&row.path)));

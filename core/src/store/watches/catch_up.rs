@@ -1,4 +1,7 @@
 //! Lets lagging watches take turns scanning history, in bounded steps.
+//!
+//! A scan covers part of one *slice*, a run of consecutive history events. It stops when the watch
+//! runs out of flow-control credit.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -8,7 +11,7 @@ use super::ranges::{ROW_BYTES, cost, first_revision, position};
 use super::{Api, State, Target, Watches};
 use crate::ids::WatchId;
 use crate::protocol::EndReason;
-use crate::store::history::{EventLocation, Slice, changes, from};
+use crate::store::history::{EventLocation, Slice, changes, rows_from_index};
 use crate::store::{Event, SliceEvents, Store, WatchOutput};
 use crate::work;
 
@@ -16,7 +19,7 @@ use crate::work;
 enum Selection {
     /// Only these rows can match.
     Rows(Vec<Arc<Event>>),
-    /// They must be scanned.
+    /// All rows must be scanned.
     All,
     /// The index is being built.
     Pending,
@@ -28,12 +31,12 @@ impl Watches {
     pub(super) fn scan(&mut self, store: &Store) {
         let mut budget = self.scan_max;
         while budget > 0 && self.ready.is_empty() && self.scan_work.has_budget() {
-            let after = (Bound::Excluded(self.turn), Bound::Unbounded);
+            let after = (Bound::Excluded(self.last_scanned), Bound::Unbounded);
             let next = self.lagging.range(after).next().or(self.lagging.first());
             let Some(&watch) = next else {
                 return;
             };
-            self.turn = watch;
+            self.last_scanned = watch;
             let visited = self.scan_one(store, watch, budget);
             self.scan_work.add(work::ROW + visited as u64 * work::VISIT);
             budget = budget.saturating_sub(visited.max(1));
@@ -51,12 +54,12 @@ impl Watches {
             self.end(watch, EndReason::Cleared { oldest });
             return 1;
         }
-        let place = match api {
-            Api::V2 => store.place(next),
-            Api::V3 => Some(store.place_v3(next.0.cast_signed())),
+        let location = match api {
+            Api::V2 => store.locate(next),
+            Api::V3 => Some(store.locate_v3(next.0.cast_signed())),
         };
         let cold;
-        let (slice, rows) = match place {
+        let (slice, rows) = match location {
             Some(EventLocation::Hot(rows @ [first, ..])) => (store.history.slice(first.id), rows),
             Some(EventLocation::Cold(info)) => {
                 if let Some(slice) = cursor.slice.filter(|&slice| slice != info.id) {
@@ -64,16 +67,16 @@ impl Watches {
                 }
                 cursor.slice = Some(info.id);
                 let Some(events) = self.cold.read(info.id, watch) else {
-                    self.settle(watch, State::Waiting);
+                    self.set_state(watch, State::Waiting);
                     return 1;
                 };
-                if !info.frames(&events) {
+                if !info.has_expected_bounds(&events) {
                     self.end(watch, EndReason::HistoryLost);
                     return 1;
                 }
                 cold = events;
                 let rows = match api {
-                    Api::V2 => from(&cold, next).unwrap_or_default(),
+                    Api::V2 => rows_from_index(&cold, next).unwrap_or_default(),
                     Api::V3 => {
                         &cold[cold.partition_point(|it| position(it.v3_revision()) < next)..]
                     }
@@ -89,11 +92,12 @@ impl Watches {
             (Selection::Rows(selected), Api::V2) => self.skip_to_events(watch, rows, &selected),
             (Selection::Rows(selected), Api::V3) => self.skip_to_revisions(watch, rows, &selected),
         };
-        self.resume(watch);
+        self.recompute_state(watch);
         visited
     }
 
-    /// Consults the index of `slice` about its last `rows`, if they are many.
+    /// Uses the key index of `slice` to narrow down `rows`, the part that remains to be scanned, if
+    /// they are many.
     fn select(
         &mut self,
         store: &Store,
@@ -154,7 +158,7 @@ impl Watches {
                 let (watches, event) = (alloc::vec![watch], change.event.to_v2());
                 self.ready.push_back(WatchOutput::Notify { watches, event });
                 self.scan_work.add(work::DELIVERY);
-                self.spend(watch, change.event);
+                self.charge_credit(watch, change.event);
             }
         }
         (visited, true)

@@ -1,8 +1,9 @@
-//! Offers new events to the live watches, in bounded steps.
+//! Delivers new events to the live (caught-up) watches, in bounded steps. An *offer* is the
+//! delivery of one v2 event or v3 revision to all of them, and can span several steps.
 //!
 //! An event normally goes straight to each watch that it concerns. If that would keep the events
-//! after it waiting for long, those watches become lagging instead. They then get several revisions
-//! at a time from history, and no longer delay the watches of other keys.
+//! after it waiting for long, those watches are *demoted*: they become lagging instead. They then
+//! get several revisions at a time from history, and no longer delay the watches of other keys.
 
 use alloc::sync::Arc;
 use alloc::vec::{IntoIter, Vec};
@@ -15,7 +16,7 @@ use crate::store::history::{Change, EventLocation, changes};
 use crate::store::{Event, Path, SliceEvents, Store, WatchOutput};
 use crate::work::{self, Meter};
 
-/// The watches that are made lagging after one lookup.
+/// How many watches are demoted per index lookup.
 const DEMOTED_PER_LOOKUP: usize = 8;
 
 /// The live delivery of one API.
@@ -31,9 +32,9 @@ pub(super) struct FanOut {
 
 #[derive(Clone, Debug)]
 pub(super) enum Offer {
-    /// The watches that have yet to get it.
+    /// Direct delivery, with the watches that remain.
     Direct(IntoIter<WatchId>),
-    /// The watches of this row and the later ones have yet to be made lagging.
+    /// Demotion, which continues with the watches that match this row.
     Demote { row: usize },
 }
 
@@ -78,10 +79,10 @@ impl Watches {
         let recorded = store.recorded_revision();
         while self.seen < recorded && !self.live.is_empty() {
             let next = self.seen.next();
-            let place = (next >= store.oldest_available())
-                .then(|| store.place(next))
+            let location = (next >= store.oldest_available())
+                .then(|| store.locate(next))
                 .flatten();
-            let Some(EventLocation::Hot(rows)) = place else {
+            let Some(EventLocation::Hot(rows)) = location else {
                 self.rescan(store);
                 break;
             };
@@ -107,7 +108,7 @@ impl Watches {
             let next = self.ranges.seen + 1;
             // Compaction does not concern a live watch, as long as history has the rows.
             let (EventLocation::Hot(rows), true) =
-                (store.place_v3(next), next >= store.history.v3_floor)
+                (store.locate_v3(next), next >= store.history.v3_floor)
             else {
                 self.rescan(store);
                 break;
@@ -210,7 +211,7 @@ impl Watches {
                 Item::Event(change) => {
                     if cursor.next <= change.event.id.index() && cursor.filter.matches(change) {
                         notified.push(watch);
-                        self.spend(watch, change.event);
+                        self.charge_credit(watch, change.event);
                     }
                 }
                 Item::Revision(rows) => {
@@ -245,7 +246,7 @@ impl Watches {
             *row += usize::from(found.len() < DEMOTED_PER_LOOKUP);
             for watch in found.drain(..) {
                 let next = self.owed(&self.cursors[&watch]);
-                self.settle(watch, State::Lagging);
+                self.set_state(watch, State::Lagging);
                 let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
                 (cursor.next, cursor.is_demoted) = (next, true);
             }

@@ -11,7 +11,7 @@ use super::intervals::Intervals;
 use super::{Api, Cursor, State, Target, Watches};
 use crate::ids::{V2Index, V3Revision, WatchId};
 use crate::protocol::EndReason;
-use crate::store::history::first;
+use crate::store::history::first_position;
 use crate::store::v3::{Batch, Notification, Watch, WatchUpdate};
 use crate::store::{Event, SliceEvents, Store};
 use crate::work;
@@ -118,7 +118,7 @@ impl Watches {
         let cursor = Cursor::new(Target::Range { stream, filter }, position(next), credit);
         self.cursors.insert(watch, cursor);
         self.ranges.streams.entry(stream).or_default().insert(watch);
-        self.resume(watch);
+        self.recompute_state(watch);
     }
 
     /// The v3 watches that are behind `store`, and the revisions that they have yet to scan. Takes
@@ -238,7 +238,7 @@ impl Watches {
                 .send(*stream, Some(watch), WatchUpdate::Events(batch));
         }
         if cursor.credit <= 0 {
-            self.settle(watch, State::Idle);
+            self.set_state(watch, State::Idle);
         }
     }
 }
@@ -258,7 +258,7 @@ fn remove(streams: &mut BTreeMap<u64, BTreeSet<WatchId>>, stream: u64, watch: Wa
 /// The rows of the first revision in `rows`.
 pub(super) fn first_revision(rows: &[Arc<Event>]) -> &[Arc<Event>] {
     let revision = rows.first().map(|row| row.v3_revision());
-    &rows[..first(rows, |row| Some(row.v3_revision()) != revision)]
+    &rows[..first_position(rows, |row| Some(row.v3_revision()) != revision)]
 }
 
 pub(super) fn cost(row: &Event) -> usize {
