@@ -34,7 +34,7 @@ const TAG_REPLY: u8 = b'r';
 /// The offset of the checksum, which covers the header bytes before it and the body.
 const CHECKSUM_AT: usize = 6;
 
-/// The frame of a message to a peer.
+/// Encodes a message to a peer as a frame.
 ///
 /// # Panics
 /// If it is longer than [`FRAME_BYTES_MAX`].
@@ -51,7 +51,7 @@ pub const fn is_peer_message(tag: u8) -> bool {
     tag == TAG_MESSAGE
 }
 
-/// The message in a complete frame from a peer.
+/// Decodes a peer's message from exactly one frame.
 ///
 /// # Errors
 /// The frame is corrupt or holds something else.
@@ -95,7 +95,7 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
     if let MessageBody::Append {
         previous, entries, ..
     } = &message.body
-        && !is_run(*previous, entries)
+        && !are_consecutive(*previous, entries)
     {
         return Err(DecodeError::Malformed);
     }
@@ -226,7 +226,7 @@ fn decode<T: DeserializeOwned>(tag: u8, bytes: &[u8]) -> Result<T, DecodeError> 
 
 /// Whether `entries` directly follow `previous`, with the contiguous indexes and non-decreasing
 /// terms that [`Entries`](crate::raft::Entries) requires.
-fn is_run(mut previous: LogId, entries: &[Entry]) -> bool {
+fn are_consecutive(mut previous: LogId, entries: &[Entry]) -> bool {
     entries.iter().all(|entry| {
         let before = core::mem::replace(&mut previous, entry.id);
         before.index.0.checked_add(1) == Some(entry.id.index.0) && before.term <= entry.id.term
@@ -240,8 +240,8 @@ fn checksum(frame: &[u8]) -> u32 {
     )
 }
 
-/// Estimates the encoded size of a body with entries or requests of these weights. It slightly
-/// overestimates, so that the buffer rarely has to grow.
+/// Estimates the encoded size of a body with entries or requests of these weights (approximate
+/// sizes in bytes). It slightly overestimates, so that the buffer rarely has to grow.
 fn size_hint(weights: impl Iterator<Item = usize>) -> usize {
     /// A varint takes up to ten bytes, whereas a weight counts the eight it takes in memory.
     const SLACK: usize = 32;

@@ -29,7 +29,7 @@ pub struct Config {
     pub watches_max: usize,
     /// Maximum events that one poll scans for lagging watches before yielding to other work.
     pub watch_scan_max: usize,
-    /// Bytes of closed, checkpointed history slices kept in memory.
+    /// Bytes of closed, checkpointed history slices (runs of events) kept in memory.
     pub history_hot_bytes: usize,
     /// Maximum history slices that are loaded, or being loaded, from disk for watches. With the
     /// default slice size, the default amounts to 32 MiB.
@@ -38,8 +38,8 @@ pub struct Config {
     pub expiry_batch_max: u32,
     /// The granularity of expiry: deadlines within this interval share a log entry.
     pub expiry_interval: Duration,
-    /// How long the log must be idle before it is sealed, which makes corruption of its last batch
-    /// detectable.
+    /// How long the log must be idle before it is sealed. A seal is an empty write that makes
+    /// corruption of the last batch detectable.
     pub seal_after: Duration,
     /// Bytes of new log entries that trigger a checkpoint.
     pub checkpoint_bytes: usize,
@@ -88,10 +88,10 @@ impl Config {
     /// below two heartbeat intervals.
     #[must_use]
     pub fn too_low(&self) -> Option<&'static str> {
-        let is_hasty = self.election_timeout / 2 < self.heartbeat_interval;
+        let is_timeout_too_short = self.election_timeout / 2 < self.heartbeat_interval;
         let limits = [
             ("heartbeat_interval", self.heartbeat_interval.is_zero()),
-            ("election_timeout", is_hasty),
+            ("election_timeout", is_timeout_too_short),
             ("batch_bytes_max", self.batch_bytes_max == 0),
             ("batch_entries_max", self.batch_entries_max == 0),
             ("proposals_max", self.proposals_max == 0),

@@ -61,7 +61,7 @@ pub(crate) fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> 
     }
 }
 
-/// The value at the front of `bytes`, and the bytes that follow it.
+/// Decodes the value at the front of `bytes`. Returns it and the remaining bytes.
 pub(crate) fn take_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {
     postcard::take_from_bytes(bytes).map_err(|_| DecodeError::Malformed)
 }

@@ -21,6 +21,23 @@
 //! | [`hash_check`] | Compares state hashes between members, and raises the `CORRUPT` alarm |
 //! | [`Bootstrap`] | Makes the initial members agree on a [`BootstrapRecord`] |
 //!
+//! # Terms
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | Driver | The code that does a replica's I/O: the runtime or the simulator |
+//! | Tables | The store's rows on disk, as of the last checkpoint |
+//! | Checkpoint | Saves the store's changes to the tables, so that the log can be trimmed |
+//! | Slice | A run of consecutive history events. A closed slice is an immutable file |
+//! | Cluster format | The replicated version that selects which entries and messages may be used |
+//! | Cluster time | The replicated clock for TTLs. An entry's *stamp* is its cluster time |
+//! | Weight | The approximate size of an entry or command, in bytes |
+//! | Seal | An empty write to an idle log, which proves that the previous write was synced |
+//! | Repair | Refetching synced entries that a member lost. It does not vote meanwhile |
+//! | Reserve | A preallocated file that is released when the disk becomes full |
+//! | Step aside | To refuse requests and end watches, so that clients use another member |
+//! | Purge | Erases old values from history, and then from every member's disk |
+//!
 //! # Invariants
 //!
 //! * Equal inputs at equal times give equal outputs, on every machine.

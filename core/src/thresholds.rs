@@ -14,29 +14,32 @@ use crate::time::Duration;
 #[serde(default)]
 #[non_exhaustive]
 pub struct Thresholds {
-    /// A v3 range of up to this many keys is read at once, which costs less than the node copies
-    /// that a snapshot causes.
+    /// A v3 range of up to this many keys is read on the replica's thread. That is cheaper than
+    /// taking a snapshot, which makes later writes copy tree nodes.
     pub inline_read_keys: usize,
     /// A deferred v3 read of up to this many keys [is cheap](crate::store::v3::Outcome::is_cheap).
     pub cheap_read_keys: usize,
-    /// The most cached views of past revisions.
+    /// Maximum cached views. A view holds the keys of one range at one revision, for paged reads.
     pub views_max: usize,
-    /// The most memory that only cached views keep alive, besides the keys that the largest one has
-    /// restored. Without that exception, every page from before a large delete would undo it again.
+    /// Maximum bytes that only cached views keep alive. The keys that the largest view has restored
+    /// from history do not count, or each page of a read from before a large delete would have to
+    /// undo that delete again.
     pub view_bytes_max: u64,
     /// A cached view is dropped after this long without use.
     pub view_idle_max: Duration,
     /// Keys that a transaction compares in one unit of work.
     pub comparisons_per_unit: usize,
-    /// Units of history work done while applying an entry, so that small removals leave no backlog.
+    /// Units of history recording done while an entry is applied, so that small removals leave no
+    /// backlog of unrecorded events.
     pub inline_history_units: usize,
-    /// TTLs below removed directories that are discarded in one step before an expiry.
+    /// How many TTLs of nodes below removed directories are discarded per step, before an expiry
+    /// entry is applied.
     pub orphans_per_step: usize,
     /// The work that each activity may do in one step: see
     /// [`Replica::work_done`](crate::Replica::work_done).
     pub step_work_max: u64,
-    /// If the events that wait for live watches would take more deliveries than this, the watches
-    /// of busy keys catch up from history instead.
+    /// If delivering the pending events to up-to-date watches would take more deliveries than this,
+    /// the watches of busy keys catch up from history instead.
     pub offer_backlog_max: u64,
     /// The most rows that are matched against a watch one by one. Beyond it, a revision goes to the
     /// watch's reader unfiltered, a scan consults the slice's index, and reads share the
@@ -50,23 +53,26 @@ pub struct Thresholds {
     pub keepalive_batch_max: usize,
     /// How long keepalives wait behind a batch that is still in flight.
     pub keepalive_interval: Duration,
-    /// The most deadlines that are delayed individually because their write was answered late.
-    /// Beyond it, all deadlines up to the last such one are delayed.
+    /// Maximum TTL deadlines that are extended individually because the write's response was late.
+    /// Beyond it, all deadlines up to the last such one are extended.
     pub expiry_holds_max: usize,
     /// The longest time between two checks for automatic compaction.
     pub compaction_interval_max: Duration,
-    /// Each time this many forwarded bytes are outstanding, a retry waits one election timeout
-    /// longer. On a slow link a copy of a large write would only delay the original.
+    /// For each multiple of this many forwarded bytes in flight, a retry waits one election timeout
+    /// longer. On a slow link, resending a large write would only delay the original.
     pub forward_bytes_per_timeout: usize,
-    /// The most bytes of client data that go to a full disk because the cluster's own entries wait
-    /// behind them. The reserve must hold more.
+    /// Maximum bytes of client writes that are written to a full disk because internal entries,
+    /// such as a new leader's first, follow them in the log. The reserved disk space must be
+    /// larger.
     pub leftover_bytes_max: usize,
-    /// The most uncommitted bytes that a full follower is asked to write into its reserve.
+    /// Maximum uncommitted bytes that a follower with a full disk is asked to write to its reserved
+    /// space.
     pub drain_bytes_max: usize,
     /// The least number of log entries dropped from memory in one step. Dropping all that a
     /// checkpoint covers would block the member for most of a second.
     pub trim_step: u64,
-    /// Empty entries appended at once when the log must grow for a member under repair.
+    /// Empty entries appended at once when the log must grow for a member under repair, which lost
+    /// synced entries and must regain its former log length.
     pub repair_padding: usize,
     /// The most unanswered membership requests of one member. Each is limited to about 16 KiB.
     pub member_requests_max: usize,

@@ -69,7 +69,8 @@ impl Meter {
     }
 }
 
-/// Omits the count, because the exhaustive search tells states apart by this text.
+/// Omits the count, because the simulator's exhaustive search compares states by their `Debug`
+/// output.
 impl fmt::Debug for Meter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Meter").field(&self.has_budget()).finish()

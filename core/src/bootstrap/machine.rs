@@ -21,7 +21,8 @@ const REPORTED_MAX: usize = 256;
 pub struct BootstrapState {
     /// The bootstrap record that this member holds and may have confirmed to peers.
     pub record: Option<BootstrapRecord>,
-    /// Whether all initial members have confirmed the record. It never changes after that.
+    /// Whether bootstrap is complete: all initial members have confirmed the record, which never
+    /// changes after that.
     pub born: bool,
 }
 
@@ -104,19 +105,24 @@ pub enum InitialClusterError {
 /// The bootstrap state machine of one member.
 ///
 /// Invariants:
-/// - `held` is on disk or about to be written, and never changes once bootstrap is complete.
+/// - `current` is on disk or about to be written, and never changes once bootstrap is complete.
 /// - A record is only sent or confirmed once it is durable.
-/// - Every disk in `confirmed` has confirmed `held`.
+/// - Every disk in `confirmed` has confirmed `current`.
 #[derive(Clone, Debug, Hash)]
 pub struct Bootstrap {
     token: String,
+    /// This member's identity.
     own: MemberIdentity,
-    listed: BTreeSet<String>,
+    /// The names of all initial members, including this one.
+    member_names: BTreeSet<String>,
     /// Each peer's identity, with the number of the challenge that proved it. Number 0 marks an
     /// identity from the stored record.
-    known: BTreeMap<String, (u64, MemberIdentity)>,
-    held: BootstrapState,
+    identities: BTreeMap<String, (u64, MemberIdentity)>,
+    /// The state in memory, which may not be durable yet.
+    current: BootstrapState,
+    /// The state on disk.
     durable: BootstrapState,
+    /// The state that is being written to disk.
     writing: Option<BootstrapState>,
     confirmed: BTreeSet<DiskId>,
     resend_interval: Duration,
@@ -128,7 +134,7 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Creates the state machine for member `own` from its stored `state`. `listed` names all
+    /// Creates the state machine for member `own` from its stored `state`. `member_names` names all
     /// initial members, including this one. Confirmations are resent every `resend_interval`.
     ///
     /// # Panics
@@ -137,29 +143,33 @@ impl Bootstrap {
     pub fn new(
         token: String,
         own: MemberIdentity,
-        listed: BTreeSet<String>,
+        member_names: BTreeSet<String>,
         state: BootstrapState,
         resend_interval: Duration,
         now: Instant,
     ) -> Self {
-        assert!(listed.contains(&own.name), "{} is not listed", own.name);
+        assert!(
+            member_names.contains(&own.name),
+            "{} is not listed",
+            own.name
+        );
         assert!(
             !state.born || state.record.is_some(),
             "born without a record"
         );
         let initial_members = state.record.iter().flat_map(|record| &record.founders);
-        let known = initial_members
+        let identities = initial_members
             .filter(|initial_member| {
-                initial_member.name != own.name && listed.contains(&initial_member.name)
+                initial_member.name != own.name && member_names.contains(&initial_member.name)
             })
             .map(|initial_member| (initial_member.name.clone(), (0, initial_member.clone())))
             .collect();
         let mut bootstrap = Self {
             token,
             own,
-            listed,
-            known,
-            held: state.clone(),
+            member_names,
+            identities,
+            current: state.clone(),
             durable: state,
             writing: None,
             confirmed: BTreeSet::new(),
@@ -169,7 +179,7 @@ impl Bootstrap {
             announced: false,
             outputs: VecDeque::new(),
         };
-        bootstrap.maybe_hold();
+        bootstrap.maybe_build_record();
         // A sole member receives no peer message that would trigger this check.
         bootstrap.maybe_initialize();
         bootstrap
@@ -194,16 +204,16 @@ impl Bootstrap {
             BootstrapInput::Persisted => self.on_persisted(),
         }
         assert!(
-            !self.durable.born || self.held == self.durable,
+            !self.durable.born || self.current == self.durable,
             "changed after birth"
         );
     }
 
     /// Returns the next action for the driver, if any.
     pub fn poll(&mut self, now: Instant) -> Option<BootstrapOutput> {
-        if self.writing.is_none() && self.held != self.durable {
-            self.writing = Some(self.held.clone());
-            return Some(BootstrapOutput::Persist(self.held.clone()));
+        if self.writing.is_none() && self.current != self.durable {
+            self.writing = Some(self.current.clone());
+            return Some(BootstrapOutput::Persist(self.current.clone()));
         }
         if let (true, false, Some(record)) =
             (self.durable.born, self.announced, &self.durable.record)
@@ -211,7 +221,7 @@ impl Bootstrap {
             self.announced = true;
             return Some(BootstrapOutput::Born(record.clone()));
         }
-        if self.is_asking() && self.resend_at <= now {
+        if self.is_requesting_confirmations() && self.resend_at <= now {
             self.resend_at = now + self.resend_interval;
             for to in self.others() {
                 self.send_confirmation(to, false);
@@ -223,23 +233,25 @@ impl Bootstrap {
     /// When to step [`BootstrapInput::Deadline`] if nothing else happens first.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        self.is_asking().then_some(self.resend_at)
+        self.is_requesting_confirmations().then_some(self.resend_at)
     }
 
     /// Returns the members whose identity is still unknown or, if there are none, those that have
     /// not confirmed. Empty once bootstrap is complete.
     #[must_use]
     pub fn waiting_for(&self) -> Vec<String> {
-        if self.held.born {
+        if self.current.born {
             return Vec::new();
         }
-        let unmet = self.others().filter(|name| !self.known.contains_key(name));
-        let unmet: Vec<_> = unmet.collect();
-        if !unmet.is_empty() {
-            return unmet;
+        let unidentified = self
+            .others()
+            .filter(|name| !self.identities.contains_key(name));
+        let unidentified: Vec<_> = unidentified.collect();
+        if !unidentified.is_empty() {
+            return unidentified;
         }
         let unconfirmed = self
-            .known
+            .identities
             .values()
             .map(|(_, initial_member)| initial_member);
         unconfirmed
@@ -250,7 +262,7 @@ impl Bootstrap {
 
     /// Handles a peer's proof of identity.
     fn on_handshake(&mut self, challenge: u64, initial_member: MemberIdentity) {
-        if let (true, Some(record)) = (self.held.born, &self.held.record) {
+        if let (true, Some(record)) = (self.current.born, &self.current.record) {
             if !record.names(initial_member.disk) {
                 let member = initial_member.name;
                 self.report(
@@ -260,7 +272,7 @@ impl Bootstrap {
             }
             return;
         }
-        if !self.listed.contains(&initial_member.name) {
+        if !self.member_names.contains(&initial_member.name) {
             let member = initial_member.name;
             return self.report(
                 initial_member.disk,
@@ -269,14 +281,14 @@ impl Bootstrap {
         }
         // Detect copies of one data directory under different names. A peer with this member's own
         // name runs with the same flags on another machine, and is ignored below.
-        let same_name = [&self.own]
+        let all_members = [&self.own]
             .into_iter()
-            .chain(self.known.values().map(|(_, other)| other));
-        let twin = same_name
+            .chain(self.identities.values().map(|(_, other)| other));
+        let duplicate = all_members
             .into_iter()
             .find(|other| other.disk == initial_member.disk && other.name != initial_member.name);
-        if let Some(twin) = twin {
-            let members = [twin.name.clone(), initial_member.name];
+        if let Some(duplicate) = duplicate {
+            let members = [duplicate.name.clone(), initial_member.name];
             return self.report(
                 initial_member.disk,
                 InitialClusterError::SameDisk { members },
@@ -287,24 +299,24 @@ impl Bootstrap {
         }
         // Ignore an older handshake that finishes late: its disk may have been replaced since.
         let newest = self
-            .known
+            .identities
             .get(&initial_member.name)
             .map_or(0, |(newest, _)| *newest);
         if challenge > newest {
-            self.known
+            self.identities
                 .insert(initial_member.name.clone(), (challenge, initial_member));
-            self.maybe_hold();
+            self.maybe_build_record();
         }
     }
 
     /// Handles a peer's confirmation of the record on its disk.
     fn on_confirm(&mut self, from: &str, disk: DiskId, confirmation: Confirmation) {
-        let Some(own) = &self.held.record else {
+        let Some(own) = &self.current.record else {
             return;
         };
         let is_same = confirmation.hash == own.hash();
         let is_request = confirmation.record.is_none() && !confirmation.born;
-        if self.held.born {
+        if self.current.born {
             if !own.names(disk) {
                 let member = String::from(from);
                 self.report(disk, InitialClusterError::NotFounded { member });
@@ -316,7 +328,7 @@ impl Bootstrap {
         } else if is_same {
             if own.names(disk) && confirmation.born {
                 // That peer has received confirmations from all members.
-                self.held.born = true;
+                self.current.born = true;
             } else if own.names(disk) {
                 self.confirmed.insert(disk);
                 self.maybe_initialize();
@@ -343,9 +355,13 @@ impl Bootstrap {
         // record only afterwards, when a peer was wiped. Trust the sender only if it is in the
         // current record. Otherwise its disk appears to have been replaced; if it was not, the next
         // handshake will show that.
-        let is_peer = self.held.record.as_ref().is_some_and(|own| own.names(disk));
+        let is_peer = self
+            .current
+            .record
+            .as_ref()
+            .is_some_and(|own| own.names(disk));
         if is_peer {
-            self.held = BootstrapState {
+            self.current = BootstrapState {
                 record: Some(record),
                 born: true,
             };
@@ -362,19 +378,21 @@ impl Bootstrap {
 
     /// Builds the record once all members are known. If it differs from the current one, it
     /// replaces that and invalidates its confirmations.
-    fn maybe_hold(&mut self) {
-        let are_known = self.others().all(|name| self.known.contains_key(&name));
-        if self.held.born || !are_known {
+    fn maybe_build_record(&mut self) {
+        let are_known = self
+            .others()
+            .all(|name| self.identities.contains_key(&name));
+        if self.current.born || !are_known {
             return;
         }
         let others = self
-            .known
+            .identities
             .values()
             .map(|(_, initial_member)| initial_member.clone());
         let initial_members = others.chain([self.own.clone()]).collect();
         let record = Some(BootstrapRecord::new(self.token.clone(), initial_members));
-        if self.held.record != record {
-            self.held = BootstrapState {
+        if self.current.record != record {
+            self.current = BootstrapState {
                 record,
                 born: false,
             };
@@ -385,29 +403,30 @@ impl Bootstrap {
     /// Completes bootstrap once the record is durable here and every other member has confirmed it.
     /// A majority is not enough; see the documentation of the `bootstrap` module.
     fn maybe_initialize(&mut self) {
-        let Some(record) = &self.held.record else {
+        let Some(record) = &self.current.record else {
             return;
         };
         let mut others = record
             .founders
             .iter()
             .filter(|initial_member| initial_member.disk != self.own.disk);
-        let are_all = others.all(|initial_member| self.confirmed.contains(&initial_member.disk));
-        if are_all && self.is_durable() {
-            self.held.born = true;
+        let all_confirmed =
+            others.all(|initial_member| self.confirmed.contains(&initial_member.disk));
+        if all_confirmed && self.is_durable() {
+            self.current.born = true;
         }
     }
 
-    /// Sends a confirmation, with the full record if `shown`. Sends nothing until the record is
-    /// durable; the peer will retry.
-    fn send_confirmation(&mut self, to: String, shown: bool) {
-        let (true, Some(record)) = (self.is_durable(), &self.held.record) else {
+    /// Sends a confirmation, with the full record if `with_record`. Sends nothing until the record
+    /// is durable; the peer will retry.
+    fn send_confirmation(&mut self, to: String, with_record: bool) {
+        let (true, Some(record)) = (self.is_durable(), &self.current.record) else {
             return;
         };
         let confirmation = Confirmation {
             hash: record.hash(),
-            record: shown.then(|| record.clone()),
-            born: self.held.born,
+            record: with_record.then(|| record.clone()),
+            born: self.current.born,
         };
         let output = BootstrapOutput::Send { to, confirmation };
         // Do not queue duplicates.
@@ -426,16 +445,16 @@ impl Bootstrap {
     }
 
     fn is_durable(&self) -> bool {
-        self.held == self.durable
+        self.current == self.durable
     }
 
     /// Whether this member is requesting confirmations of its record.
-    fn is_asking(&self) -> bool {
-        self.is_durable() && self.held.record.is_some() && !self.held.born
+    fn is_requesting_confirmations(&self) -> bool {
+        self.is_durable() && self.current.record.is_some() && !self.current.born
     }
 
     fn others(&self) -> impl Iterator<Item = String> + use<> {
-        let mut others = self.listed.clone();
+        let mut others = self.member_names.clone();
         others.remove(&self.own.name);
         others.into_iter()
     }

@@ -1,4 +1,4 @@
-//! The released inputs.
+//! The input type of the first releases, and its conversion to `replica::Input`.
 
 use alloc::boxed::Box;
 
@@ -82,7 +82,8 @@ pub enum Input {
     Shutdown,
 }
 
-/// Fails with the target of an [`Input::Transfer`], which has no request ID for its successor.
+/// Fails for an [`Input::Transfer`] and returns its target, because the new variant needs a request
+/// ID that the old one lacks.
 impl TryFrom<Input> for replica::Input {
     type Error = NodeId;
 

@@ -1,4 +1,5 @@
-//! The released methods that change a replica. New code uses `handle_input` and `poll_output`.
+//! The replica's methods from the first releases, kept for compatibility. New code uses
+//! `handle_input` and `poll_output`.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -140,7 +141,7 @@ impl Replica {
         self.on_policy(policy);
     }
 
-    /// Records one step of a large removal, as every [`Input::Deadline`] does.
+    /// Adds the next part of a large removal to history, as every [`Input::Deadline`] does.
     #[doc(hidden)]
     pub fn work_off_backlog(&mut self) {
         self.record_backlog();
@@ -164,7 +165,8 @@ impl Replica {
         self.on_disk_pressure(is_short);
     }
 
-    /// Sets aside the part of a reply that a [`Response`] cannot hold.
+    /// Converts a reply to a [`Response`]. The part that it cannot hold is stored for `take_v3` or
+    /// `take_listing`.
     fn split_reply(&mut self, request: RequestId, reply: Reply) -> Response {
         let body = match &reply.body {
             ReplyBody::V3(_) => Body::Done,

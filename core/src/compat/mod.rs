@@ -1,5 +1,6 @@
-//! The released interface of [`Replica`](crate::Replica), adapted to the one in [`crate::replica`].
-//! It keeps working for released programs, but gains nothing new and is hidden from rustdoc.
+//! The interface of [`Replica`](crate::Replica) in the first releases, adapted to the one in
+//! [`crate::replica`]. It keeps working for released programs, but gains nothing new and is hidden
+//! from rustdoc.
 
 mod input;
 mod methods;

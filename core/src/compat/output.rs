@@ -1,4 +1,4 @@
-//! The released outputs.
+//! The output type of the first releases, and its conversions from and to `replica::Output`.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -59,7 +59,7 @@ pub enum Output {
 }
 
 impl Output {
-    /// Converts an output, unless it has no released form.
+    /// Converts an output, or returns `None` if the old type has no variant for it.
     pub(super) fn of(
         output: replica::Output,
         respond: impl FnOnce(RequestId, Reply) -> Response,

@@ -119,7 +119,7 @@ impl Alarm {
 #[derive(Debug)]
 pub struct HashCheck {
     id: NodeId,
-    /// The first index to compare. `None` before the start.
+    /// The first index to compare. `None` until `start` is called.
     floor: Option<Index>,
     interval: Option<Duration>,
     next_check: Option<Instant>,
@@ -136,7 +136,7 @@ struct Peer {
     /// A check has begun and has no result for this peer yet.
     is_due: bool,
     /// The peer's samples from indexes that this member has yet to apply.
-    held: Option<Samples>,
+    pending_samples: Option<Samples>,
     /// The index of the latest comparison.
     compared: Option<Index>,
     /// The index and time at which the hashes first differed, unless they have agreed since.
@@ -171,7 +171,7 @@ impl HashCheck {
         (self.next_check, self.interval) = (Some(now), interval);
     }
 
-    /// Takes a peer's message.
+    /// Handles a peer's message.
     pub fn receive(
         &mut self,
         now: Instant,
@@ -197,12 +197,12 @@ impl HashCheck {
     /// that member is running and still differs, the next comparison raises the alarm again.
     pub fn disarm(&mut self, member: Option<NodeId>) {
         for (&id, peer) in &mut self.peers {
-            let is_meant = match member {
+            let is_selected = match member {
                 Some(member) if member == self.id => self.alarm.corrupt.contains(&member),
                 Some(member) => member == id,
                 None => self.alarm.is_unattributed && !self.alarm.corrupt.contains(&id),
             };
-            if is_meant && peer.mismatch.take().is_some() {
+            if is_selected && peer.mismatch.take().is_some() {
                 // Without this, the peer would count as agreeing.
                 (peer.compared, peer.is_due) = (None, true);
                 self.has_changed = true;
@@ -210,14 +210,14 @@ impl HashCheck {
         }
     }
 
-    /// Does what is due. Call it after the methods above, at the [deadline](Self::deadline), and
-    /// whenever `recent` has grown.
+    /// Runs the comparisons, requests and alarm updates that are due. Call it after the methods
+    /// above, at the [deadline](Self::deadline), and whenever `recent` has grown.
     pub fn step(&mut self, now: Instant, members: &Configuration, recent: &VecDeque<Sample>) {
-        let held = self.peers.iter_mut();
-        let held: Vec<_> = held
-            .filter_map(|(&id, peer)| Some((id, peer.held.take()?)))
+        let pending_samples = self.peers.iter_mut();
+        let pending_samples: Vec<_> = pending_samples
+            .filter_map(|(&id, peer)| Some((id, peer.pending_samples.take()?)))
             .collect();
-        for (from, samples) in held {
+        for (from, samples) in pending_samples {
             self.compare(now, from, samples, recent);
         }
         if self.deadline().is_some_and(|at| at <= now) {
@@ -239,8 +239,8 @@ impl HashCheck {
         self.next_check.into_iter().chain(self.next_retry).min()
     }
 
-    /// Whether the check that began last has ended for the peers that can respond, and any mismatch
-    /// has led to an alarm.
+    /// Whether the latest check has a result for each peer that can respond, and any mismatch has
+    /// raised an alarm.
     pub fn is_settled(&self, can_respond: impl Fn(NodeId) -> bool) -> bool {
         self.peers.iter().all(|(&id, peer)| {
             let is_undecided = peer.mismatch.is_some() && !self.alarm.is_raised();
@@ -286,7 +286,8 @@ impl HashCheck {
         self.floor.is_some_and(|floor| floor <= index)
     }
 
-    /// Compares at the latest common index, or else waits or replies.
+    /// Compares hashes at the latest common index. Without one, keeps the samples until this member
+    /// has caught up, or replies with its own if it is ahead.
     fn compare(&mut self, now: Instant, from: NodeId, samples: Samples, recent: &VecDeque<Sample>) {
         let (Some(&(first, _)), Some(&(last, _))) = (samples.list.first(), samples.list.last())
         else {
@@ -310,9 +311,12 @@ impl HashCheck {
             self.record(now, from, index, own_hash, peer_hash);
         } else if applied < last {
             // Keep the older samples, or a member that lags by seconds would never reach any.
-            let held = &mut self.peers.entry(from).or_default().held;
-            if held.as_ref().is_none_or(|it| samples.list < it.list) {
-                *held = Some(samples);
+            let pending_samples = &mut self.peers.entry(from).or_default().pending_samples;
+            if pending_samples
+                .as_ref()
+                .is_none_or(|it| samples.list < it.list)
+            {
+                *pending_samples = Some(samples);
             }
         } else if !samples.is_reply {
             self.send_samples(from, recent, true);
@@ -359,8 +363,9 @@ impl HashCheck {
                 // An agreement from before the mismatch proves nothing: this member may have become
                 // corrupt in between, and would accuse an intact one.
                 let agrees = |it: &Peer| it.mismatch.is_none() && it.compared >= Some(index);
-                let is_witness = |id| id == self.id || self.peers.get(&id).is_some_and(agrees);
-                if is_majority(members, is_witness) {
+                let agrees_with_self =
+                    |id| id == self.id || self.peers.get(&id).is_some_and(agrees);
+                if is_majority(members, agrees_with_self) {
                     alarm.corrupt.insert(id);
                 } else {
                     alarm.is_unattributed |= now.since(since) >= ATTRIBUTION_TIMEOUT;

@@ -1,4 +1,7 @@
-//! Decides which peer, if any, the sender of a hello is. The driver has verified the signature.
+//! Decides whether to accept a peer connection, and which member it belongs to.
+//!
+//! The decision is based on the *hello*, the signed handshake message with the sender's identity.
+//! The driver has already verified its signature.
 //!
 //! A member is normally recognized by the disk ID and key in the membership. But a member that was
 //! down may never have heard of the current leader. So each hello carries a voucher, a MAC of the
@@ -99,14 +102,15 @@ pub struct Admission {
     /// The peer that the connection belongs to. It may carry Raft messages only if the sender has
     /// that entry's disk ID and key, and otherwise only those of the bootstrap.
     pub peer: Result<PeerHandle, Rejection>,
-    /// Whether the bootstrap must hear of the sender. It does even for some that are refused, so
-    /// that it can report the cause.
+    /// Whether to pass the sender's identity to the bootstrap state machine. This includes some
+    /// refused senders, so that bootstrap can report the cause.
     pub concerns_bootstrap: bool,
 }
 
 impl Roster {
-    /// Decides on a hello, and adds an entry for an unlisted peer that it admits. `is_vouched`
-    /// tells whether the hello has a valid voucher for an identity under a secret.
+    /// Accepts or refuses a hello. An accepted peer that the membership does not list gets a new
+    /// entry. `is_vouched` tells whether the hello has a valid voucher for an identity under a
+    /// secret.
     pub fn admit(
         &mut self,
         hello: &Handshake,
@@ -201,7 +205,8 @@ impl Roster {
     }
 
     fn admit_unlisted(&mut self, hello: &Handshake, id: PeerId) -> Result<PeerHandle, Rejection> {
-        // Former members know the secret too, so it counts only if no leader can update this one.
+        // Former members know the secret too. A voucher is therefore accepted only while this
+        // member has no leader from which to learn the current membership.
         if hello.has_leader || self.entries.len() >= self.peers_max {
             return Err(Rejection::NotYetKnown);
         }

@@ -105,9 +105,9 @@ impl BootstrapRecord {
         self.founders
             .iter()
             .zip(1..)
-            .map(move |(initial_member, seat)| {
+            .map(move |(initial_member, position)| {
                 (
-                    NodeId(xxh3_64_with_seed(&record, seat << 8).max(1)),
+                    NodeId(xxh3_64_with_seed(&record, position << 8).max(1)),
                     initial_member,
                 )
             })

@@ -131,9 +131,10 @@ impl Membership {
             .drain(..self.requests.len().saturating_sub(REQUESTS_MAX));
     }
 
-    /// Whether a request that was first sent at version `since` has taken effect.
+    /// Whether the request with `token`, first sent at membership version `since`, has taken
+    /// effect.
     pub(crate) fn includes(&self, token: u64, since: u64, change: &MembershipChange) -> bool {
-        // A removal in format 1 records no token, but is recognizable by its result.
+        // A removal in cluster format 1 records no token, but is recognizable by its result.
         let is_removed = matches!(change, MembershipChange::Remove { id } if self.is_removed(*id));
         self.requests.contains(&token) || since == 0 && is_removed
     }

@@ -13,7 +13,8 @@ use crate::ids::{LogId, Term};
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 #[non_exhaustive]
 pub enum MembershipMessage {
-    /// Forwards a request to the leader. Success shows in the log, so it has no reply.
+    /// Forwards a request to the leader. A success has no reply, because the sender sees the
+    /// resulting log entry.
     Request {
         /// Identifies the request across retries.
         token: u64,
@@ -33,7 +34,8 @@ pub enum MembershipMessage {
     Query,
     /// The receiver's removal is committed. Always carries term 1.
     Removed,
-    /// What the receiver once had on disk. Always carries term 1. The transport drops it for peers
+    /// Tells the receiver what it once had on disk, so that it can detect that it was started on an
+    /// older copy of its data directory. Always carries term 1. The transport drops it for peers
     /// whose protocol version predates it.
     // Skipped so that the saved fuzz corpora keep their meaning.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
@@ -48,7 +50,7 @@ pub struct Reminder {
     pub term: Term,
     /// The last committed entry that the receiver acknowledged to the sender.
     pub acknowledged: LogId,
-    /// The sender's last committed entry, which a repair must reach.
+    /// The sender's last committed entry, which the receiver must fetch before it votes again.
     pub committed: LogId,
 }
 

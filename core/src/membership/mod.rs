@@ -224,7 +224,7 @@ impl Membership {
         Self { format, ..self }
     }
 
-    /// This membership as the next one in the log.
+    /// This membership with its version incremented, for the next log entry.
     pub(crate) const fn next_version(mut self) -> Self {
         self.version = self.version.saturating_add(1);
         self

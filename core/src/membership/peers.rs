@@ -1,4 +1,5 @@
-//! What a replica and its driver tell each other about the cluster and its peers.
+//! Types that a replica and its driver exchange about the cluster: startup options, the join
+//! ticket, the peer list and replication progress.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -22,7 +23,8 @@ impl fmt::Debug for ClusterSecret {
     }
 }
 
-/// What an added member receives when it claims its ID. It needs the ticket at every start.
+/// The credentials that an added member receives when it claims its ID, which binds that ID to its
+/// data directory. It needs the ticket at every start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JoinTicket {

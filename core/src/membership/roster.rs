@@ -35,7 +35,7 @@ impl PeerId {
     }
 }
 
-/// Names an entry of a [`Roster`]. It is never reused.
+/// Identifies an entry of a [`Roster`]. It is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerHandle(u64);
 
@@ -87,7 +87,8 @@ pub struct Roster {
     pub(super) secret: Option<ClusterSecret>,
     /// The peers as of the last update.
     listed: BTreeMap<NodeId, MemberIdentity>,
-    handles: u64,
+    /// The number of the last handle issued.
+    last_handle: u64,
 }
 
 impl Roster {
@@ -113,7 +114,7 @@ impl Roster {
             removed: BTreeSet::new(),
             secret: None,
             listed: BTreeMap::new(),
-            handles: 0,
+            last_handle: 0,
         };
         for (name, urls) in initial {
             roster.add(name, urls);
@@ -147,7 +148,7 @@ impl Roster {
             .is_some_and(|entry| entry.node().is_none_or(|id| !self.removed.contains(&id)))
     }
 
-    /// Makes this member `node` of the cluster `bootstrap`.
+    /// Records that this member has the ID `node` in the cluster that `bootstrap` describes.
     pub fn initialize(
         &mut self,
         bootstrap: &BootstrapRecord,
@@ -160,13 +161,13 @@ impl Roster {
             hash: bootstrap.hash(),
             node,
         });
-        self.list(peers);
+        self.add_or_update_entries(peers);
     }
 
-    /// Follows a change of membership. Returns the peers that it removes from the cluster, whose
+    /// Applies a membership change. Returns the peers that it removes from the cluster, whose
     /// connections the driver closes after a grace period.
     pub fn update(&mut self, directory: &PeerDirectory) -> Vec<PeerHandle> {
-        self.list(&directory.peers);
+        self.add_or_update_entries(&directory.peers);
         let mut removed = Vec::new();
         for entry in &mut self.entries {
             let node = entry.node();
@@ -181,21 +182,22 @@ impl Roster {
         removed
     }
 
-    /// A peer that is authenticated as a member of this cluster has sent its copy of the secret.
+    /// Stores the copy of the cluster secret that an authenticated member of this cluster has sent.
     pub fn on_secret(&mut self, handle: PeerHandle, secret: ClusterSecret) {
         if let Some(entry) = self.entries.iter_mut().find(|it| it.handle == handle) {
             entry.secret = Some(secret);
         }
     }
 
-    /// A peer has no connection. It is dropped unless it is listed.
+    /// Handles the loss of a peer's last connection: drops its entry unless the membership lists
+    /// it.
     pub fn on_disconnected(&mut self, handle: PeerHandle) {
         self.entries
             .retain(|entry| entry.handle != handle || entry.is_listed);
     }
 
     /// Ensures that each of `members` has an entry with its identity and URLs.
-    fn list(&mut self, members: &BTreeMap<NodeId, MemberIdentity>) {
+    fn add_or_update_entries(&mut self, members: &BTreeMap<NodeId, MemberIdentity>) {
         for (&node, member) in members {
             let id = PeerId::new(node, member);
             // An uncommitted claim may have been overwritten by that of another data directory.
@@ -217,9 +219,9 @@ impl Roster {
     }
 
     pub(super) fn add(&mut self, name: &str, urls: &[String]) -> &mut RosterEntry {
-        self.handles += 1;
+        self.last_handle += 1;
         self.entries.push(RosterEntry {
-            handle: PeerHandle(self.handles),
+            handle: PeerHandle(self.last_handle),
             name: name.into(),
             id: None,
             urls: urls.to_vec(),

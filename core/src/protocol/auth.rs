@@ -102,7 +102,7 @@ impl Grant {
         }
     }
 
-    /// Whether it names exactly this range.
+    /// Whether the grant is for exactly this range.
     #[must_use]
     pub fn has_range(&self, key: &[u8], range_end: &[u8]) -> bool {
         *self.key == *key && *self.range_end == *range_end

@@ -26,7 +26,8 @@ pub struct Entry {
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum Payload {
     /// A no-op. It serves as a new leader's first entry, which commits entries of earlier terms
-    /// (Raft §5.4.2, §8), lengthens the log for a member under repair, or records cluster time.
+    /// (Raft §5.4.2, §8), lengthens the log so that a member that lost synced entries can finish
+    /// its repair, or records cluster time.
     Empty,
     /// A request of a client.
     Command(Arc<Command>),
@@ -53,8 +54,9 @@ pub enum Payload {
 }
 
 impl Payload {
-    /// Whether this is a client's command. The cluster's own entries are written even to a full
-    /// disk. See also [`is_refused_when_full`](Self::is_refused_when_full).
+    /// Whether this is a client's command. Internal entries, such as expiry and membership changes,
+    /// are written even to a full disk. See also
+    /// [`is_refused_when_full`](Self::is_refused_when_full).
     #[must_use]
     pub const fn needs_room(&self) -> bool {
         matches!(self, Self::Command(_))

@@ -114,7 +114,8 @@ pub enum MessageBody {
         round: u64,
         /// Whether the leader refuses writes because too many voters' disks are full.
         quorum_full: bool,
-        /// The follower should write the log through here even if its disk is full.
+        /// The follower should write its log through this index even if its disk is full, using its
+        /// reserved space.
         drain: Index,
         /// The leader has trimmed its log through here, so the follower may trim as far.
         trimmed: Index,
@@ -131,8 +132,8 @@ pub enum MessageBody {
 }
 
 impl MessageBody {
-    /// Whether the transport should send this ahead of queued bulk messages. An empty append is
-    /// not a control message: if it overtook a batch, the leader would take that batch for lost.
+    /// Whether the transport should send this ahead of queued bulk messages. An empty append is not
+    /// a control message: if it overtook a batch, the leader would assume that the batch was lost.
     #[must_use]
     pub const fn is_control(&self) -> bool {
         !matches!(self, Self::Append { .. } | Self::Propose { .. })

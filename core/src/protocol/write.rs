@@ -1,4 +1,4 @@
-//! What a member writes to its log in one step.
+//! One write to a member's log: entries, term and vote.
 
 use core::fmt;
 
@@ -15,7 +15,7 @@ pub struct Write {
     /// The term and vote after this write. Every WAL record repeats them.
     pub hard_state: HardState,
     /// The entries to append. They overwrite any stored entries from the first one's index on.
-    /// Empty in a write that only seals the log.
+    /// Empty in a seal, a write that only proves that the previous one was synced.
     pub entries: Entries,
     /// If set, replace the tables with the received snapshot that ends at this entry, and restart
     /// the log after it. The tables must be replaced first, so that a crash in between leaves a log

@@ -3,9 +3,9 @@
 //! A member may lag, so its users and roles may be outdated in both directions:
 //!
 //! * They may forbid too much. The member therefore catches up before it denies a request.
-//! * They may allow too much. Writes and v3 reads carry their version, and the store refuses them
-//!   if it is not the current one. v2 reads and stored responses have no such guard, so they are
-//!   authorized again before the client sees them.
+//! * They may allow too much. Writes and v3 reads therefore carry the version of the users and
+//!   roles, and the store refuses them if it is not the current one. v2 reads and stored responses
+//!   have no such guard, so they are authorized again before the client sees them.
 
 use alloc::sync::Arc;
 use core::mem;
@@ -61,15 +61,17 @@ pub enum Completion<'a> {
 
 #[derive(Clone, Debug, Default)]
 enum State {
+    /// The credentials have yet to be verified.
     #[default]
-    RawEvent,
-    /// Denied by a version that may be outdated.
+    Unidentified,
+    /// Denied under this version of the users and roles, which may be outdated.
     Refused(Index, Denial),
-    /// The same, after the member has tried to catch up.
+    /// As `Refused`, after the member has tried to catch up.
     CaughtUp(Index, Denial),
     Allowed(Permit),
     Submitted(Index, NodeKinds),
-    /// The result was produced under unknown permissions, and stands only if these still hold.
+    /// The store did not check the version for this result. It is valid only if `version` is still
+    /// current, or the request passes authorization again.
     Unconfirmed {
         version: Index,
         kinds: NodeKinds,
@@ -97,7 +99,7 @@ impl Authorization {
             } if version == current => verdict,
             State::Finished(verdict) => verdict,
             State::Submitted(..) => unreachable!("the submission has not completed"),
-            state @ (State::RawEvent | State::CaughtUp(..) | State::Unconfirmed { .. }) => {
+            state @ (State::Unidentified | State::CaughtUp(..) | State::Unconfirmed { .. }) => {
                 self.state = state;
                 return Step::Identify;
             }
@@ -149,7 +151,7 @@ impl Authorization {
             let gives_up = matches!(need, Need::Call(_)) && self.attempts >= CALL_ATTEMPTS_MAX;
             self.state = match gives_up {
                 true => State::Finished(Err(Denial::Outdated)),
-                false => State::RawEvent,
+                false => State::Unidentified,
             };
             return;
         }

@@ -1,4 +1,5 @@
-//! One Lock or Campaign call: joins a [`Queue`], and waits until its key is the oldest.
+//! The state machine of one Lock or Campaign call: it joins a [`Queue`], and waits until its key is
+//! the oldest.
 //!
 //! A waiter watches only its predecessor and itself, so a release wakes one waiter. Events never
 //! grant the lock. Only a linearizable read does, which finds the contender's key and no older one.
@@ -52,12 +53,17 @@ pub enum ContenderStep {
 
 #[derive(Clone, Debug)]
 enum State {
+    /// Creating a lease, because the call has none.
     Granting,
+    /// Writing this contender's key.
     Joining,
     /// The key existed with another value.
     Updating,
+    /// Reading the queue to find the predecessor.
     Checking,
+    /// Watching for the deletion of the predecessor's key or its own.
     Waiting,
+    /// Deleting the key, before the call fails with this error.
     Leaving(QueueError),
     Acquired,
     Failed(QueueError),
@@ -89,8 +95,8 @@ impl Contender {
         matches!(self.state, State::Joining).then_some(self.ticket.lease)
     }
 
-    /// Names the lease of a contender that has probably joined just before. A wrong one only costs
-    /// a read. No request may be in flight.
+    /// Hints that the contender with this lease has probably joined just before. A wrong hint only
+    /// costs a read. No request may be in flight.
     pub fn expect_behind(&mut self, lease: i64) {
         self.earlier = Some(self.queue.ticket(lease));
     }

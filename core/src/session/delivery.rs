@@ -1,11 +1,13 @@
 //! Flow control and pacing of watch events, for both APIs.
 //!
-//! A message to a receiver costs about the same, however many events it holds. After a delivery of
-//! many messages, the next one therefore waits a few times as long as they take. Requests run
-//! meanwhile, and the events that they cause share one message per watch.
+//! *Credit* is the amount that a watch may be sent before its reader has consumed any of it.
 //!
-//! Waiting helps only while further events arrive. A pause ends early when they stop, and after one
-//! that gathered nothing, the next deliveries are immediate.
+//! A message to a receiver costs about the same, however many events it holds. After a delivery of
+//! many messages, the next delivery therefore pauses for a few times the duration of that one.
+//! Requests run meanwhile, and the events that they cause share one message per watch.
+//!
+//! A pause helps only while further events arrive. It ends early when they stop. After a pause that
+//! batched no events, the next few deliveries are immediate.
 
 use alloc::vec::{Drain, Vec};
 use core::mem;
@@ -21,7 +23,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// A pause ends when no event has arrived for this fraction of its length, or for the minimum.
 const QUIET_DIVISOR: u32 = 8;
 const QUIET_MIN: Duration = Duration::from_millis(2);
-/// The pauses that are skipped after one that gathered nothing. Each such pause doubles them.
+/// How many pauses are skipped after one that batched no events. The number doubles with each such
+/// pause.
 const SKIPS_MIN: u32 = 4;
 const SKIPS_MAX: u32 = 32;
 
@@ -54,7 +57,7 @@ pub struct Outbox<T> {
     /// The credit that the queued items use.
     used: u32,
     credit: u32,
-    /// Whether the pacer lists this receiver.
+    /// Whether this receiver is in the pacer's list of pending receivers.
     is_listed: bool,
 }
 
@@ -88,16 +91,19 @@ impl<T> Outbox<T> {
     }
 }
 
-/// Decides when the outboxes of a member, named by `K`, are delivered.
+/// Decides when a member's outboxes are delivered. `K` identifies a receiver.
 #[derive(Clone, Debug)]
 pub struct Pacer<K> {
     pause_per_message: Duration,
+    /// The receivers with queued items.
     listed: Vec<K>,
     gathered: Gathered,
     paused_until: Instant,
+    /// The current pause ends early when no event has arrived for this long.
     quiet: Duration,
-    /// The pauses that are still to be skipped, and how many there were at first.
+    /// The number of pauses that are still to be skipped.
     skips: u32,
+    /// The value to which `skips` was last set.
     backoff: u32,
 }
 
@@ -187,7 +193,7 @@ impl<K> Pacer<K> {
         Some(self.listed.drain(..))
     }
 
-    /// When [`poll`](Self::poll) has work.
+    /// When to call [`poll`](Self::poll) next.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         (!self.listed.is_empty())

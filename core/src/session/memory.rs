@@ -6,7 +6,7 @@
 //! always leaves some for the next.
 //!
 //! Memory that is already allocated cannot be refused, so the budget can be overdrawn. It then
-//! names the connections to close.
+//! selects connections to close.
 
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::sync::Arc;
@@ -109,8 +109,8 @@ impl MemoryBudget {
         is_fair
     }
 
-    /// Takes `bytes` if they are free, whatever the holder has. A client whose share is filled by
-    /// its watches still needs this for one message at a time.
+    /// Takes `bytes` if they are free, regardless of the holder's share. A client whose watches
+    /// fill its share still needs this, for one message at a time.
     #[must_use]
     pub fn take_free(&mut self, holder: &Holder, bytes: usize) -> bool {
         let is_free = bytes <= self.free(holder.user.0);
@@ -131,7 +131,7 @@ impl MemoryBudget {
         *holdings.by_connection.entry(holder.connection).or_default() += bytes;
     }
 
-    /// Returns `bytes`, or as many as the holder has.
+    /// Releases `bytes`, or all that the holder has if that is less.
     pub fn release(&mut self, holder: &Holder, bytes: usize) {
         let Some(holdings) = self.by_user.get_mut(&holder.user) else {
             return;
@@ -163,8 +163,8 @@ impl MemoryBudget {
     /// The connections to close now. Call this regularly while memory [is scarce](Self::is_scarce).
     ///
     /// These are the largest connections of the largest users, enough to end the scarcity. They are
-    /// named once it has lasted three seconds, or at once if the total is exceeded. Small ones are
-    /// spared within the total, because their clients would only reconnect and be closed again.
+    /// selected once it has lasted three seconds, or at once if the total is exceeded. Small ones
+    /// are spared within the total, because their clients would only reconnect and be closed again.
     pub fn poll_evictions(&mut self, now: Instant) -> Vec<u64> {
         if !self.is_scarce() {
             return Vec::new();
@@ -176,8 +176,8 @@ impl MemoryBudget {
         self.evictions()
     }
 
-    /// Like [`poll_evictions`](Self::poll_evictions), without the wait. This is for when the
-    /// scarcity would make a client fail that holds little.
+    /// Like [`poll_evictions`](Self::poll_evictions), without the wait. Use it when the scarcity
+    /// would otherwise fail a client that holds little memory.
     pub fn evictions(&mut self) -> Vec<u64> {
         if !self.is_scarce() {
             return Vec::new();

@@ -1,4 +1,5 @@
-//! One Observe call: reports an election's leader, then each proclamation and each new leader.
+//! The state machine of one Observe call: it reports an election's leader, then each proclamation
+//! and each new leader.
 
 use alloc::collections::VecDeque;
 
@@ -15,7 +16,8 @@ pub struct Observer {
     queue: Queue,
     changes: Changes,
     leader: Option<Value>,
-    /// Whether the leader must be read before further events mean anything.
+    /// Whether the current leader must be read from the store before further events can be
+    /// interpreted.
     must_read: bool,
     /// Revisions and keys from at most one batch of events.
     unsent: VecDeque<(i64, KeyValue)>,

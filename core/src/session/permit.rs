@@ -1,4 +1,4 @@
-//! Checks what a request needs against one version of the users and roles.
+//! Checks a request's required permission against one version of the users and roles.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -33,7 +33,7 @@ pub trait Credentials {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Need<'a> {
-    /// Being any user.
+    /// Any authenticated user.
     User,
     /// The root role.
     Root,
@@ -98,7 +98,7 @@ impl Permit {
         &self.auth
     }
 
-    /// Their version.
+    /// The version of those users and roles.
     #[must_use]
     pub fn version(&self) -> Index {
         self.auth.changed()

@@ -45,7 +45,7 @@ pub struct QueueReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum QueueError {
-    /// The first request that failed has the reason.
+    /// A request failed. The first such request's error is the reason.
     Call,
     /// The contender's key was deleted, or its lease has ended.
     Expired,
@@ -160,7 +160,7 @@ impl From<Reply> for QueueReply {
     }
 }
 
-/// The events that follow a read. They are not authorized.
+/// Watches for the events that follow a read. It does not check permissions.
 #[derive(Clone, Debug)]
 pub(super) struct Changes(WatchSet);
 

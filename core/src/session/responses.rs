@@ -7,7 +7,8 @@ use super::watch_set::StreamLimits;
 use crate::ids::V3Revision;
 use crate::store::v3::Batch;
 
-/// Batches are combined up to this much credit, which is far below any client's message limit.
+/// Batches are combined up to this much credit (about their size in bytes), which is far below any
+/// client's message limit.
 const COMBINED_BYTES_MAX: u32 = 64 << 10;
 
 /// The fields of a create request besides the filter.
@@ -86,9 +87,9 @@ pub enum CancelReason {
 
 /// The responses that wait for the client.
 ///
-/// A message costs the client far more than an event in it, so events join their watch's previous
-/// response if that is still here. They may overtake the events of other watches, but no other
-/// response: progress and cancellations keep their place.
+/// A message costs the client far more than an event in it, so events are merged into their watch's
+/// previous response if that is still queued. They may overtake the events of other watches, but no
+/// other response: progress and cancellations keep their place.
 #[derive(Clone, Debug)]
 pub(super) struct Responses {
     queue: VecDeque<WatchResponse>,
@@ -98,7 +99,7 @@ pub(super) struct Responses {
     credit: usize,
     credit_max: usize,
     /// Whether the queue holds nothing but small batches.
-    is_light: bool,
+    has_only_small_batches: bool,
 }
 
 impl Responses {
@@ -108,7 +109,7 @@ impl Responses {
             joinable: BTreeMap::new(),
             credit: 0,
             credit_max: limits.credit_bytes as usize,
-            is_light: true,
+            has_only_small_batches: true,
         }
     }
 
@@ -117,19 +118,19 @@ impl Responses {
     }
 
     pub(super) const fn has_capacity(&self) -> bool {
-        self.is_light && self.credit < self.credit_max
+        self.has_only_small_batches && self.credit < self.credit_max
     }
 
     /// Queues a response without events.
     pub(super) fn push(&mut self, response: WatchResponse) {
-        self.is_light = false;
+        self.has_only_small_batches = false;
         self.joinable.clear();
         self.queue.push_back(response);
     }
 
     pub(super) fn push_events(&mut self, id: i64, options: WatchOptions, next: Batch) {
         self.credit += next.credit() as usize;
-        self.is_light &= next.credit() <= COMBINED_BYTES_MAX;
+        self.has_only_small_batches &= next.credit() <= COMBINED_BYTES_MAX;
         let end = self.queue.len();
         let position = self.joinable.entry(id).or_insert(end);
         match self.queue.get_mut(*position) {
@@ -150,7 +151,7 @@ impl Responses {
     pub(super) fn pop(&mut self) -> Option<WatchResponse> {
         let response = self.queue.pop_front()?;
         self.joinable.clear();
-        self.is_light |= self.queue.is_empty();
+        self.has_only_small_batches |= self.queue.is_empty();
         if let WatchResponse::Events { batch, .. } = &response {
             self.credit -= batch.credit() as usize;
         }

@@ -1,4 +1,5 @@
-//! One call of the v3 Watch service: watch IDs, the order of responses, and revocation.
+//! The state machine of one v3 Watch stream. It assigns watch IDs, orders the responses, and
+//! cancels watches whose permission is revoked.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -29,7 +30,8 @@ pub struct WatchSession {
     next_id: i64,
     /// The number of watches whose `Created` response is still to come.
     creating: usize,
-    /// Waits for those responses, because clients match them to requests by order.
+    /// A response that must wait for those `Created` responses, because clients match responses to
+    /// requests by order.
     deferred: Option<Deferred>,
     /// The version of the users and roles against which the created watches were checked.
     checked: Option<Index>,

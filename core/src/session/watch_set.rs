@@ -1,4 +1,5 @@
-//! The v3 watches that share one ordered queue of updates: their credit and progress requests.
+//! Manages flow control and progress requests for the v3 watches that share one ordered queue of
+//! updates. A watch's *credit* is the number of bytes that the member may still send to it.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -51,8 +52,8 @@ pub enum WatchControl {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StreamLimits {
-    /// The most unread bytes of one watch. It starts with far less, and gains more by reading.
-    /// Further events stay in history until it reads on.
+    /// The most unread bytes of one watch. A watch starts with far less credit, and gains more as
+    /// it is read. Further events stay in history until the client reads.
     pub credit_bytes: u32,
     /// With this many unread updates, a stream gets no new watches or periodic progress.
     pub unread_max: usize,

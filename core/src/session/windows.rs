@@ -1,10 +1,10 @@
-//! Divides the credit of a v3 stream between its watches.
+//! Divides the flow-control credit of a v3 stream, in bytes, between its watches.
 //!
 //! A watch's window is its credit at the member plus its unread events. It starts small, so that a
 //! watch that is not read costs little more than its cursor, and grows by what the watch reads.
 //! After each period, a window shrinks to what its watch has read in that period. A period ends
-//! when the stream has read one full window, so its windows together exceed their minimum by about
-//! two full ones, however many watches it has.
+//! when the stream has read one full window, so all windows together exceed their minimum sizes by
+//! about two full windows, however many watches the stream has.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::mem;
@@ -120,8 +120,8 @@ impl Windows {
         self.read_in_period = 0;
     }
 
-    /// Returns the change of credit. It includes all that was read, so a watch without unread
-    /// events is left with its whole window, and cannot stall.
+    /// Resizes a window, and returns the resulting change of credit. That includes all bytes read,
+    /// so a watch without unread events is left with its whole window, and cannot stall.
     fn resize(&mut self, watch: WatchId, size: u32) -> i64 {
         let window = self.watches.get_mut(&watch).expect("the watch is open");
         let size = size.min(self.largest).max(self.smallest);

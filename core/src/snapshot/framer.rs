@@ -1,4 +1,4 @@
-//! Cuts a checkpoint into frames.
+//! Splits a checkpoint into snapshot frames: first the history slice files, then the table rows.
 
 use alloc::format;
 use alloc::string::String;
@@ -31,7 +31,7 @@ pub struct Framer {
 }
 
 impl Framer {
-    /// Starts at `cursor`, and skips the slices at the places in `have`.
+    /// Starts at `cursor`, and skips the slices whose positions in the header are in `have`.
     #[must_use]
     pub fn new(cursor: Cursor, have: Vec<u32>, frame_bytes: usize) -> Self {
         Self {

@@ -1,4 +1,8 @@
 //! The receiving end of a transfer: which snapshot is accepted, and which parts of it are needed.
+//!
+//! A snapshot consists of table rows and *slices*, which are immutable files of history events. The
+//! receiver reuses the slices that it already has, and declines the oldest if its disk is short of
+//! space.
 
 use alloc::format;
 use alloc::string::String;
@@ -36,20 +40,21 @@ pub struct Receiver {
     /// since a corrupt local slice would otherwise fail every later transfer too.
     reuses_slices: bool,
     installed: Option<LogId>,
-    /// The entry of the last purge. An older snapshot would bring its values back to the disk.
+    /// The log index of the last purge. An older snapshot would bring the purged values back to the
+    /// disk.
     purged: Index,
 }
 
 #[derive(Clone, Debug)]
 enum Stage {
     Idle,
-    /// A stream delivers it, or it is being verified.
+    /// A stream is delivering the snapshot, or it is being verified.
     Receiving(Assembly),
     Interrupted {
         assembly: Assembly,
         until: Instant,
     },
-    /// It is verified, and waits for the replica's decision.
+    /// The snapshot is verified, and waits for the replica to install or drop it.
     Ready(LogId),
 }
 
@@ -101,7 +106,7 @@ impl Receiver {
         Offer { reply, build }
     }
 
-    /// Returns the snapshot to build, and the places of the slices that need not be sent.
+    /// Returns the snapshot to build, and the positions of the slices that need not be sent.
     fn select_slices(
         &self,
         header: &SnapshotHeader,
@@ -141,7 +146,8 @@ impl Receiver {
         assembly.accept(frame)
     }
 
-    /// The stream has broken. The data received so far is kept until [`deadline`](Self::deadline).
+    /// Reports that the stream has broken. The data received so far is kept until
+    /// [`deadline`](Self::deadline).
     pub fn on_interrupted(&mut self, now: Instant) {
         let until = now + self.resume_timeout;
         self.stage = match mem::replace(&mut self.stage, Stage::Idle) {
@@ -150,7 +156,8 @@ impl Receiver {
         };
     }
 
-    /// The driver has refused the stream before its end, and has removed what it wrote.
+    /// Reports that the driver has refused the stream before its end, and has removed what it
+    /// wrote.
     pub fn on_aborted(&mut self) {
         self.stage = Stage::Idle;
     }
@@ -189,8 +196,9 @@ impl Receiver {
         is_due
     }
 
-    /// The member has applied a purge at `index`, and so needs no older snapshot. Returns whether
-    /// the receiver is now idle, in which case the driver must remove any interrupted snapshot.
+    /// Reports that the member has applied a purge at `index`, and so needs no older snapshot.
+    /// Returns whether the receiver is now idle, in which case the driver must remove any
+    /// interrupted snapshot.
     pub fn on_purge(&mut self, index: Index) -> bool {
         self.purged = self.purged.max(index);
         if matches!(self.stage, Stage::Interrupted { .. }) {
@@ -208,14 +216,14 @@ impl Receiver {
         }
     }
 
-    /// The verified snapshot has replaced the member's tables.
+    /// Reports that the verified snapshot has replaced the member's tables.
     pub fn on_installed(&mut self) {
         self.installed = self.ready();
         self.reuses_slices = true;
         self.stage = Stage::Idle;
     }
 
-    /// The files of the verified snapshot are removed.
+    /// Reports that the files of the verified snapshot were removed.
     pub fn on_discarded(&mut self) {
         self.stage = Stage::Idle;
     }

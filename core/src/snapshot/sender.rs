@@ -73,7 +73,7 @@ impl Sender {
         SendStep::Finish { delivered, pause }
     }
 
-    /// The current stream could not be opened, has broken or has timed out.
+    /// Handles a stream that could not be opened, has broken or has timed out.
     pub fn on_interrupted(&mut self) -> SendStep {
         self.is_streaming = false;
         self.stalled_streams = match mem::take(&mut self.has_advanced) {

@@ -11,7 +11,7 @@ pub struct QuotaAlarm {
 }
 
 impl QuotaAlarm {
-    /// Takes the current size of the live data, and the quota.
+    /// Records the current size of the live data, and the quota.
     pub fn on_size(&mut self, live_bytes: u64, quota: Option<u64>) {
         self.live_bytes = live_bytes;
         self.is_above_quota = quota.is_some_and(|quota| live_bytes > quota);
@@ -20,7 +20,7 @@ impl QuotaAlarm {
         }
     }
 
-    /// The quota has refused a write at the size last given.
+    /// Records that the quota has refused a write at the size last given.
     pub const fn on_refusal(&mut self) {
         self.refused_at_bytes = self.live_bytes;
     }

@@ -1,4 +1,6 @@
-//! Decides when a disk counts as full, and when the reserve is released and taken back.
+//! Decides when a disk counts as full, and when the *reserve* is released and allocated again. The
+//! reserve is a preallocated file whose space lets a member on a full disk keep voting and
+//! deleting.
 
 use core::mem;
 
@@ -18,8 +20,9 @@ impl FullDisk {
         self.is_full
     }
 
-    /// A write, a new segment, a checkpoint or the reserve did not fit. If this returns `true`, the
-    /// driver releases the reserve, reports `DiskFull(true)` and repeats a failed write once.
+    /// Reports that a write, a new segment, a checkpoint or the reserve did not fit. If this
+    /// returns `true`, the driver releases the reserve, reports `DiskFull(true)` and repeats a
+    /// failed write once.
     pub const fn on_no_space(&mut self) -> bool {
         !mem::replace(&mut self.is_full, true)
     }

@@ -8,15 +8,17 @@
 use super::Usage;
 use crate::config::Config;
 
-/// The live data, in checkpoints, for which merges are deferred. Continuous compaction of a smaller
-/// store is as cheap, and one merge of a larger store would take too long.
+/// Merges are deferred only while the live data is within these bounds, in multiples of
+/// `Config::checkpoint_bytes`. Continuous compaction of a smaller store is as cheap, and one merge
+/// of a larger store would take too long.
 const LIVE_MIN: u64 = 4;
 const LIVE_MAX: u64 = 128;
 
-/// The free space that deferring needs besides two copies of the tables, in checkpoints.
+/// The free space that deferring needs besides two copies of the tables, in multiples of
+/// `Config::checkpoint_bytes`.
 const SPARE: u64 = 64;
 
-/// A merge takes at least this many checkpoints, and is due at the maximum.
+/// A merge needs at least the minimum number of unmerged checkpoints, and is due at the maximum.
 const UNMERGED_MIN: usize = 4;
 const UNMERGED_MAX: usize = 48;
 
@@ -48,8 +50,8 @@ impl MergePolicy {
         }
     }
 
-    /// Chooses the mode for `live_bytes` of current rows. It is harder to begin deferring than to
-    /// continue, because each change reopens the tables.
+    /// Chooses the mode for `live_bytes` of current rows. The limits for starting to defer are
+    /// stricter than those for continuing, because each change reopens the tables.
     pub fn update(&mut self, usage: Usage, live_bytes: u64) {
         let with_margin = |it: u64| it.saturating_add(it / 4 * u64::from(!self.is_deferring));
         let checkpoints = |count| self.checkpoint_bytes.saturating_mul(count);
@@ -85,7 +87,8 @@ impl MergePolicy {
         self.is_deferring() && (is_half_dead || unmerged >= UNMERGED_MAX)
     }
 
-    /// A merge has failed. Continuous compaction takes over for good, since it needs less space.
+    /// Reports a failed merge. Continuous compaction takes over permanently, since it needs less
+    /// space.
     pub const fn on_failure(&mut self) {
         (self.is_deferring, self.has_failed) = (false, true);
     }

@@ -1,4 +1,8 @@
 //! Keeps space free for the WAL and the tables: evicts history, and schedules table compaction.
+//!
+//! History is stored in *slices*, immutable files of events. Evicting one deletes this member's
+//! file. *Headroom* is the space kept free for the WAL, and *dead rows* are overwritten or deleted
+//! rows that the tables still hold.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -22,7 +26,7 @@ pub struct Usage {
     pub is_full: bool,
 }
 
-/// History to delete. The driver first reports `HistoryEvicted`, or the replica would take a
+/// History to delete. The driver first reports `HistoryEvicted`, or the replica would mistake a
 /// missing file for lost history. It then calls [`Reclaimer::on_evicted`] for each deleted slice.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -47,8 +51,8 @@ impl Eviction {
     }
 }
 
-/// Decides what to give up when space is short. The driver consults it before every checkpoint,
-/// and periodically in case another program fills the disk.
+/// Decides what to delete when space is short. The driver consults it before every checkpoint, and
+/// periodically in case another program fills the disk.
 #[derive(Clone, Debug)]
 pub struct Reclaimer {
     limits: SpaceLimits,
@@ -83,13 +87,14 @@ impl Reclaimer {
         slice.last_index <= self.evicted
     }
 
-    /// The driver has deleted a slice.
+    /// Reports that the driver has deleted a slice.
     pub fn on_evicted(&mut self, slice: &SliceInfo) {
         self.evicted = self.evicted.max(slice.last_index);
     }
 
     /// Selects the least history to evict so that the headroom, `checkpoint` and a compaction fit.
-    /// `stored` are the slices of the previous checkpoint. The new checkpoint's own slices go last.
+    /// `stored` are the slices of the previous checkpoint. The new checkpoint's own slices are
+    /// evicted last.
     pub fn make_room(
         &mut self,
         usage: Usage,
@@ -157,7 +162,7 @@ impl Reclaimer {
         self.is_under_pressure || is_paused && !self.can_compact
     }
 
-    /// A checkpoint has succeeded, and may have left dead rows.
+    /// Reports a successful checkpoint, which may have left dead rows.
     pub const fn on_checkpoint(&mut self) {
         self.is_rewritten = false;
     }

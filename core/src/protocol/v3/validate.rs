@@ -31,7 +31,7 @@ impl Request {
         Ok(())
     }
 
-    /// Whether it goes through the log.
+    /// Whether the request goes through the log.
     #[must_use]
     pub fn is_write(&self) -> bool {
         match self {
@@ -47,7 +47,7 @@ impl Request {
         }
     }
 
-    /// Whether a full disk refuses it.
+    /// Whether the request can add data, so that it is refused on a full disk.
     pub(crate) fn adds_data(&self) -> bool {
         matches!(self, Self::Grant { .. } | Self::Import { .. })
             || matches!(self, Self::Kv(op) if op.any(|op| matches!(op, Op::Put(_))))
@@ -63,7 +63,7 @@ impl Request {
         has_range(true) && !has_range(false)
     }
 
-    /// The leases that the puts of a transaction name, in any branch.
+    /// The lease IDs in the puts of a transaction, in any branch.
     pub(crate) fn conditional_leases(&self) -> BTreeSet<i64> {
         let mut leases = BTreeSet::new();
         if let Self::Kv(txn @ Op::Txn(_)) = self {
@@ -76,12 +76,12 @@ impl Request {
         leases
     }
 
-    /// Whether peers would be unable to decode it.
+    /// Whether its transactions are nested so deeply that peers could not decode it.
     pub(crate) fn is_too_deep(&self) -> bool {
         matches!(self, Self::Kv(op) if op.is_deeper_than(DEPTH_MAX))
     }
 
-    /// The lowest revision from `floor` on that it reads explicitly, in any branch.
+    /// The lowest revision, at or above `floor`, that the request reads explicitly in any branch.
     pub(crate) fn oldest_read(&self, floor: V3Revision) -> Option<i64> {
         let mut oldest = None;
         let mut note = |revision| {
@@ -101,7 +101,7 @@ impl Request {
         oldest
     }
 
-    /// A lower bound on the TTLs that it starts, if it starts any.
+    /// A lower bound on the lease TTLs that the request starts or restarts, if there are any.
     pub(crate) const fn granted(&self) -> Option<Duration> {
         if let Self::Grant {
             ttl: ttl @ 0..=TTL_MAX,
@@ -222,8 +222,9 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    /// Collects them and finds conflicts. Like etcd, it accepts a put inside a delete without an
-    /// upper bound, and a nested put that a later nested transaction deletes.
+    /// Collects the writes of `ops`, and fails if a key is written twice. Like etcd, it accepts a
+    /// put inside a delete without an upper bound, and a nested put that a later nested transaction
+    /// deletes.
     fn of(ops: &'a [Op]) -> Result<Self, Error> {
         let mut writes = Self::default();
         let mut own_puts = BTreeSet::new();
