@@ -25,7 +25,7 @@ pub(crate) async fn as_root(
 }
 
 /// Creates root, gives guests access to `/open`, and lets alice also write `/hers`.
-pub(crate) async fn people(client: &mut Client) {
+pub(crate) async fn create_users_and_roles(client: &mut Client) {
     let guest = r#"{"role":"guest","permissions":{"kv":{"read":["/open/*"],"write":["/open/*"]}}}"#;
     let writer = r#"{"role":"writer","permissions":{"kv":{"read":[],"write":["/hers"]}}}"#;
     let alice = r#"{"user":"alice","password":"a","roles":["writer"]}"#;
@@ -36,14 +36,15 @@ pub(crate) async fn people(client: &mut Client) {
         ("/v2/auth/users/alice", alice, 200),
         ("/v2/auth/users/root", root, 201),
     ] {
-        let answer = as_root(client, "PUT", target, document).await;
-        assert_eq!(answer.status, status, "{answer:?}");
+        let response = as_root(client, "PUT", target, document).await;
+        assert_eq!(response.status, status, "{response:?}");
     }
 }
 
-async fn turn(client: &mut Client, method: &str) {
-    let answer = as_root(client, method, "/v2/auth/enable", "").await;
-    assert_eq!(answer.status, 200, "{answer:?}");
+/// Enables authentication if `method` is PUT, and disables it if it is DELETE.
+async fn switch_auth(client: &mut Client, method: &str) {
+    let response = as_root(client, method, "/v2/auth/enable", "").await;
+    assert_eq!(response.status, 200, "{response:?}");
 }
 
 #[tokio::test]
@@ -53,8 +54,8 @@ async fn no_spelling_of_a_request_bypasses_a_permission() {
     let form = [ROOT, ("Content-Type", "application/x-www-form-urlencoded")];
     let target = "/v2/keys/secret/a";
     root.ask_with("PUT", target, &form, "value=precious").await;
-    people(&mut root).await;
-    turn(&mut root, "PUT").await;
+    create_users_and_roles(&mut root).await;
+    switch_auth(&mut root, "PUT").await;
     let before = root.ask_with("GET", target, &[ROOT], "").await.body;
     assert!(before.contains("precious"), "{before}");
 
@@ -85,27 +86,27 @@ async fn no_spelling_of_a_request_bypasses_a_permission() {
         "?prevExist=true&value=x",
         "?prevValue=x",
     ];
-    let nobody = ("Authorization", "Basic bm9ib2R5Og==");
-    let guessed = ("Authorization", "Basic cm9vdDpwcg==");
-    let as_user = [
+    let unknown_user = ("Authorization", "Basic bm9ib2R5Og==");
+    let wrong_password = ("Authorization", "Basic cm9vdDpwcg==");
+    let credentials = [
         &[][..],
         &[ALICE],
-        &[nobody],
-        &[guessed],
+        &[unknown_user],
+        &[wrong_password],
         &[("Authorization", "Bearer x")],
     ];
-    for headers in as_user {
+    for headers in credentials {
         let mut client = server.client().await;
         for target in targets {
             for query in queries {
                 for method in ["GET", "HEAD", "PUT", "POST", "DELETE"] {
                     let target = format!("{target}{query}");
-                    let answer = client.ask_with(method, &target, headers, "").await;
-                    let is_refused = matches!(answer.status, 301 | 400 | 401 | 404);
-                    assert!(is_refused, "{method} {target} {headers:?}: {answer:?}");
+                    let response = client.ask_with(method, &target, headers, "").await;
+                    let is_refused = matches!(response.status, 301 | 400 | 401 | 404);
+                    assert!(is_refused, "{method} {target} {headers:?}: {response:?}");
                     assert!(
-                        !answer.body.contains("precious"),
-                        "{method} {target}: {answer:?}"
+                        !response.body.contains("precious"),
+                        "{method} {target}: {response:?}"
                     );
                 }
             }
@@ -122,10 +123,10 @@ async fn no_spelling_of_a_request_bypasses_a_permission() {
             ("PUT", "/v2/members/1"),
             ("DELETE", "/v2/members/1"),
         ] {
-            let answer = client.ask_with(method, target, headers, "").await;
+            let response = client.ask_with(method, target, headers, "").await;
             assert_eq!(
-                answer.status, 401,
-                "{method} {target} {headers:?}: {answer:?}"
+                response.status, 401,
+                "{method} {target} {headers:?}: {response:?}"
             );
         }
     }
@@ -138,42 +139,47 @@ async fn no_spelling_of_a_request_bypasses_a_permission() {
 async fn an_idempotency_key_is_scoped_to_its_user() {
     let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
-    people(&mut client).await;
-    turn(&mut client, "PUT").await;
-    let name = ("Idempotency-Key", "the-same");
+    create_users_and_roles(&mut client).await;
+    switch_auth(&mut client, "PUT").await;
+    let request_id = ("Idempotency-Key", "the-same");
     let form = ("Content-Type", "application/x-www-form-urlencoded");
-    let (theirs, hers) = ("/v2/keys/secret", "/v2/keys/hers");
+    let (root_key, alice_key) = ("/v2/keys/secret", "/v2/keys/hers");
     let first = client
-        .ask_with("PUT", theirs, &[ROOT, name, form], "value=precious")
+        .ask_with("PUT", root_key, &[ROOT, request_id, form], "value=precious")
         .await;
     assert_eq!(first.status, 201, "{first:?}");
     let other = client
-        .ask_with("PUT", hers, &[ALICE, name, form], "value=hers")
+        .ask_with("PUT", alice_key, &[ALICE, request_id, form], "value=hers")
         .await;
     assert!(
         other.status == 201 && !other.body.contains("precious"),
         "{other:?}"
     );
     let again = client
-        .ask_with("PUT", theirs, &[ROOT, name, form], "value=precious")
+        .ask_with("PUT", root_key, &[ROOT, request_id, form], "value=precious")
         .await;
-    assert_eq!(again.index(), first.index(), "answered, not done again");
+    assert_eq!(again.index(), first.index(), "the retry was applied again");
     assert_eq!(again.body, first.body);
     // Proxies use another form of request ID, and forward the requests of many users.
-    let name = ("X-Quorate-Request", "7:1:0");
-    let mut answers = Vec::new();
+    let request_id = ("X-Quorate-Request", "7:1:0");
+    let mut indexes = Vec::new();
     for credentials in [ROOT, ROOT, ALICE] {
-        let answer = client
-            .ask_with("PUT", hers, &[credentials, name, form], "value=1")
+        let response = client
+            .ask_with(
+                "PUT",
+                alice_key,
+                &[credentials, request_id, form],
+                "value=1",
+            )
             .await;
-        answers.push(answer.index());
+        indexes.push(response.index());
     }
-    let first = answers[0];
-    assert_eq!(answers, [first, first, first + 1]);
+    let first = indexes[0];
+    assert_eq!(indexes, [first, first, first + 1]);
     for wrong in ["", "7", "7:1", "7:1:0:0", "7:-1:0", "a:1:0"] {
-        let name = ("X-Quorate-Request", wrong);
+        let request_id = ("X-Quorate-Request", wrong);
         let refused = client
-            .ask_with("PUT", hers, &[ROOT, name, form], "value=1")
+            .ask_with("PUT", alice_key, &[ROOT, request_id, form], "value=1")
             .await;
         assert_eq!(refused.status, 400, "{wrong}: {refused:?}");
     }
@@ -184,20 +190,20 @@ async fn an_idempotency_key_is_scoped_to_its_user() {
 async fn a_retry_is_recognized_after_authentication_is_enabled() {
     let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
-    people(&mut client).await;
+    create_users_and_roles(&mut client).await;
     let form = ("Content-Type", "application/x-www-form-urlencoded");
-    for name in [("Idempotency-Key", "mine"), ("X-Quorate-Request", "7:1:0")] {
-        let headers = [ALICE, name, form];
-        let mut answers = Vec::new();
-        for turned in ["PUT", "DELETE", "PUT"] {
+    for request_id in [("Idempotency-Key", "mine"), ("X-Quorate-Request", "7:1:0")] {
+        let headers = [ALICE, request_id, form];
+        let mut results = Vec::new();
+        for method in ["PUT", "DELETE", "PUT"] {
             let written = client
                 .ask_with("PUT", "/v2/keys/hers", &headers, "value=1")
                 .await;
-            answers.push((written.status, written.index()));
-            turn(&mut client, turned).await;
+            results.push((written.status, written.index()));
+            switch_auth(&mut client, method).await;
         }
-        assert_eq!(answers, [answers[0]; 3], "{name:?}");
-        turn(&mut client, "DELETE").await;
+        assert_eq!(results, [results[0]; 3], "{request_id:?}");
+        switch_auth(&mut client, "DELETE").await;
     }
     server.stop().await;
 }
@@ -210,7 +216,7 @@ async fn a_lagging_member_admits_no_revoked_user() {
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let mut at_leader = cluster.client(leader).await;
-    people(&mut at_leader).await;
+    create_users_and_roles(&mut at_leader).await;
     let mut writer = cluster.client(follower).await;
     let mut reader = cluster.client(follower).await;
     let before = writer.ask("PUT", "/v2/keys/k", "value=1").await;
@@ -219,16 +225,16 @@ async fn a_lagging_member_admits_no_revoked_user() {
         "no credentials are needed yet: {before:?}"
     );
 
-    cluster.put_to_sleep(follower).await;
-    turn(&mut at_leader, "PUT").await;
+    cluster.pause(follower).await;
+    switch_auth(&mut at_leader, "PUT").await;
     writer
         .send_request("PUT", "/v2/keys/k", &[], "value=2")
         .await;
     reader.send_request("GET", "/v2/keys/k", &[], "").await;
-    cluster.wake(follower);
+    cluster.resume(follower);
     for client in [&mut writer, &mut reader] {
-        let answer = client.answer(true).await;
-        assert_eq!(answer.status, 401, "{answer:?}");
+        let response = client.answer(true).await;
+        assert_eq!(response.status, 401, "{response:?}");
     }
     let after = at_leader.ask_with("GET", "/v2/keys/k", &[ROOT], "").await;
     assert!(after.body.contains("\"value\":\"1\""), "{after:?}");
@@ -237,47 +243,47 @@ async fn a_lagging_member_admits_no_revoked_user() {
 /// One client's writes: the times of each request and response, and the status.
 type WriteLog = Vec<(Instant, Instant, u16)>;
 
-async fn hammer(mut client: Client, stop: Arc<AtomicBool>) -> WriteLog {
+async fn write_until_stopped(mut client: Client, stop: Arc<AtomicBool>) -> WriteLog {
     let mut write_log = WriteLog::new();
     while !stop.load(Ordering::Relaxed) {
         let sent_at = Instant::now();
-        let answer = client.ask("PUT", "/v2/keys/k", "value=x").await;
-        write_log.push((sent_at, Instant::now(), answer.status));
+        let response = client.ask("PUT", "/v2/keys/k", "value=x").await;
+        write_log.push((sent_at, Instant::now(), response.status));
     }
     write_log
 }
 
 #[tokio::test]
-async fn users_begin_to_count_and_cease_to_while_clients_go_on() {
+async fn switching_auth_under_load_takes_effect_at_once() {
     let cluster = Cluster::start(3, &[]).await;
     let mut root = cluster.client(cluster.leader().await).await;
-    people(&mut root).await;
+    create_users_and_roles(&mut root).await;
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = Vec::new();
-    for position in [0, 0, 1, 1, 2, 2] {
-        let client = cluster.client(position).await;
-        clients.push(tokio::spawn(hammer(client, Arc::clone(&stop))));
+    for member in [0, 0, 1, 1, 2, 2] {
+        let client = cluster.client(member).await;
+        clients.push(tokio::spawn(write_until_stopped(client, Arc::clone(&stop))));
     }
     // Between the response to enabling and the request to disable, no guest write may succeed.
-    let mut closed = Vec::new();
-    let mut open = Vec::new();
+    let mut auth_on = Vec::new();
+    let mut auth_off = Vec::new();
     for _ in 0..5 {
-        turn(&mut root, "PUT").await;
+        switch_auth(&mut root, "PUT").await;
         let since = Instant::now();
         // Leave time for some of the guests' writes.
         for _ in 0..20 {
-            let answer = root
+            let response = root
                 .ask_with("PUT", "/v2/keys/other", &[ROOT], "value=y")
                 .await;
-            assert!(matches!(answer.status, 200 | 201), "{answer:?}");
+            assert!(matches!(response.status, 200 | 201), "{response:?}");
         }
-        closed.push((since, Instant::now()));
-        turn(&mut root, "DELETE").await;
+        auth_on.push((since, Instant::now()));
+        switch_auth(&mut root, "DELETE").await;
         let since = Instant::now();
         for _ in 0..20 {
             root.ask("PUT", "/v2/keys/other", "value=y").await;
         }
-        open.push((since, Instant::now()));
+        auth_off.push((since, Instant::now()));
     }
     stop.store(true, Ordering::Relaxed);
     let within = |spans: &[(Instant, Instant)], sent_at, received_at| {
@@ -285,25 +291,28 @@ async fn users_begin_to_count_and_cease_to_while_clients_go_on() {
             .iter()
             .any(|&(since, until)| since <= sent_at && received_at <= until)
     };
-    let (mut refused, mut done) = (0, 0);
+    let (mut refused, mut allowed) = (0, 0);
     for client in clients {
         for (sent_at, received_at, status) in client.await.expect("the task does not panic") {
             assert!(matches!(status, 200 | 201 | 401), "{status}");
-            if within(&closed, sent_at, received_at) {
-                assert_eq!(status, 401, "let in while users count");
+            if within(&auth_on, sent_at, received_at) {
+                assert_eq!(status, 401, "a guest wrote while authentication was on");
                 refused += 1;
             }
-            done += u32::from(within(&open, sent_at, received_at) && status != 401);
+            allowed += u32::from(within(&auth_off, sent_at, received_at) && status != 401);
         }
     }
-    assert!(refused > 0 && done > 0, "{refused} refused, {done} done");
+    assert!(
+        refused > 0 && allowed > 0,
+        "{refused} refused, {allowed} allowed"
+    );
 }
 
 /// Lets alice read `/hers`, which has no value yet.
 async fn start_with_reader() -> (TestServer, Client) {
     let server = TestServer::start(&[]).await;
     let mut root = server.client().await;
-    people(&mut root).await;
+    create_users_and_roles(&mut root).await;
     let grant = r#"{"role":"writer","grant":{"kv":{"read":["/hers"]}}}"#;
     as_root(&mut root, "PUT", "/v2/auth/roles/writer", grant).await;
     (server, root)
@@ -311,9 +320,9 @@ async fn start_with_reader() -> (TestServer, Client) {
 
 async fn rest_of_watch(watcher: &mut Client) -> String {
     let mut rest = String::new();
-    while let Some(piece) = watcher.piece().await {
-        assert!(!piece.contains("secret"), "{piece}");
-        rest += &piece;
+    while let Some(chunk) = watcher.piece().await {
+        assert!(!chunk.contains("secret"), "{chunk}");
+        rest += &chunk;
     }
     rest
 }
@@ -333,7 +342,7 @@ async fn a_watch_ends_when_its_user_loses_access() {
         ("PUT", "users/alice", r#"{"user":"alice","password":"new"}"#),
     ] {
         let (server, mut root) = start_with_reader().await;
-        turn(&mut root, "PUT").await;
+        switch_auth(&mut root, "PUT").await;
         let mut watchers = Vec::new();
         for (stream, accept) in [(false, "*/*"), (true, "*/*"), (false, "text/event-stream")] {
             let mut watcher = server.client().await;
@@ -367,7 +376,7 @@ async fn enabling_auth_ends_only_the_watches_that_it_forbids() {
     let (mut guest, mut alice) = (server.client().await, server.client().await);
     guest.open(watch).await;
     alice.open_with(watch, &[ALICE]).await;
-    turn(&mut root, "PUT").await;
+    switch_auth(&mut root, "PUT").await;
     assert!(
         rest_of_watch(&mut guest)
             .await

@@ -3,7 +3,7 @@
 use quorate_harness::Signal;
 
 use crate::support::client::Client;
-use crate::support::cluster::{Cluster, has, write};
+use crate::support::cluster::{Cluster, wait_for_value, write};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::{Process, check_refused, command};
 
@@ -20,20 +20,20 @@ async fn members_find_each_other_by_a_discovery_service() {
     let service = TestServer::start(&[]).await;
     let token = token(&service, 3).await;
     let flag = format!("--discovery={token}");
-    let mut cluster = Cluster::new(3, &[]).found_by(flag.clone());
+    let mut cluster = Cluster::new(3, &[]).with_bootstrap_flag(flag.clone());
     // Kill one member while it waits for the others, then restart it.
     cluster.run(0);
     cluster
-        .says(0, "waiting for other members to register")
+        .wait_for_log(0, "waiting for other members to register")
         .await;
     cluster.kill(0);
-    for position in 0..3 {
-        cluster.run(position);
+    for member in 0..3 {
+        cluster.run(member);
     }
     cluster.leader().await;
     write(&cluster, "together").await;
-    for position in 0..3 {
-        has(&cluster, position, "together").await;
+    for member in 0..3 {
+        wait_for_value(&cluster, member, "together").await;
     }
 
     let scratch = Scratch::new();
@@ -41,7 +41,7 @@ async fn members_find_each_other_by_a_discovery_service() {
     check_refused(&scratch.join("late"), &late, &[&token, "full"]);
     assert!(
         !scratch.join("late").exists(),
-        "who comes too late needs no directory"
+        "a member that finds the cluster full creates no data directory"
     );
 
     // With the default fallback, a member that finds the cluster full becomes a proxy.
@@ -59,7 +59,7 @@ async fn members_find_each_other_by_a_discovery_service() {
     assert_eq!(client.ask("GET", "/v2/keys/k", "").await.status, 200);
     cluster.kill(1);
     cluster.run(1);
-    has(&cluster, 1, "together").await;
+    wait_for_value(&cluster, 1, "together").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,60 +98,60 @@ async fn an_invalid_token_stops_the_member_at_once() {
 async fn a_member_that_waits_can_be_started_again_with_another_url() {
     let service = TestServer::start(&[]).await;
     let token = token(&service, 2).await;
-    let mut cluster = Cluster::new(2, &[]).found_by(format!("--discovery={token}"));
+    let mut cluster = Cluster::new(2, &[]).with_bootstrap_flag(format!("--discovery={token}"));
     let wrong = "--initial-advertise-peer-urls=http://127.0.0.1:1";
     cluster.set_flags(0, vec![wrong.to_owned()]);
     cluster.run(0);
     cluster
-        .says(0, "waiting for other members to register")
+        .wait_for_log(0, "waiting for other members to register")
         .await;
     cluster.kill(0);
     cluster.set_flags(0, Vec::new());
     cluster.run(0);
-    cluster.says(0, "discovery registration").await;
+    cluster.wait_for_log(0, "discovery registration").await;
     cluster.run(1);
     cluster.leader().await;
     assert!(!cluster.log(1).contains("discovery registration"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_members_of_one_name_do_not_both_come() {
+async fn a_second_member_with_the_same_name_is_refused() {
     let service = TestServer::start(&[]).await;
     let token = token(&service, 3).await;
-    let mut cluster = Cluster::new(1, &[]).found_by(format!("--discovery={token}"));
+    let mut cluster = Cluster::new(1, &[]).with_bootstrap_flag(format!("--discovery={token}"));
     cluster.run(0);
     cluster
-        .says(0, "waiting for other members to register")
+        .wait_for_log(0, "waiting for other members to register")
         .await;
     let scratch = Scratch::new();
-    let twin = [&*format!("--discovery={token}"), "--name=m0"];
+    let duplicate = [&*format!("--discovery={token}"), "--name=m0"];
     check_refused(
         &scratch.join("twin"),
-        &twin,
+        &duplicate,
         &["duplicate", "the name \"m0\""],
     );
 }
 
 #[tokio::test]
-async fn a_service_that_is_not_there_is_waited_for() {
+async fn a_member_waits_for_an_unreachable_discovery_service() {
     let scratch = Scratch::new();
     let data = scratch.join("service");
     let service = Process::start(&data, &[]);
     let address = service.address;
-    let made = Client::connect(address)
+    let created = Client::connect(address)
         .await
         .ask("GET", "/new?size=1", "")
         .await;
-    let path = made.body.strip_prefix("http://test").expect("a URL");
+    let path = created.body.strip_prefix("http://test").expect("a URL");
     let token = format!("http://{address}{path}");
-    service.end(Signal::TERM);
-    let mut cluster = Cluster::new(1, &[]).found_by(format!("--discovery={token}"));
+    service.signal_and_wait(Signal::TERM);
+    let mut cluster = Cluster::new(1, &[]).with_bootstrap_flag(format!("--discovery={token}"));
     cluster.run(0);
-    cluster.says(0, &format!("http://{address}")).await;
+    cluster.wait_for_log(0, &format!("http://{address}")).await;
     assert_eq!(
         cluster.stop(0).await,
         Some(0),
-        "it can be stopped meanwhile"
+        "the member can be stopped while it waits"
     );
     cluster.run(0);
     let listen = format!("--listen-client-urls=http://{address}");

@@ -1,4 +1,4 @@
-//! Large listings, the quota, and a new cluster's first index.
+//! Tests of large v2 listings, of the storage quota, and of a new cluster's first index.
 
 use quorate_harness::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -90,7 +90,7 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
             .status,
         201
     );
-    server.end(Signal::KILL);
+    server.signal_and_wait(Signal::KILL);
 
     let server = Process::start(&data, &["--quota-backend-bytes=10000"]);
     let mut client = Client::connect(server.address).await;

@@ -1,4 +1,5 @@
-//! Certificates that etcd accepts and web browsers would not, and the TLS flags for peers.
+//! Tests of certificate verification, which accepts what etcd accepts even where a web browser
+//! would not, and of the TLS flags for peers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,9 +18,9 @@ use rustls::{ClientConfig, SupportedProtocolVersion};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::auth::{as_root, people};
+use crate::auth::{as_root, create_users_and_roles};
 use crate::support::authority::Authority;
-use crate::support::caller::{Caller, Requests};
+use crate::support::caller::{HttpConnection, TlsClient};
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
@@ -81,7 +82,7 @@ async fn get(
         .connect(name, stream)
         .await
         .ok()?;
-    let (status, _) = Requests::over(stream)
+    let (status, _) = HttpConnection::handshake(stream)
         .await
         .ok()?
         .ask("GET", "")
@@ -213,9 +214,9 @@ fn a_crl_applies_to_its_signer_and_to_every_issuer_of_its_name() {
         params
     };
     let printable = || ca(DnValue::PrintableString("root".try_into().expect("ASCII")));
-    let [own, namesake] =
+    let [own, same_name] =
         [&own_key, &other_key].map(|key| ca("root".into()).self_signed(key).expect("a CA").pem());
-    let both = format!("{own}{namesake}");
+    let both = format!("{own}{same_name}");
     let mut leaf = CertificateParams::new(["localhost".to_owned()]).expect("a name");
     leaf.serial_number = Some(7.into());
     let leaf = leaf.signed_by(&key, &Issuer::new(ca("root".into()), &own_key));
@@ -246,7 +247,7 @@ fn a_crl_applies_to_its_signer_and_to_every_issuer_of_its_name() {
     }
 }
 
-/// A list in PEM that revokes one serial number.
+/// A CRL in PEM that revokes one serial number.
 fn revocation_list(serial: u64, issuer: &Issuer<'_, impl SigningKey>) -> String {
     let list = CertificateRevocationListParams {
         this_update: date_time_ymd(2001, 1, 1),
@@ -271,12 +272,12 @@ async fn certificates_stay_revoked_after_their_cas_key_is_replaced() {
     let with_serial = |ca: &Authority, serial: u64| {
         ca.sign("alice", |params| params.serial_number = Some(serial.into()))
     };
-    // The new key may also vouch for the old one, which is then an intermediate.
+    // The new key may also cross-sign the old one, which is then an intermediate CA.
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "root");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let bridge = params.signed_by(old.0.key(), &new.0).expect("a CA").pem();
-    for (trusted, intermediates) in [(old.pem() + &new.pem(), ""), (new.pem(), &*bridge)] {
+    let cross_signed = params.signed_by(old.0.key(), &new.0).expect("a CA").pem();
+    for (trusted, intermediates) in [(old.pem() + &new.pem(), ""), (new.pem(), &*cross_signed)] {
         let scratch = Scratch::new();
         let (cert, key) = new.sign("server", |_| {});
         let files = [
@@ -293,10 +294,16 @@ async fn certificates_stay_revoked_after_their_cas_key_is_replaced() {
         let server = Process::start(&scratch.join("data"), &borrowed(&flags));
         for (ca, serial, is_admitted) in [(&old, 7, false), (&new, 7, false), (&old, 8, true)] {
             let (cert, key) = with_serial(ca, serial);
-            let caller = Caller::new(&new.pem()).with((cert + intermediates, key));
+            let tls_client =
+                TlsClient::new(&new.pem()).with_certificate((cert + intermediates, key));
             let request = async {
-                let stream = caller.connect(server.address).await.ok()?;
-                Requests::over(stream).await.ok()?.ask("GET", "").await.ok()
+                let stream = tls_client.connect(server.address).await.ok()?;
+                HttpConnection::handshake(stream)
+                    .await
+                    .ok()?
+                    .ask("GET", "")
+                    .await
+                    .ok()
             };
             assert_eq!(request.await.is_some(), is_admitted, "serial {serial}");
         }
@@ -309,7 +316,7 @@ fn a_crl_that_matches_no_ca_is_logged() {
         let crl = format!("--client-crl-file={}", path(list));
         let scratch = Scratch::new();
         let flags = flags("", "leaf", "ca", &[BOTH, &crl]);
-        let (_server, log) = Process::start_with_flags(&scratch.join("data"), &borrowed(&flags));
+        let (_server, log) = Process::start_capturing_log(&scratch.join("data"), &borrowed(&flags));
         assert_eq!(log.contains("matches no trusted CA"), is_logged, "{log}");
     }
 }
@@ -377,7 +384,7 @@ fn restrictions_on_trusted_and_intermediate_cas_are_enforced_and_named() {
 }
 
 #[test]
-fn the_search_ends_among_cas_that_all_sign_each_other() {
+fn chain_building_terminates_if_all_cas_sign_each_other() {
     let key = KeyPair::generate().expect("a key");
     let chain = (0..40).map(|number| {
         let mut params = CertificateParams::new([format!("ca{number}")]).expect("a name");
@@ -485,8 +492,8 @@ async fn handshakes_work_with_version_1_and_p521_and_need_the_private_key() {
             );
         }
     }
-    server.says("the private key does not match");
-    server.says("the certificate is revoked");
+    server.wait_for_log("the private key does not match");
+    server.wait_for_log("the certificate is revoked");
     assert!(file("v1").with_key(&file("v1")).is_ok());
     assert!(file("v1").with_key(&file("leaf")).is_err());
 }
@@ -496,7 +503,7 @@ async fn the_last_common_name_is_the_user() {
     let flags = flags("", "leaf", "ca", &[BOTH, "--client-cert-auth"]);
     let server = TestServer::start(&borrowed(&flags)).await;
     let mut root = server.client().await;
-    people(&mut root).await;
+    create_users_and_roles(&mut root).await;
     as_root(&mut root, "PUT", "/v2/auth/enable", "").await;
     let pair = ("two-names", "two-names");
     assert_eq!(get(server.address, pair, &TLS13).await, Some(401));
@@ -521,7 +528,7 @@ async fn tls_versions_can_be_restricted() {
 }
 
 fn two_members(flags: &[String]) -> Cluster {
-    let mut cluster = Cluster::new(2, &[]).secured();
+    let mut cluster = Cluster::new(2, &[]).with_https_peers();
     for member in 0..2 {
         cluster.set_flags(member, flags.to_vec());
         cluster.run(member);
@@ -568,7 +575,7 @@ async fn refused_peers_are_logged_with_the_cause() {
         ("self-signed", "", "not itself trusted"),
     ] {
         let cluster = two_members(&flags("peer-", cert, "ca", &[flag]));
-        cluster.logs(0, 0, cause).await;
+        cluster.wait_for_log_since(0, 0, cause).await;
         let log = cluster.log(0);
         assert_eq!(log.contains("common name"), cert == "two-names", "{log}");
         assert!(!log.contains("serving clients"), "{log}");

@@ -16,9 +16,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::auth::{as_root, people};
+use crate::auth::{as_root, create_users_and_roles};
 use crate::support::authority::{Authority, Pair, replace};
-use crate::support::caller::{Caller, Requests, certificates, shown};
+use crate::support::caller::{HttpConnection, TlsClient, certificates, server_certificate};
 use crate::support::client::Client;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::{Process, check_refused};
@@ -39,7 +39,7 @@ impl Files {
             scratch: Scratch::new(),
         };
         files.replace("ca", &files.authority.pem());
-        files.give(&files.authority.sign("server", |_| {}));
+        files.install(&files.authority.sign("server", |_| {}));
         files
     }
 
@@ -51,7 +51,7 @@ impl Files {
         replace(&self.path(name), text);
     }
 
-    fn give(&self, (cert, key): &Pair) {
+    fn install(&self, (cert, key): &Pair) {
         self.replace("key", key);
         self.replace("cert", cert);
     }
@@ -73,8 +73,8 @@ impl Files {
         TestServer::start(&flags).await
     }
 
-    fn caller(&self) -> Caller {
-        Caller::new(&self.authority.pem())
+    fn tls_client(&self) -> TlsClient {
+        TlsClient::new(&self.authority.pem())
     }
 }
 
@@ -85,9 +85,13 @@ async fn http_and_https_share_a_port() {
     assert_eq!(server.addresses.len(), 1, "one URL in two schemes");
     let plain = server.ask("PUT", "/v2/keys/a", "value=plain").await;
     assert_eq!(plain.status, 201);
-    let stream = files.caller().connect(server.address).await.expect("TLS");
-    let mut requests = Requests::over(stream).await.expect("HTTP");
-    let (status, body) = requests.ask("GET", "").await.expect("an answer");
+    let stream = files
+        .tls_client()
+        .connect(server.address)
+        .await
+        .expect("TLS");
+    let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+    let (status, body) = connection.ask("GET", "").await.expect("an answer");
     assert_eq!(status, 200);
     assert!(body.contains("\"value\":\"plain\""), "{body}");
     server.stop().await;
@@ -99,42 +103,46 @@ async fn a_port_serves_only_the_scheme_of_its_urls() {
     let secure = files.serve(&[HTTPS]).await;
     for method in ["GET", "PUT"] {
         let mut client = secure.client().await;
-        let answer = client.ask(method, "/v2/keys/a", "value=x").await;
-        assert_eq!(answer.status, 400);
-        assert!(answer.body.contains("https://"), "{}", answer.body);
+        let response = client.ask(method, "/v2/keys/a", "value=x").await;
+        assert_eq!(response.status, 400);
+        assert!(response.body.contains("https://"), "{}", response.body);
         assert!(client.is_closed().await);
     }
-    let stream = files.caller().connect(secure.address).await.expect("TLS");
-    let mut requests = Requests::over(stream).await.expect("HTTP");
-    let (status, _) = requests.ask("GET", "").await.expect("an answer");
+    let stream = files
+        .tls_client()
+        .connect(secure.address)
+        .await
+        .expect("TLS");
+    let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+    let (status, _) = connection.ask("GET", "").await.expect("an answer");
     assert_eq!(status, 404, "nothing was written without TLS");
 
     let plain = files.serve(&[]).await;
-    let spoken = files.caller().connect(plain.address).await;
-    assert!(spoken.is_err(), "TLS works on a plaintext port");
+    let handshake = files.tls_client().connect(plain.address).await;
+    assert!(handshake.is_err(), "TLS works on a plaintext port");
     assert_eq!(plain.ask("GET", "/v2/keys/a", "").await.status, 404);
 }
 
 #[tokio::test]
-async fn each_version_of_tls_carries_each_version_of_http() {
+async fn every_http_version_works_over_every_tls_version() {
     let files = Files::new();
     let server = files.serve(&[HTTPS]).await;
     for version in [&TLS12, &TLS13] {
         for protocols in [&[][..], &["http/1.1"], &["http/1.1", "h2"]] {
-            let mut caller = files.caller();
-            caller.version = version;
-            caller.protocols = protocols.iter().map(|p| p.as_bytes().to_vec()).collect();
-            let stream = caller.connect(server.address).await.expect("TLS");
+            let mut tls_client = files.tls_client();
+            tls_client.version = version;
+            tls_client.protocols = protocols.iter().map(|p| p.as_bytes().to_vec()).collect();
+            let stream = tls_client.connect(server.address).await.expect("TLS");
             let session = stream.get_ref().1;
             assert_eq!(session.protocol_version(), Some(version.version));
-            let mut requests = Requests::over(stream).await.expect("HTTP");
-            let is_two = matches!(requests, Requests::Two(_));
-            assert_eq!(is_two, protocols.contains(&"h2"), "{protocols:?}");
+            let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+            let is_http2 = matches!(connection, HttpConnection::Http2(_));
+            assert_eq!(is_http2, protocols.contains(&"h2"), "{protocols:?}");
             // Larger than a TLS record and than the flow-control window.
             let form = format!("value={}", "x".repeat(1 << 20));
-            let (status, written) = requests.ask("PUT", &form).await.expect("an answer");
+            let (status, written) = connection.ask("PUT", &form).await.expect("an answer");
             assert!(status.is_success(), "{written}");
-            let (status, read) = requests.ask("GET", "").await.expect("an answer");
+            let (status, read) = connection.ask("GET", "").await.expect("an answer");
             assert_eq!(status, 200);
             assert!(read.contains(&form[6..]), "{version:?} {protocols:?}");
         }
@@ -149,14 +157,14 @@ async fn a_required_client_certificate_must_be_valid() {
         files.flag("trusted-ca-file", "ca"),
         files.flag("client-crl-file", "list"),
     );
-    let thief = 7;
+    let revoked_serial = 7;
     let revoked = CertificateRevocationListParams {
         this_update: date_time_ymd(2001, 1, 1),
         next_update: date_time_ymd(2002, 1, 1),
         crl_number: SerialNumber::from(1),
         issuing_distribution_point: None,
         revoked_certs: vec![RevokedCertParams {
-            serial_number: SerialNumber::from(thief),
+            serial_number: SerialNumber::from(revoked_serial),
             revocation_time: date_time_ymd(2001, 1, 1),
             reason_code: None,
             invalidity_date: None,
@@ -171,38 +179,42 @@ async fn a_required_client_certificate_must_be_valid() {
         .await;
 
     let sign = |change: fn(&mut CertificateParams)| files.authority.sign("client", change);
-    let unknown_peers = Authority::new("strangers");
-    let past: fn(&mut CertificateParams) = |params| {
+    let untrusted_ca = Authority::new("strangers");
+    let expired: fn(&mut CertificateParams) = |params| {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);
     };
-    let future: fn(&mut CertificateParams) = |params| params.not_before = date_time_ymd(3000, 1, 1);
+    let not_yet_valid: fn(&mut CertificateParams) =
+        |params| params.not_before = date_time_ymd(3000, 1, 1);
     let stolen: fn(&mut CertificateParams) = |params| {
         params.serial_number = Some(SerialNumber::from(7));
     };
-    let elsewhere: fn(&mut CertificateParams) = |params| params.subject_alt_names.truncate(1);
+    let wrong_host: fn(&mut CertificateParams) = |params| params.subject_alt_names.truncate(1);
     for version in [&TLS12, &TLS13] {
         for (pair, expected) in [
             (None, AlertDescription::CertificateRequired),
             (
-                Some(unknown_peers.sign("client", |_| {})),
+                Some(untrusted_ca.sign("client", |_| {})),
                 AlertDescription::UnknownCA,
             ),
-            (Some(sign(past)), AlertDescription::CertificateExpired),
-            (Some(sign(future)), AlertDescription::CertificateExpired),
+            (Some(sign(expired)), AlertDescription::CertificateExpired),
+            (
+                Some(sign(not_yet_valid)),
+                AlertDescription::CertificateExpired,
+            ),
             (Some(sign(stolen)), AlertDescription::CertificateRevoked),
-            (Some(sign(elsewhere)), AlertDescription::BadCertificate),
+            (Some(sign(wrong_host)), AlertDescription::BadCertificate),
         ] {
-            let mut caller = files.caller();
-            caller.version = version;
-            caller.pair = pair;
-            assert_eq!(caller.refused(server.address).await, expected);
+            let mut tls_client = files.tls_client();
+            tls_client.version = version;
+            tls_client.pair = pair;
+            assert_eq!(tls_client.expect_alert(server.address).await, expected);
         }
-        let mut caller = files.caller().with(sign(|_| {}));
-        caller.version = version;
-        let stream = caller.connect(server.address).await.expect("TLS");
-        let mut requests = Requests::over(stream).await.expect("HTTP");
-        let (status, _) = requests.ask("GET", "").await.expect("an answer");
+        let mut tls_client = files.tls_client().with_certificate(sign(|_| {}));
+        tls_client.version = version;
+        let stream = tls_client.connect(server.address).await.expect("TLS");
+        let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+        let (status, _) = connection.ask("GET", "").await.expect("an answer");
         assert_eq!(status, 404);
     }
 }
@@ -213,20 +225,22 @@ async fn the_common_name_is_the_user_without_other_credentials() {
     let ca = files.flag("trusted-ca-file", "ca");
     let server = files.serve(&[BOTH, "--client-cert-auth", &ca]).await;
     let mut root = server.client().await;
-    people(&mut root).await;
-    let hers = r#"{"role":"writer","grant":{"kv":{"write":["/a"]}}}"#;
-    let granted = as_root(&mut root, "PUT", "/v2/auth/roles/writer", hers).await;
+    create_users_and_roles(&mut root).await;
+    let grant = r#"{"role":"writer","grant":{"kv":{"write":["/a"]}}}"#;
+    let granted = as_root(&mut root, "PUT", "/v2/auth/roles/writer", grant).await;
     assert_eq!(granted.status, 200, "{granted:?}");
     as_root(&mut root, "PUT", "/v2/auth/enable", "").await;
     for (name, expected) in [("alice", 201), ("nobody", 401), ("root", 200)] {
-        let caller = files.caller().with(files.authority.sign(name, |_| {}));
-        let stream = caller.connect(server.address).await.expect("TLS");
-        let mut requests = Requests::over(stream).await.expect("HTTP");
-        let (status, body) = requests.ask("PUT", "value=x").await.expect("an answer");
+        let tls_client = files
+            .tls_client()
+            .with_certificate(files.authority.sign(name, |_| {}));
+        let stream = tls_client.connect(server.address).await.expect("TLS");
+        let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+        let (status, body) = connection.ask("PUT", "value=x").await.expect("an answer");
         assert_eq!(status, expected, "{name}: {body}");
         // With `Via`, the certificate is a proxy's and does not identify the user.
         let via = ("Via", "1.1 somebody");
-        let (status, body) = requests
+        let (status, body) = connection
             .ask_with(via, "PUT", "value=x")
             .await
             .expect("an answer");
@@ -239,33 +253,37 @@ async fn the_common_name_is_the_user_without_other_credentials() {
 /// Counts successful and failed requests.
 #[derive(Default)]
 struct Load {
-    answers: AtomicU64,
+    successes: AtomicU64,
     failures: AtomicU64,
 }
 
 impl Load {
     /// Writes until `end` is set, on one connection or, if `reconnects`, on a new one each time.
-    async fn ask_on(
+    async fn write_until(
         &self,
-        caller: Caller,
+        tls_client: TlsClient,
         to: SocketAddr,
         reconnects: bool,
         end: watch::Receiver<bool>,
     ) {
-        let mut kept = None;
+        let mut connection = None;
         while !*end.borrow() {
-            let asked = async {
-                if reconnects || kept.is_none() {
-                    let stream = caller.connect(to).await.map_err(|e| e.to_string())?;
-                    kept = Some(Requests::over(stream).await.map_err(|e| e.to_string())?);
+            let attempt = async {
+                if reconnects || connection.is_none() {
+                    let stream = tls_client.connect(to).await.map_err(|e| e.to_string())?;
+                    connection = Some(
+                        HttpConnection::handshake(stream)
+                            .await
+                            .map_err(|e| e.to_string())?,
+                    );
                 }
-                let requests = kept.as_mut().expect("just made");
-                let answer = requests.ask("PUT", "value=x").await;
-                answer.map_err(|e| e.to_string())
+                let requests = connection.as_mut().expect("just made");
+                let response = requests.ask("PUT", "value=x").await;
+                response.map_err(|e| e.to_string())
             };
-            let answered = matches!(asked.await, Ok((status, _)) if status.is_success());
-            let counter = if answered {
-                &self.answers
+            let succeeded = matches!(attempt.await, Ok((status, _)) if status.is_success());
+            let counter = if succeeded {
+                &self.successes
             } else {
                 &self.failures
             };
@@ -274,9 +292,9 @@ impl Load {
     }
 
     /// Waits for `count` more successful requests.
-    async fn further(&self, count: u64) {
-        let until = self.answers.load(Ordering::Relaxed) + count;
-        while self.answers.load(Ordering::Relaxed) < until {
+    async fn wait_for_successes(&self, count: u64) {
+        let until = self.successes.load(Ordering::Relaxed) + count;
+        while self.successes.load(Ordering::Relaxed) < until {
             tokio::task::yield_now().await;
         }
     }
@@ -296,33 +314,34 @@ async fn certificates_are_replaced_without_a_failed_request() {
         ("h2", false),
         ("h2", true),
     ] {
-        let mut caller = files.caller();
-        caller.protocols = vec![protocol.as_bytes().to_vec()];
+        let mut tls_client = files.tls_client();
+        tls_client.protocols = vec![protocol.as_bytes().to_vec()];
         let (load, ended) = (Arc::clone(&load), ended.clone());
         workers.push(tokio::spawn(async move {
-            load.ask_on(caller, address, reconnects, ended).await;
+            load.write_until(tls_client, address, reconnects, ended)
+                .await;
         }));
     }
-    load.further(100).await;
+    load.wait_for_successes(100).await;
     for _ in 0..3 {
         let pair = files.authority.sign("server", |_| {});
-        files.give(&pair);
+        files.install(&pair);
         let new = certificates(&pair.0)[0].to_vec();
         // Each poll awaits a handshake, so this loop does not spin.
-        while shown(&files.caller().connect(address).await.expect("TLS")) != new {}
-        load.further(100).await;
+        while server_certificate(&files.tls_client().connect(address).await.expect("TLS")) != new {}
+        load.wait_for_successes(100).await;
     }
     end.send_replace(true);
     for worker in workers {
         worker.await.expect("no panic");
     }
     let failures = load.failures.load(Ordering::Relaxed);
-    assert_eq!(failures, 0, "beside {:?}", load.answers);
+    assert_eq!(failures, 0, "with {:?} successes", load.successes);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn localhost_is_every_loopback_address_with_tls_too() {
+async fn https_on_localhost_listens_on_every_loopback_address() {
     let files = Files::new();
     let server = files
         .serve(&["--listen-client-urls=https://localhost:0"])
@@ -330,16 +349,16 @@ async fn localhost_is_every_loopback_address_with_tls_too() {
     assert!(server.addresses.iter().any(SocketAddr::is_ipv4));
     for &address in &server.addresses {
         assert!(address.ip().is_loopback());
-        let stream = files.caller().connect(address).await.expect("TLS");
-        let mut requests = Requests::over(stream).await.expect("HTTP");
-        let (status, _) = requests.ask("GET", "").await.expect("an answer");
+        let stream = files.tls_client().connect(address).await.expect("TLS");
+        let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+        let (status, _) = connection.ask("GET", "").await.expect("an answer");
         assert_eq!(status, 404);
     }
 }
 
 /// Tokio's paused clock skips idle time, so the timeouts cost no real time.
 #[tokio::test(start_paused = true)]
-async fn a_handshake_that_never_ends_is_cut_off() {
+async fn an_unfinished_handshake_times_out() {
     let files = Files::new();
     let server = files.serve(&[BOTH]).await;
     for sent in [
@@ -348,57 +367,60 @@ async fn a_handshake_that_never_ends_is_cut_off() {
         &[22, 3, 1, 0, 5, 1, 0, 0, 200, 3],
     ] {
         let mut stream = TcpStream::connect(server.address).await.expect("a server");
-        stream.write_all(sent).await.expect("room");
-        let mut answer = Vec::new();
+        stream.write_all(sent).await.expect("the write succeeds");
+        let mut response = Vec::new();
         // The connection may be reset, because the server closes it with unread data.
-        let _ = stream.read_to_end(&mut answer).await;
+        let _ = stream.read_to_end(&mut response).await;
     }
     // A client that completes the handshake and then stays silent is also disconnected.
     for protocol in ["http/1.1", "h2"] {
-        let mut caller = files.caller();
-        caller.protocols = vec![protocol.as_bytes().to_vec()];
-        let mut stream = caller.connect(server.address).await.expect("TLS");
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
+        let mut tls_client = files.tls_client();
+        tls_client.protocols = vec![protocol.as_bytes().to_vec()];
+        let mut stream = tls_client.connect(server.address).await.expect("TLS");
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response).await;
     }
 }
 
 #[tokio::test]
-async fn broken_files_change_nothing_and_are_named_once() {
+async fn a_failed_reload_keeps_the_old_certificate_and_is_logged_once() {
     let files = Files::new();
     let flags = files.flags(&[HTTPS]);
     let flags: Vec<_> = flags.iter().map(String::as_str).collect();
     let mut server = Process::start(&files.path("data"), &flags);
     let address = server.address;
-    let shows = async || {
-        let stream = files.caller().connect(address).await.expect("TLS");
-        shown(&stream)
+    let served_certificate = async || {
+        let stream = files.tls_client().connect(address).await.expect("TLS");
+        server_certificate(&stream)
     };
-    let old = shows().await;
+    let old = served_certificate().await;
     let pair = files.authority.sign("server", |_| {});
     let half = &pair.0[..pair.0.len() / 2];
     files.replace("cert", half);
     server.signal(Signal::HUP);
-    let logged = server.says("are not usable");
+    let logged = server.wait_for_log("are not usable");
     assert!(
         logged.contains(&files.path("cert").display().to_string()),
         "{logged}"
     );
-    assert_eq!(shows().await, old);
+    assert_eq!(served_certificate().await, old);
     // The new certificate is complete, but its key is not in place yet.
     files.replace("cert", &pair.0);
     server.signal(Signal::HUP);
-    let logged = server.says("are not usable");
+    let logged = server.wait_for_log("are not usable");
     assert!(
         logged.contains("not the key of the certificate"),
         "{logged}"
     );
-    assert_eq!(shows().await, old);
+    assert_eq!(served_certificate().await, old);
     files.replace("key", &pair.1);
     server.signal(Signal::HUP);
-    server.says("new connections use them");
-    assert_eq!(shows().await, certificates(&pair.0)[0].to_vec());
-    let (status, rest) = server.end(Signal::TERM);
+    server.wait_for_log("new connections use them");
+    assert_eq!(
+        served_certificate().await,
+        certificates(&pair.0)[0].to_vec()
+    );
+    let (status, rest) = server.signal_and_wait(Signal::TERM);
     assert_eq!(status, Some(0));
     assert!(!rest.contains("are not usable"), "{rest}");
 }
@@ -411,48 +433,51 @@ async fn a_refused_client_is_logged_once_with_the_reason() {
     let flags: Vec<_> = flags.iter().map(String::as_str).collect();
     let mut server = Process::start(&files.path("data"), &flags);
     for _ in 0..3 {
-        files.caller().refused(server.address).await;
+        files.tls_client().expect_alert(server.address).await;
     }
-    server.says("sent no certificate");
+    server.wait_for_log("sent no certificate");
     // The certificate is for localhost, but this client expects another name.
-    let mut caller = files.caller();
-    caller.host = "etcd.example";
-    assert!(caller.connect(server.address).await.is_err());
-    let logged = server.says("rejected this server");
+    let mut tls_client = files.tls_client();
+    tls_client.host = "etcd.example";
+    assert!(tls_client.connect(server.address).await.is_err());
+    let logged = server.wait_for_log("rejected this server");
     assert!(
         logged.contains("etcd.example") && logged.contains("localhost"),
         "{logged}"
     );
-    let (_, rest) = server.end(Signal::TERM);
+    let (_, rest) = server.signal_and_wait(Signal::TERM);
     assert!(!rest.contains("sent no certificate"), "{rest}");
 }
 
 #[tokio::test]
-async fn a_certificate_of_its_own_is_kept_between_starts() {
+async fn the_auto_tls_certificate_survives_a_restart() {
     let scratch = Scratch::new();
     let data = scratch.join("data");
-    let mut kept = None;
+    let mut first_certificate = None;
     for _ in 0..2 {
         let server = Process::start(&data, &[HTTPS, "--auto-tls"]);
         let cert = data.join("fixtures/client/cert.pem");
         let cert = std::fs::read_to_string(cert).expect("a certificate");
-        let stream = Caller::new(&cert)
+        let stream = TlsClient::new(&cert)
             .connect(server.address)
             .await
             .expect("TLS");
-        assert_eq!(*kept.get_or_insert_with(|| shown(&stream)), shown(&stream));
-        assert_eq!(server.end(Signal::TERM).0, Some(0));
+        assert_eq!(
+            *first_certificate.get_or_insert_with(|| server_certificate(&stream)),
+            server_certificate(&stream)
+        );
+        assert_eq!(server.signal_and_wait(Signal::TERM).0, Some(0));
     }
 }
 
 #[tokio::test]
-async fn files_that_cannot_be_served_are_named_at_the_start() {
+async fn unusable_tls_files_are_reported_at_startup() {
     let files = Files::new();
     let data = files.path("data");
     let flags = files.flags(&[HTTPS]);
     let flags: Vec<_> = flags.iter().map(String::as_str).collect();
     let check = |name: &str, text: &str, why: &str| {
-        files.give(&files.authority.sign("server", |_| {}));
+        files.install(&files.authority.sign("server", |_| {}));
         files.replace(name, text);
         let path = files.path(name).display().to_string();
         check_refused(&data, &flags, &[&path, why]);
@@ -464,37 +489,37 @@ async fn files_that_cannot_be_served_are_named_at_the_start() {
     let list = files.flag("client-crl-file", "ca");
     let ca = files.flag("trusted-ca-file", "ca");
     let with_list = [&flags[..], &[&list, &ca]].concat();
-    files.give(&files.authority.sign("server", |_| {}));
+    files.install(&files.authority.sign("server", |_| {}));
     let path = files.path("ca").display().to_string();
     check_refused(
         &data,
         &with_list,
         &[&path, "not a certificate revocation list"],
     );
-    assert!(!data.exists(), "nothing was made");
+    assert!(!data.exists(), "no data directory was created");
 
     // Some clients accept these certificates, so they are served with a warning.
-    let past = |params: &mut CertificateParams| {
+    let expired = |params: &mut CertificateParams| {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);
     };
-    let nameless = |params: &mut CertificateParams| params.subject_alt_names.clear();
-    let elsewhere = |params: &mut CertificateParams| params.subject_alt_names.truncate(1);
+    let no_host = |params: &mut CertificateParams| params.subject_alt_names.clear();
+    let wrong_host = |params: &mut CertificateParams| params.subject_alt_names.truncate(1);
     for (pair, expected_text) in [
-        (files.authority.sign("server", past), "renew it"),
+        (files.authority.sign("server", expired), "renew it"),
         (
-            files.authority.sign("server", nameless),
+            files.authority.sign("server", no_host),
             "no subject alternative names",
         ),
         (
-            files.authority.sign("server", elsewhere),
+            files.authority.sign("server", wrong_host),
             "does not cover a host",
         ),
     ] {
-        files.give(&pair);
-        let told = "--advertise-client-urls=https://localhost:2379";
-        let flags = [&flags[..], &[told]].concat();
-        let (server, logged) = Process::start_with_flags(&data, &flags);
+        files.install(&pair);
+        let advertise = "--advertise-client-urls=https://localhost:2379";
+        let flags = [&flags[..], &[advertise]].concat();
+        let (server, logged) = Process::start_capturing_log(&data, &flags);
         assert!(logged.contains(expected_text), "{logged}");
         let mut client = Client::connect(server.address).await;
         assert_eq!(client.ask("GET", "/v2/keys/a", "").await.status, 400);

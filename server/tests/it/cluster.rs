@@ -3,31 +3,31 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::support::cluster::{Cluster, TIMEOUT, has, write};
+use crate::support::cluster::{Cluster, TIMEOUT, wait_for_value, write};
 
 #[tokio::test]
 async fn three_processes_are_one_cluster() {
     let mut cluster = Cluster::start(3, &[]).await;
     write(&cluster, "one").await;
-    for position in 0..3 {
-        let age = has(&cluster, position, "one").await;
+    for member in 0..3 {
+        let age = wait_for_value(&cluster, member, "one").await;
         assert!(u128::from(age) < TIMEOUT.as_millis());
-        let answer = cluster.ask(position, "GET", "/v2/members", "").await;
-        let found: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
+        let response = cluster.ask(member, "GET", "/v2/members", "").await;
+        let found: serde_json::Value = serde_json::from_str(&response.body).expect("JSON");
         let found = found["members"].as_array().expect("members");
         let urls: BTreeSet<_> = found.iter().map(|m| m["peerURLs"][0].as_str()).collect();
-        let peers = (0..3).map(|position| format!("http://{}", cluster.peers(position)));
+        let peers = (0..3).map(|member| format!("http://{}", cluster.peer_address(member)));
         let peers: Vec<_> = peers.collect();
         assert_eq!(urls, peers.iter().map(|url| Some(url.as_str())).collect());
     }
     let leader = cluster.leader().await;
-    let answer = cluster.ask(leader, "GET", "/v2/stats/leader", "").await;
-    let stats: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
+    let response = cluster.ask(leader, "GET", "/v2/stats/leader", "").await;
+    let stats: serde_json::Value = serde_json::from_str(&response.body).expect("JSON");
     assert_eq!(stats["followers"].as_object().expect("followers").len(), 2);
-    for (position, rate) in [(leader, "sendPkgRate"), ((leader + 1) % 3, "recvPkgRate")] {
+    for (member, rate) in [(leader, "sendPkgRate"), ((leader + 1) % 3, "recvPkgRate")] {
         let probe = || async {
-            let answer = cluster.ask(position, "GET", "/v2/stats/self", "").await;
-            answer.body.contains(rate).then_some(())
+            let response = cluster.ask(member, "GET", "/v2/stats/self", "").await;
+            response.body.contains(rate).then_some(())
         };
         cluster.until(rate, probe).await;
     }
@@ -37,18 +37,18 @@ async fn three_processes_are_one_cluster() {
     cluster.kill(follower);
     write(&cluster, "two").await;
     cluster.run(follower);
-    has(&cluster, follower, "two").await;
+    wait_for_value(&cluster, follower, "two").await;
     let leader = cluster.leader().await;
     cluster.kill(leader);
     write(&cluster, "three").await;
     cluster.run(leader);
-    has(&cluster, leader, "three").await;
-    for position in 0..3 {
+    wait_for_value(&cluster, leader, "three").await;
+    for member in 0..3 {
         assert_eq!(
-            cluster.stop(position).await,
+            cluster.stop(member).await,
             Some(0),
             "{}",
-            cluster.log(position)
+            cluster.log(member)
         );
     }
 }
@@ -57,8 +57,11 @@ async fn three_processes_are_one_cluster() {
 async fn a_bootstrapping_member_names_missing_peers_and_can_be_stopped() {
     let mut cluster = Cluster::new(3, &["--log-format=json"]);
     cluster.run(1);
-    cluster.says(1, "waiting for m0, m2").await;
+    cluster.wait_for_log(1, "waiting for m0, m2").await;
     let sent_at = Instant::now();
     assert_eq!(cluster.stop(1).await, Some(0), "{}", cluster.log(1));
-    assert!(sent_at.elapsed() < Duration::from_secs(2), "at once");
+    assert!(
+        sent_at.elapsed() < Duration::from_secs(2),
+        "the member stops promptly"
+    );
 }

@@ -12,9 +12,9 @@ use crate::support::blocking::{Response, ask};
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
 
-/// What a writer knows of one of its keys.
+/// The outcomes of a writer's requests for one key.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct KeyRecord {
     /// The value and index of the last acknowledged write.
     acknowledged: Option<(String, u64)>,
     /// Later writes whose outcome is unknown.
@@ -29,7 +29,7 @@ fn acknowledged_writes_survive_sigkill() {
     let seconds = std::env::var("QUORATE_CRASH_SECONDS")
         .ok()
         .and_then(|text| text.parse().ok());
-    let length = Duration::from_secs(seconds.unwrap_or(4));
+    let duration = Duration::from_secs(seconds.unwrap_or(4));
     let pause = if seconds.is_some() {
         Duration::from_secs(2)
     } else {
@@ -50,37 +50,37 @@ fn acknowledged_writes_survive_sigkill() {
         })
         .collect();
 
-    let end = Instant::now() + length;
+    let end = Instant::now() + duration;
     let mut kills = 0;
     while Instant::now() < end || kills < 3 {
-        std::thread::park_timeout(pause); // the load runs on; this is its length, not a wait
-        server.end(Signal::KILL);
+        std::thread::park_timeout(pause); // sets how long the load runs; waits for no condition
+        server.signal_and_wait(Signal::KILL);
         server = Process::start(&data, &[]);
         *client.address.lock().expect("the lock is not poisoned") = server.address;
         kills += 1;
     }
     stop.store(true, Ordering::SeqCst);
-    let known: Vec<_> = writers
+    let records: Vec<_> = writers
         .into_iter()
         .map(|writer| writer.join().expect("a writer panicked"))
         .collect();
-    server.end(Signal::KILL);
+    server.signal_and_wait(Signal::KILL);
     let server = Process::start(&data, &[]);
     *client.address.lock().expect("the lock is not poisoned") = server.address;
 
     let mut checked = 0;
-    for (writer, keys) in known.iter().enumerate() {
-        for (key, known) in keys {
-            checked += usize::from(known.acknowledged.is_some());
+    for (writer, keys) in records.iter().enumerate() {
+        for (key, record) in keys {
+            checked += usize::from(record.acknowledged.is_some());
             check(
                 &client.request("GET", &format!("/v2/keys/w{writer}/{key}"), ""),
-                known,
+                record,
             );
         }
     }
     assert!(
         kills >= 3 && checked >= 100,
-        "{kills} kills, {checked} keys: the load was no load"
+        "{kills} kills, {checked} keys: too little load"
     );
     let last = client.request("PUT", "/v2/keys/after", "value=1");
     assert!(
@@ -94,48 +94,51 @@ fn write_until(
     client: &Client,
     writer: usize,
     highest: &Mutex<u64>,
-) -> BTreeMap<usize, Known> {
-    let mut known: BTreeMap<usize, Known> = BTreeMap::new();
+) -> BTreeMap<usize, KeyRecord> {
+    let mut records: BTreeMap<usize, KeyRecord> = BTreeMap::new();
     let mut number = 0;
     while !stop.load(Ordering::SeqCst) {
         number += 1;
         let key = number % 97;
         let value = format!("{writer}-{number}");
-        let entry = known.entry(key).or_default();
+        let entry = records.entry(key).or_default();
         let path = format!("/v2/keys/w{writer}/{key}");
         match client.try_request("PUT", &path, &format!("value={value}")) {
-            Some(answer) if answer.status < 300 => {
-                let index = answer.index();
+            Some(response) if response.status < 300 => {
+                let index = response.index();
                 if let Some((_, before)) = &entry.acknowledged {
                     assert!(index > *before, "index {index} after {before}");
                 }
-                *entry = Known {
+                *entry = KeyRecord {
                     acknowledged: Some((value, index)),
                     unknown: Vec::new(),
                 };
                 let mut highest = highest.lock().expect("no writer panicked");
                 *highest = index.max(*highest);
             }
-            Some(answer) => assert!(answer.status >= 500, "{answer:?}"),
+            Some(response) => assert!(response.status >= 500, "{response:?}"),
             None => entry.unknown.push(value),
         }
     }
-    known
+    records
 }
 
-fn check(found: &Response, known: &Known) {
-    let Some((value, index)) = &known.acknowledged else {
+fn check(found: &Response, record: &KeyRecord) {
+    let Some((value, index)) = &record.acknowledged else {
         return;
     };
-    assert_eq!(found.status, 200, "{found:?}: lost {known:?}");
-    let (now, modified) = (found.field("value"), found.number("modifiedIndex"));
-    if &now == value {
+    assert_eq!(found.status, 200, "{found:?}: lost {record:?}");
+    let (current, modified) = (found.field("value"), found.number("modifiedIndex"));
+    if &current == value {
         assert_eq!(
             modified, *index,
-            "{found:?}: another index than was answered"
+            "{found:?}: the index differs from the acknowledged one"
         );
     } else {
-        assert!(known.unknown.contains(&now), "{found:?}: lost {known:?}");
+        assert!(
+            record.unknown.contains(&current),
+            "{found:?}: lost {record:?}"
+        );
         assert!(modified > *index, "{found:?}: an index from before {index}");
     }
 }

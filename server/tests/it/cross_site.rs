@@ -1,7 +1,7 @@
-//! Requests as browsers send them for pages of other origins. The `cross_site` gate uses a real
-//! browser.
+//! Tests of the protection against cross-site requests, with the headers that browsers send. The
+//! `cross_site` CI gate uses a real browser.
 
-use crate::auth::{as_root, people};
+use crate::auth::{as_root, create_users_and_roles};
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
@@ -74,10 +74,10 @@ async fn unlisted_sites_reach_no_route_of_a_member_or_a_proxy() {
 }
 
 #[tokio::test]
-async fn a_password_counts_only_if_the_page_itself_must_have_sent_it() {
+async fn cross_site_passwords_are_refused_if_the_browser_may_have_added_them() {
     let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
-    people(&mut client).await;
+    create_users_and_roles(&mut client).await;
     as_root(&mut client, "PUT", "/v2/auth/enable", "").await;
     let cases: [(&str, Headers, u16); 10] = [
         ("POST /v2/keys/a", &[], 201),
@@ -99,7 +99,8 @@ async fn a_password_counts_only_if_the_page_itself_must_have_sent_it() {
         let status = status(&mut client, request, &[headers, &[PASSWORD]].concat()).await;
         assert_eq!(status, expected, "{request} {headers:?}");
     }
-    // The reasoning above depends on this.
+    // The cross-site requests allowed above are safe only because CORS forbids credentials, so the
+    // page's script, not the browser, must have supplied the password.
     let preflight = client.ask_with("OPTIONS", "/v2/keys/a", &[FOREIGN], "");
     let preflight = preflight.await;
     assert_eq!(preflight.header("Access-Control-Allow-Origin"), Some("*"));

@@ -57,9 +57,9 @@ fn metrics(expression: &str) -> Vec<(String, BTreeSet<String>)> {
             continue;
         }
         let mut labels = BTreeSet::new();
-        if let Some(chosen) = rest.strip_prefix('{') {
-            let (chosen, after) = chosen.split_once('}').expect("a closing brace");
-            let names = chosen
+        if let Some(selector) = rest.strip_prefix('{') {
+            let (selector, after) = selector.split_once('}').expect("a closing brace");
+            let names = selector
                 .split(',')
                 .filter_map(|part| part.split(['=', '!']).next());
             labels.extend(names.map(|name| name.trim().to_owned()));
@@ -88,8 +88,8 @@ fn metrics_are_found_in_expressions() {
 }
 
 #[tokio::test]
-async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
-    let mut cluster = Cluster::new(3, &["--metrics=extensive"]).secured();
+async fn alerts_and_dashboard_use_only_existing_metrics() {
+    let mut cluster = Cluster::new(3, &["--metrics=extensive"]).with_https_peers();
     let authority = Authority::new("peers");
     let (cert, key) = authority.sign("peer", |_| {});
     let files = [
@@ -101,20 +101,20 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
         fs::write(cluster.path(name), pem).expect("written");
         format!("--peer-{name}-file={}", cluster.path(name).display())
     });
-    for position in 0..3 {
-        cluster.set_flags(position, flags.to_vec());
-        cluster.run(position);
+    for member in 0..3 {
+        cluster.set_flags(member, flags.to_vec());
+        cluster.run(member);
     }
     cluster.leader().await;
     post(cluster.addresses()[0], "kv/range", &[], json!({})).await;
     let backup = Runner::start(&cluster, "--to archive");
     let mut members = Vec::new();
-    for position in 0..3 {
-        cluster.ask(position, "GET", "/v2/keys/missing", "").await;
+    for member in 0..3 {
+        cluster.ask(member, "GET", "/v2/keys/missing", "").await;
         // The round-trip time is sampled only once a second, and the backup has to report first.
         let scrape = || async {
-            let answer = cluster.ask(position, "GET", "/metrics", "").await;
-            let metrics = Exposition::parse(&answer.body);
+            let response = cluster.ask(member, "GET", "/metrics", "").await;
+            let metrics = Exposition::parse(&response.body);
             let round_trip = metrics.labels("etcd_network_peer_round_trip_time_seconds_count");
             let age = metrics.labels("quorate_backup_age_seconds");
             (round_trip.is_some() && age.is_some()).then_some(metrics)
@@ -139,7 +139,7 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
         assert_eq!(opened, expression.matches(')').count(), "{expression}");
         let metrics = metrics(expression);
         assert!(!metrics.is_empty(), "{expression}");
-        for (name, chosen) in metrics {
+        for (name, selector) in metrics {
             if name == "up" {
                 // Prometheus generates it.
                 continue;
@@ -147,7 +147,7 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
             // Some metrics exist only on the leader, others only on followers.
             let known = members.iter().find_map(|member| member.labels(&name));
             let known = known.unwrap_or_else(|| panic!("no member has {name}: {expression}"));
-            for label in chosen {
+            for label in selector {
                 let is_known = known.contains(&*label) || TARGET_LABELS.contains(&&*label);
                 assert!(is_known, "{name} has no {label}: {expression}");
             }

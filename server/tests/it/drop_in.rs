@@ -1,4 +1,5 @@
-//! Deployments that work with etcd: its data directories, listeners, discovery and supervision.
+//! Tests that quorate fits into an existing etcd deployment: its data directories, listeners,
+//! discovery and process supervision.
 
 use std::convert::Infallible;
 use std::fs;
@@ -50,10 +51,10 @@ fn try_start(
 
 #[test]
 fn an_empty_store_is_not_served_in_place_of_etcds_data() {
-    let unit = [("ETCD_DATA_DIR", "new")];
+    let systemd_env = [("ETCD_DATA_DIR", "new")];
     for (file, variables, data) in [
-        ("data-dir: old", &unit[..], "old"),
-        ("name: a", &unit, "a.etcd"),
+        ("data-dir: old", &systemd_env[..], "old"),
+        ("name: a", &systemd_env, "a.etcd"),
         ("name: a", &[("ETCD_NAME", "b")], "a.etcd"),
         ("", &[], "default.etcd"),
         ("", &[("ETCD_NAME", "b")], "b.etcd"),
@@ -122,12 +123,12 @@ fn a_data_directory_that_exists_or_was_chosen_explicitly_is_used() {
     let scratch = Scratch::new();
     fs::create_dir_all(scratch.join("default.etcd/member")).expect("created");
     fs::write(scratch.join("c.yml"), "data-dir: old").expect("written");
-    let (file, unit) = ("--config-file=c.yml", [("ETCD_DATA_DIR", "new")]);
+    let (file, systemd_env) = ("--config-file=c.yml", [("ETCD_DATA_DIR", "new")]);
     assert_eq!(try_start(&scratch, &[file], &[]), Ok(()));
-    let error = try_start(&scratch, &[file], &unit).expect_err("the data is elsewhere");
+    let error = try_start(&scratch, &[file], &systemd_env).expect_err("the data is elsewhere");
     assert!(error.contains("old holds quorate data"), "{error}");
     assert_eq!(try_start(&scratch, &[file, "--data-dir=new"], &[]), Ok(()));
-    assert_eq!(try_start(&scratch, &[file], &unit), Ok(()));
+    assert_eq!(try_start(&scratch, &[file], &systemd_env), Ok(()));
 }
 
 #[tokio::test]
@@ -170,7 +171,7 @@ fn a_unix_socket_serves_clients_and_replaces_only_a_stale_socket() {
         let mut response = String::new();
         stream.read_to_string(&mut response).expect("a response");
         assert!(response.contains(status), "{response}");
-        server.end(signal);
+        server.signal_and_wait(signal);
         assert_eq!(socket.exists(), signal == Signal::KILL);
     }
     fs::write(&socket, "precious").expect("written");

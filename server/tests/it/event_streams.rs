@@ -15,20 +15,20 @@ const ALL: &str = "/v2/keys/?wait=true&recursive=true";
 /// Behaves like an `EventSource`: remembers the last ID and reconnects with it.
 struct Browser {
     client: Client,
-    last: String,
+    last_id: String,
 }
 
 impl Browser {
-    /// Connects with the ID `last`, unless it is empty, and reads the opening block.
-    async fn connect(address: SocketAddr, last: &str) -> Self {
+    /// Connects with the ID `last_id`, unless it is empty, and reads the opening block.
+    async fn connect(address: SocketAddr, last_id: &str) -> Self {
         let mut client = Client::connect(address).await;
         let mut headers = vec![EVENTS];
-        if !last.is_empty() {
-            headers.push(("Last-Event-ID", last));
+        if !last_id.is_empty() {
+            headers.push(("Last-Event-ID", last_id));
         }
         assert_eq!(client.open_with(ALL, &headers).await.status, 200);
-        let last = last.to_owned();
-        let mut browser = Self { client, last };
+        let last_id = last_id.to_owned();
+        let mut browser = Self { client, last_id };
         assert_eq!(browser.event().await, None, "events have not begun yet");
         browser
     }
@@ -38,18 +38,18 @@ impl Browser {
         let block = self.client.piece().await.expect("a block");
         assert!(block.ends_with("\n\n"), "{block:?}");
         let field = |name: &str| block.lines().find_map(|line| line.strip_prefix(name));
-        self.last = field("id: ").expect("an id").to_owned();
+        self.last_id = field("id: ").expect("an id").to_owned();
         field("data: ").map(str::to_owned)
     }
 
     /// Reads the event with this index.
-    async fn sees(&mut self, index: u64) {
+    async fn expect_event(&mut self, index: u64) {
         let event = self.event().await.expect("an event");
         assert!(
             event.contains(&format!("\"modifiedIndex\":{index},")),
             "{event}"
         );
-        assert_eq!(self.last, index.to_string());
+        assert_eq!(self.last_id, index.to_string());
     }
 }
 
@@ -96,23 +96,23 @@ async fn nothing_is_lost_or_repeated_while_a_member_restarts() {
         let server = Process::start(&data, &[]);
         put(server.address, "a").await;
         let browser = Browser::connect(server.address, "").await;
-        server.end(signal);
+        server.signal_and_wait(signal);
 
-        // It had seen no event before the member stopped, and reconnects after further writes.
+        // The browser saw no event before the member stopped, and reconnects after further writes.
         let server = Process::start(&data, &[]);
         put(server.address, "b").await;
         put(server.address, "c").await;
-        let mut browser = Browser::connect(server.address, &browser.last).await;
-        browser.sees(4).await;
-        server.end(signal);
+        let mut browser = Browser::connect(server.address, &browser.last_id).await;
+        browser.expect_event(4).await;
+        server.signal_and_wait(signal);
 
         let server = Process::start(&data, &[]);
         put(server.address, "d").await;
-        let mut browser = Browser::connect(server.address, &browser.last).await;
-        browser.sees(5).await;
-        browser.sees(6).await;
+        let mut browser = Browser::connect(server.address, &browser.last_id).await;
+        browser.expect_event(5).await;
+        browser.expect_event(6).await;
         put(server.address, "e").await;
-        browser.sees(7).await;
+        browser.expect_event(7).await;
     }
 }
 
@@ -123,9 +123,9 @@ async fn last_event_id_overrides_the_url() {
         put(server.address, key).await;
     }
     let target = format!("{ALL}&waitIndex=3");
-    for (last, first) in [("", 3), ("2", 3), ("4", 5)] {
+    for (last_id, first) in [("", 3), ("2", 3), ("4", 5)] {
         let mut client = server.client().await;
-        let headers = [EVENTS, ("Last-Event-ID", last)];
+        let headers = [EVENTS, ("Last-Event-ID", last_id)];
         client.open_with(&target, &headers).await;
         let begin = format!("retry: 1000\nid: {}\n\n", first - 1);
         assert_eq!(client.piece().await, Some(begin));
@@ -133,10 +133,10 @@ async fn last_event_id_overrides_the_url() {
         assert!(event.starts_with(&format!("id: {first}\n")), "{event}");
     }
     let headers = [EVENTS, ("Last-Event-ID", "x")];
-    let answer = server.client().await;
-    let answer = { answer }.ask_with("GET", ALL, &headers, "").await;
-    assert_eq!(answer.status, 400);
-    assert!(answer.body.contains("Last-Event-ID"), "{}", answer.body);
+    let client = server.client().await;
+    let response = { client }.ask_with("GET", ALL, &headers, "").await;
+    assert_eq!(response.status, 400);
+    assert!(response.body.contains("Last-Event-ID"), "{}", response.body);
 }
 
 #[tokio::test]
@@ -166,7 +166,7 @@ async fn idle_watches_send_keepalives() {
     let server = TestServer::start(&[]).await;
     let stream = format!("{ALL}&stream=true");
     let mut watches = Vec::new();
-    for (target, accept, sign) in [
+    for (target, accept, keepalive) in [
         (ALL, "text/event-stream", Some(":\nid: 2\n\n")),
         (&format!("{ALL}&heartbeat=0"), "text/event-stream", None),
         (&format!("{stream}&heartbeat=15"), "*/*", Some("\n")),
@@ -179,15 +179,15 @@ async fn idle_watches_send_keepalives() {
         if accept == EVENTS.1 {
             client.piece().await.expect("the beginning");
         }
-        watches.push((client, sign));
+        watches.push((client, keepalive));
     }
     // Advance only tokio's clock, which drives the keepalives. The member's clock is unaffected.
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(15)).await;
     tokio::time::resume();
-    for (client, sign) in &mut watches {
-        if let Some(sign) = sign {
-            assert_eq!(client.piece().await.as_deref(), Some(*sign));
+    for (client, keepalive) in &mut watches {
+        if let Some(keepalive) = keepalive {
+            assert_eq!(client.piece().await.as_deref(), Some(*keepalive));
         }
     }
     put(server.address, "a").await;

@@ -23,7 +23,7 @@ pub(crate) struct Running {
 async fn start(flags: &[String]) -> Result<Running, GatewayError> {
     let flags = flags.iter().map(OsString::from);
     let Ok(Invocation::Start(options)) = gateway::parse(flags) else {
-        panic!("flags that are served");
+        panic!("the flags are not a valid `gateway start`");
     };
     let gateway = Gateway::start(*options).await?;
     let address = gateway.address().expect("an address");
@@ -84,7 +84,7 @@ impl Echo {
 }
 
 /// The number of the echo server behind the gateway, or `None` if the connection is closed.
-async fn who(gateway: &Running) -> Option<u8> {
+async fn echo_number(gateway: &Running) -> Option<u8> {
     let mut stream = TcpStream::connect(gateway.address)
         .await
         .expect("a gateway");
@@ -92,7 +92,7 @@ async fn who(gateway: &Running) -> Option<u8> {
 }
 
 #[tokio::test]
-async fn it_stays_with_an_endpoint_until_that_fails() {
+async fn the_gateway_keeps_using_an_endpoint_until_it_fails() {
     let echoes = [
         Echo::start(0, free_port()).await,
         Echo::start(1, free_port()).await,
@@ -101,25 +101,25 @@ async fn it_stays_with_an_endpoint_until_that_fails() {
     let gateway = run(&[0, 1, 2].map(|n: usize| echoes[n].address), &[]).await;
     let mut echoes = echoes.map(Some);
     for _ in 0..3 {
-        let first = who(&gateway).await.expect("somebody");
+        let first = echo_number(&gateway).await.expect("an echo server");
         for _ in 0..20 {
-            assert_eq!(who(&gateway).await, Some(first));
+            assert_eq!(echo_number(&gateway).await, Some(first));
         }
         let first = echoes[usize::from(first)].take().expect("the process runs");
         first.stop().await;
     }
-    assert_eq!(who(&gateway).await, None, "no endpoint is left");
+    assert_eq!(echo_number(&gateway).await, None, "no endpoint is left");
 }
 
 #[tokio::test]
-async fn an_endpoint_that_is_back_serves_at_once() {
+async fn a_restarted_endpoint_is_used_at_once() {
     let only = Echo::start(1, free_port()).await;
     let gateway = run(&[only.address], &[]).await;
-    assert_eq!(who(&gateway).await, Some(1));
+    assert_eq!(echo_number(&gateway).await, Some(1));
     let address = only.stop().await;
-    assert_eq!(who(&gateway).await, None);
+    assert_eq!(echo_number(&gateway).await, None);
     let _again = Echo::start(2, address).await;
-    assert_eq!(who(&gateway).await, Some(2));
+    assert_eq!(echo_number(&gateway).await, Some(2));
 }
 
 #[tokio::test]
@@ -144,25 +144,25 @@ async fn data_and_end_of_stream_are_relayed_unchanged() {
 }
 
 #[tokio::test]
-async fn watches_go_through_it() {
-    let served = TestServer::start(&[]).await;
-    let gateway = run(&[served.address], &[]).await;
+async fn watches_work_through_the_gateway() {
+    let member = TestServer::start(&[]).await;
+    let gateway = run(&[member.address], &[]).await;
     let mut watcher = Client::connect(gateway.address).await;
-    let (answer, written) = tokio::join!(
+    let (response, written) = tokio::join!(
         watcher.ask("GET", "/v2/keys/a?wait=true&waitIndex=1", ""),
-        served.ask("PUT", "/v2/keys/a", "value=1"),
+        member.ask("PUT", "/v2/keys/a", "value=1"),
     );
     assert_eq!(written.status, 201);
-    assert!(answer.body.contains("\"value\":\"1\""), "{answer:?}");
+    assert!(response.body.contains("\"value\":\"1\""), "{response:?}");
     let mut stream = Client::connect(gateway.address).await;
     stream.open("/v2/keys/a?wait=true&stream=true").await;
     for value in ["2", "3"] {
         let form = format!("value={value}");
-        served.ask("PUT", "/v2/keys/a", &form).await;
+        member.ask("PUT", "/v2/keys/a", &form).await;
         let event = stream.piece().await.expect("an event");
         assert!(event.contains(&format!("\"value\":\"{value}\"")), "{event}");
     }
-    served.stop().await;
+    member.stop().await;
 }
 
 #[tokio::test]
@@ -179,7 +179,7 @@ async fn a_silent_endpoint_is_abandoned() {
     // The first endpoint is random, so retry until it is the silent one.
     let gateway = loop {
         let gateway = run(&[address, echo.address], &[]).await;
-        if timeout(Duration::from_millis(100), who(&gateway))
+        if timeout(Duration::from_millis(100), echo_number(&gateway))
             .await
             .is_err()
         {
@@ -189,44 +189,44 @@ async fn a_silent_endpoint_is_abandoned() {
     let stream = TcpStream::connect(gateway.address).await;
     let mut stream = stream.expect("a gateway");
     stream.write_all(b"hello").await.expect("taken");
-    let moves = async {
+    let fails_over = async {
         loop {
             tokio::time::pause();
             tokio::time::advance(Duration::from_secs(11)).await;
             tokio::time::resume();
-            if let Ok(found) = timeout(Duration::from_millis(100), who(&gateway)).await {
+            if let Ok(found) = timeout(Duration::from_millis(100), echo_number(&gateway)).await {
                 return found;
             }
         }
     };
-    assert_eq!(moves.await, Some(1));
+    assert_eq!(fails_over.await, Some(1));
 }
 
 #[tokio::test]
-async fn a_gateway_does_not_serve_itself() {
-    let own = free_port();
-    let listen = format!("--listen-addr={own}");
-    let only = format!("--endpoints={own}");
+async fn the_gateway_never_forwards_to_itself() {
+    let own_address = free_port();
+    let listen = format!("--listen-addr={own_address}");
+    let only = format!("--endpoints={own_address}");
     let error = start(&[listen.clone(), only]).await.err();
     let error = error.expect("no gateway").to_string();
     assert!(error.contains("--listen-addr"), "{error}");
     let echo = Echo::start(1, free_port()).await;
-    let both = format!("--endpoints={own},{}", echo.address);
+    let both = format!("--endpoints={own_address},{}", echo.address);
     let gateway = start(&[listen, both]).await.expect("a free port");
     for _ in 0..5 {
-        assert_eq!(who(&gateway).await, Some(1));
+        assert_eq!(echo_number(&gateway).await, Some(1));
     }
 }
 
 /// A mock member that responds to every request with a member list that has only `client`.
-async fn name(client: SocketAddr, listener: TcpListener) {
+async fn serve_member_list(client: SocketAddr, listener: TcpListener) {
     let members = format!(r#"{{"members":[{{"clientURLs":["http://{client}"]}}]}}"#);
     let length = members.len();
-    let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{members}");
-    while let Ok((mut asker, _)) = listener.accept().await {
+    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{members}");
+    while let Ok((mut stream, _)) = listener.accept().await {
         let mut request = [0; 1024];
-        if matches!(asker.read(&mut request).await, Ok(1..)) {
-            let _ = asker.write_all(answer.as_bytes()).await;
+        if matches!(stream.read(&mut request).await, Ok(1..)) {
+            let _ = stream.write_all(response.as_bytes()).await;
         }
     }
 }
@@ -236,11 +236,11 @@ async fn the_gateway_follows_the_member_list_if_configured() {
     let echo = Echo::start(3, free_port()).await;
     let member = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = member.local_addr().expect("an address");
-    let _member = tokio::spawn(name(echo.address, member));
+    let _member = tokio::spawn(serve_member_list(echo.address, member));
     let gateway = run(&[address], &["--follow-members"]).await;
     let followed = async {
         // Until the gateway has fetched the list, connections go to the mock, which stays silent.
-        while timeout(Duration::from_millis(50), who(&gateway)).await != Ok(Some(3)) {}
+        while timeout(Duration::from_millis(50), echo_number(&gateway)).await != Ok(Some(3)) {}
     };
     let followed = timeout(Duration::from_secs(20), followed).await;
     followed.expect("the endpoint that the member names");

@@ -1,4 +1,4 @@
-//! HTTP/3 on server processes. `tests/http3.py` adds an independent client.
+//! Tests of HTTP/3 against server processes. `tests/http3.py` adds an independent client.
 
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-use crate::auth::{as_root, people};
+use crate::auth::{as_root, create_users_and_roles};
 use crate::support::authority::{Authority, replace};
-use crate::support::caller::{Caller, Requests, certificates};
+use crate::support::caller::{HttpConnection, TlsClient, certificates};
 use crate::support::client::Client;
 use crate::support::cluster::free_port;
 use crate::support::harness::Scratch;
@@ -32,26 +32,27 @@ async fn until(description: &str, condition: impl AsyncFn() -> bool) {
     eventually_within(Duration::from_secs(60), description, condition).await;
 }
 
-/// A CA and its files. In flags, `@` stands for their directory.
-struct Site {
+/// A CA and its certificate files, with methods that start servers and clients. In flags, `@`
+/// stands for the directory of the files.
+struct TlsFixture {
     authority: Authority,
     scratch: Scratch,
 }
 
-impl Site {
+impl TlsFixture {
     fn new() -> Self {
-        let site = Self {
+        let fixture = Self {
             authority: Authority::new("ca"),
             scratch: Scratch::new(),
         };
-        replace(&site.scratch.join("ca"), &site.authority.pem());
+        replace(&fixture.scratch.join("ca"), &fixture.authority.pem());
         for (name, serial) in [("server", 1), ("alice", 2)] {
-            let (cert, key) = site
+            let (cert, key) = fixture
                 .authority
                 .sign(name, |p| p.serial_number = Some(serial.into()));
-            replace(&site.scratch.join(name), &(cert + &key));
+            replace(&fixture.scratch.join(name), &(cert + &key));
         }
-        site
+        fixture
     }
 
     fn revoke(&self, serial: u64) {
@@ -115,10 +116,10 @@ impl Site {
     }
 
     async fn alt_svc(&self, server: &Process) -> Vec<String> {
-        let mut caller =
-            Caller::new(&self.authority.pem()).with(self.authority.sign("client", |_| {}));
-        caller.protocols.clear();
-        let mut stream = caller.connect(server.address).await.expect("TLS");
+        let mut tls_client = TlsClient::new(&self.authority.pem())
+            .with_certificate(self.authority.sign("client", |_| {}));
+        tls_client.protocols.clear();
+        let mut stream = tls_client.connect(server.address).await.expect("TLS");
         let request = b"GET /v2/keys HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
         stream.write_all(request).await.expect("sent");
         let mut response = String::new();
@@ -227,9 +228,9 @@ async fn read(mut stream: Stream) -> Result<String, StreamError> {
 
 #[tokio::test]
 async fn bodies_arrive_intact_or_are_refused() {
-    let site = Site::new();
-    let server = site.start("--http3 --cipher-suites=TLS_AES_256_GCM_SHA384");
-    let client = site.connect(&server).await.expect("QUIC");
+    let fixture = TlsFixture::new();
+    let server = fixture.start("--http3 --cipher-suites=TLS_AES_256_GCM_SHA384");
+    let client = fixture.connect(&server).await.expect("QUIC");
     let key = |method| request(method, "/v2/keys/a");
     let value = "v".repeat(600_000);
     client.call(key("PUT"), &["value=", "", &value], 201).await;
@@ -261,18 +262,22 @@ async fn bodies_arrive_intact_or_are_refused() {
             .await
             .contains(&format!("\"{value}\""))
     );
-    assert_eq!(site.ctl(&server, "--http3 get /a").await, Ok(value + "\n"));
-    site.ctl(&server, "--http3 snapshot save @backup")
+    assert_eq!(
+        fixture.ctl(&server, "--http3 get /a").await,
+        Ok(value + "\n")
+    );
+    fixture
+        .ctl(&server, "--http3 snapshot save @backup")
         .await
         .expect("a verified backup");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_end_with_their_request_their_connection_or_the_server() {
-    let site = Site::new();
-    let server = site.start("--http3");
-    let client = site.connect(&server).await.expect("QUIC");
-    let other = site.connect(&server).await.expect("QUIC");
+    let fixture = TlsFixture::new();
+    let server = fixture.start("--http3");
+    let client = fixture.connect(&server).await.expect("QUIC");
+    let other = fixture.connect(&server).await.expect("QUIC");
     let (kept, canceled, _lost) = (
         client.watch().await,
         client.watch().await,
@@ -289,7 +294,7 @@ async fn watches_end_with_their_request_their_connection_or_the_server() {
     assert!(read(kept).await.expect("an event").contains("news"));
 
     let _open = client.watch().await;
-    let (status, log) = server.end(Signal::TERM);
+    let (status, log) = server.signal_and_wait(Signal::TERM);
     assert_eq!(status, Some(0), "{log}");
     assert!(!log.contains("grace period expired"), "{log}");
     let reason = client.quic.closed().await;
@@ -301,24 +306,25 @@ async fn watches_end_with_their_request_their_connection_or_the_server() {
 
 #[tokio::test]
 async fn quoratectl_closes_its_connection_before_it_exits() {
-    let site = Site::new();
-    let server = site.start("--http3");
+    let fixture = TlsFixture::new();
+    let server = fixture.start("--http3");
     for _ in 0..20 {
-        site.ctl(&server, "--http3 set /a 1")
+        fixture
+            .ctl(&server, "--http3 set /a 1")
             .await
             .expect("a write");
     }
-    let (status, log) = server.end(Signal::TERM);
+    let (status, log) = server.signal_and_wait(Signal::TERM);
     assert_eq!(status, Some(0), "{log}");
     assert!(!log.contains("grace period expired"), "{log}");
 }
 
 #[tokio::test]
-async fn no_version_of_http_lends_the_client_certificate_to_another_site() {
-    let site = Site::new();
-    // The certificate names no user here, but nobody can connect without one.
-    let server = site.start("--http3 --trusted-ca-file=@ca --cors=https://a.example");
-    let http3 = site.connect(&server).await.expect("a connection");
+async fn cross_site_requests_cannot_use_the_client_certificate() {
+    let fixture = TlsFixture::new();
+    // The certificate names no user here, but no client can connect without one.
+    let server = fixture.start("--http3 --trusted-ca-file=@ca --cors=https://a.example");
+    let http3 = fixture.connect(&server).await.expect("a connection");
     for (header, status) in [
         (("origin", "https://a.example"), 403),
         (("origin", "http://localhost"), 403),
@@ -328,12 +334,12 @@ async fn no_version_of_http_lends_the_client_certificate_to_another_site() {
         let head = request("POST", "/v2/keys/a").header(header.0, header.1);
         http3.call(head, &["value=1"], status).await;
         for protocol in ["http/1.1", "h2"] {
-            let pair = site.authority.sign("client", |_| {});
-            let mut caller = Caller::new(&site.authority.pem()).with(pair);
-            caller.protocols = vec![protocol.into()];
-            let stream = caller.connect(server.address).await.expect("TLS");
-            let mut requests = Requests::over(stream).await.expect("HTTP");
-            let response = requests.ask_with(header, "POST", "value=1").await;
+            let pair = fixture.authority.sign("client", |_| {});
+            let mut tls_client = TlsClient::new(&fixture.authority.pem()).with_certificate(pair);
+            tls_client.protocols = vec![protocol.into()];
+            let stream = tls_client.connect(server.address).await.expect("TLS");
+            let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+            let response = connection.ask_with(header, "POST", "value=1").await;
             assert_eq!(response.expect("a response").0, status, "{protocol}");
         }
     }
@@ -341,19 +347,19 @@ async fn no_version_of_http_lends_the_client_certificate_to_another_site() {
 
 #[tokio::test]
 async fn certificates_identify_users_until_they_are_revoked() {
-    let site = Site::new();
-    site.revoke(99);
+    let fixture = TlsFixture::new();
+    fixture.revoke(99);
     let server =
-        site.start("--http3 --client-cert-auth --trusted-ca-file=@ca --client-crl-file=@crl");
+        fixture.start("--http3 --client-cert-auth --trusted-ca-file=@ca --client-crl-file=@crl");
     let mut root = Client::connect(server.address).await;
-    people(&mut root).await;
+    create_users_and_roles(&mut root).await;
     assert_eq!(
         as_root(&mut root, "PUT", "/v2/auth/enable", "")
             .await
             .status,
         200
     );
-    let alice = async |command: &str| site.ctl(&server, command).await;
+    let alice = async |command: &str| fixture.ctl(&server, command).await;
     alice("--http3 set /hers 1").await.expect("her own key");
     assert!(
         alice("--http3 set /other 1")
@@ -364,7 +370,7 @@ async fn certificates_identify_users_until_they_are_revoked() {
     alice("--http3 -u root:rp set /other 1")
         .await
         .expect("a password takes precedence");
-    let error = site
+    let error = fixture
         .ctl(&server, "--http3 --cert-file= --key-file= set /open/a 1")
         .await
         .expect_err("no certificate");
@@ -381,7 +387,7 @@ async fn certificates_identify_users_until_they_are_revoked() {
         .await
         .expect("root may");
 
-    site.revoke(2);
+    fixture.revoke(2);
     until("the CRL is reloaded", async || {
         alice("--http3 set /hers 2")
             .await
@@ -392,30 +398,36 @@ async fn certificates_identify_users_until_they_are_revoked() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_and_proxies_advertise_only_their_own_port() {
-    let (site, peer) = (Site::new(), format!("http://{}", free_port()));
-    let member = site.start(&format!(
+    let (fixture, peer) = (TlsFixture::new(), format!("http://{}", free_port()));
+    let member = fixture.start(&format!(
         "--http3 --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
     ));
     let flags = format!("--proxy=on --initial-cluster=a={peer} --trusted-ca-file=@ca");
-    let (proxy, tcp_proxy) = (site.start(&format!("{flags} --http3")), site.start(&flags));
+    let (proxy, tcp_proxy) = (
+        fixture.start(&format!("{flags} --http3")),
+        fixture.start(&flags),
+    );
     for server in [&member, &proxy] {
-        site.ctl(server, "--http3 set /a 1").await.expect("a write");
+        fixture
+            .ctl(server, "--http3 set /a 1")
+            .await
+            .expect("a write");
         assert_eq!(
-            site.alt_svc(server).await,
+            fixture.alt_svc(server).await,
             [format!("h3=\":{}\"", server.address.port())]
         );
     }
-    site.ctl(&tcp_proxy, "get /a").await.expect("a read");
-    assert!(site.alt_svc(&tcp_proxy).await.is_empty());
-    let error = site
+    fixture.ctl(&tcp_proxy, "get /a").await.expect("a read");
+    assert!(fixture.alt_svc(&tcp_proxy).await.is_empty());
+    let error = fixture
         .ctl(&tcp_proxy, "--http3 --timeout=300ms get /a")
         .await
         .expect_err("no UDP");
     assert!(error.contains("runs with --http3"), "{error}");
 
-    let client = site.connect(&proxy).await.expect("QUIC");
+    let client = fixture.connect(&proxy).await.expect("QUIC");
     let _open = client.watch().await;
-    assert_eq!(proxy.end(Signal::TERM).0, Some(0));
+    assert_eq!(proxy.signal_and_wait(Signal::TERM).0, Some(0));
     let reason = client.quic.closed().await;
     assert!(
         matches!(reason, quinn::ConnectionError::ApplicationClosed(_)),
@@ -425,11 +437,11 @@ async fn members_and_proxies_advertise_only_their_own_port() {
 
 #[tokio::test]
 async fn the_connection_limit_applies() {
-    let site = Site::new();
-    let server = site.start("--http3 --max-connections=1");
-    let first = site.connect(&server).await.expect("QUIC");
+    let fixture = TlsFixture::new();
+    let server = fixture.start("--http3 --max-connections=1");
+    let first = fixture.connect(&server).await.expect("QUIC");
     first.call(request("GET", "/version"), &[], 200).await;
-    let second = site.connect(&server).await.expect("QUIC");
+    let second = fixture.connect(&server).await.expect("QUIC");
     second.call(request("GET", "/version"), &[], 200).await;
     until("the idle connection is evicted", async || {
         first.quic.close_reason().is_some()

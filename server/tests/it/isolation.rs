@@ -1,4 +1,5 @@
-//! Raft and probes keep running whatever clients do, and the metrics port cannot be exhausted.
+//! Tests that Raft and the probes keep running whatever clients do, and that clients cannot exhaust
+//! the metrics port.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
@@ -61,7 +62,7 @@ impl Member {
         (term, metrics.contains("\netcd_server_is_leader 1\n"))
     }
 
-    /// Occupies every client thread until `gate` can be read.
+    /// Blocks every thread of the client runtime until the write lock on `gate` is released.
     async fn block(&self, workers: usize, gate: &Arc<RwLock<()>>) {
         let (blocked, mut count) = mpsc::unbounded_channel();
         for thread in 0..workers + BLOCKING_THREADS {
@@ -161,7 +162,7 @@ async fn with_metrics_port() -> (Cluster, SocketAddr) {
 }
 
 #[tokio::test]
-async fn idle_connections_to_the_metrics_port_give_way_to_a_probe() {
+async fn a_probe_evicts_idle_connections_to_the_metrics_port() {
     let (_member, address) = with_metrics_port().await;
     let mut idle = Vec::new();
     for number in 0..150 {

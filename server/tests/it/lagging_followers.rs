@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::support::cluster::{Cluster, has, write, write_through};
+use crate::support::cluster::{Cluster, wait_for_value, write, write_via_member};
 
 /// Retains so little log that a few writes force a snapshot.
 const SHORT_LOG: &[&str] = &[
@@ -14,51 +14,56 @@ const SHORT_LOG: &[&str] = &[
 
 /// A cluster of three, and one of its followers, which is down and needs a snapshot.
 async fn with_lagging_follower() -> (Cluster, usize) {
-    behind(SHORT_LOG, "old", &"x".repeat(16 << 10)).await
+    make_follower_lag(SHORT_LOG, "old", &"x".repeat(16 << 10)).await
 }
 
 /// Like `with_lagging_follower`, with these `flags`. The follower has the value `old`, and `filler`
 /// is written to grow the log.
-async fn behind(flags: &[&str], old: &str, filler: &str) -> (Cluster, usize) {
+async fn make_follower_lag(flags: &[&str], old: &str, filler: &str) -> (Cluster, usize) {
     let mut cluster = Cluster::start(3, flags).await;
     write(&cluster, old).await;
     let lagging_follower = (cluster.leader().await + 1) % 3;
-    has(&cluster, lagging_follower, old).await;
-    let reached = number(&cluster, lagging_follower, "last").await;
+    wait_for_value(&cluster, lagging_follower, old).await;
+    let reached = raft_index(&cluster, lagging_follower, "last").await;
     cluster.kill(lagging_follower);
-    outrun(&cluster, lagging_follower, reached, filler).await;
+    write_until_log_is_trimmed(&cluster, lagging_follower, reached, filler).await;
     (cluster, lagging_follower)
 }
 
 /// Writes through the other two members until the leader has trimmed its log past `reached`.
-async fn outrun(cluster: &Cluster, lagging_follower: usize, reached: u64, filler: &str) {
+async fn write_until_log_is_trimmed(
+    cluster: &Cluster,
+    lagging_follower: usize,
+    reached: u64,
+    filler: &str,
+) {
     let write = || async {
         for other in [(lagging_follower + 1) % 3, (lagging_follower + 2) % 3] {
-            write_through(cluster, other, filler).await;
+            write_via_member(cluster, other, filler).await;
         }
         let leader = cluster.leader().await;
-        (number(cluster, leader, "first").await > reached + 1).then_some(())
+        (raft_index(cluster, leader, "first").await > reached + 1).then_some(())
     };
     cluster.until("a log that was trimmed", write).await;
     assert!(
         !all_logs(cluster).contains("sending snapshot"),
-        "to one that is down"
+        "a snapshot was sent to a member that is down"
     );
 }
 
-async fn number(cluster: &Cluster, position: usize, name: &str) -> u64 {
-    cluster.raft(position, name).await.as_u64().expect(name)
+async fn raft_index(cluster: &Cluster, member: usize, name: &str) -> u64 {
+    cluster.raft_field(member, name).await.as_u64().expect(name)
 }
 
 fn all_logs(cluster: &Cluster) -> String {
-    (0..3).map(|position| cluster.log(position)).collect()
+    (0..3).map(|member| cluster.log(member)).collect()
 }
 
 /// Waits until all members have the same applied index and state hash.
-async fn agree(cluster: &Cluster) {
-    let state = |position| async move {
-        let applied = cluster.raft(position, "applied").await;
-        (applied, cluster.raft(position, "stateHash").await)
+async fn wait_for_equal_state(cluster: &Cluster) {
+    let state = |member| async move {
+        let applied = cluster.raft_field(member, "applied").await;
+        (applied, cluster.raft_field(member, "stateHash").await)
     };
     let same = || async {
         let first = state(0).await;
@@ -67,8 +72,8 @@ async fn agree(cluster: &Cluster) {
     cluster.until("one state", same).await;
 }
 
-fn tables(cluster: &Cluster, position: usize) -> Vec<String> {
-    let entries = fs::read_dir(cluster.data_dir(position)).expect("a directory");
+fn tables(cluster: &Cluster, member: usize) -> Vec<String> {
+    let entries = fs::read_dir(cluster.data_dir(member)).expect("a directory");
     let names = entries.map(|entry| entry.expect("an entry").file_name());
     let names = names.map(|name| name.to_string_lossy().into_owned());
     names.filter(|name| name.starts_with("tables.")).collect()
@@ -79,18 +84,20 @@ async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
     let (mut cluster, lagging_follower) = with_lagging_follower().await;
     cluster.run(lagging_follower);
     write(&cluster, "new").await;
-    has(&cluster, lagging_follower, "new").await;
-    agree(&cluster).await;
+    wait_for_value(&cluster, lagging_follower, "new").await;
+    wait_for_equal_state(&cluster).await;
     assert!(cluster.log(lagging_follower).contains("receiving snapshot"));
-    assert!(number(&cluster, lagging_follower, "checkpointed").await > 0);
+    assert!(raft_index(&cluster, lagging_follower, "checkpointed").await > 0);
 
     // This event came from the snapshot's history, not from the member's own log.
     let past = "/v2/keys/k?wait=true&waitIndex=1";
     let event = cluster.ask(lagging_follower, "GET", past, "").await;
     assert!(event.body.contains("\"value\":\"old\""), "{}", event.body);
-    let none_of_old =
+    let has_only_new_tables =
         || async { (tables(&cluster, lagging_follower) == ["tables.2"]).then_some(()) };
-    cluster.until("the old tables go", none_of_old).await;
+    cluster
+        .until("the old tables go", has_only_new_tables)
+        .await;
 
     for _ in 0..2 {
         assert_eq!(
@@ -101,11 +108,11 @@ async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
         );
         let since = cluster.log(lagging_follower).len();
         cluster.run(lagging_follower);
-        has(&cluster, lagging_follower, "new").await;
-        agree(&cluster).await;
+        wait_for_value(&cluster, lagging_follower, "new").await;
+        wait_for_equal_state(&cluster).await;
         assert!(
             !cluster.log(lagging_follower)[since..].contains("snapshot"),
-            "it lacks nothing"
+            "an up-to-date member needs no snapshot"
         );
     }
     assert!(!all_logs(&cluster).contains("panicked"));
@@ -120,11 +127,11 @@ async fn the_largest_values_reach_a_lagging_follower() {
     // On a busy machine, one such entry can take longer than the usual election timeout.
     flags.push("--election-timeout=5000");
     let (mut cluster, lagging_follower) =
-        behind(&flags, &"o".repeat(largest), &"x".repeat(largest)).await;
+        make_follower_lag(&flags, &"o".repeat(largest), &"x".repeat(largest)).await;
     cluster.run(lagging_follower);
     write(&cluster, "new").await;
-    has(&cluster, lagging_follower, "new").await;
-    agree(&cluster).await;
+    wait_for_value(&cluster, lagging_follower, "new").await;
+    wait_for_equal_state(&cluster).await;
     assert!(cluster.log(lagging_follower).contains("receiving snapshot"));
 }
 
@@ -134,13 +141,15 @@ async fn a_receiver_that_is_killed_while_it_receives_begins_again() {
     for expected_text in ["peer connected", "receiving snapshot", "receiving snapshot"] {
         let since = cluster.log(lagging_follower).len();
         cluster.run(lagging_follower);
-        cluster.logs(lagging_follower, since, expected_text).await;
+        cluster
+            .wait_for_log_since(lagging_follower, since, expected_text)
+            .await;
         cluster.kill(lagging_follower);
     }
     cluster.run(lagging_follower);
     write(&cluster, "new").await;
-    has(&cluster, lagging_follower, "new").await;
-    agree(&cluster).await;
+    wait_for_value(&cluster, lagging_follower, "new").await;
+    wait_for_equal_state(&cluster).await;
 }
 
 #[tokio::test]
@@ -149,13 +158,13 @@ async fn a_sender_that_is_killed_while_it_sends_is_replaced() {
     let leader = cluster.leader().await;
     cluster.run(lagging_follower);
     cluster
-        .logs(lagging_follower, 0, "receiving snapshot")
+        .wait_for_log_since(lagging_follower, 0, "receiving snapshot")
         .await;
     cluster.kill(leader);
     cluster.run(leader);
     write(&cluster, "new").await;
-    has(&cluster, lagging_follower, "new").await;
-    agree(&cluster).await;
+    wait_for_value(&cluster, lagging_follower, "new").await;
+    wait_for_equal_state(&cluster).await;
 }
 
 #[tokio::test]
@@ -168,7 +177,7 @@ async fn a_wiped_member_is_refused_under_its_old_name() {
     for _ in 0..2 {
         let since = cluster.log(wiped).len();
         cluster.run(wiped);
-        assert_eq!(cluster.ended(wiped).await, Some(1));
+        assert_eq!(cluster.wait_for_exit(wiped).await, Some(1));
         let log = cluster.log(wiped);
         let last = log[since..].lines().last().unwrap_or_default();
         for expected_text in [
@@ -185,9 +194,9 @@ async fn a_wiped_member_is_refused_under_its_old_name() {
     }
     write(&cluster, "two").await;
     let name = format!("m{wiped}");
-    for position in (0..3).filter(|position| *position != wiped) {
-        has(&cluster, position, "two").await;
-        let log = cluster.log(position);
+    for member in (0..3).filter(|member| *member != wiped) {
+        wait_for_value(&cluster, member, "two").await;
+        let log = cluster.log(member);
         let logged = log
             .lines()
             .filter(|line| line.contains("different data directory") && line.contains(&name));

@@ -1,4 +1,5 @@
-//! Leases and TTLs survive outages while their holders retry, and expire once they stop.
+//! Tests that v3 leases and v2 TTLs survive an outage if their holders keep trying to renew them,
+//! and expire otherwise.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ const OUTAGE: Duration = Duration::from_secs(6);
 
 const RETRY: Duration = Duration::from_millis(500);
 
-/// The leases and keys that have a holder, and the one that has none.
+/// The IDs of the leases and keys that a client renews, and of the pair that no client renews.
 const HELD: [u64; 3] = [1, 2, 3];
 const ABANDONED: u64 = 9;
 
@@ -45,8 +46,8 @@ async fn exist(cluster: &Cluster, member: usize, id: u64) -> Option<(bool, bool)
 }
 
 /// Renews a lease and a key at one member. A request that hangs would be served first after the
-/// outage, so each is given up soon, and the holder then pauses.
-fn hold(address: SocketAddr, id: u64) -> JoinHandle<()> {
+/// outage, so each has a short timeout, and the holder then pauses.
+fn keep_renewing(address: SocketAddr, id: u64) -> JoinHandle<()> {
     let send = move |method: &'static str, target: String, body: String| {
         timeout(RETRY, async move {
             let mut client = Client::try_connect(address).await?;
@@ -78,7 +79,7 @@ async fn start() -> (Cluster, usize) {
     for (id, address) in HELD.into_iter().zip(cluster.addresses()) {
         grant(&cluster, leader, id).await;
         // The task ends with the test's runtime.
-        drop(hold(address, id));
+        drop(keep_renewing(address, id));
     }
     grant(&cluster, leader, ABANDONED).await;
     (cluster, leader)
@@ -113,7 +114,7 @@ async fn holders_survive_a_lost_quorum_after_which_the_survivor_leads() {
 }
 
 #[tokio::test]
-async fn a_ttl_that_no_checkpoint_holds_survives_a_staggered_return() {
+async fn a_ttl_that_is_only_in_the_log_survives_a_staggered_restart() {
     let mut cluster = Cluster::start(3, &[]).await;
     let first = cluster.leader().await;
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
@@ -122,7 +123,7 @@ async fn a_ttl_that_no_checkpoint_holds_survives_a_staggered_return() {
     let began = Instant::now();
     let created = cluster.ask(first, "PUT", &key(1), "value=x&ttl=600").await;
     assert_eq!(created.status, 201, "{created:?}");
-    // A new leader would renew a TTL that no tick has followed.
+    // Wait for a clock tick in the log. Without one after the write, a new leader renews the TTL.
     sleep(TTL / 2).await;
     cluster.kill(first);
     cluster.kill(third);
@@ -135,7 +136,7 @@ async fn a_ttl_that_no_checkpoint_holds_survives_a_staggered_return() {
         let found = cluster.ask(first, "GET", &key(1), "").await;
         serde_json::from_str::<Value>(&found.body).ok()?["node"]["ttl"].as_u64()
     };
-    cluster.serves(first).await;
+    cluster.wait_until_serving(first).await;
     let remaining = cluster.until("a read", remaining).await;
     let lost = Duration::from_secs(600 - remaining);
     assert!(lost < served + resumed.elapsed() + OUTAGE / 2, "{lost:?}");
@@ -145,10 +146,10 @@ async fn a_ttl_that_no_checkpoint_holds_survives_a_staggered_return() {
 async fn holders_survive_a_pause_of_all_members() {
     let (cluster, leader) = start().await;
     for member in 0..3 {
-        cluster.put_to_sleep(member).await;
+        cluster.pause(member).await;
     }
     sleep(OUTAGE).await;
-    (0..3).for_each(|member| cluster.wake(member));
+    (0..3).for_each(|member| cluster.resume(member));
     assert_only_abandoned_expire(&cluster, leader).await;
 }
 
@@ -156,9 +157,9 @@ async fn holders_survive_a_pause_of_all_members() {
 async fn a_leader_that_keeps_its_term_through_a_pause_waits_for_holders_to_return() {
     let cluster = Cluster::start(1, &[]).await;
     grant(&cluster, 0, 1).await;
-    cluster.put_to_sleep(0).await;
+    cluster.pause(0).await;
     sleep(OUTAGE).await;
-    cluster.wake(0);
+    cluster.resume(0);
     let resumed = Instant::now();
     let expired = || async { exist(&cluster, 0, 1).await.filter(|it| *it != (true, true)) };
     cluster.until("expiry", expired).await;
@@ -175,7 +176,7 @@ async fn an_abandoned_lease_expires_although_no_leader_lasts_for_its_ttl() {
         if exist(&cluster, leader, ABANDONED).await == Some((false, false)) {
             return;
         }
-        // Each term lasts an eighth of the TTL at least, and a grace period one more TTL at most.
+        // Each term lasts at least an eighth of the TTL, and a grace period adds at most one TTL.
         assert!(elections < 30, "it outlived {elections} elections");
         cluster.kill(leader);
         cluster.run(leader);

@@ -14,17 +14,18 @@ use crate::support::cluster::Cluster;
 struct Lease {
     target: String,
     index: u64,
-    asked: Instant,
-    answered: Instant,
-    /// When it was last seen. `gone` has the start and end of the first read that missed it.
+    sent_at: Instant,
+    received_at: Instant,
+    /// The start of the last read that found the key.
     seen: Option<Instant>,
+    /// The start and end of the first read that did not find it.
     gone: Option<(Instant, Instant)>,
 }
 
 /// No key expires early, counted from the response to its write, or much too late. The leader is
 /// killed once a second for `QUORATE_LEASES_SECONDS`, and the TTL is two thirds of that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_live_as_long_as_they_were_given_through_changes_of_the_leader() {
+async fn ttls_stay_accurate_across_leader_changes() {
     let seconds = std::env::var("QUORATE_LEASES_SECONDS").ok();
     let seconds = seconds.and_then(|text| text.parse().ok()).unwrap_or(6);
     let ttl = Duration::from_secs(seconds * 2 / 3);
@@ -37,27 +38,27 @@ async fn keys_live_as_long_as_they_were_given_through_changes_of_the_leader() {
         .map(|writer| {
             let (addresses, leases) = (addresses.clone(), Arc::clone(&leases));
             let stop = Arc::clone(&stop);
-            thread::spawn(move || grant(writer, &addresses, ttl, &stop, &leases))
+            thread::spawn(move || write_and_poll(writer, &addresses, ttl, &stop, &leases))
         })
         .collect();
     let end = Instant::now() + Duration::from_secs(seconds);
     let mut kills = 0;
     while Instant::now() < end {
-        tokio::time::sleep(Duration::from_secs(1)).await; // the length of the load, not a wait
+        tokio::time::sleep(Duration::from_secs(1)).await; // paces the kills; waits for no condition
         let leader = cluster.leader().await;
         cluster.kill(leader);
         cluster.run(leader);
         kills += 1;
     }
     stop.store(true, Ordering::SeqCst);
-    let watched = tokio::task::spawn_blocking(move || {
+    let joined = tokio::task::spawn_blocking(move || {
         for writer in writers {
             writer.join().expect("no writer panics");
         }
     });
-    watched.await.expect("no panic");
+    joined.await.expect("no panic");
     let leases = leases.lock().expect("the lock is not poisoned").clone();
-    judge(&leases, ttl);
+    check_lifetimes(&leases, ttl);
     assert!(
         kills >= 3 && leases.len() >= 10,
         "{kills} kills, {} keys",
@@ -66,84 +67,89 @@ async fn keys_live_as_long_as_they_were_given_through_changes_of_the_leader() {
 }
 
 /// Writes keys with a TTL until `stop` is set, and polls each one until it expires.
-fn grant(
+fn write_and_poll(
     writer: usize,
     addresses: &[SocketAddr],
     ttl: Duration,
     stop: &AtomicBool,
     ended: &Mutex<Vec<Lease>>,
 ) {
-    let mut open: Vec<Lease> = Vec::new();
+    let mut live: Vec<Lease> = Vec::new();
     for number in 0_usize.. {
         let address = addresses[number % addresses.len()];
         if !stop.load(Ordering::SeqCst) {
             let target = format!("/v2/keys/lease-{writer}-{number}");
             let form = format!("value=x&ttl={}", ttl.as_secs());
-            let asked = Instant::now();
-            let answer = ask(address, "PUT", &target, &form);
-            let answered = Instant::now();
-            if let Some(answer) = answer.ok().filter(|answer| answer.status == 201) {
-                open.push(Lease {
+            let sent_at = Instant::now();
+            let response = ask(address, "PUT", &target, &form);
+            let received_at = Instant::now();
+            if let Some(response) = response.ok().filter(|response| response.status == 201) {
+                live.push(Lease {
                     target,
-                    index: answer.index(),
-                    asked,
-                    answered,
+                    index: response.index(),
+                    sent_at,
+                    received_at,
                     seen: None,
                     gone: None,
                 });
             }
-        } else if open.is_empty() {
+        } else if live.is_empty() {
             return;
         }
-        for lease in &mut open {
+        for lease in &mut live {
             // Poll keys that are about to expire on every pass, and the others occasionally.
-            let age = lease.answered.elapsed();
+            let age = lease.received_at.elapsed();
             if age + Duration::from_millis(300) > ttl || number % 16 == 0 {
-                look(address, lease);
+                poll_key(address, lease);
             }
         }
-        let gone = open.extract_if(.., |lease| lease.gone.is_some());
+        let gone = live.extract_if(.., |lease| lease.gone.is_some());
         ended.lock().expect("no writer panics").extend(gone);
         thread::park_timeout(Duration::from_millis(20));
     }
 }
 
 /// Records whether the key still exists, by a linearizable read.
-fn look(address: SocketAddr, lease: &mut Lease) {
-    let asked = Instant::now();
-    let Ok(answer) = ask(address, "GET", &lease.target, "") else {
+fn poll_key(address: SocketAddr, lease: &mut Lease) {
+    let sent_at = Instant::now();
+    let Ok(response) = ask(address, "GET", &lease.target, "") else {
         return;
     };
-    match answer.status {
-        200 => lease.seen = Some(asked),
-        404 => lease.gone = Some((asked, Instant::now())),
-        status => assert_eq!(status, 500, "{answer:?}"),
+    match response.status {
+        200 => lease.seen = Some(sent_at),
+        404 => lease.gone = Some((sent_at, Instant::now())),
+        status => assert_eq!(status, 500, "{response:?}"),
     }
 }
 
-fn judge(leases: &[Lease], ttl: Duration) {
+fn check_lifetimes(leases: &[Lease], ttl: Duration) {
     /// How late a key may expire, allowing for elections, the expiry sweep and a busy machine.
     const LATE_MAX: Duration = Duration::from_secs(5);
 
-    let mut latest = Duration::ZERO;
+    let mut longest = Duration::ZERO;
     let mut early = Vec::new();
     for lease in leases {
-        let (asked, answered) = lease.gone.expect("all are gone");
+        let (sent_at, received_at) = lease.gone.expect("all are gone");
         // The key expired after it was last seen, and before the response that reported it gone.
-        let most = answered.duration_since(lease.answered);
-        let least = lease
+        let lifetime_max = received_at.duration_since(lease.received_at);
+        let lifetime_min = lease
             .seen
-            .unwrap_or(lease.answered)
-            .duration_since(lease.asked);
-        latest = latest.max(least);
-        if most < ttl {
-            let took = lease.answered - lease.asked;
-            early.push((lease.index, took, most, asked.duration_since(lease.asked)));
+            .unwrap_or(lease.received_at)
+            .duration_since(lease.sent_at);
+        longest = longest.max(lifetime_min);
+        if lifetime_max < ttl {
+            let took = lease.received_at - lease.sent_at;
+            early.push((
+                lease.index,
+                took,
+                lifetime_max,
+                sent_at.duration_since(lease.sent_at),
+            ));
         }
     }
     assert!(
         early.is_empty(),
-        "ended early (index, put took, from answer, from sending): {early:?}"
+        "expired early (index, put duration, since response, since request): {early:?}"
     );
-    assert!(latest <= ttl + LATE_MAX, "a key was seen for {latest:?}");
+    assert!(longest <= ttl + LATE_MAX, "a key was seen for {longest:?}");
 }

@@ -17,21 +17,21 @@ use crate::support::harness::TestServer;
 async fn large_values_and_bodies_are_refused_with_a_message() {
     let server = TestServer::start(&[]).await;
     let largest = format!("value={}", "x".repeat(1_572_864));
-    let answer = server.ask("PUT", "/v2/keys/a", &largest).await;
-    assert_eq!(answer.status, 201);
+    let response = server.ask("PUT", "/v2/keys/a", &largest).await;
+    assert_eq!(response.status, 201);
     for (bytes, cause) in [
         (1_572_865, "the value has 1572865 bytes, above 1572864"),
         (11 << 20, "http: POST too large"),
     ] {
         let form = format!("value={}", "x".repeat(bytes));
-        let answer = server.ask("PUT", "/v2/keys/a", &form).await;
-        assert_eq!(answer.status, 400, "{bytes}");
+        let response = server.ask("PUT", "/v2/keys/a", &form).await;
+        assert_eq!(response.status, 400, "{bytes}");
         assert!(
-            answer.body.starts_with("{\"errorCode\":210"),
+            response.body.starts_with("{\"errorCode\":210"),
             "{}",
-            answer.body
+            response.body
         );
-        assert!(answer.body.contains(cause), "{}", answer.body);
+        assert!(response.body.contains(cause), "{}", response.body);
     }
     let kept = server.ask("GET", "/v2/keys/a", "").await;
     assert!(kept.body.contains("\"modifiedIndex\":3,"));
@@ -56,7 +56,7 @@ async fn expect_continue_is_refused_before_the_body_is_sent() {
 }
 
 #[tokio::test]
-async fn heads_that_are_no_requests_are_refused() {
+async fn malformed_request_heads_are_refused() {
     let server = TestServer::start(&[]).await;
     let endless = format!("GET / HTTP/1.1\r\nHost: x\r\nX: {}", "x".repeat(200_000));
     let long = format!("GET /{} HTTP/1.1\r\nHost: x\r\n\r\n", "x".repeat(70_000));
@@ -97,11 +97,11 @@ async fn slow_and_idle_clients_block_no_other() {
         }
         idle.push(client);
     }
-    let answer = tokio::time::timeout(
+    let response = tokio::time::timeout(
         Duration::from_secs(5),
         server.ask("PUT", "/v2/keys/b", "value=1"),
     );
-    assert_eq!(answer.await.expect("in time").status, 201);
+    assert_eq!(response.await.expect("in time").status, 201);
     // They are still served when they complete their requests.
     idle[1].send(b"TP/1.1\r\nHost: x\r\n\r\n").await;
     assert_eq!(idle[1].head().await.status, 404);
@@ -131,25 +131,31 @@ async fn a_client_without_progress_is_disconnected() {
     ];
     for sent in silent {
         let mut stream = TcpStream::connect(server.address).await.expect("a server");
-        stream.write_all(sent.as_bytes()).await.expect("room");
-        let mut answer = Vec::new();
+        stream
+            .write_all(sent.as_bytes())
+            .await
+            .expect("the write succeeds");
+        let mut response = Vec::new();
         // The connection may be reset, because the server closes it with unread data.
-        let _ = stream.read_to_end(&mut answer).await;
+        let _ = stream.read_to_end(&mut response).await;
     }
     // Sending one byte per second does not avoid the timeout.
     for head in ["GET /v2/keys/a HTTP/1.1\r\nX: ", body] {
         let stream = TcpStream::connect(server.address).await.expect("a server");
         let (mut reader, mut writer) = stream.into_split();
-        writer.write_all(head.as_bytes()).await.expect("room");
+        writer
+            .write_all(head.as_bytes())
+            .await
+            .expect("the write succeeds");
         let trickle = async {
             while writer.write_all(b"x").await.is_ok() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         tokio::select! {
             () = trickle => {}
-            _ = reader.read_to_end(&mut answer) => {}
+            _ = reader.read_to_end(&mut response) => {}
         }
     }
     tokio::time::resume();
@@ -164,15 +170,15 @@ async fn requests_in_flight_complete_during_shutdown() {
         .map(|_| {
             let mut client = std::net::TcpStream::connect(server.address).expect("a server");
             let request = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
-            client.write_all(request).expect("room");
+            client.write_all(request).expect("the write succeeds");
             client
         })
         .collect();
     server.stop().await;
     for mut client in clients {
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).expect("an answer");
-        assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer:?}");
+        let mut response = String::new();
+        client.read_to_string(&mut response).expect("an answer");
+        assert!(response.starts_with("HTTP/1.1 200 OK"), "{response:?}");
     }
 }
 
@@ -210,16 +216,16 @@ async fn a_half_closed_connection_gets_its_response() {
         ("PUT /v2/keys/a?value=1 HTTP/1.1", "HTTP/1.1 201 Created"),
         ("GET /v2/keys/a?quorum=true HTTP/1.1", "HTTP/1.1 200 OK"),
     ] {
-        let answer = final_bytes(&server, &format!("{request}\r\nHost: x\r\n\r\n")).await;
-        assert!(answer.starts_with(expected), "{answer:?}");
-        assert!(answer.ends_with("}}\n"), "{answer:?}");
+        let response = send_and_half_close(&server, &format!("{request}\r\nHost: x\r\n\r\n")).await;
+        assert!(response.starts_with(expected), "{response:?}");
+        assert!(response.ends_with("}}\n"), "{response:?}");
     }
     let unfinished = "PUT /v2/keys/b HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\
                       Content-Type: application/x-www-form-urlencoded\r\n\r\nvalue=";
-    final_bytes(&server, unfinished).await;
+    send_and_half_close(&server, unfinished).await;
     assert_eq!(server.ask("GET", "/v2/keys/b", "").await.status, 404);
     // A watch ends on a half-close, as in etcd, because its client may be gone.
-    final_bytes(
+    send_and_half_close(
         &server,
         "GET /v2/keys/a?wait=true HTTP/1.1\r\nHost: x\r\n\r\n",
     )
@@ -236,38 +242,45 @@ async fn a_half_closed_connection_gets_all_of_a_long_response() {
         assert_eq!(server.ask("PUT", &key, &value).await.status, 201);
     }
     let listing = "GET /v2/keys/ HTTP/1.1\r\nHost: x\r\n\r\n";
-    let answer = final_bytes(&server, listing).await;
-    assert!(answer.len() > 20 << 20, "{} bytes", answer.len());
-    assert!(answer.ends_with("}}\n"));
+    let response = send_and_half_close(&server, listing).await;
+    assert!(response.len() > 20 << 20, "{} bytes", response.len());
+    assert!(response.ends_with("}}\n"));
 }
 
 /// Sends `sent`, half-closes the connection and returns everything received.
-async fn final_bytes(server: &TestServer, sent: &str) -> String {
+async fn send_and_half_close(server: &TestServer, sent: &str) -> String {
     let mut stream = TcpStream::connect(server.address).await.expect("a server");
-    stream.write_all(sent.as_bytes()).await.expect("room");
+    stream
+        .write_all(sent.as_bytes())
+        .await
+        .expect("the write succeeds");
     stream.shutdown().await.expect("it is open");
-    let mut answer = String::new();
-    let read = stream.read_to_string(&mut answer);
+    let mut response = String::new();
+    let read = stream.read_to_string(&mut response);
     let read = tokio::time::timeout(Duration::from_secs(20), read).await;
     read.expect("the server closes, too").expect("text");
-    answer
+    response
 }
 
 #[tokio::test]
 async fn a_request_line_may_hold_unescaped_characters() {
     let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
-    let answer = client.ask("PUT", "/v2/keys/a#b", "value={\"a\":1}").await;
-    assert!(answer.body.contains("\"key\":\"/a#b\""), "{}", answer.body);
+    let response = client.ask("PUT", "/v2/keys/a#b", "value={\"a\":1}").await;
+    assert!(
+        response.body.contains("\"key\":\"/a#b\""),
+        "{}",
+        response.body
+    );
     let target = "/v2/keys/a#b?prevValue={\"a\":1}";
-    let answer = client.ask("PUT", target, "value=<").await;
-    assert_eq!(answer.status, 200, "{}", answer.body);
+    let response = client.ask("PUT", target, "value=<").await;
+    assert_eq!(response.status, 200, "{}", response.body);
     let target = "/v2/keys/a%23b?prevValue=<";
     assert_eq!(client.ask("DELETE", target, "").await.status, 200);
 }
 
 #[tokio::test]
-async fn requests_may_follow_each_other_without_waiting() {
+async fn pipelined_requests_are_served() {
     let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     client
@@ -277,14 +290,14 @@ async fn requests_may_follow_each_other_without_waiting() {
     client.send_request("HEAD", "/v2/keys/a", &[], "").await;
     client.send_request("GET", "/v2/keys/b", &[], "").await;
     for (status, body) in [(201, true), (200, true), (200, false), (404, true)] {
-        let answer = client.answer(body).await;
-        assert_eq!((answer.status, answer.index()), (status, 3));
-        assert_eq!(answer.body.is_empty(), !body, "{answer:?}");
+        let response = client.answer(body).await;
+        assert_eq!((response.status, response.index()), (status, 3));
+        assert_eq!(response.body.is_empty(), !body, "{response:?}");
     }
 }
 
 #[tokio::test]
-async fn http_2_is_understood_where_the_client_begins_with_it() {
+async fn http2_with_prior_knowledge_is_served() {
     let server = TestServer::start(&[]).await;
     let stream = TcpStream::connect(server.address).await.expect("a server");
     let (mut sender, connection) =
@@ -314,6 +327,6 @@ async fn a_client_with_a_small_window_gets_all_of_a_large_response() {
     let form = format!("value={}", "y".repeat(1 << 20));
     server.ask("PUT", "/v2/keys/a", &form).await;
     let mut client = Client::connect_narrow(server.address).await;
-    let answer = client.ask("GET", "/v2/keys/a", "").await;
-    assert_eq!(answer.body.matches('y').count(), (1 << 20) + 1);
+    let response = client.ask("GET", "/v2/keys/a", "").await;
+    assert_eq!(response.body.matches('y').count(), (1 << 20) + 1);
 }

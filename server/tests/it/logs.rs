@@ -17,8 +17,8 @@ use crate::support::process::{Process, command, spawn};
 type Line = Map<String, Value>;
 
 /// Stops a server and returns the JSON lines that it logged since it began to serve.
-fn log_of(server: Process) -> Vec<Line> {
-    let (status, log) = server.end(Signal::TERM);
+fn stop_and_read_log(server: Process) -> Vec<Line> {
+    let (status, log) = server.signal_and_wait(Signal::TERM);
     assert_eq!(status, Some(0), "{log}");
     let lines = log.lines().map(|line| {
         let fields: Line = serde_json::from_str(line).expect(line);
@@ -32,7 +32,7 @@ fn log_of(server: Process) -> Vec<Line> {
 
 const SLOW: &str = "slow request";
 
-fn has(log: &[Line], message: &str) -> bool {
+fn has_message(log: &[Line], message: &str) -> bool {
     log.iter().any(|line| line["message"] == message)
 }
 
@@ -50,8 +50,8 @@ async fn slow_requests_are_logged_without_values() {
     for _ in 0..20 {
         client.ask("GET", "/version", "").await;
     }
-    let log = log_of(server);
-    assert!(has(&log, "stopping"), "{log:?}");
+    let log = stop_and_read_log(server);
+    assert!(has_message(&log, "stopping"), "{log:?}");
     let slow = log.iter().filter(|line| line["message"] == SLOW);
     let slow: Vec<_> = slow.collect();
     let first = slow[0];
@@ -72,21 +72,21 @@ async fn slow_requests_are_logged_without_values() {
 }
 
 #[tokio::test]
-async fn the_level_changes_while_it_runs() {
+async fn the_log_level_can_be_changed_at_runtime() {
     let scratch = Scratch::new();
     let server = Process::start(&scratch.join("data"), &["--log-slow-requests=0"]);
     let mut client = Client::connect(server.address).await;
     for (level, status) in [("DEBUG", 204), ("loud", 400), ("error", 204)] {
         let json = [("Content-Type", "application/json")];
         let wanted = format!("{{\"Level\":\"{level}\"}}");
-        let answer = client
+        let response = client
             .ask_with("PUT", "/config/local/log", &json, &wanted)
             .await;
-        assert_eq!(answer.status, status, "{level}");
+        assert_eq!(response.status, status, "{level}");
     }
-    let log = log_of(server);
-    assert!(!has(&log, "stopping"), "{log:?}");
-    assert!(!has(&log, SLOW), "{log:?}");
+    let log = stop_and_read_log(server);
+    assert!(!has_message(&log, "stopping"), "{log:?}");
+    assert!(!has_message(&log, SLOW), "{log:?}");
 }
 
 #[test]
@@ -95,8 +95,8 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
     let path = scratch.join("notify");
     let socket = UnixDatagram::bind(&path).expect("a socket");
     let timeout = Some(Duration::from_secs(20));
-    socket.set_read_timeout(timeout).expect("a patient socket");
-    let logged = || {
+    socket.set_read_timeout(timeout).expect("a read timeout");
+    let next_notification = || {
         let mut text = [0; 256];
         let length = socket
             .recv(&mut text)
@@ -106,9 +106,9 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
     let mut command = command(&scratch.join("data"), &[]);
     command.env("NOTIFY_SOCKET", &path).stderr(Stdio::null());
     let mut server = spawn(&mut command);
-    assert!(logged().starts_with("READY=1\n"));
+    assert!(next_notification().starts_with("READY=1\n"));
     server.signal(Signal::TERM).expect("the process runs");
-    assert!(logged().starts_with("STOPPING=1\n"));
+    assert!(next_notification().starts_with("STOPPING=1\n"));
     assert!(server.wait().expect("it ends").success());
 }
 
@@ -116,9 +116,9 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
 fn errors_of_the_table_store_are_logged() {
     let scratch = Scratch::new();
     let data = scratch.join("data");
-    let (server, startup) = Process::start_with_flags(&data, &[]);
+    let (server, startup) = Process::start_capturing_log(&data, &[]);
     assert!(!startup.contains("fjall"), "{startup}");
-    log_of(server);
+    stop_and_read_log(server);
     // The table store takes this for a marker of its own obsolete format, and logs an error.
     fs::write(data.join("tables.1/keyspaces/1/version"), "").expect("written");
     let output = command(&data, &[]).output().expect("the program runs");
@@ -169,7 +169,7 @@ async fn an_unwritable_log_file_is_replaced_by_stderr() {
     let flag = format!("--log-outputs={path}");
     let cluster = Cluster::start(1, &[&flag]).await;
     let message = format!("cannot open the log file {path}");
-    cluster.says(0, &message).await;
+    cluster.wait_for_log(0, &message).await;
 }
 
 #[tokio::test]
@@ -190,9 +190,13 @@ async fn a_full_or_blocked_output_stalls_neither_the_member_nor_the_others() {
     let flag = format!("--log-outputs={},/dev/full,stderr", pipe.display());
     cluster.set_flags(0, vec![flag]);
     cluster.run(0);
-    cluster.says(0, "No space left on device").await;
+    cluster.wait_for_log(0, "No space left on device").await;
     write(&cluster, "served").await;
-    assert!(cluster.counts(0, "quorate_log_lines_dropped_total ").await);
+    assert!(
+        cluster
+            .metric_is_nonzero(0, "quorate_log_lines_dropped_total ")
+            .await
+    );
     assert_eq!(cluster.stop(0).await, Some(0));
-    cluster.says(0, "stopping").await;
+    cluster.wait_for_log(0, "stopping").await;
 }

@@ -1,16 +1,18 @@
-//! A member that is started on an older copy of its data directory.
+//! Tests of a member that starts on an older copy of its data directory, and so lacks entries that
+//! it has acknowledged. It must warn, and must not vote until its log is repaired, that is, until
+//! it has received those entries again.
 
 use std::fs;
 use std::process::Command;
 
-use crate::support::cluster::{Cluster, has, write};
+use crate::support::cluster::{Cluster, wait_for_value, write};
 
 const WARNING: &str = "the data directory is an older copy";
 
 /// Stops a member, copies its directory, and starts it again.
 async fn copy(cluster: &mut Cluster, member: usize) {
     write(cluster, "old").await;
-    has(cluster, member, "old").await;
+    wait_for_value(cluster, member, "old").await;
     cluster.kill(member);
     let mut command = Command::new("cp");
     command.arg("-a").arg(cluster.data_dir(member));
@@ -25,18 +27,18 @@ async fn copy(cluster: &mut Cluster, member: usize) {
     cluster.leader().await;
 }
 
-/// Commits a write on `member`, and then restarts it on the copy.
+/// Commits writes on `member`, then kills it and replaces its data directory with the copy.
 async fn restore(cluster: &mut Cluster, member: usize) {
     write(cluster, "new").await;
-    let (applied, _) = cluster.agreement().await;
+    let (applied, _) = cluster.wait_for_agreement().await;
     let synced = || async {
-        let persisted = cluster.raft(member, "persisted").await.as_u64();
+        let persisted = cluster.raft_field(member, "persisted").await.as_u64();
         persisted.filter(|&index| index >= applied)
     };
     cluster.until("the write is synced", synced).await;
     // The leader has had time to receive the acknowledgement once another write is everywhere.
     write(cluster, "newer").await;
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
     cluster.kill(member);
     fs::remove_dir_all(cluster.data_dir(member)).expect("a data directory");
     fs::rename(cluster.path("copy"), cluster.data_dir(member)).expect("a copy");
@@ -47,9 +49,9 @@ async fn assert_warns_and_is_repaired(cluster: &mut Cluster, member: usize) {
         assert!(!cluster.log(other).contains(WARNING), "a false alarm");
     }
     cluster.run(member);
-    cluster.says(member, WARNING).await;
-    cluster.says(member, "the log is repaired").await;
-    has(cluster, member, "newer").await;
+    cluster.wait_for_log(member, WARNING).await;
+    cluster.wait_for_log(member, "the log is repaired").await;
+    wait_for_value(cluster, member, "newer").await;
 }
 
 #[tokio::test]
@@ -76,32 +78,37 @@ async fn a_former_leader_warns_and_is_repaired() {
 }
 
 #[tokio::test]
-async fn it_does_not_vote_until_it_is_repaired() {
+async fn the_member_does_not_vote_until_it_is_repaired() {
     let mut cluster = Cluster::start(3, &[]).await;
     let member = (cluster.leader().await + 1) % 3;
     copy(&mut cluster, member).await;
     restore(&mut cluster, member).await;
-    let witness = cluster.leader().await;
-    let third = 3 - member - witness;
+    let survivor = cluster.leader().await;
+    let third = 3 - member - survivor;
     cluster.kill(third);
     let readiness = |member| {
         let cluster = &cluster;
         async move { cluster.ask(member, "GET", "/readyz", "").await.body }
     };
-    let deposed = || async { readiness(witness).await.contains("[-]leader").then_some(()) };
+    let deposed = || async {
+        readiness(survivor)
+            .await
+            .contains("[-]leader")
+            .then_some(())
+    };
     cluster.until("the leader steps down", deposed).await;
 
     cluster.run(member);
-    cluster.says(member, WARNING).await;
+    cluster.wait_for_log(member, WARNING).await;
     // This takes several election timeouts, in which the two would otherwise elect a leader.
     let write = cluster
-        .ask(witness, "PUT", "/v2/keys/other", "value=x")
+        .ask(survivor, "PUT", "/v2/keys/other", "value=x")
         .await;
     assert_eq!(write.status, 500, "{write:?}");
     let report = cluster.ask(member, "GET", "/readyz", "").await.body;
     assert!(report.contains("[-]log failed"), "{report}");
 
     cluster.run(third);
-    cluster.says(member, "the log is repaired").await;
-    has(&cluster, member, "newer").await;
+    cluster.wait_for_log(member, "the log is repaired").await;
+    wait_for_value(&cluster, member, "newer").await;
 }

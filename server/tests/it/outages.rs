@@ -10,27 +10,27 @@ use quorate::calendar::unix_nanos;
 use quorate_util::dates::parse_time;
 
 use crate::support::blocking::ask;
-use crate::support::cluster::{Cluster, write_through};
+use crate::support::cluster::{Cluster, write_via_member};
 
-/// As long as a member waits for a quorum.
+/// How long a member waits for a quorum before it fails a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(5600);
 
 /// The allowance for delays on a busy machine.
 const SLACK: Duration = Duration::from_secs(2);
 
 /// Runs `work` on a blocking thread.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect("no panic")
 }
 
 /// Checks that a member without a quorum fails the request in time, with etcd's error.
 fn assert_refuses(address: SocketAddr, method: &str, form: &str) {
-    let asked = Instant::now();
-    let answer = ask(address, method, "/v2/keys/other", form).expect("an answer");
-    let took = asked.elapsed();
-    assert_eq!(answer.status, 500, "{answer:?}");
-    let document = answer.document();
-    assert_eq!(document["errorCode"], 300, "{answer:?}");
+    let sent_at = Instant::now();
+    let response = ask(address, method, "/v2/keys/other", form).expect("an answer");
+    let took = sent_at.elapsed();
+    assert_eq!(response.status, 500, "{response:?}");
+    let document = response.document();
+    assert_eq!(document["errorCode"], 300, "{response:?}");
     assert_eq!(document["message"], "Raft Internal Error");
     assert_eq!(document["cause"], "etcdserver: request timed out");
     assert!(took <= REQUEST_TIMEOUT + SLACK, "{method} took {took:?}");
@@ -40,48 +40,48 @@ fn assert_refuses(address: SocketAddr, method: &str, form: &str) {
 async fn a_minority_refuses_quorum_requests_and_reports_the_age_of_local_reads() {
     let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader().await;
-    let answer = cluster.ask(leader, "PUT", "/v2/keys/k", "value=1").await;
-    assert_eq!(answer.status, 201, "{answer:?}");
-    cluster.agreement().await;
+    let response = cluster.ask(leader, "PUT", "/v2/keys/k", "value=1").await;
+    assert_eq!(response.status, 201, "{response:?}");
+    cluster.wait_for_agreement().await;
     // Isolate the leader first, then a follower.
-    for rest in [leader, (leader + 1) % 3] {
-        let (one, other) = ((rest + 1) % 3, (rest + 2) % 3);
-        cluster.put_to_sleep(one).await;
+    for isolated in [leader, (leader + 1) % 3] {
+        let (one, other) = ((isolated + 1) % 3, (isolated + 2) % 3);
+        cluster.pause(one).await;
         cluster.kill(other);
-        let address = cluster.addresses()[rest];
-        let asked = ["GET", "PUT", "POST", "DELETE"].map(|method| {
-            aside(move || {
+        let address = cluster.addresses()[isolated];
+        let requests = ["GET", "PUT", "POST", "DELETE"].map(|method| {
+            run_blocking(move || {
                 let form = if method == "GET" { "" } else { "value=2" };
                 assert_refuses(address, method, form);
             })
         });
-        let asked = asked.map(tokio::spawn);
+        let requests = requests.map(tokio::spawn);
         let age = || {
-            aside(move || {
+            run_blocking(move || {
                 let target = "/v2/keys/k?quorum=false";
-                let answer = ask(address, "GET", target, "").expect("an answer");
+                let response = ask(address, "GET", target, "").expect("an answer");
                 assert_eq!(
-                    (answer.status, answer.field("value")),
+                    (response.status, response.field("value")),
                     (200, "1".to_owned())
                 );
-                answer.age().expect("an age")
+                response.age().expect("an age")
             })
         };
         let (before, first) = (Instant::now(), age().await);
-        for asked in asked {
-            asked.await.expect("as expected");
+        for request in requests {
+            request.await.expect("the request is refused");
         }
         let (second, passed) = (age().await, before.elapsed());
         assert!(second > first + 1000, "{first} ms, then {second} ms");
         assert!(
             u128::from(second - first) <= passed.as_millis(),
-            "faster than time"
+            "the age grew faster than the clock"
         );
-        cluster.wake(one);
+        cluster.resume(one);
         cluster.run(other);
-        cluster.serves(other).await;
+        cluster.wait_until_serving(other).await;
         cluster.leader().await;
-        cluster.agreement().await;
+        cluster.wait_for_agreement().await;
     }
 }
 
@@ -90,22 +90,22 @@ async fn a_watch_that_outlasts_an_outage_dates_new_expirations_correctly() {
     let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader().await;
     let (watched, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    // Cluster time stops only while something has a TTL.
-    let answer = cluster.ask(leader, "PUT", "/v2/keys/a", "ttl=600").await;
-    assert_eq!(answer.status, 201, "{answer:?}");
-    cluster.agreement().await;
+    // Cluster time, the replicated clock for TTLs, stops in an outage only while a TTL exists.
+    let response = cluster.ask(leader, "PUT", "/v2/keys/a", "ttl=600").await;
+    assert_eq!(response.status, 201, "{response:?}");
+    cluster.wait_for_agreement().await;
     let mut watch = cluster.client(watched).await;
     watch.open("/v2/keys/b?wait=true&stream=true").await;
     cluster.kill(leader);
     cluster.kill(other);
     tokio::time::sleep(3 * SLACK).await;
     cluster.run(other);
-    cluster.serves(other).await;
-    write_through(&cluster, other, "back").await;
+    cluster.wait_until_serving(other).await;
+    write_via_member(&cluster, other, "back").await;
 
     let earliest = SystemTime::now() + Duration::from_secs(600) - SLACK;
-    let answer = cluster.ask(other, "PUT", "/v2/keys/b", "ttl=600").await;
-    assert_eq!(answer.status, 201, "{answer:?}");
+    let response = cluster.ask(other, "PUT", "/v2/keys/b", "ttl=600").await;
+    assert_eq!(response.status, 201, "{response:?}");
     let event = watch.piece().await.expect("an event");
     let event: serde_json::Value = serde_json::from_str(&event).expect("JSON");
     let expiration = event["node"]["expiration"].as_str().and_then(parse_time);
@@ -118,123 +118,132 @@ async fn a_paused_leader_serves_no_stale_read() {
     let cluster = Cluster::start(3, &[]).await;
     let old = cluster.leader().await;
     let addresses = cluster.addresses();
-    let answer = cluster.ask(old, "PUT", "/v2/keys/k", "value=1").await;
-    assert_eq!(answer.status, 201, "{answer:?}");
-    cluster.put_to_sleep(old).await;
+    let response = cluster.ask(old, "PUT", "/v2/keys/k", "value=1").await;
+    assert_eq!(response.status, 201, "{response:?}");
+    cluster.pause(old).await;
     // These requests wait in the paused leader's sockets.
     let address = addresses[old];
     let reads: Vec<_> = (0..4)
-        .map(|_| tokio::spawn(aside(move || ask(address, "GET", "/v2/keys/k", ""))))
+        .map(|_| tokio::spawn(run_blocking(move || ask(address, "GET", "/v2/keys/k", ""))))
         .collect();
     let writes: Vec<_> = (0..4)
         .map(|n| {
             let target = format!("/v2/keys/old-{n}");
-            tokio::spawn(aside(move || ask(address, "PUT", &target, "value=1")))
+            tokio::spawn(run_blocking(move || {
+                ask(address, "PUT", &target, "value=1")
+            }))
         })
         .collect();
     let other = addresses[(old + 1) % 3];
-    let slept = Instant::now();
-    let written = aside(move || {
+    let paused_at = Instant::now();
+    let written = run_blocking(move || {
         loop {
-            let answer = ask(other, "PUT", "/v2/keys/k", "value=2").expect("an answer");
-            if answer.status == 200 {
-                return answer.index();
+            let response = ask(other, "PUT", "/v2/keys/k", "value=2").expect("an answer");
+            if response.status == 200 {
+                return response.index();
             }
         }
     });
     let index = written.await;
-    tokio::time::sleep(Duration::from_secs(3).saturating_sub(slept.elapsed())).await;
-    cluster.wake(old);
+    tokio::time::sleep(Duration::from_secs(3).saturating_sub(paused_at.elapsed())).await;
+    cluster.resume(old);
     // A new read, sent just as it resumes.
-    let fresh = aside(move || ask(address, "GET", "/v2/keys/k", ""));
+    let fresh = run_blocking(move || ask(address, "GET", "/v2/keys/k", ""));
     for read in reads.into_iter().chain([tokio::spawn(fresh)]) {
-        let answer = read.await.expect("no panic").expect("an answer");
-        match answer.status {
-            200 => assert_eq!(answer.field("value"), "2", "stale: {answer:?}"),
-            status => assert_eq!(status, 500, "{answer:?}"),
+        let response = read.await.expect("no panic").expect("an answer");
+        match response.status {
+            200 => assert_eq!(response.field("value"), "2", "stale: {response:?}"),
+            status => assert_eq!(status, 500, "{response:?}"),
         }
     }
     cluster.leader().await;
     for (n, write) in writes.into_iter().enumerate() {
-        let answer = write.await.expect("no panic").expect("an answer");
+        let response = write.await.expect("no panic").expect("an answer");
         let target = format!("/v2/keys/old-{n}");
-        let found = aside(move || ask(other, "GET", &target, ""))
+        let found = run_blocking(move || ask(other, "GET", &target, ""))
             .await
             .expect("an answer");
-        match answer.status {
+        match response.status {
             201 => {
-                assert_eq!(found.number("modifiedIndex"), answer.index(), "lost");
-                assert!(answer.index() > index, "in the past");
+                assert_eq!(
+                    found.number("modifiedIndex"),
+                    response.index(),
+                    "an acknowledged write was lost"
+                );
+                assert!(
+                    response.index() > index,
+                    "ordered before the new leader's write"
+                );
             }
-            status => assert_eq!(status, 500, "{answer:?}"),
+            status => assert_eq!(status, 500, "{response:?}"),
         }
     }
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_restarted_one_by_one_and_no_write_fails() {
-    // Long enough to tell a handover from an election on a busy machine.
+    // Long enough to tell a leadership transfer from an election on a busy machine.
     const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
     let mut cluster = Cluster::start(3, &["--election-timeout=3000"]).await;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..6)
-        .map(|position| {
-            let (stop, address) = (Arc::clone(&stop), cluster.addresses()[position % 3]);
-            thread::spawn(move || write_until(&stop, address, position))
+        .map(|writer_index| {
+            let (stop, address) = (Arc::clone(&stop), cluster.addresses()[writer_index % 3]);
+            thread::spawn(move || write_until(&stop, address, writer_index))
         })
         .collect();
     let mut stopped = Vec::new();
     // Stop the current leader, then a follower, then the leader again.
     for round in 0..3 {
-        tokio::time::sleep(Duration::from_millis(700)).await; // the length of the load
-        let position = match round {
+        tokio::time::sleep(Duration::from_millis(700)).await; // sets how long the load runs
+        let member = match round {
             0 | 2 => cluster.leader().await,
             _ => (cluster.leader().await + 1) % 3,
         };
         let from = Instant::now();
         assert_eq!(
-            cluster.stop(position).await,
+            cluster.stop(member).await,
             Some(0),
             "{}",
-            cluster.log(position)
+            cluster.log(member)
         );
-        stopped.push((position, from, Instant::now()));
-        cluster.run(position);
-        cluster.serves(position).await;
+        stopped.push((member, from, Instant::now()));
+        cluster.run(member);
+        cluster.wait_until_serving(member).await;
     }
     stop.store(true, Ordering::SeqCst);
     let addresses = cluster.addresses();
     let join = |writer: thread::JoinHandle<Vec<Write>>| writer.join().expect("no panic");
-    let writes = aside(move || writers.into_iter().map(join).collect::<Vec<_>>()).await;
+    let writes = run_blocking(move || writers.into_iter().map(join).collect::<Vec<_>>()).await;
     let mut times = Vec::new();
-    for (through, writes) in writes.iter().enumerate() {
+    for (writer_index, writes) in writes.iter().enumerate() {
         for write in writes {
-            let own = stopped.iter().any(|&(position, from, to)| {
-                position == through % 3 && write.ended >= from && write.began <= to + SLACK
+            let own_member_stopped = stopped.iter().any(|&(member, from, to)| {
+                member == writer_index % 3 && write.ended >= from && write.began <= to + SLACK
             });
             match &write.failed {
                 None => times.push(write.ended),
                 // Its own member was stopped. A graceful stop finishes accepted requests, so this
                 // write must not have been applied.
-                Some(_) if own => {
-                    let (address, target) = (addresses[through % 3], write.target.clone());
-                    let found = aside(move || ask(address, "GET", &target, "")).await;
+                Some(_) if own_member_stopped => {
+                    let (address, target) = (addresses[writer_index % 3], write.target.clone());
+                    let found = run_blocking(move || ask(address, "GET", &target, "")).await;
                     assert_eq!(found.expect("an answer").status, 404, "{write:?}");
                 }
-                Some(_) => panic!("through {}: {write:?}", through % 3),
+                Some(_) => panic!("through {}: {write:?}", writer_index % 3),
             }
         }
     }
     times.sort();
     let pauses = times.windows(2).map(|two| two[1] - two[0]);
     let longest = pauses.max().expect("writes");
-    assert!(times.len() > 100, "{} writes: no load", times.len());
+    assert!(times.len() > 100, "{} writes: too little load", times.len());
     assert!(
         longest < ELECTION_TIMEOUT,
-        "nothing was written for {longest:?}: leadership was not handed over"
+        "nothing was written for {longest:?}: leadership was not transferred"
     );
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
 }
 
 /// The outcome of one write.
@@ -246,17 +255,17 @@ struct Write {
     failed: Option<String>,
 }
 
-fn write_until(stop: &AtomicBool, address: SocketAddr, position: usize) -> Vec<Write> {
+fn write_until(stop: &AtomicBool, address: SocketAddr, writer_index: usize) -> Vec<Write> {
     let mut writes = Vec::new();
     for number in 0_u64.. {
         if stop.load(Ordering::SeqCst) {
             break;
         }
         let began = Instant::now();
-        let target = format!("/v2/keys/{position}/{number}");
+        let target = format!("/v2/keys/{writer_index}/{number}");
         let result = ask(address, "PUT", &target, "value=1");
         let failed = match &result {
-            Ok(answer) if answer.status == 201 => None,
+            Ok(response) if response.status == 201 => None,
             other => Some(format!("{other:?}")),
         };
         writes.push(Write {

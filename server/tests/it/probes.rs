@@ -6,7 +6,7 @@ use crate::support::exposition::Exposition;
 use crate::support::harness::TestServer;
 
 /// The metrics shared with etcd 3.4, with etcd's types and labels.
-const ETCDS: &[(&str, &str, &[&str])] = &[
+const ETCD_METRICS: &[(&str, &str, &[&str])] = &[
     ("etcd_debugging_mvcc_current_revision", "gauge", &[]),
     ("etcd_debugging_mvcc_keys_total", "gauge", &[]),
     ("etcd_debugging_store_expires_total", "counter", &[]),
@@ -45,10 +45,10 @@ const ETCDS: &[(&str, &str, &[&str])] = &[
 ];
 
 async fn metrics(server: &TestServer) -> Exposition {
-    let answer = server.ask("GET", "/metrics", "").await;
-    let kind = answer.header("Content-Type");
+    let response = server.ask("GET", "/metrics", "").await;
+    let kind = response.header("Content-Type");
     assert_eq!(kind, Some("text/plain; version=0.0.4; charset=utf-8"));
-    Exposition::parse(&answer.body)
+    Exposition::parse(&response.body)
 }
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn metrics_have_the_names_kinds_and_labels_of_etcd() {
     let server = TestServer::start(&[]).await;
     server.ask("GET", "/v2/keys/missing", "").await;
     let metrics = metrics(&server).await;
-    for (name, kind, labels) in ETCDS {
+    for (name, kind, labels) in ETCD_METRICS {
         assert_eq!(metrics.kind(name), Some(*kind), "{name}");
         let sampled = match *kind {
             "histogram" => format!("{name}_count"),
@@ -66,7 +66,7 @@ async fn metrics_have_the_names_kinds_and_labels_of_etcd() {
         assert!(found.iter().eq(*labels), "{name}: {found:?}");
     }
     // Aggregating over etcd and quorate members needs textually identical bucket bounds.
-    for (name, ends) in [
+    for (name, bounds) in [
         (
             "etcd_disk_wal_fsync_duration_seconds_bucket",
             ["0.001", "0.064", "8.192"],
@@ -76,10 +76,10 @@ async fn metrics_have_the_names_kinds_and_labels_of_etcd() {
             ["0.0005", "0.032", "2.048"],
         ),
     ] {
-        for end in ends {
+        for bound in bounds {
             assert!(
-                !metrics.values(name, &[("le", end)]).is_empty(),
-                "{name} {end}"
+                !metrics.values(name, &[("le", bound)]).is_empty(),
+                "{name} {bound}"
             );
         }
     }
@@ -87,7 +87,7 @@ async fn metrics_have_the_names_kinds_and_labels_of_etcd() {
 }
 
 #[tokio::test]
-async fn metrics_count() {
+async fn metrics_count_requests() {
     let server = TestServer::start(&["--metrics=extensive"]).await;
     for (method, target, form) in [
         ("PUT", "/v2/keys/a", "value=1"),
@@ -155,7 +155,7 @@ async fn metrics_count() {
 }
 
 #[tokio::test]
-async fn the_port_for_metrics_has_nothing_else() {
+async fn the_metrics_port_serves_only_metrics_and_probes() {
     let flag = "--listen-metrics-urls=http://127.0.0.1:0";
     let server = TestServer::start(&[flag, "--host-whitelist=nobody"]).await;
     let mut client = Client::connect(server.metrics.expect("an address")).await;
@@ -185,7 +185,7 @@ async fn the_port_for_metrics_has_nothing_else() {
 }
 
 #[tokio::test]
-async fn only_listed_pages_and_names_are_answered() {
+async fn only_listed_origins_and_hosts_are_allowed() {
     const ALLOWED: &str = "Access-Control-Allow-Origin";
     let flags = ["--cors=http://a.com:80", "--host-whitelist=test"];
     let server = TestServer::start(&flags).await;
@@ -196,23 +196,27 @@ async fn only_listed_pages_and_names_are_answered() {
     ] {
         for method in ["GET", "OPTIONS"] {
             let origin = [("Origin", origin)];
-            let answer = client.ask_with(method, "/version", &origin, "").await;
-            assert_eq!((answer.status, answer.header(ALLOWED)), (200, allowed));
-            let methods = answer.header("Access-Control-Allow-Methods");
+            let response = client.ask_with(method, "/version", &origin, "").await;
+            assert_eq!((response.status, response.header(ALLOWED)), (200, allowed));
+            let methods = response.header("Access-Control-Allow-Methods");
             assert_eq!(methods.is_some(), allowed.is_some());
-            assert_eq!(answer.header("Vary"), Some("Origin"));
+            assert_eq!(response.header("Vary"), Some("Origin"));
         }
     }
     client
         .send(b"GET /v2/keys/ HTTP/1.1\r\nHost: evil.com:2379\r\n\r\n")
         .await;
-    let answer = client.answer(true).await;
-    assert_eq!((answer.status, answer.header(ALLOWED)), (421, None));
-    assert!(answer.body.contains("--host-whitelist"), "{}", answer.body);
+    let response = client.answer(true).await;
+    assert_eq!((response.status, response.header(ALLOWED)), (421, None));
+    assert!(
+        response.body.contains("--host-whitelist"),
+        "{}",
+        response.body
+    );
 }
 
 #[tokio::test]
-async fn a_member_lives_without_the_others_and_is_not_ready() {
+async fn a_member_without_peers_is_live_but_not_ready() {
     let mut cluster = Cluster::new(3, &[]);
     cluster.run(0);
     let alone = [("/livez", 200), ("/readyz", 503), ("/health", 503)];
@@ -226,8 +230,8 @@ async fn a_member_lives_without_the_others_and_is_not_ready() {
     cluster.run(1);
     cluster.run(2);
     let ready = || async {
-        let answer = cluster.ask(0, "GET", "/readyz?verbose", "").await;
-        (answer.status == 200).then_some(answer.body)
+        let response = cluster.ask(0, "GET", "/readyz?verbose", "").await;
+        (response.status == 200).then_some(response.body)
     };
     let all = "[+]member ok\n[+]leader ok\n[+]read ok\n[+]log ok\n[+]state ok\n[+]disk ok\n\
          readyz check passed\n";
@@ -236,11 +240,14 @@ async fn a_member_lives_without_the_others_and_is_not_ready() {
     cluster.kill(1);
     cluster.kill(2);
     let lost = || async {
-        let answer = cluster.ask(0, "GET", "/readyz", "").await;
-        let is_lost = answer.body.contains("[-]leader failed: no leader\n");
-        is_lost.then_some(answer.status)
+        let response = cluster.ask(0, "GET", "/readyz", "").await;
+        let is_lost = response.body.contains("[-]leader failed: no leader\n");
+        is_lost.then_some(response.status)
     };
-    assert_eq!(cluster.until("the leader is missed", lost).await, 503);
+    assert_eq!(
+        cluster.until("the member reports no leader", lost).await,
+        503
+    );
     for (probe, status) in alone {
         assert_eq!(
             cluster.ask(0, "GET", probe, "").await.status,
@@ -255,10 +262,10 @@ async fn a_member_lives_without_the_others_and_is_not_ready() {
 }
 
 #[tokio::test]
-async fn variables_are_json() {
+async fn debug_vars_are_json() {
     let server = TestServer::start(&[]).await;
-    let answer = server.ask("GET", "/debug/vars", "").await;
-    let variables: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
+    let response = server.ask("GET", "/debug/vars", "").await;
+    let variables: serde_json::Value = serde_json::from_str(&response.body).expect("JSON");
     assert_eq!(variables["quorate"]["raft"]["revision"], 2);
     assert!(variables["cmdline"].is_array());
 }

@@ -33,10 +33,10 @@ async fn writes_survive_a_shutdown_and_a_kill() {
             .await;
         assert_eq!(written.index(), round + 2);
         if round % 2 == 1 {
-            let (status, log) = server.end(Signal::TERM);
+            let (status, log) = server.signal_and_wait(Signal::TERM);
             assert_eq!(status, Some(0), "{log}");
         } else {
-            let (status, _) = server.end(Signal::KILL);
+            let (status, _) = server.signal_and_wait(Signal::KILL);
             assert_eq!(status, None);
         }
     }
@@ -46,7 +46,7 @@ async fn writes_survive_a_shutdown_and_a_kill() {
 fn an_interrupt_causes_a_clean_shutdown() {
     let scratch = Scratch::new();
     let server = Process::start(&scratch.join("data"), &[]);
-    assert_eq!(server.end(Signal::INT).0, Some(0));
+    assert_eq!(server.signal_and_wait(Signal::INT).0, Some(0));
 }
 
 /// Simulates a suspended terminal or a hung log collector.
@@ -56,19 +56,27 @@ async fn a_stalled_log_reader_blocks_nothing() {
     let scratch = Scratch::new();
     let flags = ["--log-slow-requests=1ns"];
     let mut server = Process::start(&scratch.join("data"), &flags);
-    let held = rustix::pipe::fcntl_setpipe_size(server.log.get_ref(), 4_096).expect("a small pipe");
+    let pipe_bytes =
+        rustix::pipe::fcntl_setpipe_size(server.log.get_ref(), 4_096).expect("a small pipe");
     let mut client = Client::connect(server.address).await;
     let path = format!("/v2/keys/{}", "long/".repeat(200));
     for _ in 0..200 {
-        let answer = client.ask("GET", &path, "").await;
-        assert!(answer.body.contains("\"errorCode\":100"), "{}", answer.body);
+        let response = client.ask("GET", &path, "").await;
+        assert!(
+            response.body.contains("\"errorCode\":100"),
+            "{}",
+            response.body
+        );
     }
     server.signal(Signal::TERM);
     let status = server.child.wait().expect("it ends");
     assert_eq!(status.code(), Some(0));
     let mut log = String::new();
     server.log.read_to_string(&mut log).expect("what it wrote");
-    assert!(log.len() > held * 3 / 4, "it was never full: {log}");
+    assert!(
+        log.len() > pipe_bytes * 3 / 4,
+        "the pipe was never full: {log}"
+    );
 }
 
 #[test]
@@ -84,7 +92,7 @@ fn bad_flags_are_refused() {
         &["--peer-cert-file", "--peer-auto-tls"],
     );
     check_refused(&data, &["--initial-cluster=b=http://h:2"], &["\"default\""]);
-    assert!(!data.exists(), "nothing was made");
+    assert!(!data.exists(), "no data directory was created");
 }
 
 #[test]
@@ -101,7 +109,7 @@ fn a_port_in_use_is_named() {
 }
 
 #[test]
-fn an_address_of_another_machine_is_named() {
+fn a_non_local_listen_address_is_reported() {
     let scratch = Scratch::new();
     // TEST-NET-1 is reserved, so no machine has this address.
     check_refused(
@@ -147,14 +155,14 @@ fn only_a_new_cluster_formats_a_directory() {
     );
     fs::create_dir_all(&data).expect("an empty directory is fine");
     let server = Process::start(&data, &[]);
-    assert_eq!(server.end(Signal::TERM).0, Some(0));
+    assert_eq!(server.signal_and_wait(Signal::TERM).0, Some(0));
     // The bootstrap flags are ignored once the member is initialized.
     let flags = [
         "--initial-cluster-state=existing",
         "--initial-cluster=x=http://h:1",
     ];
     let server = Process::start(&data, &flags);
-    assert_eq!(server.end(Signal::TERM).0, Some(0));
+    assert_eq!(server.signal_and_wait(Signal::TERM).0, Some(0));
 }
 
 #[test]

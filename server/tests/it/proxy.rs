@@ -21,24 +21,28 @@ use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
 
 /// The `--initial-cluster` flag with the members' peer URLs.
-fn named(cluster: &Cluster, size: usize) -> String {
+fn initial_cluster_flag(cluster: &Cluster, size: usize) -> String {
     let members =
-        (0..size).map(|position| format!("m{position}=http://{}", cluster.peers(position)));
+        (0..size).map(|member| format!("m{member}=http://{}", cluster.peer_address(member)));
     let members: Vec<_> = members.collect();
     format!("--initial-cluster={}", members.join(","))
 }
 
 pub(crate) async fn start(cluster: &Cluster, size: usize, more: &[&str]) -> TestServer {
-    let named = named(cluster, size);
-    let flags = [&["--proxy=on", "--proxy-failure-wait=100", &*named], more].concat();
+    let initial_cluster = initial_cluster_flag(cluster, size);
+    let flags = [
+        &["--proxy=on", "--proxy-failure-wait=100", &*initial_cluster],
+        more,
+    ]
+    .concat();
     TestServer::start(&flags).await
 }
 
 /// The proxy's available endpoints.
 async fn endpoints(proxy: &TestServer) -> BTreeSet<String> {
-    let answer = proxy.ask("GET", "/v2/config/local/proxy", "").await;
-    assert_eq!(answer.status, 200);
-    let document: Value = serde_json::from_str(&answer.body).expect("JSON");
+    let response = proxy.ask("GET", "/v2/config/local/proxy", "").await;
+    assert_eq!(response.status, 200);
+    let document: Value = serde_json::from_str(&response.body).expect("JSON");
     let endpoints = document["endpoints"].as_array().expect("a list");
     let urls = endpoints.iter().filter_map(Value::as_str);
     urls.map(str::to_owned).collect()
@@ -59,9 +63,9 @@ async fn the_proxy_forwards_requests_and_responses() {
         .ask("PUT", "/v2/keys/a?prevExist=false", "value=1")
         .await;
     assert_eq!(written.status, 201, "{}", written.body);
-    let through = client.ask("GET", "/v2/keys/a", "").await;
+    let proxied = client.ask("GET", "/v2/keys/a", "").await;
     let direct = cluster.ask(0, "GET", "/v2/keys/a", "").await;
-    assert_eq!(through.body, direct.body);
+    assert_eq!(proxied.body, direct.body);
     for name in [
         "X-Etcd-Index",
         "X-Etcd-Cluster-Id",
@@ -69,8 +73,8 @@ async fn the_proxy_forwards_requests_and_responses() {
         "Content-Length",
         "Server",
     ] {
-        assert!(through.header(name).is_some(), "{name}");
-        assert_eq!(through.header(name), direct.header(name), "{name}");
+        assert!(proxied.header(name).is_some(), "{name}");
+        assert_eq!(proxied.header(name), direct.header(name), "{name}");
     }
     let missing = client.ask("GET", "/v2/keys/b", "").await;
     assert!(missing.status == 404 && missing.body.contains("\"errorCode\":100"));
@@ -84,9 +88,9 @@ async fn the_proxy_forwards_requests_and_responses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_for_reading_takes_nothing_but_get() {
+async fn a_readonly_proxy_accepts_only_get() {
     let cluster = Cluster::start(1, &[]).await;
-    let flags = ["--proxy=readonly", &named(&cluster, 1)];
+    let flags = ["--proxy=readonly", &initial_cluster_flag(&cluster, 1)];
     let proxy = TestServer::start(&flags).await;
     write(&cluster, "one").await;
     let read = proxy.ask("GET", "/v2/keys/k", "").await;
@@ -102,7 +106,7 @@ async fn one_for_reading_takes_nothing_but_get() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_may_fail_and_come_back() {
+async fn the_proxy_fails_over_and_recovers_from_an_outage() {
     let mut cluster = Cluster::start(3, &[]).await;
     let proxy = start(&cluster, 3, &["--proxy-refresh-interval=100"]).await;
     let reader = start(&cluster, 3, &["--proxy=readonly"]).await;
@@ -119,8 +123,8 @@ async fn members_may_fail_and_come_back() {
         let queue = proxy.ask("GET", "/v2/keys/q", "").await.body;
         assert_eq!(queue.matches("\"value\"").count(), 20, "{queue}");
     }
-    for position in (0..3).filter(|&position| position != leader) {
-        cluster.kill(position);
+    for member in (0..3).filter(|&member| member != leader) {
+        cluster.kill(member);
     }
     for proxy in [&proxy, &reader, &proxy] {
         let refused = proxy.ask("GET", "/v2/keys/q", "").await;
@@ -134,15 +138,15 @@ async fn members_may_fail_and_come_back() {
     // A browser would stop reconnecting after any status but 200.
     let mut browser = proxy.client().await;
     let events = [("Accept", "text/event-stream")];
-    let put_off = browser.open_with("/v2/keys/q?wait=true", &events).await;
-    assert_eq!(put_off.status, 200);
-    for position in 0..3 {
-        cluster.run(position);
+    let deferred = browser.open_with("/v2/keys/q?wait=true", &events).await;
+    assert_eq!(deferred.status, 200);
+    for member in 0..3 {
+        cluster.run(member);
     }
     for proxy in [&proxy, &reader] {
         let served = || async {
-            let answer = proxy.ask("GET", "/v2/keys/q", "").await;
-            (answer.status == 200).then_some(())
+            let response = proxy.ask("GET", "/v2/keys/q", "").await;
+            (response.status == 200).then_some(())
         };
         cluster.until("the proxy serves again", served).await;
     }
@@ -180,7 +184,7 @@ async fn serve_and_die(listener: TcpListener, real: SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_whose_member_dies_is_done_once() {
+async fn a_write_whose_member_dies_is_applied_once() {
     let cluster = Cluster::start(1, &[]).await;
     let listener = TcpListener::bind("0.0.0.0:0").await.expect("a port");
     let port = listener.local_addr().expect("an address").port();
@@ -207,11 +211,11 @@ async fn saved_members_are_used_when_the_flags_name_none() {
     write(&cluster, "one").await;
     let scratch = Scratch::new();
     let data = scratch.join("data");
-    let first = Process::start(&data, &["--proxy=on", &named(&cluster, 1)]);
-    assert_eq!(first.end(Signal::TERM).0, Some(0));
-    let memory = std::fs::read_to_string(data.join("proxy/cluster")).expect("what it knew");
-    let peers = format!("{{\"PeerURLs\":[\"http://{}\"]", cluster.peers(0));
-    assert!(memory.starts_with(&peers), "etcd's form: {memory}");
+    let first = Process::start(&data, &["--proxy=on", &initial_cluster_flag(&cluster, 1)]);
+    assert_eq!(first.signal_and_wait(Signal::TERM).0, Some(0));
+    let saved = std::fs::read_to_string(data.join("proxy/cluster")).expect("the saved member list");
+    let peers = format!("{{\"PeerURLs\":[\"http://{}\"]", cluster.peer_address(0));
+    assert!(saved.starts_with(&peers), "etcd's form: {saved}");
     let second = Process::start(
         &data,
         &["--proxy=on", "--initial-cluster=a=http://127.0.0.1:1"],
@@ -229,7 +233,7 @@ async fn watchers(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_watches_of_a_key_cost_the_cluster_one() {
+async fn watches_of_one_key_share_one_upstream_watch() {
     const WATCHERS: usize = 500;
     let _ = quorate::server::raise_files();
     let cluster = Cluster::start(1, &[]).await;
@@ -276,7 +280,7 @@ async fn many_watches_of_a_key_cost_the_cluster_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn browsers_share_watches_too() {
+async fn event_streams_share_the_upstream_watch_too() {
     let cluster = Cluster::start(1, &["--history-events=5"]).await;
     let proxy = start(&cluster, 1, &[]).await;
     let target = "/v2/keys/k?wait=true";
@@ -327,22 +331,22 @@ async fn browsers_share_watches_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_speaks_http_2() {
+async fn the_proxy_serves_http2() {
     let cluster = Cluster::start(1, &[]).await;
     let proxy = start(&cluster, 1, &[]).await;
     let stream = TcpStream::connect(proxy.address).await.expect("a proxy");
     let stream = TokioIo::new(stream);
-    let shaken = http2::handshake(TokioExecutor::new(), stream).await;
-    let (mut sender, connection) = shaken.expect("HTTP/2");
+    let handshake = http2::handshake(TokioExecutor::new(), stream).await;
+    let (mut sender, connection) = handshake.expect("HTTP/2");
     let mut connections = JoinSet::new();
     connections.spawn(connection);
     for (method, status) in [("PUT", 201), ("GET", 200)] {
         let url = format!("http://{}/v2/keys/k?value=two", proxy.address);
         let request = Request::builder().method(method).uri(url);
         let request = request.body(Empty::<Bytes>::new()).expect("a request");
-        let answer = sender.send_request(request).await.expect("an answer");
-        assert_eq!(answer.status(), status);
-        let body = answer.into_body().collect().await.expect("a body");
+        let response = sender.send_request(request).await.expect("an answer");
+        assert_eq!(response.status(), status);
+        let body = response.into_body().collect().await.expect("a body");
         let body = String::from_utf8_lossy(&body.to_bytes()).into_owned();
         assert!(body.contains("\"two\""), "{body}");
     }
@@ -364,7 +368,7 @@ async fn a_busy_watch_without_subscribers_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_watch_begins_where_its_client_wants() {
+async fn each_shared_watch_starts_at_its_own_index() {
     let cluster = Cluster::start(1, &[]).await;
     let proxy = start(&cluster, 1, &[]).await;
     let (mut far, mut next) = (proxy.client().await, proxy.client().await);
@@ -424,7 +428,7 @@ async fn a_slow_reader_misses_nothing_and_delays_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_too_long_to_be_one_is_refused_by_the_member() {
+async fn an_overlong_watch_key_is_refused_by_the_member() {
     let cluster = Cluster::start(1, &[]).await;
     let proxy = start(&cluster, 1, &[]).await;
     for length in [32_770, 60_000] {
@@ -443,21 +447,21 @@ async fn a_watch_survives_its_member() {
     stream.open("/v2/keys/k?wait=true&stream=true").await;
     other.open("/v2/keys/k?wait=true&stream=true").await;
     for round in 0..6 {
-        let position = round % 3;
-        cluster.kill(position);
+        let member = round % 3;
+        cluster.kill(member);
         let value = format!("round {round}");
         write(&cluster, &value).await;
         for stream in [&mut stream, &mut other] {
             let event = stream.piece().await.expect("an event");
             assert!(event.contains(&format!("\"value\":\"{value}\"")), "{event}");
         }
-        cluster.run(position);
-        cluster.serves(position).await;
+        cluster.run(member);
+        cluster.wait_until_serving(member).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_of_a_quiet_key_survives_its_member_and_history() {
+async fn an_idle_watch_survives_a_member_restart_after_history_is_cleared() {
     let mut cluster = Cluster::start(3, &["--history-events=5"]).await;
     let proxy = start(&cluster, 3, &[]).await;
     let mut stream = proxy.client().await;
@@ -475,14 +479,14 @@ async fn a_watch_of_a_quiet_key_survives_its_member_and_history() {
     }
     drop(other);
     let mut watched = Vec::new();
-    for position in 0..3 {
-        let stats = cluster.ask(position, "GET", "/v2/stats/store", "").await;
-        watched.extend((!stats.body.contains("\"watchers\":0")).then_some(position));
+    for member in 0..3 {
+        let stats = cluster.ask(member, "GET", "/v2/stats/store", "").await;
+        watched.extend((!stats.body.contains("\"watchers\":0")).then_some(member));
     }
-    for position in watched {
-        cluster.kill(position);
-        cluster.run(position);
-        cluster.serves(position).await;
+    for member in watched {
+        cluster.kill(member);
+        cluster.run(member);
+        cluster.wait_until_serving(member).await;
     }
     let written = proxy.ask("PUT", "/v2/keys/quiet", "value=1").await;
     assert_eq!(written.status, 201, "{written:?}");
@@ -491,36 +495,36 @@ async fn a_watch_of_a_quiet_key_survives_its_member_and_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_hangs_is_left_before_its_client_gives_up() {
+async fn a_hanging_member_is_demoted_before_its_request_times_out() {
     let cluster = Cluster::start(3, &[]).await;
     let proxy = start(&cluster, 3, &["--proxy-failure-wait=60000"]).await;
     let first = || async {
-        let answer = proxy.ask("GET", "/v2/config/local/proxy", "").await.body;
+        let response = proxy.ask("GET", "/v2/config/local/proxy", "").await.body;
         let addresses = cluster.addresses().into_iter().enumerate();
-        let places = addresses.filter_map(|(member, address)| {
-            let position = answer.find(&format!("{address}\""))?;
-            Some((position, member))
+        let offsets = addresses.filter_map(|(member, address)| {
+            let offset = response.find(&format!("{address}\""))?;
+            Some((offset, member))
         });
-        places.min().map(|(_, member)| member)
+        offsets.min().map(|(_, member)| member)
     };
-    let hangs = first().await.expect("a member");
-    cluster.put_to_sleep(hangs).await;
+    let paused = first().await.expect("a member");
+    cluster.pause(paused).await;
     let mut waiting = proxy.client().await;
     waiting
         .send(b"GET /v2/keys/ HTTP/1.1\r\nHost: proxy\r\n\r\n")
         .await;
-    let left = || async { (first().await != Some(hangs)).then_some(()) };
+    let left = || async { (first().await != Some(paused)).then_some(()) };
     cluster
         .until("another member is the first to be asked", left)
         .await;
     assert!(waiting.is_quiet().await, "its client still waits");
     assert_eq!(proxy.ask("GET", "/v2/keys/", "").await.status, 200);
-    cluster.wake(hangs);
+    cluster.resume(paused);
     assert_eq!(waiting.answer(true).await.status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_takes_one_way_to_the_members() {
+async fn starting_a_watch_takes_only_one_in_flight_slot() {
     let cluster = Cluster::start(1, &[]).await;
     let proxy = start(&cluster, 1, &["--max-connections=1"]).await;
     let mut stream = proxy.client().await;
@@ -555,12 +559,15 @@ async fn the_proxy_never_forwards_to_itself() {
     let scratch = Scratch::new();
     // The member advertises the proxy's address, as happens when it advertises localhost.
     let address = free_port();
-    let chunk = format!("--advertise-client-urls=http://{address}");
+    let advertise = format!("--advertise-client-urls=http://{address}");
     let peers = "--listen-peer-urls=http://127.0.0.1:0";
-    let member = Process::start(&scratch.join("member"), &[&chunk, peers]);
+    let member = Process::start(&scratch.join("member"), &[&advertise, peers]);
     let listen = format!("--listen-client-urls=http://{address}");
-    let named = format!("--initial-cluster=a=http://{}", member.address);
-    let proxy = Process::start(&scratch.join("proxy"), &["--proxy=on", &listen, &named]);
+    let initial_cluster = format!("--initial-cluster=a=http://{}", member.address);
+    let proxy = Process::start(
+        &scratch.join("proxy"),
+        &["--proxy=on", &listen, &initial_cluster],
+    );
     let mut client = Client::connect(proxy.address).await;
     let refused = client.ask("GET", "/v2/keys/", "").await;
     assert_eq!(refused.status, 503, "{}", refused.body);
@@ -569,13 +576,16 @@ async fn the_proxy_never_forwards_to_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_stops_at_once_whatever_its_clients_wait_for() {
+async fn the_proxy_stops_promptly_despite_open_watches() {
     let cluster = Cluster::start(1, &[]).await;
     let scratch = Scratch::new();
-    let proxy = Process::start(&scratch.join("data"), &["--proxy=on", &named(&cluster, 1)]);
+    let proxy = Process::start(
+        &scratch.join("data"),
+        &["--proxy=on", &initial_cluster_flag(&cluster, 1)],
+    );
     let mut poll = Client::connect(proxy.address).await;
     poll.open("/v2/keys/k?wait=true").await;
-    let ended = tokio::task::spawn_blocking(move || proxy.end(Signal::TERM).0);
+    let ended = tokio::task::spawn_blocking(move || proxy.signal_and_wait(Signal::TERM).0);
     let ended = tokio::time::timeout(Duration::from_secs(5), ended).await;
     assert_eq!(ended.expect("in time").expect("a status"), Some(0));
 }

@@ -74,7 +74,7 @@ async fn check(archive: &str, cluster_format: &str) {
             Some(cluster_format)
         );
         check_v3(server.address, &mut client, archive.starts_with("db3e498")).await;
-        server.end(signal);
+        server.signal_and_wait(signal);
     }
 }
 
@@ -127,13 +127,13 @@ async fn replay(client: &mut Client, exchange: &Value) {
     let actual = serde_json::from_str(&response.body).expect("JSON");
     let expected = &exchange["response"];
     assert!(
-        equal_but_for_time(expected, &actual),
+        equal_ignoring_time(expected, &actual),
         "{target}:\n{expected}\n{actual}"
     );
 }
 
 /// TTLs count down only while the member runs, and expiration dates follow today's clock.
-fn equal_but_for_time(expected: &Value, actual: &Value) -> bool {
+fn equal_ignoring_time(expected: &Value, actual: &Value) -> bool {
     match (expected, actual) {
         (Value::Object(old), Value::Object(new)) => {
             old.keys().eq(new.keys())
@@ -143,11 +143,11 @@ fn equal_but_for_time(expected: &Value, actual: &Value) -> bool {
                         let ttls = value.as_i64().zip(new[name].as_i64());
                         ttls.is_some_and(|(old, new)| (-2..300).contains(&(old - new)))
                     }
-                    _ => equal_but_for_time(value, &new[name]),
+                    _ => equal_ignoring_time(value, &new[name]),
                 })
         }
         (Value::Array(old), Value::Array(new)) => {
-            old.len() == new.len() && old.iter().zip(new).all(|(a, b)| equal_but_for_time(a, b))
+            old.len() == new.len() && old.iter().zip(new).all(|(a, b)| equal_ignoring_time(a, b))
         }
         _ => expected == actual,
     }

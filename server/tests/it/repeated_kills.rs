@@ -24,9 +24,9 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 /// The outcomes of a writer's requests, by value.
 #[derive(Debug, Default)]
-struct Known {
+struct Outcomes {
     /// Acknowledged writes, with their key and index.
-    done: BTreeMap<String, (String, u64)>,
+    acknowledged: BTreeMap<String, (String, u64)>,
     /// Writes that were definitely not applied.
     refused: BTreeSet<String>,
     /// The times of the acknowledgements.
@@ -41,9 +41,9 @@ enum WriterKind {
     /// Appends to a shared queue.
     Append,
     /// Like `Append`, with an idempotency key, retried until it succeeds.
-    AppendNamed,
+    AppendIdempotent,
     /// Like `Put`, with an idempotency key, retried until it succeeds.
-    PutNamed,
+    PutIdempotent,
     /// Increments a shared counter by compare-and-swap.
     Count,
 }
@@ -53,8 +53,8 @@ const WRITER_KINDS: [WriterKind; WRITERS] = [
     WriterKind::Put,
     WriterKind::Append,
     WriterKind::Append,
-    WriterKind::AppendNamed,
-    WriterKind::PutNamed,
+    WriterKind::AppendIdempotent,
+    WriterKind::PutIdempotent,
     WriterKind::Count,
     WriterKind::Count,
 ];
@@ -63,59 +63,65 @@ const WRITER_KINDS: [WriterKind; WRITERS] = [
 #[derive(Clone, Copy, Debug)]
 enum AvailabilityChange {
     Killed,
-    Serves,
+    Serving,
 }
 
 /// Eight writers use all members. Every two seconds one member is killed, and every third time all
 /// of them. `QUORATE_STORM_SECONDS` sets the duration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_storm_of_kills_loses_nothing_and_doubles_nothing() {
+async fn repeated_kills_neither_lose_nor_duplicate_writes() {
     let seconds = std::env::var("QUORATE_STORM_SECONDS").ok();
     let seconds = seconds.and_then(|text| text.parse().ok()).unwrap_or(13);
     let mut cluster = Cluster::start(3, &[]).await;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
-        .map(|position| {
+        .map(|writer_index| {
             let (stop, addresses) = (Arc::clone(&stop), cluster.addresses());
-            thread::spawn(move || Writer::new(position, addresses).write_until(&stop))
+            thread::spawn(move || Writer::new(writer_index, addresses).write_until(&stop))
         })
         .collect();
 
     let timeline = kill_and_restart(&mut cluster, Duration::from_secs(seconds)).await;
     stop.store(true, Ordering::SeqCst);
-    let known = tokio::task::spawn_blocking(move || {
-        let join = |writer: thread::JoinHandle<Known>| writer.join().expect("no writer panics");
+    let outcomes = tokio::task::spawn_blocking(move || {
+        let join = |writer: thread::JoinHandle<Outcomes>| writer.join().expect("no writer panics");
         writers.into_iter().map(join).collect::<Vec<_>>()
     });
-    let known = known.await.expect("no panic");
-    cluster.agreement().await;
-    let done: usize = known.iter().map(|known| known.done.len()).sum();
-    let longest = longest_pause(&known, &timeline);
-    assert!(done >= 200, "{done} writes: the load was no load");
+    let outcomes = outcomes.await.expect("no panic");
+    cluster.wait_for_agreement().await;
+    let acknowledged: usize = outcomes
+        .iter()
+        .map(|outcomes| outcomes.acknowledged.len())
+        .sum();
+    let longest = longest_pause(&outcomes, &timeline);
+    assert!(
+        acknowledged >= 200,
+        "{acknowledged} writes: too little load"
+    );
     assert!(
         longest <= 2 * ELECTION_TIMEOUT + Duration::from_secs(1),
         "nothing was written for {longest:?} though a majority served: {timeline:?}"
     );
 
     let leader = cluster.leader().await;
-    let answer = cluster
+    let response = cluster
         .ask(leader, "PUT", "/v2/keys/end", "value=end")
         .await;
-    assert_eq!(answer.status, 201, "{answer:?}");
-    cluster.agreement().await;
+    assert_eq!(response.status, 201, "{response:?}");
+    cluster.wait_for_agreement().await;
     let addresses = cluster.addresses();
-    let checked = tokio::task::spawn_blocking(move || check(&addresses, &known));
+    let checked = tokio::task::spawn_blocking(move || check(&addresses, &outcomes));
     checked.await.expect("no panic");
 }
 
-/// Kills and restarts members for `length`, and returns the timeline.
+/// Kills and restarts members for `duration`, and returns the timeline.
 async fn kill_and_restart(
     cluster: &mut Cluster,
-    length: Duration,
+    duration: Duration,
 ) -> Vec<(Instant, AvailabilityChange)> {
-    let end = Instant::now() + length;
-    let mut timeline = vec![(Instant::now(), AvailabilityChange::Serves); 3];
-    let mut dice = Xorshift::new();
+    let end = Instant::now() + duration;
+    let mut timeline = vec![(Instant::now(), AvailabilityChange::Serving); 3];
+    let mut rng = Xorshift::new();
     for round in 1.. {
         // This sleep sets how long the load runs; it does not wait for a condition.
         tokio::time::sleep(PAUSE).await;
@@ -124,21 +130,21 @@ async fn kill_and_restart(
         }
         let victims = match round % 3 {
             0 => vec![0, 1, 2],
-            _ => vec![dice.below(3)],
+            _ => vec![rng.below(3)],
         };
-        for &position in &victims {
+        for &member in &victims {
             timeline.push((Instant::now(), AvailabilityChange::Killed));
-            cluster.kill(position);
+            cluster.kill(member);
         }
-        for &position in &victims {
-            cluster.run(position);
+        for &member in &victims {
+            cluster.run(member);
         }
         let cluster = &*cluster;
-        let back = victims.iter().map(|&position| async move {
-            cluster.serves(position).await;
-            (Instant::now(), AvailabilityChange::Serves)
+        let back = victims.iter().map(|&member| async move {
+            cluster.wait_until_serving(member).await;
+            (Instant::now(), AvailabilityChange::Serving)
         });
-        timeline.extend(futures(back.collect()).await);
+        timeline.extend(join_all(back.collect()).await);
     }
     timeline.sort_by_key(|&(when, _)| when);
     timeline.push((Instant::now(), AvailabilityChange::Killed));
@@ -146,7 +152,7 @@ async fn kill_and_restart(
 }
 
 /// Awaits all the futures concurrently.
-async fn futures<F: Future>(all: Vec<F>) -> Vec<F::Output> {
+async fn join_all<F: Future>(all: Vec<F>) -> Vec<F::Output> {
     let mut all: Vec<_> = all.into_iter().map(Box::pin).collect();
     let mut ended: Vec<Option<F::Output>> = all.iter().map(|_| None).collect();
     std::future::poll_fn(|context| {
@@ -168,10 +174,10 @@ async fn futures<F: Future>(all: Vec<F>) -> Vec<F::Output> {
 
 /// The longest time without a successful write while a quorum was serving. Each kill restarts the
 /// measurement, because the cluster may need an election after each.
-fn longest_pause(known: &[Known], timeline: &[(Instant, AvailabilityChange)]) -> Duration {
-    let mut times: Vec<_> = known
+fn longest_pause(outcomes: &[Outcomes], timeline: &[(Instant, AvailabilityChange)]) -> Duration {
+    let mut times: Vec<_> = outcomes
         .iter()
-        .flat_map(|known| &known.times)
+        .flat_map(|outcomes| &outcomes.times)
         .copied()
         .collect();
     times.sort();
@@ -180,7 +186,7 @@ fn longest_pause(known: &[Known], timeline: &[(Instant, AvailabilityChange)]) ->
         let ((from, availability_change), (to, _)) = (pair[0], pair[1]);
         match availability_change {
             AvailabilityChange::Killed => serving -= 1,
-            AvailabilityChange::Serves => serving += 1,
+            AvailabilityChange::Serving => serving += 1,
         }
         if serving < 2 {
             continue;
@@ -199,7 +205,7 @@ fn longest_pause(known: &[Known], timeline: &[(Instant, AvailabilityChange)]) ->
 }
 
 /// Checks every member's state and history against the writers' records.
-fn check(addresses: &[SocketAddr], known: &[Known]) {
+fn check(addresses: &[SocketAddr], outcomes: &[Outcomes]) {
     let all = "/v2/keys/?recursive=true&sorted=true&quorum=false";
     let states = addresses
         .iter()
@@ -225,22 +231,22 @@ fn check(addresses: &[SocketAddr], known: &[Known]) {
         let value = node["value"].as_str().expect("a value");
         let key = node["key"].as_str().expect("a key");
         let before = by_value.insert(value, (key, at));
-        assert_eq!(before, None, "{event}: done twice");
+        assert_eq!(before, None, "{event}: applied twice");
         if event["action"] == "compareAndSwap" {
             check_count(counter, event);
             counter = Some(event);
         }
     }
-    for known in known {
-        for (value, (key, at)) in &known.done {
+    for writer in outcomes {
+        for (value, (key, at)) in &writer.acknowledged {
             let found = by_value.get(value.as_str());
             assert_eq!(found, Some(&(key.as_str(), *at)), "{value}: lost or moved");
         }
-        for value in &known.refused {
+        for value in &writer.refused {
             assert_eq!(
                 by_value.get(value.as_str()),
                 None,
-                "{value}: refused, and done"
+                "{value}: refused but applied"
             );
         }
     }
@@ -255,68 +261,78 @@ fn check_count(before: Option<&Value>, event: &Value) {
         value(event).expect("a value"),
     );
     assert_eq!(event["prevNode"]["value"], before, "{event}");
-    assert_eq!(count(&after), count(&before) + 1, "{event}");
+    assert_eq!(counter_value(&after), counter_value(&before) + 1, "{event}");
 }
 
 /// The number at the start of a counter value.
-fn count(value: &str) -> u64 {
+fn counter_value(value: &str) -> u64 {
     let number = value.split('-').next().and_then(|text| text.parse().ok());
     number.unwrap_or(0)
 }
 
 struct Writer {
-    place: usize,
+    writer_index: usize,
     addresses: Vec<SocketAddr>,
-    dice: Xorshift,
-    known: Known,
+    rng: Xorshift,
+    outcomes: Outcomes,
 }
 
 impl Writer {
-    fn new(place: usize, addresses: Vec<SocketAddr>) -> Self {
+    fn new(writer_index: usize, addresses: Vec<SocketAddr>) -> Self {
         Self {
-            place,
+            writer_index,
             addresses,
-            dice: Xorshift::new(),
-            known: Known::default(),
+            rng: Xorshift::new(),
+            outcomes: Outcomes::default(),
         }
     }
 
-    fn write_until(mut self, stop: &AtomicBool) -> Known {
+    fn write_until(mut self, stop: &AtomicBool) -> Outcomes {
         for number in 0_u64.. {
             if stop.load(Ordering::SeqCst) {
                 break;
             }
-            let value = format!("{}-{number}", self.place);
+            let value = format!("{}-{number}", self.writer_index);
             let key = format!("/v2/keys/put/{value}");
             let form = format!("value={value}");
-            match WRITER_KINDS[self.place] {
-                WriterKind::Put => self.once("PUT", &key, &form, &value),
-                WriterKind::Append => self.once("POST", "/v2/keys/queue", &form, &value),
-                WriterKind::AppendNamed => self.named("POST", "/v2/keys/queue", &value),
-                WriterKind::PutNamed => self.named("PUT", &key, &value),
-                WriterKind::Count => self.count(&value),
+            match WRITER_KINDS[self.writer_index] {
+                WriterKind::Put => self.write_once("PUT", &key, &form, &value),
+                WriterKind::Append => self.write_once("POST", "/v2/keys/queue", &form, &value),
+                WriterKind::AppendIdempotent => {
+                    self.write_idempotent("POST", "/v2/keys/queue", &value)
+                }
+                WriterKind::PutIdempotent => self.write_idempotent("PUT", &key, &value),
+                WriterKind::Count => self.increment(&value),
             }
             // Leave some CPU for other tests.
             thread::park_timeout(Duration::from_millis(5));
         }
-        self.known
+        self.outcomes
     }
 
     /// Sends a write once and records its outcome.
-    fn once(&mut self, method: &str, target: &str, form: &str, value: &str) {
-        let result = ask(self.somebody(), method, target, form);
-        self.learn(value, result);
+    fn write_once(&mut self, method: &str, target: &str, form: &str, value: &str) {
+        let result = ask(self.random_member(), method, target, form);
+        self.record_outcome(value, result);
     }
 
     /// Retries a write under one idempotency key until it succeeds.
-    fn named(&mut self, method: &str, target: &str, value: &str) {
-        let name = format!("name-{value}");
+    fn write_idempotent(&mut self, method: &str, target: &str, value: &str) {
+        let idempotency_key = format!("name-{value}");
         let form = format!("value={value}");
         let end = Instant::now() + TIMEOUT;
         while Instant::now() < end {
-            match ask_as(self.somebody(), method, target, &name, &form) {
-                Ok(answer) if answer.is_done() => return self.learn(value, Ok(answer)),
-                Ok(answer) => assert!(answer.status >= 500, "{answer:?}"),
+            match ask_as(
+                self.random_member(),
+                method,
+                target,
+                &idempotency_key,
+                &form,
+            ) {
+                Ok(response) if response.is_done() => {
+                    return self.record_outcome(value, Ok(response));
+                }
+                Ok(response) => assert!(response.status >= 500, "{response:?}"),
                 Err(NoResponse::NotSent | NoResponse::Cut) => {
                     thread::park_timeout(Duration::from_millis(5))
                 }
@@ -326,16 +342,19 @@ impl Writer {
     }
 
     /// Tries once to increment the counter.
-    fn count(&mut self, value: &str) {
+    fn increment(&mut self, value: &str) {
         const COUNTER: &str = "/v2/keys/counter";
-        let Ok(found) = ask(self.somebody(), "GET", COUNTER, "") else {
+        let Ok(found) = ask(self.random_member(), "GET", COUNTER, "") else {
             return;
         };
         let next = match found.status {
             200 => {
-                let now = found.field("value");
-                let form = format!("value={}-{value}&prevValue={now}", count(&now) + 1);
-                (format!("{}-{value}", count(&now) + 1), form)
+                let current = found.field("value");
+                let form = format!(
+                    "value={}-{value}&prevValue={current}",
+                    counter_value(&current) + 1
+                );
+                (format!("{}-{value}", counter_value(&current) + 1), form)
             }
             404 => {
                 let form = format!("value=0-{value}&prevExist=false");
@@ -343,31 +362,33 @@ impl Writer {
             }
             status => return assert!(status >= 500, "{found:?}"),
         };
-        self.once("PUT", COUNTER, &next.1, &next.0);
+        self.write_once("PUT", COUNTER, &next.1, &next.0);
     }
 
-    fn learn(&mut self, value: &str, result: Result<Response, NoResponse>) {
+    fn record_outcome(&mut self, value: &str, result: Result<Response, NoResponse>) {
         match result {
-            Ok(answer) if answer.is_done() => {
-                let at = answer.number("modifiedIndex");
-                let key = answer.field("key");
-                self.known.times.push(Instant::now());
-                self.known.done.insert(value.to_owned(), (key, at));
+            Ok(response) if response.is_done() => {
+                let at = response.number("modifiedIndex");
+                let key = response.field("key");
+                self.outcomes.times.push(Instant::now());
+                self.outcomes
+                    .acknowledged
+                    .insert(value.to_owned(), (key, at));
             }
-            Ok(answer) if !is_refusal(&answer) => {
-                assert_eq!(answer.status, 500, "{answer:?}");
-                assert_eq!(answer.document()["errorCode"], 300, "{answer:?}");
+            Ok(response) if !is_refusal(&response) => {
+                assert_eq!(response.status, 500, "{response:?}");
+                assert_eq!(response.document()["errorCode"], 300, "{response:?}");
             }
             Ok(_) | Err(NoResponse::NotSent) => {
-                self.known.refused.insert(value.to_owned());
+                self.outcomes.refused.insert(value.to_owned());
             }
             Err(NoResponse::Cut) => {}
         }
     }
 
-    fn somebody(&mut self) -> SocketAddr {
-        let position = self.dice.below(self.addresses.len());
-        self.addresses[position]
+    fn random_member(&mut self) -> SocketAddr {
+        let member = self.rng.below(self.addresses.len());
+        self.addresses[member]
     }
 }
 

@@ -31,7 +31,7 @@ const SHOWN: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn transcripts_are_as_written() {
+async fn responses_match_the_transcripts() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/v2");
     let entries = std::fs::read_dir(&directory).expect("testdata");
     let mut files: Vec<_> = entries.map(|e| e.expect("an entry").path()).collect();
@@ -39,18 +39,18 @@ async fn transcripts_are_as_written() {
     assert!(files.len() >= 8, "transcripts are missing: {files:?}");
     let mut wrong = Vec::new();
     for file in files {
-        let written = std::fs::read_to_string(&file).expect("a transcript");
-        let played = play(&written).await;
-        if written == played {
+        let expected = std::fs::read_to_string(&file).expect("a transcript");
+        let actual = replay(&expected).await;
+        if expected == actual {
             continue;
         }
         if std::env::var_os("UPDATE_EXPECT").is_some() {
-            std::fs::write(&file, played).expect("a transcript can be written");
+            std::fs::write(&file, actual).expect("a transcript can be written");
         } else {
             wrong.push(format!(
                 "{}:\n{}",
                 file.display(),
-                difference(&written, &played)
+                difference(&expected, &actual)
             ));
         }
     }
@@ -58,7 +58,7 @@ async fn transcripts_are_as_written() {
 }
 
 /// Replays a transcript and returns it with the actual responses.
-async fn play(transcript: &str) -> String {
+async fn replay(transcript: &str) -> String {
     let flags: Vec<_> = transcript
         .lines()
         .filter_map(|line| line.strip_prefix("flags: "))
@@ -66,39 +66,39 @@ async fn play(transcript: &str) -> String {
         .collect();
     let server = TestServer::start(&flags).await;
     let mut open = BTreeMap::new();
-    let mut played = String::new();
+    let mut actual = String::new();
     let mut lines = transcript
         .lines()
         .filter(|line| !line.starts_with('<'))
         .peekable();
     while let Some(line) = lines.next() {
-        let _ = writeln!(played, "{line}");
+        let _ = writeln!(actual, "{line}");
         let mut headers = Vec::new();
         while let Some(header) = lines.next_if(|line| line.starts_with("+ ")) {
-            let _ = writeln!(played, "{header}");
+            let _ = writeln!(actual, "{header}");
             headers.push(header[2..].split_once(": ").expect("a name and a value"));
         }
         if let Some(request) = line.strip_prefix("> ") {
             let (method, target, form) = split(request);
             let mut client = server.client().await;
-            let answer = client.ask_with(method, target, &headers, form).await;
-            show(&mut played, &answer);
+            let response = client.ask_with(method, target, &headers, form).await;
+            show(&mut actual, &response);
         } else if let Some(rest) = line.strip_prefix('>') {
             let (name, request) = rest.split_once(' ').expect("a name and a request");
             let (_, target, _) = split(request);
             let mut client = server.client().await;
-            show(&mut played, &client.open(target).await);
+            show(&mut actual, &client.open(target).await);
             open.insert(name, client);
         } else if let Some(name) = line.strip_prefix('.') {
             let client: &mut Client = open.get_mut(name).expect("a connection that was opened");
             match client.piece().await {
-                Some(piece) => show_body(&mut played, &piece),
-                None => played.push_str("< (the end)\n"),
+                Some(piece) => show_body(&mut actual, &piece),
+                None => actual.push_str("< (the end)\n"),
             }
         }
     }
     server.stop().await;
-    played
+    actual
 }
 
 fn split(request: &str) -> (&str, &str, &str) {
@@ -107,30 +107,30 @@ fn split(request: &str) -> (&str, &str, &str) {
     (word(), word(), word())
 }
 
-fn show(played: &mut String, answer: &Response) {
-    let _ = write!(played, "< {}", answer.status);
+fn show(actual: &mut String, response: &Response) {
+    let _ = write!(actual, "< {}", response.status);
     for name in SHOWN {
-        if let Some(value) = answer.header(name) {
-            let _ = write!(played, " {name}: {value}");
+        if let Some(value) = response.header(name) {
+            let _ = write!(actual, " {name}: {value}");
         }
     }
-    if answer
+    if response
         .header("Content-Type")
         .is_some_and(|kind| kind != "application/json")
     {
         let _ = write!(
-            played,
+            actual,
             " {}",
-            answer.header("Content-Type").expect("a type")
+            response.header("Content-Type").expect("a type")
         );
     }
-    played.push('\n');
-    show_body(played, &answer.body);
+    actual.push('\n');
+    show_body(actual, &response.body);
 }
 
-fn show_body(played: &mut String, body: &str) {
+fn show_body(actual: &mut String, body: &str) {
     for line in masked(body).lines() {
-        let _ = writeln!(played, "< {line}");
+        let _ = writeln!(actual, "< {line}");
     }
 }
 
@@ -156,9 +156,9 @@ fn masked(body: &str) -> String {
     out
 }
 
-fn difference(written: &str, played: &str) -> String {
+fn difference(expected: &str, actual: &str) -> String {
     let mut text = String::new();
-    let (mut old, mut new) = (written.lines(), played.lines());
+    let (mut old, mut new) = (expected.lines(), actual.lines());
     loop {
         match (old.next(), new.next()) {
             (None, None) => return text,

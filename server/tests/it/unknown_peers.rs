@@ -19,7 +19,10 @@ use crate::support::process::{command, spawn};
 async fn members_of_another_token_are_refused_and_counted() {
     let cluster = Cluster::start(3, &[]).await;
     let scratch = crate::support::harness::Scratch::new();
-    let peers = format!("m0=http://{},m9=http://127.0.0.1:1", cluster.peers(0));
+    let peers = format!(
+        "m0=http://{},m9=http://127.0.0.1:1",
+        cluster.peer_address(0)
+    );
     let mut unknown_peer = command(
         &scratch.join("data"),
         &[
@@ -32,7 +35,7 @@ async fn members_of_another_token_are_refused_and_counted() {
     );
     let unknown_peer = spawn(unknown_peer.stderr(std::process::Stdio::null()));
     let name = "quorate_peer_refused_total{reason=\"token\",by=\"this\"}";
-    let counted = || async { cluster.counts(0, name).await.then_some(()) };
+    let counted = || async { cluster.metric_is_nonzero(0, name).await.then_some(()) };
     cluster.until(name, counted).await;
     drop(unknown_peer);
     write(&cluster, "k").await;
@@ -87,15 +90,15 @@ async fn dial(at: SocketAddr, alpn: &[u8], hello: &[u8]) -> quinn::ConnectionErr
         .expect("TLS 1.3")
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let made = rcgen::generate_simple_self_signed(vec!["x".to_owned()]).expect("made");
-    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-    let tls = tls.with_client_auth_cert(vec![made.cert.der().clone()], key.into());
+    let generated = rcgen::generate_simple_self_signed(vec!["x".to_owned()]).expect("made");
+    let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
+    let tls = tls.with_client_auth_cert(vec![generated.cert.der().clone()], key.into());
     let mut tls = tls.expect("a certificate and its key");
     tls.alpn_protocols = vec![alpn.to_vec()];
     let tls = QuicClientConfig::try_from(tls).expect("TLS 1.3");
     let config = quinn::ClientConfig::new(Arc::new(tls));
-    let here = SocketAddr::from(([127, 0, 0, 1], 0));
-    let endpoint = quinn::Endpoint::client(here).expect("a socket");
+    let local_address = SocketAddr::from(([127, 0, 0, 1], 0));
+    let endpoint = quinn::Endpoint::client(local_address).expect("a socket");
     let dialing = endpoint
         .connect_with(config, at, "x")
         .expect("it is dialed");
@@ -118,10 +121,10 @@ async fn raw_quic_clients_are_refused_and_counted() {
         (&b"h3"[..], &b""[..], "alpn"),
         (b"quorate/1", b"hello, who are you?", "malformed"),
     ] {
-        let dialed = timeout(TIMEOUT, dial(cluster.peers(0), alpn, hello)).await;
+        let dialed = timeout(TIMEOUT, dial(cluster.peer_address(0), alpn, hello)).await;
         let error = dialed.expect("an unknown peer is refused");
         let name = format!("quorate_peer_refused_total{{reason=\"{reason}\",by=\"this\"}}");
-        let counted = || async { cluster.counts(0, &name).await.then_some(()) };
+        let counted = || async { cluster.metric_is_nonzero(0, &name).await.then_some(()) };
         cluster
             .until(&format!("{name} after {error}"), counted)
             .await;
@@ -132,16 +135,16 @@ async fn raw_quic_clients_are_refused_and_counted() {
 /// Sends garbage datagrams, some of which look like QUIC Initial packets, until `end` is set.
 fn send_garbage(at: SocketAddr, end: &AtomicBool) -> u64 {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
-    let (mut datagram, mut thrown) = ([0_u8; 1200], 0_u64);
+    let (mut datagram, mut sent) = ([0_u8; 1200], 0_u64);
     while !end.load(Ordering::Relaxed) {
         for _ in 0..100 {
-            thrown += 1;
-            let (first, length) = match thrown % 3 {
+            sent += 1;
+            let (first, length) = match sent % 3 {
                 0 => (0xc3, 1200),
                 1 => (0x40, 40),
-                _ => (u8::try_from(thrown % 256).unwrap_or_default(), 300),
+                _ => (u8::try_from(sent % 256).unwrap_or_default(), 300),
             };
-            let seed = thrown.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes();
+            let seed = sent.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes();
             datagram
                 .iter_mut()
                 .zip(seed.iter().cycle())
@@ -152,7 +155,7 @@ fn send_garbage(at: SocketAddr, end: &AtomicBool) -> u64 {
         }
         thread::sleep(Duration::from_millis(10));
     }
-    thrown
+    sent
 }
 
 #[tokio::test]
@@ -160,13 +163,13 @@ async fn garbage_on_the_peer_port_disturbs_no_client() {
     let cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader().await;
     let end = Arc::new(AtomicBool::new(false));
-    let (at, stop) = (cluster.peers(leader), Arc::clone(&end));
+    let (at, stop) = (cluster.peer_address(leader), Arc::clone(&end));
     let garbage_sender = thread::spawn(move || send_garbage(at, &stop));
     let mut client = cluster.client(leader).await;
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(2) {
-        let answer = client.ask("PUT", "/v2/keys/k", "value=x").await;
-        assert!(matches!(answer.status, 200 | 201), "{}", answer.body);
+        let response = client.ask("PUT", "/v2/keys/k", "value=x").await;
+        assert!(matches!(response.status, 200 | 201), "{}", response.body);
     }
     end.store(true, Ordering::Relaxed);
     assert!(garbage_sender.join().expect("no panic") > 0);

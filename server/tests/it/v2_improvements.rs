@@ -41,7 +41,7 @@ async fn the_removal_of_the_watched_node_arrives_once() {
 }
 
 #[tokio::test]
-async fn hidden_keys_reach_no_recursive_watch_from_above() {
+async fn recursive_watches_skip_hidden_keys() {
     let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/d/_h", "value=1").await;
     let mut live = server.client().await;
@@ -58,7 +58,7 @@ async fn hidden_keys_reach_no_recursive_watch_from_above() {
 }
 
 #[tokio::test]
-async fn a_removed_directory_is_no_parent_of_names_that_begin_like_it() {
+async fn deleting_a_directory_does_not_notify_keys_that_share_its_prefix() {
     let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/foo", "dir=true").await;
     server.ask("DELETE", "/v2/keys/foo?dir=true", "").await;
@@ -70,7 +70,7 @@ async fn a_removed_directory_is_no_parent_of_names_that_begin_like_it() {
 }
 
 #[tokio::test]
-async fn a_wait_with_quorum_waits() {
+async fn a_watch_with_quorum_true_waits_for_an_event() {
     let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/a", "value=1").await;
     let mut watch = server.client().await;
@@ -131,21 +131,21 @@ async fn a_watcher_that_falls_behind_gets_an_index_to_resume_from() {
     // Exceed the connection's buffers, so that most events must come from the short history.
     write_many(&server, 2000, 8000).await;
     let mut last = 2;
-    let told = loop {
-        let piece = slow.piece().await.expect("a final chunk");
-        if piece.starts_with("{\"errorCode\"") {
-            break piece;
+    let error = loop {
+        let chunk = slow.piece().await.expect("a final chunk");
+        if chunk.starts_with("{\"errorCode\"") {
+            break chunk;
         }
         last += 1;
         assert!(
-            piece.contains(&format!("\"modifiedIndex\":{last},")),
+            chunk.contains(&format!("\"modifiedIndex\":{last},")),
             "a gap before {last}"
         );
     };
     assert!(last < 2000);
     let cause = format!("the requested history has been cleared [1993/{}]", last + 1);
-    assert!(told.contains("\"errorCode\":401"), "{told}");
-    assert!(told.contains(&cause), "{told}");
+    assert!(error.contains("\"errorCode\":401"), "{error}");
+    assert!(error.contains(&cause), "{error}");
     assert_eq!(slow.piece().await, None, "nothing follows");
 }
 
@@ -159,10 +159,10 @@ async fn write_many(server: &TestServer, count: usize, bytes: usize) {
         tokio::spawn(async move {
             let mut client = Client::connect(address).await;
             for _ in 0..count / CONNECTIONS {
-                let answer = client
+                let response = client
                     .ask("PUT", &format!("/v2/keys/{writer}"), &form)
                     .await;
-                assert!(matches!(answer.status, 200 | 201), "{answer:?}");
+                assert!(matches!(response.status, 200 | 201), "{response:?}");
             }
         })
     });

@@ -21,7 +21,7 @@ async fn headers_come_before_the_first_event() {
         "a long poll is over after one event"
     );
     let again = poll.ask("GET", "/v2/keys/a", "").await;
-    assert_eq!(again.status, 200, "the connection goes on");
+    assert_eq!(again.status, 200, "the connection can be reused");
 }
 
 #[tokio::test]
@@ -47,9 +47,9 @@ async fn all_watchers_of_a_key_get_every_event_once_and_in_order() {
             assert!(event.contains(&expected), "{event}");
         }
     }
-    watchers_become(&server, WATCHERS).await;
+    wait_for_watcher_count(&server, WATCHERS).await;
     drop(streams);
-    watchers_become(&server, 0).await;
+    wait_for_watcher_count(&server, 0).await;
 }
 
 #[tokio::test]
@@ -96,7 +96,7 @@ async fn shutdown_gives_streams_a_resume_index_and_closes_polls() {
     );
 }
 
-async fn watchers_become(server: &TestServer, count: usize) {
+async fn wait_for_watcher_count(server: &TestServer, count: usize) {
     let expected = format!("\"watchers\":{count}}}");
     let end = Instant::now() + Duration::from_secs(20);
     loop {

@@ -1,4 +1,5 @@
-//! An import does not widen access unless it is told to.
+//! Tests that an import gives no client more access than it had in the source, unless
+//! `--allow-wider-access` is set.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
@@ -15,7 +16,7 @@ use crate::v3::{self, b64, connect, post};
 const ROOT: &str = "--username=root:secret";
 
 /// Enables authentication through v3. `user` may read the keys below `/app/`.
-async fn protect(server: &Process, user: &str) {
+async fn enable_auth(server: &Process, user: &str) {
     let range = json!({"permType": "READ", "key": b64("/app/"), "range_end": b64("/app0")});
     for (path, request) in [
         ("user/add", json!({"name": "root", "password": "secret"})),
@@ -32,7 +33,7 @@ async fn protect(server: &Process, user: &str) {
 }
 
 /// Enables authentication through v2. Guests may read and write only below `/public/`.
-fn protect_v2(ctl: &Ctl, server: &Process) {
+fn enable_v2_auth(ctl: &Ctl, server: &Process) {
     for line in [
         "user add root:secret",
         "role add guest",
@@ -50,7 +51,7 @@ async fn v3_keys_are_not_exposed_to_the_guests_and_roles_of_an_imported_v2_store
     for key in ["/secret", "/last"] {
         v3::put(&connect(source.address), key, "value").await;
     }
-    protect(&source, "alice").await;
+    enable_auth(&source, "alice").await;
     let mut convert = ctl.command("import --from-data-dir");
     let converted = convert.arg(testdata("etcd/stopped")).output().unwrap();
     assert!(converted.status.success(), "{converted:?}");
@@ -65,7 +66,7 @@ async fn v3_keys_are_not_exposed_to_the_guests_and_roles_of_an_imported_v2_store
     }
     assert_eq!(keys(target.address, "GET", "/secret").status, 404);
 
-    // The fix that the message names.
+    // Apply the fix that the error message suggests.
     let login = json!({"name": "root", "password": "secret"});
     let (_, session) = post(target.address, "auth/authenticate", &[], login).await;
     let token = [("Authorization", session["token"].as_str().unwrap())];
@@ -84,20 +85,23 @@ async fn every_source_needs_a_target_that_is_as_protected() {
     let ctl = Ctl::new();
     let source = ctl.serve("source");
     put(&source, &["/app/key?value=1"]);
-    protect(&source, "alice").await;
+    enable_auth(&source, "alice").await;
     ctl.run(&on(&source, &format!("{ROOT} export --to-file=root.json")));
     let export = "--username=alice:secret export /app --to-file=alice.json";
     ctl.run(&on(&source, export));
     let [open, same, other] = ["open", "same", "other"].map(|name| ctl.serve(name));
-    protect(&same, "alice").await;
-    protect(&other, "bob").await;
+    enable_auth(&same, "alice").await;
+    enable_auth(&other, "bob").await;
 
-    let running = |flag, user| {
+    let import_line = |flag, user| {
         let address = source.address;
         format!("import --{flag}={address} --from-username={user}:secret --overwrite --prefix=/app")
     };
-    let as_root = [running("from", "root"), running("from-v3", "root")];
-    let as_alice = [running("from", "alice"), running("from-v3", "alice") + "/"];
+    let as_root = [import_line("from", "root"), import_line("from-v3", "root")];
+    let as_alice = [
+        import_line("from", "alice"),
+        import_line("from-v3", "alice") + "/",
+    ];
     let files = ["import root.json".into(), "import alice.json".into()];
     for line in [&as_root, &as_alice, &files].into_iter().flatten() {
         let reason = "clients without credentials could read /app/key";
@@ -128,7 +132,7 @@ fn follow_stops_before_the_first_key_that_it_would_expose() {
     let ctl = Ctl::new();
     let (source, target) = (ctl.serve("source"), ctl.serve("target"));
     put(&source, &["/public/key?value=1"]);
-    protect_v2(&ctl, &source);
+    enable_v2_auth(&ctl, &source);
     let from = format!("--from={} --from-username=root:secret", source.address);
     let mut command = ctl.command(&on(&target, &format!("import {from} --follow")));
     let mut import = spawn(command.stderr(Stdio::piped()));

@@ -1,4 +1,4 @@
-//! `import --from-data-dir`, on directories that etcd 3.4.23 wrote.
+//! Tests of `import --from-data-dir`, on directories that etcd 3.4.23 wrote.
 //!
 //! server/tests/import/compare.py makes the fixtures, and runs more workloads against a live etcd.
 

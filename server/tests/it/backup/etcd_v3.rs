@@ -1,4 +1,5 @@
-//! etcd's v3 snapshots and data directories, from files that etcd 3.4.23 and 3.5.30 wrote.
+//! Tests of importing etcd's v3 snapshots and data directories, on files that etcd 3.4.23 and
+//! 3.5.30 wrote. A "swap" starts quorate on etcd's data directory, which it converts in place.
 //!
 //! `tests/v3/migration.py --fixtures` makes the files. Its other tests run against live servers.
 
@@ -178,7 +179,7 @@ fn truncated_altered_and_cyclic_files_are_refused_with_nothing_changed() {
     let (directory, _) = fixture(&ctl, "3.5");
     let good = fs::read(directory.join("snapshot")).expect("the fixture");
     let database = &good[..good.len() - 32];
-    let sealed = |database: &[u8]| [database, digest(&SHA256, database).as_ref()].concat();
+    let with_checksum = |database: &[u8]| [database, digest(&SHA256, database).as_ref()].concat();
     let mut altered = good.clone();
     altered[20_000] ^= 1;
     let mut cyclic = database.to_vec();
@@ -192,8 +193,8 @@ fn truncated_altered_and_cyclic_files_are_refused_with_nothing_changed() {
         (good[..good.len() - 1].to_vec(), "truncated"),
         (good[..8192].to_vec(), "no checksum"),
         (altered, "checksum mismatch"),
-        (sealed(&database[..16_384]), "truncated"),
-        (sealed(&cyclic), "referenced twice"),
+        (with_checksum(&database[..16_384]), "truncated"),
+        (with_checksum(&cyclic), "referenced twice"),
     ] {
         fs::write(ctl.path("file"), &file).expect("written");
         ctl.fails("snapshot status file", reason);
@@ -249,13 +250,13 @@ async fn every_way_of_saving_holds_the_same_records() {
         for key in ["\0", "/e", "/e/f/g", "/x//y"] {
             v3::put(&client, key, &"v".repeat(50_000)).await;
         }
-        let called = snapshot(client, None).await.expect("a snapshot");
-        assert_eq!(SnapshotFile::is_start(&called), format == "etcd");
+        let via_grpc = snapshot(client, None).await.expect("a snapshot");
+        assert_eq!(SnapshotFile::is_start(&via_grpc), format == "etcd");
         let piped = |line: &str| ctl.command(line).output().expect("it runs").stdout;
         let online = piped(&on(&server, "snapshot save -"));
         drop(server);
         let offline = piped(&format!("snapshot save - --data-dir={format}"));
-        let [called, online, offline] = [called, online, offline].map(|file| {
+        let [via_grpc, online, offline] = [via_grpc, online, offline].map(|file| {
             let mut records = records_of(&file);
             for record in &mut records {
                 if let Record::Kv {
@@ -267,7 +268,7 @@ async fn every_way_of_saving_holds_the_same_records() {
             }
             records
         });
-        assert_eq!(called.iter().filter_map(Record::value).count(), 6);
-        assert!(called == online && called == offline);
+        assert_eq!(via_grpc.iter().filter_map(Record::value).count(), 6);
+        assert!(via_grpc == online && via_grpc == offline);
     }
 }

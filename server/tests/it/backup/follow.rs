@@ -1,4 +1,5 @@
-//! `import --from-v3 --follow`, with quorate as the source. tests/v3/migration.py uses etcd.
+//! Tests of `import --from-v3 --follow`, with quorate as the source. tests/v3/migration.py uses
+//! etcd.
 
 use std::io::{BufRead as _, BufReader, Lines};
 use std::path::Path;
@@ -15,39 +16,41 @@ use crate::support::cluster::Cluster;
 use crate::support::process::{Process, spawn};
 use crate::v3::{b64, bytes, connect, get, post, put, put_request};
 
-struct Follower(quorate_harness::Process, Lines<BufReader<ChildStderr>>);
+/// A running `import --follow`, and its standard error.
+struct Importer(quorate_harness::Process, Lines<BufReader<ChildStderr>>);
 
-fn line(source: &Process, target: &Process, flags: &str) -> String {
+fn import_line(source: &Process, target: &Process, flags: &str) -> String {
     let line = format!("import --from-v3={} --follow {flags}", source.address);
     on(target, line.trim_end())
 }
 
-impl Follower {
+impl Importer {
     fn start(ctl: &Ctl, line: &str) -> Self {
         let mut command = ctl.command(line);
         let mut child = spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
         let lines = BufReader::new(child.stderr.take().expect("its output")).lines();
-        let mut follower = Self(child, lines);
-        follower.says("Following changes");
-        follower
+        let mut importer = Self(child, lines);
+        importer.wait_for_log("Following changes");
+        importer
     }
 
-    fn says(&mut self, text: &str) {
-        let mut said = Vec::new();
+    fn wait_for_log(&mut self, text: &str) {
+        let mut output = Vec::new();
         // It prints a line every few seconds, so this ends.
         for line in self.1.by_ref().map_while(Result::ok).take(100) {
             if line.contains(text) {
                 return;
             }
-            said.push(line);
+            output.push(line);
         }
-        panic!("expected {text:?}: {said:?}");
+        panic!("expected {text:?}: {output:?}");
     }
 
+    /// Sends SIGINT, on which the import copies the last changes and exits.
     fn cut_over(mut self) {
         self.0.signal(Signal::INT).expect("a signal");
-        let said: Vec<_> = self.1.by_ref().map_while(Result::ok).collect();
-        assert!(self.0.wait().expect("it ends").success(), "{said:?}");
+        let output: Vec<_> = self.1.by_ref().map_while(Result::ok).collect();
+        assert!(self.0.wait().expect("it ends").success(), "{output:?}");
     }
 }
 
@@ -69,11 +72,11 @@ async fn the_cutover_includes_late_changes_and_undoes_other_writers() {
     }
     grant(&from, 1, 600).await;
     put(&to, "a", "other").await;
-    ctl.fails(&line(&source, &target, ""), "Nothing was changed");
+    ctl.fails(&import_line(&source, &target, ""), "Nothing was changed");
     let flags = "--overwrite --prune --prefix=";
-    let mut follower = Follower::start(&ctl, &line(&source, &target, flags));
+    let mut importer = Importer::start(&ctl, &import_line(&source, &target, flags));
     let revision = put(&from, "a", "second").await;
-    follower.says(&format!("Copied revision {revision}; lag 0"));
+    importer.wait_for_log(&format!("Copied revision {revision}; lag 0"));
     assert_eq!(get(&to, "a").await, get(&from, "a").await);
 
     put(&to, "b", "intruder").await;
@@ -90,7 +93,7 @@ async fn the_cutover_includes_late_changes_and_undoes_other_writers() {
         ..put_request("e", "leased")
     };
     from.put(leased).await.expect("a put");
-    follower.cut_over();
+    importer.cut_over();
     let (expected, found) = (contents(&from).await, contents(&to).await);
     assert_eq!(found.1, expected.1);
     assert!(found.0 > expected.0 + 1);
@@ -125,16 +128,16 @@ async fn a_source_that_went_back_to_an_older_copy_is_compared_again() {
     let older = ctl.path("older");
     copy_data(&mut source, &older).await;
     let line = on(&target, &format!("import --from-v3={address} --follow"));
-    let mut follower = Follower::start(&ctl, &line);
+    let mut importer = Importer::start(&ctl, &line);
     let revision = put(&connect(address), "a", "lost").await;
-    follower.says(&format!("Copied revision {revision}; lag 0"));
+    importer.wait_for_log(&format!("Copied revision {revision}; lag 0"));
 
-    let signal = |signal| follower.0.signal(signal).expect("a signal");
+    let signal = |signal| importer.0.signal(signal).expect("a signal");
     signal(Signal::STOP);
     replace_data(&mut source, &older).await;
     assert_eq!(put(&connect(address), "a", "new").await, revision);
     signal(Signal::CONT);
-    follower.cut_over();
+    importer.cut_over();
     let found = get(&connect(target.address), "a").await.expect("the key");
     assert_eq!(found.value, "new");
 }
@@ -153,18 +156,18 @@ async fn an_import_refuses_endpoints_of_two_clusters() {
 }
 
 #[tokio::test]
-async fn a_v2_source_that_went_back_to_an_empty_copy_does_not_empty_ours() {
+async fn a_v2_source_that_went_back_to_an_empty_copy_does_not_empty_the_target() {
     let (ctl, mut source) = (Ctl::new(), Cluster::start(1, &[]).await);
     let (target, address) = (ctl.serve("target"), source.addresses()[0]);
     let older = ctl.path("older");
     copy_data(&mut source, &older).await;
     put(&connect(address), "/a", "only copy").await;
     let line = on(&target, &format!("import --from={address} --follow"));
-    let mut follower = Follower::start(&ctl, &line);
+    let mut importer = Importer::start(&ctl, &line);
     replace_data(&mut source, &older).await;
-    follower.0.signal(Signal::INT).expect("a signal");
-    follower.says("emptied or restored");
-    assert!(!follower.0.wait().expect("it ends").success());
+    importer.0.signal(Signal::INT).expect("a signal");
+    importer.wait_for_log("emptied or restored");
+    assert!(!importer.0.wait().expect("it ends").success());
     assert!(get(&connect(target.address), "/a").await.is_some());
 }
 
@@ -175,11 +178,11 @@ async fn a_prefix_is_followed_without_touching_other_keys() {
     let (from, to) = (connect(source.address), connect(target.address));
     put(&to, "own", "kept").await;
     put(&from, "in/a", "1").await;
-    let follower = Follower::start(&ctl, &line(&source, &target, "--prefix=in/"));
+    let importer = Importer::start(&ctl, &import_line(&source, &target, "--prefix=in/"));
     put(&from, "in/b", "2").await;
     put(&from, "out", "3").await;
     // The cutover must not wait for the writers of other keys.
-    let cutover = tokio::task::spawn_blocking(|| follower.cut_over());
+    let cutover = tokio::task::spawn_blocking(|| importer.cut_over());
     while !cutover.is_finished() {
         put(&from, "out", "4").await;
     }
@@ -204,7 +207,7 @@ async fn a_lease_with_keys_outside_the_prefix_is_neither_adopted_nor_replaced() 
             client.put(request).await.expect("a put");
         }
         let flags = format!("--prefix={prefix}");
-        ctl.fails(&line(&source, &target, &flags), "outside the prefix");
+        ctl.fails(&import_line(&source, &target, &flags), "outside the prefix");
         assert!(get(&to, &outside).await.is_some());
         assert_eq!(get(&to, &inside).await, None);
     }
@@ -230,15 +233,18 @@ async fn users_are_copied_before_keys_and_a_restricted_reader_cannot_expose_them
         assert_eq!(response.0, 200, "{response:?}");
     }
     ctl.fails(
-        &line(&source, &target, "--from-username=app:old"),
+        &import_line(&source, &target, "--from-username=app:old"),
         "--skip-users",
     );
     let flags = "--from-username=app:old --skip-users";
-    ctl.fails(&line(&source, &target, flags), "would widen access");
+    ctl.fails(&import_line(&source, &target, flags), "would widen access");
     let mut to = connect(target.address);
     assert_eq!(get(&to, "key").await, None);
 
-    let follower = Follower::start(&ctl, &line(&source, &target, "--from-username=root:pw"));
+    let importer = Importer::start(
+        &ctl,
+        &import_line(&source, &target, "--from-username=root:pw"),
+    );
     assert!(to.put(put_request("anonymous", "")).await.is_err());
     from.authenticate("root", "pw").await.expect("a token");
     let change = pb::AuthUserChangePasswordRequest {
@@ -250,7 +256,7 @@ async fn users_are_copied_before_keys_and_a_restricted_reader_cannot_expose_them
         .unary("/etcdserverpb.Auth/UserChangePassword", change)
         .await;
     let _: pb::AuthUserChangePasswordResponse = changed.expect("a new password");
-    follower.cut_over();
+    importer.cut_over();
     assert!(to.authenticate("app", "old").await.is_err());
     to.authenticate("app", "new").await.expect("a token");
     assert_eq!(get(&to, "key").await, get(&from, "key").await);

@@ -1,4 +1,4 @@
-//! The backup file format.
+//! Tests of encoding and decoding the backup file format.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `export`, and `import` into a running cluster.
+//! Tests of `export`, and of `import` into a running cluster.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -104,7 +104,7 @@ fn existing_keys_change_only_on_request() {
     let listed = tree::parse(listing.to_string().as_bytes()).expect("etcdctl's JSON");
     assert_eq!(listed.len(), 6);
 
-    // A guest has to make do with listings.
+    // A guest can read the keys only through listings.
     ctl.run(&on(&server, "user add root:secret"));
     ctl.run(&on(&server, "auth enable"));
     let before = index();
@@ -251,7 +251,7 @@ fn the_index_only_rises_and_only_in_cluster_format_2() {
     let server = ctl.serve("data");
     put(&server, &["/a", "/b?ttl=600"]);
     keys(server.address, "DELETE", "/a");
-    server.end(Signal::TERM);
+    server.signal_and_wait(Signal::TERM);
     let server = ctl.serve("data");
     assert_eq!(raise(&server, u64::MAX).status, 400);
     assert_eq!(raise(&server, 500).document()["index"], 500);
@@ -259,7 +259,7 @@ fn the_index_only_rises_and_only_in_cluster_format_2() {
     assert_eq!(raise(&server, 20).document()["index"], 501);
     let quoted = ask(server.address, "PUT", "/admin/index", r#"{"index":"20.0"}"#);
     assert_eq!(quoted.expect("a response").status, 200);
-    server.end(Signal::TERM);
+    server.signal_and_wait(Signal::TERM);
     let server = ctl.serve("data");
     let watch = |index| {
         keys(

@@ -1,4 +1,4 @@
-//! `import --from-v3`, with quorate as the source. tests/v3/import_etcd.py uses a real etcd.
+//! Tests of `import --from-v3`, with quorate as the source. tests/v3/import_etcd.py uses etcd.
 
 use quorate::client::GrpcClient;
 use quorate::proto as pb;

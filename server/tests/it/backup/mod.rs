@@ -1,4 +1,4 @@
-//! Backup, restore, import and export, through `quoratectl` and server processes.
+//! Tests of backup, restore, import and export, through `quoratectl` and server processes.
 
 mod access;
 mod continuous;
@@ -80,11 +80,12 @@ impl Ctl {
     }
 }
 
-/// A command line for `server`.
+/// Prefixes a quoratectl command line with the endpoint of `server`.
 fn on(server: &Process, line: &str) -> String {
     format!("--endpoints={} {line}", server.address)
 }
 
+/// Sends a request to `/v2/keys` + `target`.
 fn keys(address: SocketAddr, method: &str, target: &str) -> Response {
     blocking::ask(address, method, &format!("/v2/keys{target}"), "").expect("a response")
 }
@@ -92,8 +93,8 @@ fn keys(address: SocketAddr, method: &str, target: &str) -> Response {
 #[track_caller]
 fn put(server: &Process, targets: &[&str]) {
     for target in targets {
-        let answer = keys(server.address, "PUT", target);
-        assert!(answer.is_done(), "{}", answer.body);
+        let response = keys(server.address, "PUT", target);
+        assert!(response.is_done(), "{}", response.body);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Backups without a quorum, and `--force-new-cluster`.
+//! Tests of taking backups without a quorum, and of `--force-new-cluster`.
 
 use std::fs;
 
@@ -17,7 +17,7 @@ use crate::support::process::Process;
 use crate::support::wait::ok_unless_unavailable;
 use crate::v3::{self, Watches, connect, watch_request};
 
-/// What `etcdctl snapshot save` does.
+/// Downloads a snapshot over gRPC, as `etcdctl snapshot save` does.
 pub(super) async fn snapshot(
     mut client: GrpcClient,
     user: Option<&str>,
@@ -46,9 +46,9 @@ async fn lose_majority(cluster: &mut Cluster) {
     cluster.kill(2);
     let cluster = &*cluster;
     let is_settled = || async {
-        let persisted = cluster.raft(0, "persisted").await.as_u64()?;
-        let is_synced = persisted >= cluster.raft(0, "last").await.as_u64()?;
-        let has_leader = cluster.counts(0, "etcd_server_has_leader").await;
+        let persisted = cluster.raft_field(0, "persisted").await.as_u64()?;
+        let is_synced = persisted >= cluster.raft_field(0, "last").await.as_u64()?;
+        let has_leader = cluster.metric_is_nonzero(0, "etcd_server_has_leader").await;
         (is_synced && !has_leader).then_some(())
     };
     cluster.until("the survivor is alone", is_settled).await;
@@ -61,7 +61,7 @@ async fn a_member_without_a_quorum_serves_its_whole_log_to_root_only() {
     let address = cluster.addresses()[0];
     let line = |rest: &str| format!("--endpoints={address} {rest}");
     v3::put(&connect(address), "key", "acknowledged").await;
-    // Enabled through v2, the cluster has no key for signing tokens yet.
+    // Authentication is enabled through v2, so the cluster has no key for signing tokens yet.
     for command in ["user add root:secret", "user add app:secret", "auth enable"] {
         ctl.run(&line(command));
     }
@@ -72,7 +72,7 @@ async fn a_member_without_a_quorum_serves_its_whole_log_to_root_only() {
         if restarts {
             cluster.kill(0);
             cluster.run(0);
-            cluster.serves(0).await;
+            cluster.wait_until_serving(0).await;
         }
         let (anonymous, app, root) = tokio::join!(
             snapshot(connect(address), None),
@@ -104,7 +104,7 @@ fn a_stopped_members_directory_is_read_without_a_change() {
     ctl.fails(save, "a member is running");
     let confirmed = ctl.json(&on(&server, "snapshot save --allow-stale backup"));
     assert_eq!(confirmed.get("ageSeconds"), None);
-    server.end(Signal::TERM);
+    server.signal_and_wait(Signal::TERM);
     let server = ctl.serve("data");
     put(&server, &["/b?value=logged"]);
     drop(server);
@@ -140,7 +140,7 @@ async fn watches_that_saw_lost_writes_are_notified_after_a_forced_recovery() {
     cluster.kill(2);
     cluster.set_flags(0, vec!["--force-new-cluster".to_owned()]);
     cluster.run(0);
-    cluster.serves(0).await;
+    cluster.wait_until_serving(0).await;
 
     let survivor = connect(addresses[0]);
     assert!(v3::get(&survivor, "/kept").await.is_some());
@@ -153,16 +153,16 @@ async fn watches_that_saw_lost_writes_are_notified_after_a_forced_recovery() {
     let response = keys(addresses[0], "GET", &resumed);
     assert_eq!(response.document()["errorCode"], 401);
 
-    // The flag is still set, but a restart does not move ahead again.
+    // The flag is still set, but a restart does not raise the revision again.
     cluster.kill(0);
     cluster.run(0);
-    cluster.serves(0).await;
+    cluster.wait_until_serving(0).await;
     let survivor = connect(addresses[0]);
     assert_eq!(v3::put(&survivor, "/new", "2").await, revision + 1);
 }
 
 #[test]
-fn forcing_the_only_member_moves_its_index_ahead_too() {
+fn force_new_cluster_raises_the_index_of_a_single_member_too() {
     let ctl = Ctl::new();
     for format in ["--cluster-format=1", "--cluster-format=3"] {
         let server = Process::start(&ctl.path(format), &[format]);
@@ -170,7 +170,7 @@ fn forcing_the_only_member_moves_its_index_ahead_too() {
         let index = keys(server.address, "DELETE", "/b").index();
         drop(server);
         let flags = [format, "--force-new-cluster"];
-        Process::start(&ctl.path(format), &flags).end(Signal::TERM);
+        Process::start(&ctl.path(format), &flags).signal_and_wait(Signal::TERM);
         let server = Process::start(&ctl.path(format), &[format]);
         let response = keys(server.address, "GET", "/a");
         assert_eq!(response.field("value"), "1");
@@ -195,12 +195,12 @@ async fn a_restored_member_can_be_forced_to_start_alone() {
         assert!(output.status.success(), "{output:?}");
         if member == 1 {
             cluster.run(member);
-            cluster.says(member, "waiting for").await;
+            cluster.wait_for_log(member, "waiting for").await;
             cluster.kill(member);
         }
         cluster.set_flags(member, vec!["--force-new-cluster".to_owned()]);
         cluster.run(member);
-        cluster.serves(member).await;
+        cluster.wait_until_serving(member).await;
         let written = cluster.ask(member, "PUT", "/v2/keys/c", "value=new").await;
         assert_eq!(written.status, 200);
         assert!(written.index() > 1_000_000_000);

@@ -1,4 +1,4 @@
-//! `snapshot save` and `snapshot restore`.
+//! Tests of `snapshot save` and `snapshot restore`.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -44,15 +44,15 @@ async fn a_backup_under_load_restores_to_the_state_at_its_index() {
         let (mut events, mut after_backup) = (Vec::new(), 0);
         for round in 0..20_000 {
             let method = if round % 5 == 4 { "DELETE" } else { "PUT" };
-            let answer = keys(
+            let response = keys(
                 address,
                 method,
                 &format!("/k/{writer}/{}?value={round}", round % 17),
             );
             events.extend(
-                answer
+                response
                     .is_done()
-                    .then(|| (answer.index(), answer.document())),
+                    .then(|| (response.index(), response.document())),
             );
             if round == 20 {
                 started.wait();
@@ -115,7 +115,7 @@ async fn a_backup_under_load_restores_to_the_state_at_its_index() {
     cluster.kill(1);
     cluster.run(1);
     cluster.leader().await;
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
 }
 
 #[tokio::test]
@@ -280,11 +280,12 @@ async fn only_members_restored_from_one_file_form_a_cluster() {
     fs::write(ctl.path("one"), encode(sample())).expect("written");
     fs::write(ctl.path("other"), encode(sample()[..4].to_vec())).expect("written");
     // As with etcd, the list of members is given to the restore and not to the server.
-    let mut cluster = Cluster::new(2, &[]).found_by("--initial-cluster-token=ignored".into());
+    let mut cluster =
+        Cluster::new(2, &[]).with_bootstrap_flag("--initial-cluster-token=ignored".into());
     let members = format!(
         "--initial-cluster=m0=http://{},m1=http://{}",
-        cluster.peers(0),
-        cluster.peers(1)
+        cluster.peer_address(0),
+        cluster.peer_address(1)
     );
     let flags =
         |file, member| format!("{file} --name=m{member} {members} --initial-cluster-token=t");
@@ -297,7 +298,9 @@ async fn only_members_restored_from_one_file_form_a_cluster() {
         }
         let logged = file.map_or(0, |_| cluster.log(1).len());
         cluster.run(1);
-        cluster.logs(1, logged, "from the same backup file").await;
+        cluster
+            .wait_for_log_since(1, logged, "from the same backup file")
+            .await;
         cluster.kill(1);
         assert!((0..2).all(|member| !quorate_runtime::is_initialized(cluster.data_dir(member))));
         fs::remove_dir_all(cluster.data_dir(1)).expect("removed");
@@ -318,7 +321,7 @@ async fn a_member_that_joins_a_restored_cluster_gets_the_data() {
     let mut cluster = Cluster::new(2, &["--initial-cluster-state=existing"]);
     let alone = format!(
         "backup --name=m0 --initial-cluster=m0=http://{}",
-        cluster.peers(0)
+        cluster.peer_address(0)
     );
     restore_member(&ctl, &cluster, 0, &alone);
     cluster.run(0);
@@ -327,7 +330,7 @@ async fn a_member_that_joins_a_restored_cluster_gets_the_data() {
     ctl.run(&format!(
         "--endpoints={} member add m1 http://{}",
         addresses[0],
-        cluster.peers(1)
+        cluster.peer_address(1)
     ));
     cluster.run(1);
     cluster.leader().await;
@@ -335,5 +338,5 @@ async fn a_member_that_joins_a_restored_cluster_gets_the_data() {
     let read = || async { unless_unavailable(keys(addresses[1], "GET", "/c")) };
     let response = cluster.until("the new member serves a read", read).await;
     assert_eq!(response.field("value"), "text");
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
 }

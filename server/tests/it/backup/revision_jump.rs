@@ -1,10 +1,10 @@
-//! How far a restore and `--force-new-cluster` raise the revision, and what they say about it.
+//! Tests of how far a restore and `--force-new-cluster` raise the revision, and of their warning.
 
 use super::{Ctl, keys, on};
 use crate::support::process::Process;
 use crate::v3::{connect, get, put};
 
-/// The flags, and the distance that they choose.
+/// The flags, and the amount by which they raise the revision. `None` is the default amount.
 const CASES: [(&[&str], Option<i64>); 3] = [
     (&[], None),
     (&["--bump-revision=0"], Some(0)),
@@ -12,12 +12,12 @@ const CASES: [(&[&str], Option<i64>); 3] = [
 ];
 
 /// `before` is the revision of the last write, which set `/a`.
-async fn assert_jump(server: &Process, said: &str, before: i64, bump: Option<i64>) {
+async fn assert_jump(server: &Process, output: &str, before: i64, bump: Option<i64>) {
     let client = connect(server.address);
     assert_eq!(get(&client, "/a").await.expect("kept").mod_revision, before);
     let next = put(&client, "/b", "2").await;
-    let warns = said.contains("32 bits") && said.contains("--bump-revision");
-    assert_eq!(warns, bump.is_none(), "{said}");
+    let warns = output.contains("32 bits") && output.contains("--bump-revision");
+    assert_eq!(warns, bump.is_none(), "{output}");
     assert_eq!(i32::try_from(next).is_err(), warns);
     let index = keys(server.address, "GET", "/b").index();
     assert_eq!(i32::try_from(index).is_err(), warns);
@@ -35,8 +35,8 @@ async fn a_restore_warns_of_a_jump_beyond_32_bits_and_can_make_a_smaller_one() {
             "snapshot restore backup --data-dir={number} {}",
             flags.concat()
         );
-        let (_, said) = ctl.run(line.trim_end());
-        assert_jump(&ctl.serve(&number.to_string()), &said, before, bump).await;
+        let (_, output) = ctl.run(line.trim_end());
+        assert_jump(&ctl.serve(&number.to_string()), &output, before, bump).await;
     }
 }
 
@@ -48,7 +48,7 @@ async fn forcing_warns_of_a_jump_beyond_32_bits_and_can_make_a_smaller_one() {
         let before = put(&connect(server.address), "/a", "1").await;
         drop(server);
         let flags = [flags, &["--force-new-cluster"]].concat();
-        let (server, said) = Process::start_with_flags(&ctl.path("data"), &flags);
-        assert_jump(&server, &said, before, bump).await;
+        let (server, output) = Process::start_capturing_log(&ctl.path("data"), &flags);
+        assert_jump(&server, &output, before, bump).await;
     }
 }

@@ -1,4 +1,5 @@
-//! What a member does about etcd's files in its data directory.
+//! Tests of a member that finds etcd's files in its data directory. A "swap" converts them in
+//! place, with `--import-etcd-data`.
 //!
 //! `tests/v3/swap.py --fixtures` makes the archive with b0e18c17 and etcd 3.5.30. Its other tests
 //! run clusters. In each of these directories, the key `/a` has the directory's name as its value:
@@ -32,7 +33,7 @@ fn run(ctl: &Ctl, program: &str, arguments: &[&str]) {
     assert!(status.expect("it runs").success());
 }
 
-/// Does what most runbooks do with etcdutl's result.
+/// Replaces the `member` directory with one that etcdutl restored, as most runbooks do.
 fn replace_member(ctl: &Ctl, data_dir: &str, restored: &str) {
     let member = ctl.path(data_dir).join("member");
     if member.exists() {
@@ -42,8 +43,8 @@ fn replace_member(ctl: &Ctl, data_dir: &str, restored: &str) {
 }
 
 /// Starts a member, checks the value of `/a`, and returns the startup log.
-async fn serves(ctl: &Ctl, data_dir: &str, flags: &[&str], value: &str) -> String {
-    let (server, log) = Process::start_with_flags(&ctl.path(data_dir), flags);
+async fn assert_serves(ctl: &Ctl, data_dir: &str, flags: &[&str], value: &str) -> String {
+    let (server, log) = Process::start_capturing_log(&ctl.path(data_dir), flags);
     let found = v3::get(&connect(server.address), "/a").await;
     assert_eq!(found.expect("the key").value, value, "{data_dir}");
     log
@@ -62,7 +63,7 @@ async fn a_restore_beside_quorates_files_is_refused_until_one_is_moved_away() {
     }
     assert!(files(&ctl.path("data")) == before);
     fs::rename(ctl.path("data/member"), ctl.path("monday/member")).expect("moved");
-    serves(&ctl, "data", &[], "mistake").await;
+    assert_serves(&ctl, "data", &[], "mistake").await;
 }
 
 #[tokio::test]
@@ -75,7 +76,7 @@ async fn another_restore_or_the_same_one_again_is_noticed_but_a_copy_starts() {
     );
     for (flag, name) in [("-a", "archived"), ("-r", "copied")] {
         run(&ctl, "cp", &[flag, "data", name]);
-        serves(&ctl, name, &[SWAP], "new").await;
+        assert_serves(&ctl, name, &[SWAP], "new").await;
     }
     for (data_dir, restored) in [
         ("data", "monday"),
@@ -85,7 +86,7 @@ async fn another_restore_or_the_same_one_again_is_noticed_but_a_copy_starts() {
         replace_member(&ctl, data_dir, restored);
         check_refused(&ctl.path(data_dir), &[SWAP], &["`member`", "diverged"]);
         fs::remove_dir_all(ctl.path(data_dir).join("quorate")).expect("removed");
-        serves(&ctl, data_dir, &[SWAP], restored).await;
+        assert_serves(&ctl, data_dir, &[SWAP], restored).await;
     }
 }
 
@@ -97,12 +98,12 @@ async fn directories_of_b0e18c17_open_and_notice_a_later_restore() {
         let copied = format!("{name}-copy");
         run(&ctl, "cp", &["-r", name, &copied]);
         replace_member(&ctl, &copied, name);
-        serves(&ctl, &copied, &[SWAP], name).await;
+        assert_serves(&ctl, &copied, &[SWAP], name).await;
     }
     for name in ["beside", "swapped", "swapped-restore"] {
         run(&ctl, "cp", &["-a", name, "never-upgraded"]);
         for _ in 0..2 {
-            let log = serves(&ctl, name, &[], name).await;
+            let log = assert_serves(&ctl, name, &[], name).await;
             assert_eq!(log.contains("ignoring etcd's data"), name == "beside");
         }
         for data_dir in [name, "never-upgraded"] {
@@ -117,7 +118,7 @@ async fn directories_of_b0e18c17_open_and_notice_a_later_restore() {
 async fn only_the_restore_of_quorates_own_snapshot_needs_no_flag() {
     let ctl = fixtures();
     for day in ["monday", "tuesday"] {
-        serves(&ctl, day, &[], day).await;
+        assert_serves(&ctl, day, &[], day).await;
         // Only quorate's own bucket has this empty v2 directory.
         let server = ctl.serve(day);
         assert!(keys(server.address, "GET", &format!("/{day}")).is_done());
@@ -139,11 +140,11 @@ async fn data_that_has_served_is_not_converted_again_or_preferred_to_a_backup() 
     check_refused(&ctl.path("swapped"), &[SWAP], &advice);
 
     ctl.run("snapshot restore backup --data-dir=swapped/quorate");
-    serves(&ctl, "swapped", &[SWAP], "swapped").await;
+    assert_serves(&ctl, "swapped", &[SWAP], "swapped").await;
 
     fs::remove_dir_all(ctl.path("swapped/quorate")).expect("removed");
     fs::remove_file(ctl.path("swapped/quorate.etcd-source")).expect("removed");
-    serves(&ctl, "swapped", &[SWAP], "etcd").await;
+    assert_serves(&ctl, "swapped", &[SWAP], "etcd").await;
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! `quoratectl bench`: its workloads, its accounting, and what it leaves behind.
+//! Tests of `quoratectl bench`: its workloads, its statistics and its cleanup.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Times mean the same revision in `history`, `undo` and a restore, whatever the members' clocks.
+//! Tests that `history`, `undo` and a restore resolve a time to the same revision, even if the
+//! members' clocks are wrong.
 
 use std::fs;
 use std::process::Command;
@@ -49,8 +50,9 @@ async fn change(ctl: &Ctl, command: &str) -> (i64, String) {
     (last["revision"].as_i64().expect("a revision"), time)
 }
 
-/// The backup's own measure of time is of no use here.
-fn stores(runner: &Runner, revision: i64) {
+/// Waits until the backup has stored `revision`. `Runner::catch_up` compares times, which the
+/// skewed clocks make unreliable.
+fn wait_until_stored(runner: &Runner, revision: i64) {
     let is_stored = || (runner.metric("revision") >= revision as f64).then_some(());
     runner.until("the revision is stored", is_stored);
 }
@@ -62,7 +64,7 @@ async fn extract(cluster: &Cluster, time: &str) -> Finished {
 }
 
 /// Checks that every member and the backup choose `revision`, and show the same changes around it.
-async fn check_means(cluster: &Cluster, time: &str, revision: i64, around: [&str; 2]) {
+async fn assert_time_resolves_to(cluster: &Cluster, time: &str, revision: i64, around: [&str; 2]) {
     let mut outputs = vec![extract(cluster, time).await];
     let found = format!("Found revision {revision} ");
     assert!(outputs[0].stderr.contains(&found), "{time}: {outputs:?}");
@@ -95,18 +97,18 @@ async fn a_followers_clock_does_not_move_a_restore() {
         set_clock(&cluster, 0, seconds);
         let ctl = Ctl::new(&cluster.addresses());
         let runner = Runner::start(&cluster, "--to archive --no-sync --full-interval=300ms");
-        runner.says("stored a full backup");
+        runner.wait_for_log("stored a full backup");
         for key in 0..3 {
-            stores(&runner, change(&ctl, &format!("put /{key} v")).await.0);
+            wait_until_stored(&runner, change(&ctl, &format!("put /{key} v")).await.0);
         }
         let (revision, time) = change(&ctl, "put /last v").await;
-        stores(&runner, change(&ctl, "del --prefix /").await.0);
+        wait_until_stored(&runner, change(&ctl, "del --prefix /").await.0);
         let count = || runner.log().matches("stored a full backup").count();
         let before = count();
         runner.until("a full backup", || (count() > before).then_some(()));
         drop(runner);
         let around = ["create  /last", "delete  /0 and 3 more"];
-        check_means(&cluster, &time, revision, around).await;
+        assert_time_resolves_to(&cluster, &time, revision, around).await;
 
         let (_, unsaved) = change(&ctl, "put /unsaved v").await;
         let refused = extract(&cluster, &unsaved).await;
@@ -120,17 +122,17 @@ async fn a_clock_that_is_wrong_for_one_write_leaves_other_times_alone() {
         let cluster = start(1, 0).await;
         let ctl = Ctl::new(&cluster.addresses());
         let runner = Runner::start(&cluster, "--to archive");
-        runner.says("stored a full backup");
+        runner.wait_for_log("stored a full backup");
         let (revision, time) = change(&ctl, "put /a good").await;
         change(&ctl, "del /a").await;
         set_clock(&cluster, 0, seconds);
         let (wrong, wrong_time) = change(&ctl, "put /during v").await;
         set_clock(&cluster, 0, 0);
         let (later, later_time) = change(&ctl, "put /later v").await;
-        stores(&runner, change(&ctl, "put /last v").await.0);
-        check_means(&cluster, &time, revision, ["create  /a", "delete  /a"]).await;
-        check_means(&cluster, &wrong_time, wrong, ["/during", "/later"]).await;
-        check_means(&cluster, &later_time, later, ["/later", "/last"]).await;
+        wait_until_stored(&runner, change(&ctl, "put /last v").await.0);
+        assert_time_resolves_to(&cluster, &time, revision, ["create  /a", "delete  /a"]).await;
+        assert_time_resolves_to(&cluster, &wrong_time, wrong, ["/during", "/later"]).await;
+        assert_time_resolves_to(&cluster, &later_time, later, ["/later", "/last"]).await;
     }
 }
 
@@ -139,17 +141,17 @@ async fn a_time_that_occurred_twice_is_refused() {
     let cluster = start(1, 0).await;
     let ctl = Ctl::new(&cluster.addresses());
     let runner = Runner::start(&cluster, "--to archive");
-    runner.says("stored a full backup");
+    runner.wait_for_log("stored a full backup");
     let (_, time) = change(&ctl, "put /a good").await;
-    let (since, elapsed) = (now_ms(), quorate_util::dates::parse_time(&time));
+    let (since, first_write_ms) = (now_ms(), quorate_util::dates::parse_time(&time));
     change(&ctl, "del /a").await;
     // Back to just before the first write, and then past it again.
-    let step = (now_ms().cast_signed() - elapsed.expect("a time")) / 1000 + 1;
+    let step = (now_ms().cast_signed() - first_write_ms.expect("a time")) / 1000 + 1;
     set_clock(&cluster, 0, -step);
     change(&ctl, "put /b v").await;
     let rest = (since + step.unsigned_abs() * 1000).saturating_sub(now_ms());
     sleep(Duration::from_millis(rest + 300)).await;
-    stores(&runner, change(&ctl, "put /c v").await.0);
+    wait_until_stored(&runner, change(&ctl, "put /c v").await.0);
     let refused = extract(&cluster, &time).await;
     assert!(refused.stderr.contains("is ambiguous"), "{refused:?}");
     assert_eq!(refused.code, Some(1));
@@ -169,7 +171,7 @@ async fn a_leader_whose_clock_is_behind_is_reported_and_durations_follow_it() {
     let cluster = start(1, -7200).await;
     let ctl = Ctl::new(&cluster.addresses());
     change(&ctl, "put /a good").await;
-    // This time passes for the cluster in one step.
+    // For the cluster, an hour passes in one step.
     set_clock(&cluster, 0, -3600);
     let (revision, _) = change(&ctl, "del /a").await;
     let undo = ctl.spawn("undo / --dry-run --to 10m").exits(0).await;

@@ -1,4 +1,4 @@
-//! Global options, `tree`, `exec-watch`, `dev` and `completion`.
+//! Tests of quoratectl's global options, and of `tree`, `exec-watch`, `dev` and `completion`.
 
 use std::path::Path;
 
@@ -60,15 +60,15 @@ async fn tls_mistakes_are_explained() {
     let secure = TestServer::start(&flags.split(' ').collect::<Vec<_>>()).await;
     let plain = TestServer::start(&[]).await;
     let trusting = |name| format!("--ca-file={} ls", file(name));
-    let showing = |name| format!("{} {}", pair(name), trusting("ca"));
+    let presenting = |name| format!("{} {}", pair(name), trusting("ca"));
     for (scheme, server, arguments, advice) in [
         ("http", &secure, "ls".to_owned(), "use an https:// endpoint"),
         ("https", &plain, trusting("ca"), "use an http:// endpoint"),
         ("https", &secure, trusting("p521"), "pass that CA"),
         ("https", &secure, trusting("ca"), "requires a client"),
-        ("https", &secure, showing("v1-expired"), "has expired"),
-        ("https", &secure, showing("by-p521"), "does not trust"),
-        ("https", &secure, showing("server-only"), "its log"),
+        ("https", &secure, presenting("v1-expired"), "has expired"),
+        ("https", &secure, presenting("by-p521"), "does not trust"),
+        ("https", &secure, presenting("server-only"), "its log"),
     ] {
         let ctl = Ctl(format!("{scheme}://{}", server.address));
         ctl.fails(&arguments, 2, advice).await;

@@ -1,4 +1,4 @@
-//! `status` and `doctor`.
+//! Tests that `quoratectl status` and `doctor` report each problem with its fix.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -16,7 +16,7 @@ use crate::support::harness::Scratch;
 const DOCTOR: &str = "doctor --min-free-disk=0";
 
 /// Repeats `command` until it exits with `code` and prints `cause`, with `fix` on the next line.
-async fn diagnoses(ctl: &Ctl, command: &str, code: i32, cause: &str, fix: &str) {
+async fn wait_for_diagnosis(ctl: &Ctl, command: &str, code: i32, cause: &str, fix: &str) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let finished = ctl.spawn(command).finish().await;
@@ -36,17 +36,14 @@ async fn diagnoses(ctl: &Ctl, command: &str, code: i32, cause: &str, fix: &str) 
 /// Makes each advertised peer port act like a firewall that passes TCP and drops UDP, and starts
 /// the members on other ports.
 fn start_behind_firewall(cluster: &mut Cluster) -> [(TcpListener, UdpSocket); 2] {
-    [0, 1].map(|position| {
-        let port = cluster.peers(position);
+    [0, 1].map(|member| {
+        let port = cluster.peer_address(member);
         let sockets = (
             TcpListener::bind(port).expect("TCP"),
             UdpSocket::bind(port).expect("UDP"),
         );
-        cluster.set_flags(
-            position,
-            vec!["--listen-peer-urls=http://127.0.0.1:0".into()],
-        );
-        cluster.run(position);
+        cluster.set_flags(member, vec!["--listen-peer-urls=http://127.0.0.1:0".into()]);
+        cluster.run(member);
         sockets
     })
 }
@@ -55,12 +52,12 @@ fn start_behind_firewall(cluster: &mut Cluster) -> [(TcpListener, UdpSocket); 2]
 async fn a_dead_member_is_named() {
     let mut cluster = Cluster::start(3, &[]).await;
     let ctl = Ctl::new(&cluster.addresses());
-    diagnoses(&ctl, DOCTOR, 0, "3 members have equal hashes", "").await;
+    wait_for_diagnosis(&ctl, DOCTOR, 0, "3 members have equal hashes", "").await;
     cluster.kill(0);
     let status = ctl.json("status").await;
     assert_eq!(status["members"][0]["state"], "unreachable");
     let id = status["members"][0]["id"].as_str().expect("an ID");
-    diagnoses(
+    wait_for_diagnosis(
         &ctl,
         DOCTOR,
         5,
@@ -71,7 +68,7 @@ async fn a_dead_member_is_named() {
     let report = ctl.spawn(DOCTOR).exits(5).await.stdout;
     assert!(report.starts_with("FAIL"), "{report}");
     cluster.kill(1);
-    diagnoses(&ctl, DOCTOR, 5, "there is no leader", "majority").await;
+    wait_for_diagnosis(&ctl, DOCTOR, 5, "there is no leader", "majority").await;
     assert!(
         ctl.spawn("status")
             .exits(5)
@@ -85,12 +82,12 @@ async fn a_dead_member_is_named() {
 async fn blocked_udp_is_named() {
     let mut cluster = Cluster::start(2, &[]).await;
     let ctl = Ctl::new(&cluster.addresses());
-    diagnoses(&ctl, DOCTOR, 0, "2 members have equal hashes", "").await;
+    wait_for_diagnosis(&ctl, DOCTOR, 0, "2 members have equal hashes", "").await;
     cluster.stop(0).await;
     cluster.stop(1).await;
     let _firewall = start_behind_firewall(&mut cluster);
-    let fix = format!("allow UDP to http://{}", cluster.peers(1));
-    diagnoses(&ctl, DOCTOR, 5, "m0 cannot reach m1: UDP is blocked", &fix).await;
+    let fix = format!("allow UDP to http://{}", cluster.peer_address(1));
+    wait_for_diagnosis(&ctl, DOCTOR, 5, "m0 cannot reach m1: UDP is blocked", &fix).await;
 }
 
 #[tokio::test]
@@ -98,7 +95,7 @@ async fn blocked_udp_is_suspected_when_a_new_cluster_cannot_form() {
     let mut cluster = Cluster::new(2, &[]);
     let _firewall = start_behind_firewall(&mut cluster);
     let ctl = Ctl::new(&cluster.addresses());
-    diagnoses(&ctl, DOCTOR, 5, "cannot reach its peers", "allow UDP").await;
+    wait_for_diagnosis(&ctl, DOCTOR, 5, "cannot reach its peers", "allow UDP").await;
 }
 
 #[tokio::test]
@@ -106,7 +103,7 @@ async fn a_disk_below_the_threshold_is_named() {
     let cluster = Cluster::start(1, &[]).await;
     let ctl = Ctl::new(&cluster.addresses());
     let command = "doctor --min-free-disk=1000000000GiB";
-    diagnoses(
+    wait_for_diagnosis(
         &ctl,
         command,
         5,
@@ -132,7 +129,7 @@ async fn a_nearly_full_volume_is_named() {
     let mut dev = Running::start(&mut unshare);
     let cluster: Value = serde_json::from_str(&dev.line().await).expect("JSON");
     let ctl = Ctl(cluster["endpoints"].as_str().expect("URLs").to_owned());
-    diagnoses(
+    wait_for_diagnosis(
         &ctl,
         "doctor",
         5,
@@ -154,7 +151,7 @@ async fn a_nearly_exhausted_quota_is_named() {
         )
         .await;
     let ctl = Ctl::new(&cluster.addresses());
-    diagnoses(
+    wait_for_diagnosis(
         &ctl,
         DOCTOR,
         5,
@@ -175,7 +172,7 @@ async fn guest_access_is_reported_to_root_only() {
         ctl.fails(command, 4, "Insufficient credentials").await;
     }
     let doctor = format!("-u root:secret {DOCTOR}");
-    diagnoses(
+    wait_for_diagnosis(
         &ctl,
         &format!("{doctor} --strict"),
         5,
@@ -206,7 +203,7 @@ async fn an_expiring_certificate_is_reported_over_mutual_tls() {
     cluster.set_flags(0, vec![ca, cert, key, listen, advertise]);
     cluster.run(0);
     let ctl = Ctl(url);
-    diagnoses(
+    wait_for_diagnosis(
         &ctl,
         &doctor,
         0,
@@ -214,5 +211,5 @@ async fn an_expiring_certificate_is_reported_over_mutual_tls() {
         "replace the file",
     )
     .await;
-    diagnoses(&ctl, DOCTOR, 5, "cannot reach", "--ca-file").await;
+    wait_for_diagnosis(&ctl, DOCTOR, 5, "cannot reach", "--ca-file").await;
 }

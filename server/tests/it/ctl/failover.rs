@@ -1,4 +1,4 @@
-//! Member failures are invisible to writes and watches.
+//! Tests that quoratectl's v2 writes and watches continue when a member fails.
 
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy};
@@ -25,7 +25,7 @@ async fn watch_prints_each_event_once_while_members_are_killed_in_turn() {
             printed.push((watch.line().await, watch.line().await));
         }
         cluster.run(victim);
-        cluster.serves(victim).await;
+        cluster.wait_until_serving(victim).await;
     }
     let listing = ctl.json("ls --sort /queue").await;
     let stored = listing["node"]["nodes"]
@@ -49,7 +49,7 @@ async fn watch_leaves_a_frozen_member() {
     let mut watch = ctl.spawn(&format!("watch -f --after-index {start} /key"));
     ctl.ok("set /key 1").await;
     assert_eq!(watch.line().await, "1");
-    cluster.put_to_sleep(0).await;
+    cluster.pause(0).await;
     ctl.ok("set /key 2").await;
     assert_eq!(watch.line().await, "2");
 }

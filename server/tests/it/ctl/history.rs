@@ -1,4 +1,4 @@
-//! `history`, and the routes `/admin/history` and `/admin/revision` behind it.
+//! Tests of `history`, and of the routes `/admin/history` and `/admin/revision` behind it.
 
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,7 +16,7 @@ use crate::v3::{b64, connect, put, put_op, txn_request};
 /// All keys.
 const ALL: &str = "history?key=AA%3D%3D&range_end=AA%3D%3D";
 
-/// The error that the times may have, beyond the duration of the write.
+/// How far a change's recorded time may lie outside the duration of its write.
 const TOLERANCE_MS: i64 = 150;
 
 fn now_ms() -> i64 {
@@ -149,7 +149,7 @@ async fn only_a_revision_that_exceeds_a_page_is_divided() {
 }
 
 #[tokio::test]
-async fn only_root_reads_behind_a_compaction() {
+async fn only_root_reads_history_from_before_a_compaction() {
     let server = TestServer::start(&[]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
     for value in ["secret", "2", "3"] {
@@ -198,7 +198,8 @@ async fn the_state_of_a_long_idle_period_keeps_its_time() {
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
     put(&client, "/a", "old").await;
     sleep(Duration::from_millis(1200)).await;
-    // An entry without a change closes the slice, so that the next change drops it.
+    // History is dropped in slices (runs of consecutive events). An entry that changes no key
+    // closes the current slice, so that the next change drops it.
     ctl.ok("lease grant 600").await;
     sleep(Duration::from_millis(3 * TOLERANCE_MS.unsigned_abs())).await;
     let before = now_ms() - TOLERANCE_MS;
@@ -274,7 +275,7 @@ async fn times_survive_an_outage_and_reach_a_member_that_takes_a_snapshot() {
     let finished = alone.spawn(history).exits(4).await;
     assert_eq!(finished.stdout, "");
     cluster.kill(0);
-    // Cluster time stands still meanwhile.
+    // Cluster time, the replicated clock, stands still during the outage.
     sleep(Duration::from_secs(1)).await;
     let outage = now_ms() - 2 * TOLERANCE_MS;
     cluster.run(0);
@@ -283,10 +284,10 @@ async fn times_survive_an_outage_and_reach_a_member_that_takes_a_snapshot() {
     expected.push(timed_write(&cluster, "/timed/after").await);
 
     let filler = format!("value={}", "x".repeat(16 << 10));
-    let reached = cluster.raft(0, "applied").await.as_u64();
+    let reached = cluster.raft_field(0, "applied").await.as_u64();
     let trim = || async {
         cluster.ask(0, "PUT", "/v2/keys/filler", &filler).await;
-        let first = async |member| cluster.raft(member, "first").await.as_u64();
+        let first = async |member| cluster.raft_field(member, "first").await.as_u64();
         (first(0).await.min(first(1).await) > reached).then_some(())
     };
     cluster.until("a trimmed log", trim).await;

@@ -1,5 +1,5 @@
-//! `lock` and `elect`. A `sleep` in each script outlasts the test's timeout and holds the output
-//! pipe, so a test finishes only if the command's descendants were stopped too.
+//! Tests of `lock` and `elect`. A `sleep` in each script outlasts the test's timeout and holds the
+//! output pipe, so a test finishes only if the command's descendants were stopped too.
 
 use rustix::process::Signal;
 
@@ -48,7 +48,7 @@ async fn a_lock_survives_members_killed_in_turn_but_not_a_lost_quorum() {
         cluster.kill(victim);
         next_renewal(&cluster, &ctl, &key).await;
         cluster.run(victim);
-        cluster.serves(victim).await;
+        cluster.wait_until_serving(victim).await;
     }
     assert!(holder.child.try_wait().expect("a child").is_none());
     cluster.kill(0);

@@ -1,10 +1,10 @@
-//! `member` and `move-leader`.
+//! Tests of `quoratectl member` and `move-leader`.
 
 use super::Ctl;
 use crate::support::cluster::Cluster;
 
 /// Waits until `count` members are started voters.
-async fn voters(cluster: &Cluster, ctl: &Ctl, count: usize) {
+async fn wait_for_voters(cluster: &Cluster, ctl: &Ctl, count: usize) {
     let all_vote = || async {
         let list = ctl.spawn("member list").finish().await.stdout;
         let voters = list
@@ -19,7 +19,7 @@ async fn voters(cluster: &Cluster, ctl: &Ctl, count: usize) {
 async fn a_wiped_member_is_replaced_and_can_lead() {
     let mut cluster = Cluster::start(3, &["--election-timeout=1500"]).await;
     let ctl = Ctl::new(&cluster.addresses());
-    voters(&cluster, &ctl, 3).await;
+    wait_for_voters(&cluster, &ctl, 3).await;
     ctl.set("/key").await;
     ctl.fails("member replace m2", 1, "is healthy").await;
     cluster.kill(2);
@@ -40,7 +40,7 @@ async fn a_wiped_member_is_replaced_and_can_lead() {
         ],
     );
     cluster.run(2);
-    voters(&cluster, &ctl, 3).await;
+    wait_for_voters(&cluster, &ctl, 3).await;
     ctl.ok("move-leader m2").await;
     assert_eq!(ctl.json("status").await["leader"], added["added"]["id"]);
     assert_eq!(
@@ -56,23 +56,26 @@ async fn a_learner_is_added_promoted_and_removed() {
     let mut cluster = Cluster::new(2, &["--election-timeout=1500"]);
     cluster.set_flags(
         0,
-        vec![format!("--initial-cluster=m0=http://{}", cluster.peers(0))],
+        vec![format!(
+            "--initial-cluster=m0=http://{}",
+            cluster.peer_address(0)
+        )],
     );
     cluster.set_flags(1, vec!["--initial-cluster-state=existing".into()]);
     cluster.run(0);
-    cluster.serves(0).await;
+    cluster.wait_until_serving(0).await;
     let ctl = Ctl::new(&cluster.addresses());
     let added = ctl
         .json(&format!(
             "member add --learner m1 http://{}",
-            cluster.peers(1)
+            cluster.peer_address(1)
         ))
         .await;
     let id = added["added"]["id"].as_str().expect("an ID");
     ctl.fails(&format!("member promote {id}"), 1, "learner")
         .await;
     cluster.run(1);
-    cluster.serves(1).await;
+    cluster.wait_until_serving(1).await;
     let is_named = || async { ctl.ok("member list").await.contains("m1").then_some(()) };
     cluster.until("the learner has a name", is_named).await;
     let promote = || async {
@@ -84,9 +87,9 @@ async fn a_learner_is_added_promoted_and_removed() {
         is_promoted.then_some(())
     };
     cluster.until("the promotion", promote).await;
-    voters(&cluster, &ctl, 2).await;
+    wait_for_voters(&cluster, &ctl, 2).await;
     assert_eq!(ctl.json("member remove m1").await["removed"], id);
-    assert_eq!(cluster.ended(1).await, Some(0));
+    assert_eq!(cluster.wait_for_exit(1).await, Some(0));
 }
 
 #[tokio::test]
@@ -103,7 +106,7 @@ async fn adding_a_name_that_is_in_use_warns() {
 async fn operator_commands_work_without_v2() {
     let mut cluster = Cluster::new(1, &["--election-timeout=1500", "--enable-v2=false"]);
     cluster.run(0);
-    cluster.serves(0).await;
+    cluster.wait_until_serving(0).await;
     assert_eq!(cluster.ask(0, "GET", "/v2/members", "").await.status, 404);
     let ctl = Ctl::new(&cluster.addresses());
     let new = cluster.allocate();
@@ -113,7 +116,7 @@ async fn operator_commands_work_without_v2() {
     let id = added["added"]["id"].as_str().expect("an ID");
     cluster.set_joining(new);
     cluster.run(new);
-    voters(&cluster, &ctl, 2).await;
+    wait_for_voters(&cluster, &ctl, 2).await;
     ctl.fails("ls /a", 4, "--enable-v2=false").await;
     ctl.ok("move-leader m1").await;
     assert_eq!(ctl.json("status").await["leader"], id);
@@ -128,5 +131,5 @@ async fn operator_commands_work_without_v2() {
     ))
     .await;
     ctl.ok(&format!("--no-sync member remove {id}")).await;
-    assert_eq!(cluster.ended(new).await, Some(0));
+    assert_eq!(cluster.wait_for_exit(new).await, Some(0));
 }

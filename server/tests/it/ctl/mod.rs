@@ -1,4 +1,4 @@
-//! quoratectl against real clusters. `tests/etcdctl` has the cases that compare it with etcdctl.
+//! Tests of quoratectl against real clusters. `tests/etcdctl` compares it with etcdctl.
 
 mod bench;
 mod clocks;

@@ -1,4 +1,5 @@
-//! After `purge`, an old value is in no member's files, and no API returns it.
+//! Tests of `purge`, which erases history: afterwards an old value is in no member's files, and no
+//! API returns it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,7 +15,7 @@ use crate::support::cluster::Cluster;
 use crate::support::wait::unless_unavailable;
 
 const SECRET: &str = "hunter2-correct-horse";
-/// History slices of 128 KiB, and frequent checkpoints.
+/// Flags for frequent checkpoints, and for history that is stored in slices of 128 KiB.
 const SMALL: &[&str] = &["--history-bytes=1MiB", "--checkpoint-bytes=64KiB"];
 const NOW: &str = r#"{"revision": "now"}"#;
 
@@ -23,15 +24,15 @@ fn contains_secret(path: &Path) -> bool {
         let entries = fs::read_dir(path).into_iter().flatten().flatten();
         return entries.into_iter().any(|it| contains_secret(&it.path()));
     }
-    // A file may be deleted meanwhile. The reserve and the WAL are large, and mostly zeros.
+    // A file may be deleted meanwhile. The reserve file and the WAL are large, and mostly zeros.
     let bytes = fs::read(path).unwrap_or_default();
     let zeros = [0; 4096];
     let used = bytes.chunks(zeros.len()).filter(|it| **it != zeros);
     String::from_utf8_lossy(&used.collect::<Vec<_>>().concat()).contains(SECRET)
 }
 
-/// The parts of a member's data directory that contain the secret, without their generations.
-fn places(cluster: &Cluster, member: usize) -> BTreeSet<String> {
+/// The parts of a member's data directory that contain the secret, without numeric suffixes.
+fn locations_of_secret(cluster: &Cluster, member: usize) -> BTreeSet<String> {
     let entries = fs::read_dir(cluster.data_dir(member)).expect("a data directory");
     let found = entries.flatten().filter(|it| contains_secret(&it.path()));
     let stem = |path: &Path| Some(path.file_stem()?.to_string_lossy().into_owned());
@@ -40,7 +41,11 @@ fn places(cluster: &Cluster, member: usize) -> BTreeSet<String> {
 
 fn assert_erased(cluster: &Cluster, members: impl IntoIterator<Item = usize>) {
     for member in members {
-        assert_eq!(places(cluster, member), BTreeSet::new(), "m{member}");
+        assert_eq!(
+            locations_of_secret(cluster, member),
+            BTreeSet::new(),
+            "m{member}"
+        );
     }
 }
 
@@ -118,7 +123,8 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
 
     let expected = BTreeSet::from(["history", "tables", "wal"].map(String::from));
     for member in 0..3 {
-        let is_everywhere = || async { (places(&cluster, member) == expected).then_some(()) };
+        let is_everywhere =
+            || async { (locations_of_secret(&cluster, member) == expected).then_some(()) };
         cluster
             .until("the search finds the secret", is_everywhere)
             .await;
@@ -176,12 +182,12 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
     let backup = cluster.path("backup");
     ctl.ok(&format!("snapshot save {}", backup.display())).await;
     assert!(!contains_secret(&backup));
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
 
     // A restart neither repeats the purge nor brings anything back.
     cluster.kill(follower);
     cluster.run(follower);
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
     ctl.ok("purge --status").await;
     assert_eq!(
         cluster.log(follower).matches("finished the purge").count(),
@@ -198,7 +204,7 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
     let (down, crashing) = ((leader + 1) % 3, (leader + 2) % 3);
     set(&cluster, leader, "password", SECRET).await;
     fill(&cluster, leader, 256).await;
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
     cluster.kill(down);
     set(&cluster, leader, "password", "new").await;
     // Tables that an earlier start has set aside as corrupt.
@@ -215,10 +221,12 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
         let members = status["members"].as_array()?.iter();
         (members.filter(|it| it["finished"] == true).count() == 2).then_some(())
     };
-    cluster.logs(leader, 0, "finished the purge").await;
+    cluster
+        .wait_for_log_since(leader, 0, "finished the purge")
+        .await;
     cluster.until("two members finish", is_done).await;
     assert_erased(&cluster, [leader, crashing]);
-    assert!(!places(&cluster, down).is_empty());
+    assert!(!locations_of_secret(&cluster, down).is_empty());
     let named = format!("not finished on m{down}.");
     ctl.fails("purge --status", 5, &named).await;
     let running = Ctl::new(&[cluster.addresses()[leader]]);
@@ -231,7 +239,7 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
     let is_done = || async { (ctl.json("purge --status").await["finished"] == true).then_some(()) };
     cluster.until("all members finish", is_done).await;
     assert_erased(&cluster, 0..3);
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
 }
 
 #[tokio::test]
@@ -239,13 +247,13 @@ async fn a_purge_fails_while_a_stalled_member_breaks_the_quorum_and_can_be_repea
     let mut cluster = Cluster::start(3, &[]).await;
     set(&cluster, 0, "password", SECRET).await;
     set(&cluster, 0, "password", "new").await;
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
     cluster.kill(2);
-    cluster.put_to_sleep(1).await;
+    cluster.pause(1).await;
     let response = cluster.ask(0, "POST", "/admin/purge", NOW).await;
     assert!(lacks_leader(&response), "{response:?}");
 
-    cluster.wake(1);
+    cluster.resume(1);
     let response = purge_now(&cluster, 0).await;
     assert_eq!(response.status, 200, "{response:?}");
 }
@@ -304,7 +312,7 @@ async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
     assert_eq!(anonymous.status, 401);
 
     for (response, code, format) in [("n", 1, 3), ("y", 0, 4)] {
-        assert!(!places(&cluster, 0).is_empty());
+        assert!(!locations_of_secret(&cluster, 0).is_empty());
         let mut command = ctl.command("--username root:secret purge 3");
         command
             .stdin(Stdio::piped())
@@ -331,7 +339,7 @@ async fn a_stalled_watcher_neither_delays_a_large_purge_nor_gets_the_secret() {
     stalled
         .open("/v2/keys/?wait=true&recursive=true&stream=true")
         .await;
-    // Far more than the watch's credit and the socket buffers.
+    // Far more than the watch's flow-control credit and the socket buffers.
     let large = "x".repeat(512 << 10);
     for number in 0..48 {
         set(&cluster, 0, &format!("filler/{number}"), &large).await;
@@ -340,7 +348,7 @@ async fn a_stalled_watcher_neither_delays_a_large_purge_nor_gets_the_secret() {
     set(&cluster, 0, "password", "new").await;
     ctl.ok("purge now --yes").await;
     assert_erased(&cluster, [0]);
-    while let Some(piece) = stalled.piece().await {
-        assert!(!piece.contains(SECRET));
+    while let Some(chunk) = stalled.piece().await {
+        assert!(!chunk.contains(SECRET));
     }
 }

@@ -1,4 +1,4 @@
-//! Which API a command line reaches, and what each shows of the other's data.
+//! Tests of how quoratectl chooses between v2 and v3, and how each API shows the other's data.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -10,7 +10,7 @@ use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
 
 #[tokio::test]
-async fn released_lines_keep_their_meaning_and_others_use_v3() {
+async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
     let cluster = Cluster::start(1, &[]).await;
     let ctl = Ctl::new(&cluster.addresses());
     assert_eq!(ctl.ok("put /a 1").await, "OK\n");
@@ -164,7 +164,7 @@ async fn a_lock_has_one_holder_while_only_some_members_serve_v2() {
     cluster.stop(1).await;
     cluster.set_flags(1, vec!["--enable-v2=false".to_owned()]);
     cluster.run(1);
-    cluster.serves(1).await;
+    cluster.wait_until_serving(1).await;
     let [with_v2, without_v2] = [0, 1].map(|it| Ctl::new(&[cluster.addresses()[it]]));
     let mut holder = without_v2.spawn("lock job");
     holder.line().await;
@@ -202,7 +202,7 @@ async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
 }
 
 #[tokio::test]
-async fn auth_enable_asks_for_the_api_if_only_v2_can_run_the_line() {
+async fn auth_enable_needs_an_explicit_api_if_its_flags_are_v2_only() {
     let server = TestServer::start(&[]).await;
     let ctl = Ctl::new(&[server.address]);
     ctl.ok("put /v3 secret").await;

@@ -1,4 +1,5 @@
-//! `undo`, from history and from backups.
+//! Tests of `quoratectl undo`, which returns a prefix to an earlier state, taken from history or
+//! from a backup.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -170,7 +171,7 @@ async fn keys_that_change_meanwhile_are_reported_and_kept() {
 }
 
 #[tokio::test]
-async fn leases_and_ttls_that_have_ended_are_not_made_permanent_unasked() {
+async fn expired_keys_are_made_permanent_only_on_request() {
     let server = TestServer::start(&[]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
     grant(&client, 7).await;
@@ -212,7 +213,7 @@ async fn leases_and_ttls_that_have_ended_are_not_made_permanent_unasked() {
 }
 
 #[tokio::test]
-async fn a_ttl_that_ends_during_the_question_does_not_replace_a_live_key() {
+async fn a_value_whose_ttl_ends_during_the_prompt_does_not_replace_a_live_key() {
     let server = TestServer::start(&[]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
     ctl.ok("set /key old --ttl 2").await;
@@ -314,7 +315,7 @@ async fn a_directory_that_hides_a_restored_key_is_reported() {
 }
 
 #[tokio::test]
-async fn locks_are_neither_taken_nor_released_unasked() {
+async fn lock_keys_are_restored_only_on_request() {
     let server = TestServer::start(&[]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
     for id in [26, 27] {
@@ -345,7 +346,7 @@ async fn a_running_controller_manager_is_named_first_and_its_deletions_fail_the_
     let server = TestServer::start(&[]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
     let object = r#"{"apiVersion":"v1","metadata":{}}"#;
-    let doomed = r#"{"apiVersion":"v1","metadata":{"deletionTimestamp":"now"}}"#;
+    let being_deleted = r#"{"apiVersion":"v1","metadata":{"deletionTimestamp":"now"}}"#;
     let keys = ["deleted", "replaced", "marked", "updated"].map(|it| format!("/k8s/carts/{it}"));
     for key in &keys {
         put(&client, key, object).await;
@@ -366,7 +367,7 @@ async fn a_running_controller_manager_is_named_first_and_its_deletions_fail_the_
             let request = pb::DeleteRangeRequest { key, ..request() };
             client.delete_range(request).await.expect("a delete");
         }
-        for (key, value) in keys[1..].iter().zip([object, doomed, "{}"]) {
+        for (key, value) in keys[1..].iter().zip([object, being_deleted, "{}"]) {
             put(&client, key, value).await;
         }
     };

@@ -16,7 +16,7 @@ use crate::support::harness::TestServer;
 use crate::support::wait::eventually;
 use crate::v3::{bytes, connect, get, put, put_request};
 
-/// `/app/short` gets a TTL that ends, and `/app/long` one that does not.
+/// `/app/short` gets a TTL that expires during the test, and `/app/long` one that does not.
 const KEYS: [&str; 9] = [
     "/app/a",
     "/app/b",
@@ -40,6 +40,7 @@ enum Expiry {
 
 type Keys = BTreeMap<String, (String, Expiry)>;
 
+/// A server, and a model of the keys and leases that it must have.
 struct World {
     server: TestServer,
     client: GrpcClient,
@@ -77,7 +78,7 @@ async fn run(seed: u64) {
     world.write("/app/added", "mistake", Expiry::Never).await;
 
     let is_permanent = world.below(3) == 0;
-    let mut expected = world.undone(&earlier, is_permanent);
+    let mut expected = world.expected_after_undo(&earlier, is_permanent);
     let mut restored = expected.iter().filter(|it| !world.keys.contains_key(it.0));
     let victim = restored
         .next()
@@ -139,8 +140,8 @@ impl World {
         usize::try_from(self.random.finish() % end as u64).expect("a small number")
     }
 
-    /// A mistake may also end leases and directories. It writes nothing into `/app/short`, which
-    /// may expire at any moment.
+    /// Makes a random change. A mistake, which is a change to be undone, may also revoke leases and
+    /// delete directories. It writes nothing into `/app/short`, which may expire at any moment.
     async fn change(&mut self, is_mistake: bool) {
         let (key, value) = (KEYS[self.below(KEYS.len())], self.below(3).to_string());
         let id = LEASES[self.below(LEASES.len())];
@@ -205,7 +206,7 @@ impl World {
     }
 
     /// The keys after an undo to the state `earlier`, as the manual describes it.
-    fn undone(&self, earlier: &Keys, is_permanent: bool) -> Keys {
+    fn expected_after_undo(&self, earlier: &Keys, is_permanent: bool) -> Keys {
         let is_undone = |key: &str| key.starts_with("/app/") && !key.starts_with("/app/lock/");
         let mut keys = self.keys.clone();
         keys.retain(|key, _| !is_undone(key) || earlier.contains_key(key));

@@ -1,4 +1,4 @@
-//! The v3 commands while members fail and tokens expire.
+//! Tests of quoratectl's v3 commands while members fail and tokens expire.
 
 use rustix::process::Signal;
 
@@ -14,7 +14,7 @@ async fn a_write_gets_past_a_dead_or_frozen_first_endpoint() {
     let (victim, mut addresses) = ((leader + 1) % 3, cluster.addresses());
     addresses.swap(0, victim);
     let ctl = Ctl::new(&addresses);
-    cluster.put_to_sleep(victim).await;
+    cluster.pause(victim).await;
     ctl.ok("put a 1").await;
     cluster.kill(victim);
     ctl.ok("put a 2").await;
@@ -59,7 +59,7 @@ async fn streams_continue_while_members_are_killed_in_turn() {
         }
         assert!(renewals.line().await.contains("keepalived"));
         cluster.run(victim);
-        cluster.serves(victim).await;
+        cluster.wait_until_serving(victim).await;
     }
     ctl.ok(&format!("lease revoke {lease:x}")).await;
     assert!(

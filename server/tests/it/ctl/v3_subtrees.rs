@@ -1,4 +1,4 @@
-//! `tree`, `export` and `import` with keys that only v3 can carry.
+//! Tests of `tree`, `export` and `import` with keys that v2 cannot represent.
 
 use std::fs;
 
@@ -21,7 +21,7 @@ const KEYS: [(&[u8], &[u8]); 7] = [
     (b"\0", b""),
 ];
 
-async fn filled(flags: &[&str]) -> TestServer {
+async fn start_with_keys(flags: &[&str]) -> TestServer {
     let server = TestServer::start(flags).await;
     let client = connect(server.address);
     let lease = pb::LeaseGrantRequest { id: 7, ttl: 600 };
@@ -48,7 +48,7 @@ async fn contents(client: &GrpcClient) -> Vec<(Bytes, Bytes, bool)> {
 #[tokio::test]
 async fn a_tree_shows_every_key() {
     let app = "app/\n├── leased = 4 (lease 0000000000000007)\n└── \\xfe = 3\n";
-    let server = filled(&["--enable-v2=false"]).await;
+    let server = start_with_keys(&["--enable-v2=false"]).await;
     let ctl = Ctl::new(&[server.address]);
     assert_eq!(
         ctl.ok("tree --keys-only").await,
@@ -65,7 +65,7 @@ async fn a_tree_shows_every_key() {
     assert_eq!(ctl.json("tree app/").await, last);
     ctl.fails("tree missing", 4, "no keys").await;
 
-    let server = filled(&[]).await;
+    let server = start_with_keys(&[]).await;
     let ctl = Ctl::new(&[server.address]);
     ctl.fails("tree", 0, "all but 5 of the keys").await;
     assert_eq!(ctl.ok("tree app").await, app);
@@ -75,7 +75,7 @@ async fn a_tree_shows_every_key() {
 async fn every_key_survives_an_export_and_an_import() {
     let scratch = Scratch::new();
     let file = scratch.join("keys.json").display().to_string();
-    let source = filled(&[]).await;
+    let source = start_with_keys(&[]).await;
     let expected = contents(&connect(source.address)).await;
     for export in ["export", "--api v3 export"] {
         let export = format!("{export} --to-file {file}");
@@ -102,7 +102,7 @@ async fn every_key_survives_an_export_and_an_import() {
 async fn a_restricted_user_copies_a_subtree_without_v2() {
     let scratch = Scratch::new();
     let file = scratch.join("app.json").display().to_string();
-    let server = filled(&["--enable-v2=false"]).await;
+    let server = start_with_keys(&["--enable-v2=false"]).await;
     let ctl = Ctl::new(&[server.address]);
     for change in [
         "user add root:secret",

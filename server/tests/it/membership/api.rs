@@ -1,4 +1,4 @@
-//! Learners, URL updates, leadership transfer, authorization and refusals in `/v2/members`.
+//! Tests of `/v2/members`: learners, URL updates, leadership transfer, authorization and refusals.
 
 use serde_json::Value::Null;
 use serde_json::json;

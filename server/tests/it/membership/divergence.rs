@@ -1,4 +1,5 @@
-//! The comparison of state hashes, with and without a member whose state differs.
+//! Tests of the corruption check, which compares the members' state hashes. A member that is found
+//! to differ steps aside: it gives up leadership and rejects clients.
 
 use quorate_core::store::Path;
 use quorate_core::store::backup::{Node, Record};
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::SHORT_LOG;
 use super::load::{Load, Target};
-use crate::support::cluster::{Cluster, has, write};
+use crate::support::cluster::{Cluster, wait_for_value, write};
 use crate::support::exposition::Exposition;
 use crate::v3::{b64, post};
 
@@ -56,7 +57,7 @@ impl Cluster {
 /// A running cluster in which member 2 has another value for the key `/k`, and that member's ID.
 ///
 /// The members are restored from different data under one checksum, so bootstrap cannot notice.
-async fn diverged() -> (Cluster, String) {
+async fn start_diverged_cluster() -> (Cluster, String) {
     let mut cluster = Cluster::new(3, &[]);
     for (member, value) in ["right", "right", "wrong"].into_iter().enumerate() {
         let key = Record::Key {
@@ -79,8 +80,8 @@ async fn diverged() -> (Cluster, String) {
         body["header"]["member_id"].as_str().map(str::to_owned)
     };
     let id = cluster.until("v3 is active", member_id).await;
-    has(&cluster, 0, "right").await;
-    has(&cluster, 2, "wrong").await;
+    wait_for_value(&cluster, 0, "right").await;
+    wait_for_value(&cluster, 2, "wrong").await;
     (cluster, id)
 }
 
@@ -92,7 +93,7 @@ fn restart_with(cluster: &mut Cluster, member: usize, flag: &str) {
 
 #[tokio::test]
 async fn a_corrupt_leader_is_named_and_steps_aside_until_it_is_removed() {
-    let (mut cluster, id) = diverged().await;
+    let (mut cluster, id) = start_diverged_cluster().await;
     let transfer = || async {
         let (leader, request) = (cluster.leader().await, json!({"targetID": id}));
         cluster
@@ -106,10 +107,14 @@ async fn a_corrupt_leader_is_named_and_steps_aside_until_it_is_removed() {
     for member in 0..3 {
         let alarms = json!([{"memberID": id, "alarm": "CORRUPT"}]);
         cluster.wait_for_alarms(member, &alarms).await;
-        cluster.says(member, "alarm CORRUPT").await;
-        assert!(cluster.counts(member, "quorate_corrupt_alarm ").await);
+        cluster.wait_for_log(member, "alarm CORRUPT").await;
+        assert!(
+            cluster
+                .metric_is_nonzero(member, "quorate_corrupt_alarm ")
+                .await
+        );
         assert_eq!(
-            cluster.counts(member, "quorate_corrupt ").await,
+            cluster.metric_is_nonzero(member, "quorate_corrupt ").await,
             member == 2
         );
         assert!(cluster.comparisons(member, "different").await > 0.0);
@@ -142,7 +147,7 @@ async fn a_corrupt_leader_is_named_and_steps_aside_until_it_is_removed() {
 
 #[tokio::test]
 async fn the_initial_check_keeps_a_corrupt_member_from_serving() {
-    let (mut cluster, id) = diverged().await;
+    let (mut cluster, id) = start_diverged_cluster().await;
     // The check is bounded by the wait for a leader, which this prolongs.
     cluster.kill(2);
     let flags = [
@@ -166,8 +171,8 @@ async fn the_initial_check_keeps_a_corrupt_member_from_serving() {
 }
 
 #[tokio::test]
-async fn without_the_third_member_a_mismatch_names_nobody() {
-    let (mut cluster, id) = diverged().await;
+async fn a_mismatch_between_two_members_blames_neither() {
+    let (mut cluster, id) = start_diverged_cluster().await;
     cluster.kill(1);
     restart_with(&mut cluster, 0, PERIODIC);
     for member in [0, 2] {

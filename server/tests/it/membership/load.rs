@@ -60,7 +60,7 @@ impl Load {
     }
 
     /// Waits until several more writes have been acknowledged.
-    pub(super) async fn progresses(&self, cluster: &Cluster) {
+    pub(super) async fn wait_for_progress(&self, cluster: &Cluster) {
         let count = || self.shared.started.load(Ordering::Relaxed);
         let goal = count() + 10 * WRITERS;
         cluster
@@ -70,7 +70,7 @@ impl Load {
 
     /// Stops the writers, and checks that `members` hold exactly the acknowledged writes.
     pub(super) async fn verify(mut self, cluster: &Cluster, members: &[usize]) -> Written {
-        self.progresses(cluster).await;
+        self.wait_for_progress(cluster).await;
         self.shared.stopped.store(true, Ordering::Relaxed);
         let writers = self.writers.drain(..);
         let written: Written = writers

@@ -1,4 +1,4 @@
-//! Membership changes, disaster recovery and rolling upgrades on real processes.
+//! Tests of membership changes, disaster recovery and rolling upgrades on real processes.
 
 mod api;
 mod divergence;

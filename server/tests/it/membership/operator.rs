@@ -111,8 +111,13 @@ impl Cluster {
     }
 
     pub(super) async fn expect_exit_after_removal(&mut self, member: usize) {
-        assert_eq!(self.ended(member).await, Some(0), "{}", self.log(member));
-        self.says(member, "removed from the cluster").await;
+        assert_eq!(
+            self.wait_for_exit(member).await,
+            Some(0),
+            "{}",
+            self.log(member)
+        );
+        self.wait_for_log(member, "removed from the cluster").await;
     }
 
     pub(super) async fn active_format(&self, via: usize) -> u8 {

@@ -1,4 +1,4 @@
-//! Recovery from a lost disk and from a lost majority.
+//! Tests of recovery from a lost disk and from a lost majority.
 
 use std::fs;
 
@@ -15,7 +15,12 @@ async fn a_wiped_member_is_replaced_under_its_old_name_and_url() {
     // The old ID cannot be claimed a second time.
     cluster.set_joining(2);
     cluster.run(2);
-    assert_eq!(cluster.ended(2).await, Some(1), "{}", cluster.log(2));
+    assert_eq!(
+        cluster.wait_for_exit(2).await,
+        Some(1),
+        "{}",
+        cluster.log(2)
+    );
 
     cluster.remove(0, 2).await;
     cluster.add_and_start(1, 2, false).await;
@@ -29,7 +34,7 @@ async fn a_wiped_member_is_replaced_under_its_old_name_and_url() {
 async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
     let mut cluster = Cluster::start(3, &[]).await;
     let load = Load::start(&Target::Members(cluster.addresses()[..1].to_vec()));
-    load.progresses(&cluster).await;
+    load.wait_for_progress(&cluster).await;
     assert_eq!(
         cluster.ask(0, "PUT", "/v2/keys/a", "value=1").await.status,
         201
@@ -38,14 +43,14 @@ async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
     cluster.kill(2);
     // A member may acknowledge a write that so far only the other two have on disk.
     let synced = || async {
-        let persisted = cluster.raft(0, "persisted").await.as_u64()?;
-        (persisted >= cluster.raft(0, "last").await.as_u64()?).then_some(())
+        let persisted = cluster.raft_field(0, "persisted").await.as_u64()?;
+        (persisted >= cluster.raft_field(0, "last").await.as_u64()?).then_some(())
     };
     cluster.until("the survivor syncs its log", synced).await;
     cluster.kill(0);
     cluster.set_flags(0, vec!["--force-new-cluster".to_owned()]);
     cluster.run(0);
-    load.progresses(&cluster).await;
+    load.wait_for_progress(&cluster).await;
     assert_eq!(cluster.member_list(0).await.len(), 1);
     cluster.kill(0);
     cluster.set_flags(0, Vec::new());

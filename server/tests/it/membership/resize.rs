@@ -1,4 +1,4 @@
-//! Growing and shrinking a cluster under load.
+//! Tests of growing and shrinking a cluster under load.
 
 use serde_json::Value;
 
@@ -21,14 +21,14 @@ async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
     let load = Load::start(&Target::Proxy(proxy.address));
 
     for via in 0..4 {
-        load.progresses(&cluster).await;
+        load.wait_for_progress(&cluster).await;
         cluster.grow(via).await;
     }
     assert_eq!(cluster.member_list(4).await.len(), 5);
     let first_id = cluster.member_id(4, 0).await;
     // The first member, normally still the leader, handles its own removal.
     for (via, member) in [(0, 0), (3, 1)] {
-        load.progresses(&cluster).await;
+        load.wait_for_progress(&cluster).await;
         cluster.remove(via, member).await;
         cluster.expect_exit_after_removal(member).await;
     }
@@ -74,7 +74,7 @@ async fn a_member_rejoins_after_all_its_peers_were_replaced() {
         cluster.wait_for_voter(old, new).await;
         cluster.remove(new, old).await;
         cluster.expect_exit_after_removal(old).await;
-        load.progresses(&cluster).await;
+        load.wait_for_progress(&cluster).await;
     }
     cluster.run(2);
     cluster.wait_for_health(2).await;
@@ -88,7 +88,7 @@ async fn shrinks_to_a_single_member_that_restarts_alone() {
     let mut cluster = Cluster::start(1, &[]).await;
     let second = cluster.grow(0).await;
     let load = Load::start(&Target::Members(cluster.addresses()));
-    load.progresses(&cluster).await;
+    load.wait_for_progress(&cluster).await;
     cluster.remove(second, 0).await;
     cluster.expect_exit_after_removal(0).await;
     cluster.kill(second);

@@ -1,4 +1,7 @@
-//! Rolling upgrade from, and rollback to, a released binary: db3e498, 0c427947 or b0e18c17.
+//! Tests of rolling upgrades from, and rollbacks to, a release: db3e498, 0c427947 or b0e18c17.
+//!
+//! The cluster format is the version of the replicated data and protocol. A cluster activates a new
+//! format once all members support it, and cannot be rolled back after that.
 //!
 //! ```sh
 //! QUORATE_OLD_BINARY=/path/to/quorate cargo test -p quorate --test it -- --ignored upgrade::
@@ -56,7 +59,7 @@ async fn restart(cluster: &mut Cluster, load: &Load, member: usize, version: Ver
     assert_eq!(cluster.stop(member).await, Some(0));
     start(cluster, member, version);
     cluster.wait_for_health(member).await;
-    load.progresses(cluster).await;
+    load.wait_for_progress(cluster).await;
 }
 
 async fn old_cluster_under_load() -> (Cluster, Load) {
@@ -69,24 +72,27 @@ async fn old_cluster_under_load() -> (Cluster, Load) {
         wait_for_format(&cluster, leader, old_format()).await;
     }
     let load = Load::start(&Target::Members(cluster.addresses()));
-    load.progresses(&cluster).await;
+    load.wait_for_progress(&cluster).await;
     (cluster, load)
 }
 
 /// Kills `member`, and restarts it once it can only catch up by snapshot.
 async fn catch_up_by_snapshot(cluster: &mut Cluster, member: usize, version: Version) {
     cluster.kill(member);
-    let reached = cluster.raft(cluster.leader().await, "last").await.as_u64();
+    let reached = cluster
+        .raft_field(cluster.leader().await, "last")
+        .await
+        .as_u64();
     let form = format!("value={}", "x".repeat(16 << 10));
     let trim = || async {
         let leader = cluster.leader().await;
         cluster.ask(leader, "PUT", "/v2/keys/filler", &form).await;
-        (cluster.raft(leader, "first").await.as_u64()? > reached? + 1).then_some(())
+        (cluster.raft_field(leader, "first").await.as_u64()? > reached? + 1).then_some(())
     };
     cluster.until("the leader trims its log", trim).await;
     let since = cluster.log(member).len();
     start(cluster, member, version);
-    cluster.logs(member, since, "snapshot").await;
+    cluster.wait_for_log_since(member, since, "snapshot").await;
     cluster.wait_for_health(member).await;
 }
 
@@ -114,7 +120,7 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
     start(&mut cluster, 1, Version::Old);
     if old_format() < ClusterFormat::LATEST.0 {
         // After activation, the old binary refuses the directory and leaves it usable.
-        assert_eq!(cluster.ended(1).await, Some(1));
+        assert_eq!(cluster.wait_for_exit(1).await, Some(1));
         assert!(cluster.log(1).lines().last().unwrap().contains("format"));
     } else {
         // Without a new format, a rollback stays possible.
@@ -144,11 +150,11 @@ async fn a_purge_is_refused_until_all_members_are_upgraded() {
     let purge = || async { Some(purge_now(&cluster, 0).await).filter(|it| it.status != 409) };
     let response = cluster.until("the purge is accepted", purge).await;
     assert_eq!(response.status, 200, "{response:?}");
-    cluster.says(1, "finished the purge").await;
+    cluster.wait_for_log(1, "finished the purge").await;
 
     cluster.kill(1);
     start(&mut cluster, 1, Version::Old);
-    assert_eq!(cluster.ended(1).await, Some(1));
+    assert_eq!(cluster.wait_for_exit(1).await, Some(1));
     assert!(cluster.log(1).lines().last().unwrap().contains("format"));
 }
 

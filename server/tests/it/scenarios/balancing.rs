@@ -1,9 +1,9 @@
 //! Load-balancing scenarios.
 
-use super::store::{Store, Table};
+use super::store::{DirectoryCache, Store};
 
 /// A read-mostly table shows each update at once on every member.
-pub(super) async fn a_table_is_read_anywhere(store: Store) {
+pub(super) async fn every_member_serves_the_latest_value(store: Store) {
     for version in 1..=5 {
         let form = format!("value={version}");
         store.put("/codes/currencies", &form).await;
@@ -21,14 +21,14 @@ pub(super) async fn requests_go_to_healthy_nodes(store: Store) {
         let form = format!("value={node}.local:80&ttl={ttl}");
         store.put(&format!("/balancer/nodes/{node}"), &form).await;
     }
-    let mut nodes = Table::read(&store, "/balancer/nodes").await;
+    let mut nodes = DirectoryCache::read(&store, "/balancer/nodes").await;
     if nodes.values.contains_key("n2") {
-        assert_eq!(nodes.change().await, ("expire".into(), "n2".into()));
+        assert_eq!(nodes.next_change().await, ("expire".into(), "n2".into()));
     }
     store.delete("/balancer/nodes/n3").await;
-    assert_eq!(nodes.change().await, ("delete".into(), "n3".into()));
+    assert_eq!(nodes.next_change().await, ("delete".into(), "n3".into()));
     store.put("/balancer/nodes/n4", "value=n4.local:80").await;
-    nodes.change().await;
+    nodes.next_change().await;
     let sent: Vec<_> = nodes.values.values().cycle().take(4).collect();
     assert_eq!(
         sent,

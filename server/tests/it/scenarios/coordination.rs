@@ -1,6 +1,6 @@
 //! Scenarios in which systems coordinate only through keys.
 
-use super::store::{Store, Table};
+use super::store::{DirectoryCache, Store};
 
 /// A monitor and a worker share a directory, without any direct connection.
 pub(super) async fn heartbeats_decouple_services(store: Store) {
@@ -15,7 +15,7 @@ pub(super) async fn heartbeats_decouple_services(store: Store) {
         let mut beats = Vec::new();
         let mut seen = first.node.modified_index;
         loop {
-            let event = store.after(seen, "/heartbeats").await;
+            let event = store.next_event_after(seen, "/heartbeats").await;
             seen = event.node.modified_index;
             if event.action == "expire" {
                 break beats;
@@ -31,7 +31,10 @@ pub(super) async fn heartbeats_decouple_services(store: Store) {
 pub(super) async fn a_console_schedules_work(store: Store) {
     let idle = store.put("/schedule/push", "value=idle").await;
     let service = async {
-        let order = store.after(idle.index, "/schedule/push").await.node;
+        let order = store
+            .next_event_after(idle.index, "/schedule/push")
+            .await
+            .node;
         assert_eq!(order.value, "send newsletter");
         let done = format!("/schedule/push?prevIndex={}", order.modified_index);
         store.put(&done, "value=sent newsletter").await;
@@ -39,7 +42,7 @@ pub(super) async fn a_console_schedules_work(store: Store) {
     let console = async {
         let order = store.put("/schedule/push", "value=send newsletter").await;
         let done = store
-            .after(order.node.modified_index, "/schedule/push")
+            .next_event_after(order.node.modified_index, "/schedule/push")
             .await;
         assert_eq!(done.action, "compareAndSwap");
         assert_eq!(done.node.value, "sent newsletter");
@@ -50,7 +53,7 @@ pub(super) async fn a_console_schedules_work(store: Store) {
 /// Tasks report their progress in a directory that expires unless it is refreshed.
 pub(super) async fn tasks_report_progress(store: Store) {
     store.put("/progress/nightly", "dir=true&ttl=60").await;
-    let mut seen = Table::read(&store, "/progress/nightly").await;
+    let mut seen = DirectoryCache::read(&store, "/progress/nightly").await;
     for percent in ["50", "100"] {
         for task in ["copy", "pack"] {
             let key = format!("/progress/nightly/{task}");
@@ -58,12 +61,18 @@ pub(super) async fn tasks_report_progress(store: Store) {
         }
     }
     while seen.values.len() < 2 || seen.values.values().any(|percent| percent != "100") {
-        seen.change().await;
+        seen.next_change().await;
     }
-    let soon = "dir=true&prevExist=true&ttl=1";
-    store.put("/progress/nightly", soon).await;
-    assert_eq!(seen.change().await, ("update".into(), "nightly".into()));
-    assert_eq!(seen.change().await, ("expire".into(), "nightly".into()));
-    let gone = store.try_ask("GET", "/progress/nightly", "").await;
+    let short_ttl = "dir=true&prevExist=true&ttl=1";
+    store.put("/progress/nightly", short_ttl).await;
+    assert_eq!(
+        seen.next_change().await,
+        ("update".into(), "nightly".into())
+    );
+    assert_eq!(
+        seen.next_change().await,
+        ("expire".into(), "nightly".into())
+    );
+    let gone = store.try_request("GET", "/progress/nightly", "").await;
     assert_eq!(gone.expect_err("the whole directory").error_code, 100);
 }

@@ -1,9 +1,9 @@
 //! Service discovery scenarios.
 
-use super::store::{Node, Store, Table, name};
+use super::store::{DirectoryCache, Node, Store, name};
 
 /// One record per service, in a hidden directory.
-pub(super) async fn the_tree_of_services(store: Store) {
+pub(super) async fn services_are_listed_from_a_hidden_directory(store: Store) {
     let records = [
         ("db/mysql:host", "10.0.0.7"),
         ("db/mysql:password", "secret"),
@@ -33,9 +33,11 @@ pub(super) async fn directories(store: Store) {
     store.put("/Dir1/Dir3", "dir=true").await;
     store.put("/Dir1/Dir4", "dir=true&ttl=60").await;
     store.put("/Dir1/Dir4/below", "value=too").await;
-    let soon = "dir=true&prevExist=true&ttl=1";
-    let soon = store.put("/Dir1/Dir4", soon).await;
-    let expired = store.after(soon.node.modified_index, "/Dir1/Dir4").await;
+    let short_ttl = "dir=true&prevExist=true&ttl=1";
+    let updated = store.put("/Dir1/Dir4", short_ttl).await;
+    let expired = store
+        .next_event_after(updated.node.modified_index, "/Dir1/Dir4")
+        .await;
     assert_eq!(
         (&*expired.action, &*expired.node.key),
         ("expire", "/Dir1/Dir4")
@@ -64,30 +66,39 @@ pub(super) async fn instances_register_themselves(store: Store) {
         store.put(&format!("{SERVICE}/{id}"), &form).await;
     };
     register("first", 60).await;
-    let mut instances = Table::read(&store, SERVICE).await;
+    let mut instances = DirectoryCache::read(&store, SERVICE).await;
     assert_eq!(instances.values.len(), 1);
     register("second", 1).await;
-    assert_eq!(instances.change().await, ("set".into(), "second".into()));
+    assert_eq!(
+        instances.next_change().await,
+        ("set".into(), "second".into())
+    );
     assert!(instances.values["second"].contains("\"port\":\"3000\""));
     // The second instance stops refreshing, while the first continues.
-    assert_eq!(instances.change().await, ("expire".into(), "second".into()));
+    assert_eq!(
+        instances.next_change().await,
+        ("expire".into(), "second".into())
+    );
     register("first", 60).await;
-    assert_eq!(instances.change().await, ("set".into(), "first".into()));
+    assert_eq!(
+        instances.next_change().await,
+        ("set".into(), "first".into())
+    );
     assert!(instances.values.keys().eq(["first"]));
 }
 
 /// A platform restarts an instance on another host, and the route follows it.
-pub(super) async fn instances_move_and_users_notice_nothing(store: Store) {
+pub(super) async fn routes_follow_a_moved_instance(store: Store) {
     const ROUTES: &str = "/routes/shop";
     store
         .put("/routes/shop/0", "value=10.0.1.1:80&ttl=60")
         .await;
     store.put("/routes/shop/1", "value=10.0.1.2:80&ttl=1").await;
-    let mut routes = Table::read(&store, ROUTES).await;
+    let mut routes = DirectoryCache::read(&store, ROUTES).await;
     let platform = async {
-        let mut seen = Table::read(&store, ROUTES).await;
+        let mut seen = DirectoryCache::read(&store, ROUTES).await;
         while seen.values.contains_key("1") {
-            seen.change().await;
+            seen.next_change().await;
         }
         store
             .put("/routes/shop/1", "value=10.0.1.3:80&ttl=60")
@@ -96,7 +107,7 @@ pub(super) async fn instances_move_and_users_notice_nothing(store: Store) {
     let router = async {
         while routes.values.get("1").is_none_or(|at| at != "10.0.1.3:80") {
             assert_eq!(routes.values["0"], "10.0.1.1:80", "there is always a route");
-            routes.change().await;
+            routes.next_change().await;
         }
     };
     tokio::join!(platform, router);

@@ -11,9 +11,9 @@ const HOLDERS: usize = 4;
 
 /// A critical section. It spans several requests, so that an overlap would be detected.
 #[derive(Clone, Debug, Default)]
-struct Work(Arc<AtomicBool>);
+struct CriticalSection(Arc<AtomicBool>);
 
-impl Work {
+impl CriticalSection {
     async fn run(&self, store: &Store, count: &str) {
         assert!(!self.0.swap(true, Ordering::SeqCst), "two hold the lock");
         let done = store.get(count).await.node.value;
@@ -24,25 +24,27 @@ impl Work {
 }
 
 /// The client that creates the key holds the lock, and the others wait for its deletion.
-pub(super) async fn one_holds_a_lock(store: Store) {
+pub(super) async fn a_lock_has_one_holder_at_a_time(store: Store) {
     store.put("/mutex/count", "value=0").await;
-    let (work, mut holders) = (Work::default(), JoinSet::new());
+    let (section, mut holders) = (CriticalSection::default(), JoinSet::new());
     for holder in 0..HOLDERS {
-        let (store, work) = (store.clone(), work.clone());
+        let (store, section) = (store.clone(), section.clone());
         holders.spawn(async move {
             let form = format!("value={holder}&ttl=60");
             loop {
                 let taken = store
-                    .try_ask("PUT", "/mutex/lock?prevExist=false", &form)
+                    .try_request("PUT", "/mutex/lock?prevExist=false", &form)
                     .await;
                 let Err(refusal) = taken else { break };
                 assert_eq!(refusal.error_code, 105);
-                let Ok(held) = store.try_ask("GET", "/mutex/lock", "").await else {
+                let Ok(held) = store.try_request("GET", "/mutex/lock", "").await else {
                     continue;
                 };
-                store.after(held.node.modified_index, "/mutex/lock").await;
+                store
+                    .next_event_after(held.node.modified_index, "/mutex/lock")
+                    .await;
             }
-            work.run(&store, "/mutex/count").await;
+            section.run(&store, "/mutex/count").await;
             store
                 .delete(&format!("/mutex/lock?prevValue={holder}"))
                 .await;
@@ -58,17 +60,19 @@ pub(super) async fn one_holds_a_lock(store: Store) {
 }
 
 /// A dead holder's lock expires, and it cannot release the next holder's.
-pub(super) async fn a_lock_outlives_no_holder(store: Store) {
+pub(super) async fn a_dead_holders_lock_expires(store: Store) {
     let dead = store
         .put("/lease/lock?prevExist=false", "value=dead&ttl=1")
         .await;
-    let freed = store.after(dead.node.modified_index, "/lease/lock").await;
+    let freed = store
+        .next_event_after(dead.node.modified_index, "/lease/lock")
+        .await;
     assert_eq!(freed.action, "expire");
     store
         .put("/lease/lock?prevExist=false", "value=next&ttl=60")
         .await;
     let late = store
-        .try_ask("DELETE", "/lease/lock?prevValue=dead", "")
+        .try_request("DELETE", "/lease/lock?prevValue=dead", "")
         .await;
     assert_eq!(
         late.expect_err("another client holds the lock").error_code,
@@ -79,21 +83,21 @@ pub(super) async fn a_lock_outlives_no_holder(store: Store) {
 /// Clients queue with in-order keys. The lowest holds the lock, and each watches its predecessor.
 pub(super) async fn the_first_in_line_holds_a_lock(store: Store) {
     store.put("/line/count", "value=0").await;
-    let (work, mut holders) = (Work::default(), JoinSet::new());
+    let (section, mut holders) = (CriticalSection::default(), JoinSet::new());
     for _ in 0..HOLDERS {
-        let (store, work) = (store.clone(), work.clone());
+        let (store, section) = (store.clone(), section.clone());
         holders.spawn(async move {
             let mine = store.post("/line/waiting", "value=&ttl=60").await.node.key;
             loop {
                 let line = store.get("/line/waiting?sorted=true").await;
                 let position = line.node.nodes.iter().position(|node| node.key == mine);
-                let Some(before) = position.expect("it waits").checked_sub(1) else {
+                let Some(predecessor) = position.expect("it waits").checked_sub(1) else {
                     break;
                 };
-                let before = &line.node.nodes[before].key;
-                store.after(line.index, before).await;
+                let predecessor = &line.node.nodes[predecessor].key;
+                store.next_event_after(line.index, predecessor).await;
             }
-            work.run(&store, "/line/count").await;
+            section.run(&store, "/line/count").await;
             let turn = store.get("/line/count").await.node.value;
             store.delete(&mine).await;
             (mine, turn)

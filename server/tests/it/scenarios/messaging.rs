@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tokio::task::JoinSet;
 
-use super::store::{Store, Table};
+use super::store::{DirectoryCache, Store};
 
 /// Each program reads its configuration at startup, then gets every change once and in order.
 pub(super) async fn configuration_is_pushed(store: Store) {
@@ -16,7 +16,7 @@ pub(super) async fn configuration_is_pushed(store: Store) {
         programs.spawn(async move {
             let mut seen = first.node.modified_index;
             for expected in CHANGES {
-                let change = store.after(seen, "/config/app").await;
+                let change = store.next_event_after(seen, "/config/app").await;
                 assert_eq!(change.node.value, expected);
                 seen = change.node.modified_index;
             }
@@ -33,7 +33,7 @@ pub(super) async fn configuration_is_pushed(store: Store) {
 }
 
 /// The nodes of a search service update a shared segment count without losing an increment.
-pub(super) async fn an_index_has_one_description(store: Store) {
+pub(super) async fn concurrent_increments_are_not_lost(store: Store) {
     const NODES: usize = 3;
     const SEGMENTS: usize = 5;
     store.put("/search/segments", "value=0").await;
@@ -47,7 +47,7 @@ pub(super) async fn an_index_has_one_description(store: Store) {
                 let segments: usize = now.value.parse().expect("a number");
                 let key = format!("/search/segments?prevIndex={}", now.modified_index);
                 let form = format!("value={}", segments + 1);
-                match store.try_ask("PUT", &key, &form).await {
+                match store.try_request("PUT", &key, &form).await {
                     Ok(_) => added += 1,
                     Err(refusal) => assert_eq!(refusal.error_code, 101),
                 }
@@ -70,11 +70,11 @@ pub(super) async fn the_work_of_a_lost_collector_goes_to_others(store: Store) {
         store.put(&key, &format!("value={collector}")).await;
     }
     let coordinator = async {
-        let mut alive = Table::read(&store, "/logs/alive").await;
+        let mut alive = DirectoryCache::read(&store, "/logs/alive").await;
         while alive.values.contains_key("b") {
-            alive.change().await;
+            alive.next_change().await;
         }
-        for (topic, collector) in Table::read(&store, "/logs/topics").await.values {
+        for (topic, collector) in DirectoryCache::read(&store, "/logs/topics").await.values {
             if !alive.values.contains_key(&collector) {
                 let key = format!("/logs/topics/{topic}?prevValue={collector}");
                 store.put(&key, "value=a").await;
@@ -82,9 +82,9 @@ pub(super) async fn the_work_of_a_lost_collector_goes_to_others(store: Store) {
         }
     };
     let collector = async {
-        let mut topics = Table::read(&store, "/logs/topics").await;
+        let mut topics = DirectoryCache::read(&store, "/logs/topics").await;
         while topics.values.values().any(|collector| collector != "a") {
-            topics.change().await;
+            topics.next_change().await;
         }
         let all: BTreeSet<_> = topics.values.into_keys().collect();
         assert!(all.iter().eq(["mail", "search", "shop"]));
@@ -96,7 +96,9 @@ pub(super) async fn the_work_of_a_lost_collector_goes_to_others(store: Store) {
 pub(super) async fn a_running_program_is_queried_and_reconfigured(store: Store) {
     let started = store.put("/runtime/app/level", "value=info").await;
     let program = async {
-        let change = store.after(started.index, "/runtime/app/level").await;
+        let change = store
+            .next_event_after(started.index, "/runtime/app/level")
+            .await;
         let form = format!("value=runs at {}", change.node.value);
         store.put("/runtime/app/state", &form).await;
     };
@@ -105,7 +107,9 @@ pub(super) async fn a_running_program_is_queried_and_reconfigured(store: Store) 
             .put("/runtime/app/level?prevExist=true", "value=debug")
             .await;
         assert_eq!(changed.prev_node.expect("the previous node").value, "info");
-        let state = store.after(changed.index, "/runtime/app/state").await;
+        let state = store
+            .next_event_after(changed.index, "/runtime/app/state")
+            .await;
         assert_eq!(state.node.value, "runs at debug");
     };
     tokio::join!(program, administrator);

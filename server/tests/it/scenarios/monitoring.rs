@@ -2,17 +2,17 @@
 
 use tokio::task::JoinSet;
 
-use super::store::{Store, Table};
+use super::store::{DirectoryCache, Store};
 
 /// A node that leaves is noticed at once, and one that dies when its TTL expires.
 pub(super) async fn a_vanished_service_is_noticed(store: Store) {
     store.put("/nodes/leaves", "value=up").await;
-    let mut nodes = Table::read(&store, "/nodes").await;
+    let mut nodes = DirectoryCache::read(&store, "/nodes").await;
     store.put("/nodes/dies", "value=up&ttl=1").await;
     store.delete("/nodes/leaves").await;
     let mut changes = Vec::new();
     while !nodes.values.is_empty() {
-        changes.push(nodes.change().await);
+        changes.push(nodes.next_change().await);
     }
     let changes = changes.iter().map(|(action, name)| (&**action, &**name));
     let expected = [("set", "dies"), ("delete", "leaves"), ("expire", "dies")];
@@ -20,22 +20,25 @@ pub(super) async fn a_vanished_service_is_noticed(store: Store) {
 }
 
 /// One of three candidates builds a search index. When its key expires, the next takes over.
-pub(super) async fn one_is_elected(store: Store) {
+pub(super) async fn candidates_are_elected_in_turn(store: Store) {
     let mut candidates = JoinSet::new();
     for candidate in ["a", "b", "c"] {
         let store = store.clone();
         candidates.spawn(async move {
             let form = format!("value={candidate}&ttl=1");
             loop {
-                let stood = store.try_ask("PUT", "/election/leader?prevExist=false", &form);
-                if let Ok(elected) = stood.await {
+                let campaign = store.try_request("PUT", "/election/leader?prevExist=false", &form);
+                if let Ok(elected) = campaign.await {
                     store.post("/election/index", &form).await;
                     break elected.node.modified_index;
                 }
-                if let Ok(leader) = store.try_ask("GET", "/election/leader", "").await {
+                if let Ok(leader) = store.try_request("GET", "/election/leader", "").await {
                     let since = leader.node.modified_index;
                     assert_eq!(
-                        store.after(since, "/election/leader").await.action,
+                        store
+                            .next_event_after(since, "/election/leader")
+                            .await
+                            .action,
                         "expire"
                     );
                 }

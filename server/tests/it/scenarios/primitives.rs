@@ -8,21 +8,26 @@ use super::store::Store;
 pub(super) async fn a_timer_wakes_its_waiters(store: Store) {
     let set_at = Instant::now();
     let timer = store.put("/timer", "value=10seconds&ttl=10").await;
-    let rung = store.after(timer.node.modified_index, "/timer").await;
-    assert_eq!(rung.action, "expire");
+    let event = store
+        .next_event_after(timer.node.modified_index, "/timer")
+        .await;
+    assert_eq!(event.action, "expire");
     assert_eq!(
-        rung.prev_node.expect("the previous node").value,
+        event.prev_node.expect("the previous node").value,
         "10seconds"
     );
-    assert!(set_at.elapsed() >= Duration::from_secs(10), "not before");
+    assert!(
+        set_at.elapsed() >= Duration::from_secs(10),
+        "the timer expired early"
+    );
 }
 
 pub(super) async fn a_failed_comparison_gives_the_reason(store: Store) {
     store.put("/cas", "value=one").await;
     let swapped = store
-        .try_ask("PUT", "/cas?prevValue=two", "value=three")
+        .try_request("PUT", "/cas?prevValue=two", "value=three")
         .await;
-    let refusal = swapped.expect_err("it is one");
+    let refusal = swapped.expect_err("the value is not `two`");
     assert_eq!(refusal.error_code, 101);
     assert_eq!(refusal.message, "Compare failed");
     assert_eq!(refusal.cause, "[two != one]");
@@ -31,13 +36,13 @@ pub(super) async fn a_failed_comparison_gives_the_reason(store: Store) {
 }
 
 /// A watch from an event's index returns that event every time.
-pub(super) async fn an_event_can_be_had_again(store: Store) {
+pub(super) async fn a_past_event_can_be_read_again(store: Store) {
     store.put("/history", "value=before").await;
     let written = store.put("/history", "value=bar").await;
     store.put("/history", "value=after").await;
     for _ in 0..3 {
         let again = store
-            .after(written.node.modified_index - 1, "/history")
+            .next_event_after(written.node.modified_index - 1, "/history")
             .await;
         assert_eq!(
             (&again.action, &again.node),

@@ -16,7 +16,7 @@ async fn take_all(store: &Store, queue: &str) -> Vec<String> {
         let Some(first) = tasks.into_iter().next() else {
             return taken;
         };
-        match store.try_ask("DELETE", &first.key, "").await {
+        match store.try_request("DELETE", &first.key, "").await {
             Ok(_) => taken.push(first.value),
             Err(refusal) => assert_eq!(refusal.error_code, 100, "{refusal:?}"),
         }
@@ -25,9 +25,12 @@ async fn take_all(store: &Store, queue: &str) -> Vec<String> {
 
 /// Waits until the key `condition` has the value `wanted`, which it may already have.
 async fn wait(store: &Store, condition: &str, wanted: &str) {
-    let mut now = store.get(condition).await.node;
-    while now.value != wanted {
-        now = store.after(now.modified_index, condition).await.node;
+    let mut current = store.get(condition).await.node;
+    while current.value != wanted {
+        current = store
+            .next_event_after(current.modified_index, condition)
+            .await
+            .node;
     }
 }
 
@@ -92,7 +95,7 @@ pub(super) async fn a_batch_starts_on_a_signal(store: Store) {
         wait(&store, "/reports/condition", "go").await;
         take_all(&store, "/reports/tasks").await
     };
-    let (done, told) = tokio::join!(consumer, controller);
+    let (done, signal) = tokio::join!(consumer, controller);
     assert_eq!(done, ["monday", "tuesday"]);
-    assert_eq!(told.prev_node.expect("the previous node").value, "hold");
+    assert_eq!(signal.prev_node.expect("the previous node").value, "hold");
 }

@@ -53,7 +53,7 @@ impl Store {
         }
     }
 
-    pub(super) async fn try_ask(
+    pub(super) async fn try_request(
         &self,
         method: &str,
         key: &str,
@@ -62,35 +62,37 @@ impl Store {
         let next = self.next.fetch_add(1, Ordering::Relaxed);
         let address = self.addresses[next % self.addresses.len()];
         let mut client = Client::connect(address).await;
-        let answer = client.ask(method, &format!("/v2/keys{key}"), form).await;
-        if answer.status >= 300 {
-            return Err(serde_json::from_str(&answer.body).expect("an error"));
+        let response = client.ask(method, &format!("/v2/keys{key}"), form).await;
+        if response.status >= 300 {
+            return Err(serde_json::from_str(&response.body).expect("an error"));
         }
-        let mut reply: Reply = serde_json::from_str(&answer.body).expect("a reply");
-        reply.index = answer.index();
+        let mut reply: Reply = serde_json::from_str(&response.body).expect("a reply");
+        reply.index = response.index();
         Ok(reply)
     }
 
     pub(super) async fn get(&self, key: &str) -> Reply {
-        self.try_ask("GET", key, "").await.expect("the key exists")
+        self.try_request("GET", key, "")
+            .await
+            .expect("the key exists")
     }
 
     pub(super) async fn put(&self, key: &str, form: &str) -> Reply {
-        self.try_ask("PUT", key, form).await.expect("it is set")
+        self.try_request("PUT", key, form).await.expect("it is set")
     }
 
     pub(super) async fn post(&self, directory: &str, form: &str) -> Reply {
-        let posted = self.try_ask("POST", directory, form).await;
+        let posted = self.try_request("POST", directory, form).await;
         posted.expect("a key in order")
     }
 
     pub(super) async fn delete(&self, key: &str) -> Reply {
-        let deleted = self.try_ask("DELETE", key, "").await;
+        let deleted = self.try_request("DELETE", key, "").await;
         deleted.expect("it was there")
     }
 
     /// The first event at or below `key` after `index`. Waits if there is none yet.
-    pub(super) async fn after(&self, index: u64, key: &str) -> Reply {
+    pub(super) async fn next_event_after(&self, index: u64, key: &str) -> Reply {
         let next = index + 1;
         let target = format!("{key}?wait=true&recursive=true&waitIndex={next}");
         self.get(&target).await
@@ -99,7 +101,7 @@ impl Store {
 
 /// A local copy of a directory, read once and then updated by watching.
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct DirectoryCache {
     store: Store,
     directory: &'static str,
     index: u64,
@@ -107,7 +109,7 @@ pub(super) struct Table {
     pub(super) values: BTreeMap<String, String>,
 }
 
-impl Table {
+impl DirectoryCache {
     pub(super) async fn read(store: &Store, directory: &'static str) -> Self {
         let listed = store.get(directory).await;
         let nodes = listed.node.nodes.into_iter();
@@ -120,8 +122,11 @@ impl Table {
     }
 
     /// Waits for the next change, and returns its action and the key's name.
-    pub(super) async fn change(&mut self) -> (String, String) {
-        let event = self.store.after(self.index, self.directory).await;
+    pub(super) async fn next_change(&mut self) -> (String, String) {
+        let event = self
+            .store
+            .next_event_after(self.index, self.directory)
+            .await;
         self.index = event.node.modified_index;
         let name = name(&event.node.key);
         if matches!(&*event.action, "delete" | "expire" | "compareAndDelete") {

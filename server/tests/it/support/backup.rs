@@ -1,4 +1,4 @@
-//! A `quoratectl backup run` process.
+//! Runs continuous backup (`quoratectl backup run`) as a process, and reads its log and metrics.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ pub(crate) const CREDENTIALS: [(&str, &str); 2] = [
     ("AWS_SECRET_ACCESS_KEY", "test-secret"),
 ];
 
-/// It is killed on drop.
+/// A `quoratectl backup run` process, which is killed on drop.
 pub(crate) struct Runner {
     child: Process,
     log: PathBuf,
@@ -92,12 +92,12 @@ impl Runner {
     }
 
     #[track_caller]
-    pub(crate) fn says(&self, text: &str) {
+    pub(crate) fn wait_for_log(&self, text: &str) {
         self.until(text, || self.log().contains(text).then_some(()));
     }
 
     /// Waits until it exits by itself, and returns the exit code.
-    pub(crate) fn ended(&mut self) -> Option<i32> {
+    pub(crate) fn wait_for_exit(&mut self) -> Option<i32> {
         let exits = || self.child.try_wait().expect("a status");
         match Wait::up_to(crate::support::wait::TIMEOUT).blocking("an exit", exits) {
             Ok(status) => status.code(),

@@ -1,4 +1,5 @@
-//! Requests from threads. They report whether a request without a response may have been sent.
+//! Blocking HTTP requests, for tests that use threads. If no response arrives, the error says
+//! whether the request may have been sent.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -24,7 +25,7 @@ pub(crate) fn ask_as(
 ///
 /// # Panics
 ///
-/// They do not arrive in time.
+/// If the events do not arrive in time.
 pub(crate) fn history(address: SocketAddr, last: &str) -> Vec<serde_json::Value> {
     let end = Instant::now() + 4 * TIMEOUT;
     let mut client = Client::connect(address, TIMEOUT).expect("a member");

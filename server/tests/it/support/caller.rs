@@ -22,16 +22,16 @@ use tokio_rustls::client::TlsStream;
 use crate::support::authority::Pair;
 
 /// A client's TLS settings.
-pub(crate) struct Caller {
+pub(crate) struct TlsClient {
     trusted: RootCertStore,
-    /// The server name that it expects.
+    /// The name that the server's certificate must have.
     pub(crate) host: &'static str,
     pub(crate) pair: Option<Pair>,
     pub(crate) version: &'static rustls::SupportedProtocolVersion,
     pub(crate) protocols: Vec<Vec<u8>>,
 }
 
-impl Caller {
+impl TlsClient {
     /// A client that trusts these CAs.
     pub(crate) fn new(trusted: &str) -> Self {
         let mut roots = RootCertStore::empty();
@@ -45,7 +45,7 @@ impl Caller {
         }
     }
 
-    pub(crate) fn with(mut self, pair: Pair) -> Self {
+    pub(crate) fn with_certificate(mut self, pair: Pair) -> Self {
         self.pair = Some(pair);
         self
     }
@@ -72,15 +72,15 @@ impl Caller {
     }
 
     /// Connects, and returns the alert with which the server refuses this client.
-    pub(crate) async fn refused(&self, address: SocketAddr) -> AlertDescription {
-        let refused = async {
+    pub(crate) async fn expect_alert(&self, address: SocketAddr) -> AlertDescription {
+        let attempt = async {
             let mut stream = self.connect(address).await?;
             // In TLS 1.3 the client's handshake ends before the server verifies it, so a real
             // client has already sent its request.
             stream.write_all(&[b'x'; 9000]).await?;
             stream.read_u8().await
         };
-        let error = refused.await.expect_err("it is refused");
+        let error = attempt.await.expect_err("it is refused");
         let inner = error.get_ref().and_then(|e| e.downcast_ref());
         match inner {
             Some(rustls::Error::AlertReceived(alert)) => *alert,
@@ -95,7 +95,7 @@ pub(crate) fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
 }
 
 /// The certificate that the server presented.
-pub(crate) fn shown(stream: &TlsStream<TcpStream>) -> Vec<u8> {
+pub(crate) fn server_certificate(stream: &TlsStream<TcpStream>) -> Vec<u8> {
     let certs = stream
         .get_ref()
         .1
@@ -104,24 +104,24 @@ pub(crate) fn shown(stream: &TlsStream<TcpStream>) -> Vec<u8> {
     certs[0].to_vec()
 }
 
-/// An HTTP connection in the version that its handshake negotiated.
-pub(crate) enum Requests {
-    One(http1::SendRequest<Full<Bytes>>),
-    Two(http2::SendRequest<Full<Bytes>>),
+/// An HTTP/1.1 or HTTP/2 connection, as negotiated by ALPN. All requests are for `/v2/keys/a`.
+pub(crate) enum HttpConnection {
+    Http1(http1::SendRequest<Full<Bytes>>),
+    Http2(http2::SendRequest<Full<Bytes>>),
 }
 
-impl Requests {
-    pub(crate) async fn over(stream: TlsStream<TcpStream>) -> hyper::Result<Self> {
+impl HttpConnection {
+    pub(crate) async fn handshake(stream: TlsStream<TcpStream>) -> hyper::Result<Self> {
         let is_http_2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         let stream = TokioIo::new(stream);
         if is_http_2 {
             let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
             tokio::spawn(connection);
-            Ok(Self::Two(sender))
+            Ok(Self::Http2(sender))
         } else {
             let (sender, connection) = http1::handshake(stream).await?;
             tokio::spawn(connection);
-            Ok(Self::One(sender))
+            Ok(Self::Http1(sender))
         }
     }
 
@@ -149,11 +149,11 @@ impl Requests {
             .body(Full::new(Bytes::from(form.to_owned())))
             .expect("a request");
         let reply = match self {
-            Self::One(sender) => {
+            Self::Http1(sender) => {
                 sender.ready().await?;
                 sender.send_request(request).await?
             }
-            Self::Two(sender) => {
+            Self::Http2(sender) => {
                 sender.ready().await?;
                 sender.send_request(request).await?
             }

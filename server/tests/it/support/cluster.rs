@@ -22,14 +22,14 @@ const FLAGS: [&str; 4] = [
     "--disk-reserve-bytes=0",
 ];
 
-/// Processes that form a cluster. They are killed when it is dropped.
+/// Processes that form a cluster, addressed by index. They are killed when it is dropped.
 pub(crate) struct Cluster {
     members: Vec<Member>,
     flags: Vec<String>,
     /// The scheme of the peer URLs.
     scheme: &'static str,
     /// The discovery flag, or `None` to use `--initial-cluster`.
-    way: Option<String>,
+    bootstrap_flag: Option<String>,
     scratch: Scratch,
 }
 
@@ -40,7 +40,7 @@ impl Cluster {
             members: Vec::new(),
             flags: FLAGS.iter().chain(flags).map(|&it| it.to_owned()).collect(),
             scheme: "http",
-            way: None,
+            bootstrap_flag: None,
             scratch: Scratch::new(),
         };
         for _ in 0..size {
@@ -49,7 +49,7 @@ impl Cluster {
         cluster
     }
 
-    /// Reserves a name, ports and a directory for one more member, and returns its number.
+    /// Reserves a name, ports and a directory for one more member, and returns its index.
     pub(crate) fn allocate(&mut self) -> usize {
         let name = format!("m{}", self.members.len());
         let member = Member::new(Path::new(PROGRAM), &name, &self.path(""));
@@ -61,28 +61,28 @@ impl Cluster {
     }
 
     /// Makes a member join the running cluster at its next start.
-    pub(crate) fn set_joining(&mut self, position: usize) {
-        self.members[position]
+    pub(crate) fn set_joining(&mut self, index: usize) {
+        self.members[index]
             .flags
             .push("--initial-cluster-state=existing".to_owned());
     }
 
     /// Selects the binary for a member's next start. `None` is the one under test.
-    pub(crate) fn set_program(&mut self, position: usize, program: Option<PathBuf>) {
-        self.members[position].program = program.unwrap_or_else(|| PROGRAM.into());
+    pub(crate) fn set_program(&mut self, index: usize, program: Option<PathBuf>) {
+        self.members[index].program = program.unwrap_or_else(|| PROGRAM.into());
     }
 
     /// Gives a member another peer port for its next start.
-    pub(crate) fn change_peer_port(&mut self, position: usize) {
-        self.members[position].peers = free_port();
+    pub(crate) fn change_peer_port(&mut self, index: usize) {
+        self.members[index].peers = free_port();
     }
 
-    pub(crate) fn peer_url(&self, position: usize) -> String {
-        self.members[position].peer_url()
+    pub(crate) fn peer_url(&self, index: usize) -> String {
+        self.members[index].peer_url()
     }
 
     /// Uses `https` peer URLs. The members' flags must supply the TLS settings.
-    pub(crate) fn secured(mut self) -> Self {
+    pub(crate) fn with_https_peers(mut self) -> Self {
         self.scheme = "https";
         for member in &mut self.members {
             member.peer_scheme = self.scheme;
@@ -91,14 +91,14 @@ impl Cluster {
     }
 
     /// Bootstraps with the discovery flag `flag` instead of `--initial-cluster`.
-    pub(crate) fn found_by(mut self, flag: String) -> Self {
-        self.way = Some(flag);
+    pub(crate) fn with_bootstrap_flag(mut self, flag: String) -> Self {
+        self.bootstrap_flag = Some(flag);
         self
     }
 
     /// Sets one member's own flags, for its next start.
-    pub(crate) fn set_flags(&mut self, position: usize, flags: Vec<String>) {
-        self.members[position].flags = flags;
+    pub(crate) fn set_flags(&mut self, index: usize, flags: Vec<String>) {
+        self.members[index].flags = flags;
     }
 
     /// A path in this cluster's scratch directory.
@@ -106,74 +106,75 @@ impl Cluster {
         self.scratch.join(name)
     }
 
-    pub(crate) fn data_dir(&self, position: usize) -> &Path {
-        &self.members[position].data_dir
+    pub(crate) fn data_dir(&self, index: usize) -> &Path {
+        &self.members[index].data_dir
     }
 
     /// A member's peer address.
-    pub(crate) fn peers(&self, position: usize) -> SocketAddr {
-        self.members[position].peers
+    pub(crate) fn peer_address(&self, index: usize) -> SocketAddr {
+        self.members[index].peers
     }
 
     /// Like [`Cluster::new`], but starts the members and waits for a leader.
     pub(crate) async fn start(size: usize, flags: &[&str]) -> Self {
         let mut cluster = Self::new(size, flags);
-        for position in 0..size {
-            cluster.run(position);
+        for index in 0..size {
+            cluster.run(index);
         }
         cluster.leader().await;
         cluster
     }
 
     /// Sets an environment variable for a member's next start.
-    pub(crate) fn set_variable(&mut self, position: usize, name: &str, value: PathBuf) {
+    pub(crate) fn set_variable(&mut self, index: usize, name: &str, value: PathBuf) {
         let variable = (name.into(), value.into());
-        self.members[position].variables.push(variable);
+        self.members[index].variables.push(variable);
     }
 
     /// Starts a stopped member, without waiting for it to serve.
-    pub(crate) fn run(&mut self, position: usize) {
-        let way = self.way.clone();
-        let way = way.unwrap_or_else(|| Member::initial_cluster(&self.members));
-        let flags = [&[way][..], &self.flags].concat();
-        let started = self.members[position].start(&flags);
+    pub(crate) fn run(&mut self, index: usize) {
+        let bootstrap_flag = self.bootstrap_flag.clone();
+        let bootstrap_flag =
+            bootstrap_flag.unwrap_or_else(|| Member::initial_cluster(&self.members));
+        let flags = [&[bootstrap_flag][..], &self.flags].concat();
+        let started = self.members[index].start(&flags);
         started.expect("a stopped member starts");
     }
 
     /// Kills a member with SIGKILL, and waits until it is dead.
-    pub(crate) fn kill(&mut self, position: usize) {
-        let process = self.members[position].process.take();
+    pub(crate) fn kill(&mut self, index: usize) {
+        let process = self.members[index].process.take();
         drop(process.expect("the process runs"));
     }
 
     /// Sends SIGTERM to a member, waits for it to exit and returns its status.
-    pub(crate) async fn stop(&mut self, position: usize) -> Option<i32> {
-        self.signal(position, Signal::TERM);
-        self.ended(position).await
+    pub(crate) async fn stop(&mut self, index: usize) -> Option<i32> {
+        self.signal(index, Signal::TERM);
+        self.wait_for_exit(index).await
     }
 
     /// Waits for a member to exit and returns its status.
-    pub(crate) async fn ended(&mut self, position: usize) -> Option<i32> {
-        let process = self.members[position].process.take();
+    pub(crate) async fn wait_for_exit(&mut self, index: usize) -> Option<i32> {
+        let process = self.members[index].process.take();
         let mut process = process.expect("the process runs");
         let exits = || std::future::ready(process.try_wait().expect("a child"));
         self.until("a member exits", exits).await.code()
     }
 
     /// Pauses a member with SIGSTOP.
-    pub(crate) async fn put_to_sleep(&self, position: usize) {
-        let process = self.signal(position, Signal::STOP);
-        let sleeps = || async { process.is_stopped().expect("a process").then_some(()) };
-        self.until("a member sleeps", sleeps).await;
+    pub(crate) async fn pause(&self, index: usize) {
+        let process = self.signal(index, Signal::STOP);
+        let is_stopped = || async { process.is_stopped().expect("a process").then_some(()) };
+        self.until("a member is paused", is_stopped).await;
     }
 
     /// Resumes a paused member.
-    pub(crate) fn wake(&self, position: usize) {
-        self.signal(position, Signal::CONT);
+    pub(crate) fn resume(&self, index: usize) {
+        self.signal(index, Signal::CONT);
     }
 
-    fn signal(&self, position: usize, signal: Signal) -> &Process {
-        let process = self.members[position].process.as_ref();
+    fn signal(&self, index: usize, signal: Signal) -> &Process {
+        let process = self.members[index].process.as_ref();
         let process = process.expect("the process runs");
         process.signal(signal).expect("the signal is sent");
         process
@@ -185,8 +186,8 @@ impl Cluster {
     }
 
     /// Waits until a member serves a local read.
-    pub(crate) async fn serves(&self, position: usize) {
-        let address = self.members[position].clients;
+    pub(crate) async fn wait_until_serving(&self, index: usize) {
+        let address = self.members[index].clients;
         let probe = || async move {
             let mut client = Client::try_connect(address).await?;
             client.try_ask("GET", "/v2/keys/?quorum=false").await
@@ -195,11 +196,11 @@ impl Cluster {
     }
 
     /// Waits until all members have the same applied index and state hash, and returns both.
-    pub(crate) async fn agreement(&self) -> (u64, u64) {
+    pub(crate) async fn wait_for_agreement(&self) -> (u64, u64) {
         let probe = || async {
             let mut states = BTreeSet::new();
-            for position in 0..self.members.len() {
-                let metrics = self.ask(position, "GET", "/metrics", "").await;
+            for index in 0..self.members.len() {
+                let metrics = self.ask(index, "GET", "/metrics", "").await;
                 let number = |name| metrics.metric(name)?.parse::<u64>().ok();
                 // A member that is still starting does not export these metrics yet.
                 states.insert((
@@ -213,18 +214,18 @@ impl Cluster {
     }
 
     /// What a member has logged so far.
-    pub(crate) fn log(&self, position: usize) -> String {
-        fs::read_to_string(&self.members[position].log).expect("a log")
+    pub(crate) fn log(&self, index: usize) -> String {
+        fs::read_to_string(&self.members[index].log).expect("a log")
     }
 
     /// Waits until a member's log contains `expected_text`.
-    pub(crate) async fn says(&self, position: usize, expected_text: &str) {
-        self.logs(position, 0, expected_text).await;
+    pub(crate) async fn wait_for_log(&self, index: usize, expected_text: &str) {
+        self.wait_for_log_since(index, 0, expected_text).await;
     }
 
     /// Connects to a member, retrying until it listens.
-    pub(crate) async fn client(&self, position: usize) -> Client {
-        let address = self.members[position].clients;
+    pub(crate) async fn client(&self, index: usize) -> Client {
+        let address = self.members[index].clients;
         self.until("a connection", || Client::try_connect(address))
             .await
     }
@@ -232,38 +233,41 @@ impl Cluster {
     /// Sends one request to a member on a new connection.
     pub(crate) async fn ask(
         &self,
-        position: usize,
+        index: usize,
         method: &str,
         target: &str,
         form: &str,
     ) -> Response {
-        self.client(position).await.ask(method, target, form).await
+        self.client(index).await.ask(method, target, form).await
     }
 
     /// A field of the Raft state in a member's `/debug/vars`.
-    pub(crate) async fn raft(&self, position: usize, name: &str) -> serde_json::Value {
-        let answer = self.ask(position, "GET", "/debug/vars", "").await;
-        let vars: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
+    pub(crate) async fn raft_field(&self, index: usize, name: &str) -> serde_json::Value {
+        let response = self.ask(index, "GET", "/debug/vars", "").await;
+        let vars: serde_json::Value = serde_json::from_str(&response.body).expect("JSON");
         vars["quorate"]["raft"][name].clone()
     }
 
     /// Whether a member's series `name`, including its exact labels, is non-zero.
-    pub(crate) async fn counts(&self, position: usize, name: &str) -> bool {
-        let answer = self.ask(position, "GET", "/metrics", "").await;
-        let value = answer.body.lines().find_map(|line| line.strip_prefix(name));
+    pub(crate) async fn metric_is_nonzero(&self, index: usize, name: &str) -> bool {
+        let response = self.ask(index, "GET", "/metrics", "").await;
+        let value = response
+            .body
+            .lines()
+            .find_map(|line| line.strip_prefix(name));
         value.is_some_and(|value| value.trim() != "0")
     }
 
     /// Waits until a member's log contains `expected_text` after the byte offset `since`.
-    pub(crate) async fn logs(&self, position: usize, since: usize, expected_text: &str) {
-        let says = || {
-            let log = self.log(position);
+    pub(crate) async fn wait_for_log_since(&self, index: usize, since: usize, expected_text: &str) {
+        let is_logged = || {
+            let log = self.log(index);
             async move { log[since..].contains(expected_text).then_some(()) }
         };
-        self.until(expected_text, says).await;
+        self.until(expected_text, is_logged).await;
     }
 
-    /// Waits until all running members agree on a running leader, and returns its number.
+    /// Waits until all running members agree on a running leader, and returns its index.
     pub(crate) async fn leader(&self) -> usize {
         self.until("a leader", || self.known_leader()).await
     }
@@ -278,7 +282,7 @@ impl Cluster {
         F: Future<Output = Option<T>>,
     {
         let fail = |error: TimedOut| {
-            let logs = (0..self.members.len()).map(|position| self.log(position));
+            let logs = (0..self.members.len()).map(|index| self.log(index));
             panic!("{error}\n{}", logs.collect::<String>())
         };
         let result = Wait::up_to(TIMEOUT).until(description, probe).await;
@@ -286,21 +290,21 @@ impl Cluster {
     }
 
     async fn known_leader(&self) -> Option<usize> {
-        let (mut known, mut leads) = (BTreeSet::new(), None);
-        for (position, member) in self.members.iter().enumerate() {
+        let (mut reported_leaders, mut leader_index) = (BTreeSet::new(), None);
+        for (index, member) in self.members.iter().enumerate() {
             if member.process.is_none() {
                 continue;
             }
-            let mut client = self.client(position).await;
-            let answer = client.try_ask("GET", "/v2/stats/self").await?;
-            let this: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
-            let leader = this["leaderInfo"]["leader"].as_str().unwrap_or_default();
-            known.insert(leader.to_owned());
-            if !leader.is_empty() && this["id"] == *leader {
-                leads = Some(position);
+            let mut client = self.client(index).await;
+            let response = client.try_ask("GET", "/v2/stats/self").await?;
+            let stats: serde_json::Value = serde_json::from_str(&response.body).expect("JSON");
+            let leader = stats["leaderInfo"]["leader"].as_str().unwrap_or_default();
+            reported_leaders.insert(leader.to_owned());
+            if !leader.is_empty() && stats["id"] == *leader {
+                leader_index = Some(index);
             }
         }
-        leads.filter(|_| known.len() == 1)
+        leader_index.filter(|_| reported_leaders.len() == 1)
     }
 }
 
@@ -308,33 +312,34 @@ pub(crate) fn free_port() -> SocketAddr {
     quorate_harness::free_address().expect("a free port")
 }
 
-/// Waits until a local read on a member returns `value`, and returns that read's age.
-pub(crate) async fn has(cluster: &Cluster, position: usize, value: &str) -> u64 {
+/// Waits until a local read of the key `/k` on a member returns `value`. Returns the staleness that
+/// the member reports for that read, in milliseconds.
+pub(crate) async fn wait_for_value(cluster: &Cluster, index: usize, value: &str) -> u64 {
     let expected = format!("\"value\":\"{value}\"");
     let probe = || async {
         let target = "/v2/keys/k?quorum=false";
-        let answer = cluster.ask(position, "GET", target, "").await;
-        let age = answer.age()?;
-        answer.body.contains(&expected).then_some(age)
+        let response = cluster.ask(index, "GET", target, "").await;
+        let age = response.age()?;
+        response.body.contains(&expected).then_some(age)
     };
     cluster.until(value, probe).await
 }
 
-/// Writes through the leader.
+/// Sets the key `/k` on the leader, retrying while the cluster is unavailable.
 pub(crate) async fn write(cluster: &Cluster, value: &str) {
     let probe = || async { put(cluster, cluster.leader().await, value).await };
     cluster.until(value, probe).await;
 }
 
-/// Writes through any member.
-pub(crate) async fn write_through(cluster: &Cluster, position: usize, value: &str) {
-    cluster.until(value, || put(cluster, position, value)).await;
+/// Like [`write()`], but sends the request to the given member.
+pub(crate) async fn write_via_member(cluster: &Cluster, index: usize, value: &str) {
+    cluster.until(value, || put(cluster, index, value)).await;
 }
 
-async fn put(cluster: &Cluster, position: usize, value: &str) -> Option<()> {
+async fn put(cluster: &Cluster, index: usize, value: &str) -> Option<()> {
     let form = format!("value={value}");
-    let answer = cluster.ask(position, "PUT", "/v2/keys/k", &form).await;
-    let answer = unless_unavailable(answer)?;
-    assert!(matches!(answer.status, 200 | 201), "{answer:?}");
+    let response = cluster.ask(index, "PUT", "/v2/keys/k", &form).await;
+    let response = unless_unavailable(response)?;
+    assert!(matches!(response.status, 200 | 201), "{response:?}");
     Some(())
 }

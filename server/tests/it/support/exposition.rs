@@ -22,36 +22,39 @@ struct Sample {
 impl Exposition {
     /// # Panics
     ///
-    /// A line is malformed. The message includes it.
+    /// If a line is malformed. The message includes the line.
     pub(crate) fn parse(text: &str) -> Self {
-        assert!(text.ends_with('\n'), "the last line has an end");
+        assert!(text.ends_with('\n'), "the text ends with a newline");
         let mut all = Self::default();
-        let mut helped = None;
-        let mut described = String::new();
+        let mut help_name = None;
+        let mut family_name = String::new();
         let mut seen = BTreeSet::new();
         for line in text.lines() {
             if let Some(rest) = line.strip_prefix("# HELP ") {
                 let (name, help) = rest.split_once(' ').expect(line);
                 assert!(!help.is_empty(), "{line}");
-                helped = Some(name);
+                help_name = Some(name);
             } else if let Some(rest) = line.strip_prefix("# TYPE ") {
                 let (name, kind) = rest.split_once(' ').expect(line);
-                assert_eq!(helped.take(), Some(name), "{line}");
+                assert_eq!(help_name.take(), Some(name), "{line}");
                 assert!(["counter", "gauge", "histogram"].contains(&kind), "{line}");
                 let family = Family {
                     kind: kind.to_owned(),
                     samples: Vec::new(),
                 };
-                name.clone_into(&mut described);
-                assert!(all.0.insert(described.clone(), family).is_none(), "{line}");
+                name.clone_into(&mut family_name);
+                assert!(
+                    all.0.insert(family_name.clone(), family).is_none(),
+                    "{line}"
+                );
             } else {
                 let sample = Sample::parse(line);
                 assert!(
                     seen.insert((sample.name.clone(), sample.labels.clone())),
                     "{line}"
                 );
-                let family = all.0.get_mut(&described).expect(line);
-                assert!(family.may_have(&described, &sample), "{line}");
+                let family = all.0.get_mut(&family_name).expect(line);
+                assert!(family.accepts(&family_name, &sample), "{line}");
                 family.samples.push(sample);
             }
         }
@@ -95,7 +98,7 @@ impl Exposition {
 }
 
 impl Family {
-    fn may_have(&self, name: &str, sample: &Sample) -> bool {
+    fn accepts(&self, name: &str, sample: &Sample) -> bool {
         let suffix = sample.name.strip_prefix(name);
         match self.kind.as_str() {
             "histogram" => matches!(suffix, Some("_bucket" | "_sum" | "_count")),
@@ -116,8 +119,8 @@ impl Family {
         }
         assert_eq!(series.is_empty(), self.kind != "histogram", "{name}");
         for (labels, buckets) in series {
-            let rise = buckets.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1);
-            assert!(rise, "{name} {labels:?}: {buckets:?}");
+            let is_cumulative = buckets.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1);
+            assert!(is_cumulative, "{name} {labels:?}: {buckets:?}");
             let count = format!("{name}_count");
             let mut samples = self.samples.iter();
             let count = samples.find(|sample| sample.name == count && sample.labels == labels);

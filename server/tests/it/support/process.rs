@@ -1,4 +1,4 @@
-//! A server process, and checks of its refusal to start.
+//! Runs a single server as a process, or checks the error with which it fails to start.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::SocketAddr;
@@ -19,11 +19,11 @@ pub(crate) struct Process {
 impl Process {
     /// Starts the server and waits until it serves.
     pub(crate) fn start(data_dir: &Path, flags: &[&str]) -> Self {
-        Self::start_with_flags(data_dir, flags).0
+        Self::start_capturing_log(data_dir, flags).0
     }
 
     /// Like `start`, and also returns the startup log.
-    pub(crate) fn start_with_flags(data_dir: &Path, flags: &[&str]) -> (Self, String) {
+    pub(crate) fn start_capturing_log(data_dir: &Path, flags: &[&str]) -> (Self, String) {
         let mut command = command(data_dir, flags);
         let mut child = spawn(command.arg("--log-format=json").stderr(Stdio::piped()));
         let mut log = BufReader::new(child.stderr.take().expect("its log"));
@@ -32,7 +32,7 @@ impl Process {
             stderr.push_str(&line);
             line.clear();
             let read = log.read_line(&mut line).expect("a log");
-            assert!(read > 0, "it ended: {stderr}");
+            assert!(read > 0, "the server exited during startup: {stderr}");
             if let Some((_, rest)) = line.split_once("\"address\":\"") {
                 let (address, _) = rest.split_once('"').expect("an address");
                 break address.parse().expect("an address");
@@ -50,14 +50,14 @@ impl Process {
         self.child.signal(signal).expect("a running process");
     }
 
-    /// The most resident memory that the process has had.
+    /// The peak resident memory of the process.
     #[cfg(target_os = "linux")]
     pub(crate) fn peak_bytes(&self) -> u64 {
         quorate_harness::memory(self.child.id(), "VmHWM:").expect("a running process")
     }
 
     /// Waits for a log line that contains `expected_text`, and returns it.
-    pub(crate) fn says(&mut self, expected_text: &str) -> String {
+    pub(crate) fn wait_for_log(&mut self, expected_text: &str) -> String {
         loop {
             let mut line = String::new();
             let read = self.log.read_line(&mut line).expect("a log");
@@ -72,7 +72,7 @@ impl Process {
     }
 
     /// Sends a signal and waits for the exit. Returns the status and the rest of the log.
-    pub(crate) fn end(mut self, signal: Signal) -> (Option<i32>, String) {
+    pub(crate) fn signal_and_wait(mut self, signal: Signal) -> (Option<i32>, String) {
         self.signal(signal);
         let mut rest = String::new();
         self.log.read_to_string(&mut rest).expect("its log");
@@ -98,7 +98,7 @@ pub(crate) fn command(data_dir: &Path, flags: &[&str]) -> Command {
 }
 
 /// Checks that startup fails with status 1, and returns the last line of its output.
-fn refused(data_dir: &Path, flags: &[&str]) -> String {
+fn startup_error(data_dir: &Path, flags: &[&str]) -> String {
     let output = command(data_dir, flags).output().expect("the program runs");
     let stderr = String::from_utf8(output.stderr).expect("UTF-8");
     assert_eq!(output.status.code(), Some(1), "{stderr}");
@@ -109,7 +109,7 @@ fn refused(data_dir: &Path, flags: &[&str]) -> String {
 
 #[track_caller]
 pub(crate) fn check_refused(data_dir: &Path, flags: &[&str], expected: &[&str]) {
-    let stderr = refused(data_dir, flags);
+    let stderr = startup_error(data_dir, flags);
     for expected_text in expected {
         assert!(
             stderr.contains(expected_text),

@@ -27,9 +27,9 @@ pub(crate) async fn eventually_within(
     result.unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// `None` for the v2 or JSON responses with which a member reports that it has no leader, lags
-/// behind or is stopping. A busy machine can cause these at any time, and the manual tells clients
-/// to retry them. The caller must check any other response.
+/// Returns `None` if a v2 or JSON response reports that the member has no leader, lags behind or is
+/// stopping. A busy machine can cause these errors at any time, and the manual tells clients to
+/// retry them. The caller must check any other response.
 pub(crate) fn unless_unavailable(response: Response) -> Option<Response> {
     const CAUSES: [&str; 6] = [
         "request timed out",
@@ -46,7 +46,7 @@ pub(crate) fn unless_unavailable(response: Response) -> Option<Response> {
     (!is_unavailable).then_some(response)
 }
 
-/// The same for gRPC, where any other error is a failure of the test.
+/// Like [`unless_unavailable`], for gRPC. Any other error fails the test.
 #[track_caller]
 pub(crate) fn ok_unless_unavailable<T>(result: Result<T, Status>) -> Option<T> {
     if let Err(status) = &result {

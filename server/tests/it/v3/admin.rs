@@ -1,4 +1,4 @@
-//! The Cluster and Maintenance services, and a comparison of the administrative calls with etcd.
+//! Tests of the Cluster and Maintenance services, including a comparison with etcd's responses.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -51,7 +51,7 @@ async fn responses_match_those_recorded_from_etcd() {
 async fn a_learner_joins_without_v2_is_promoted_and_takes_over() {
     let mut cluster = Cluster::new(1, &["--election-timeout=1500", "--enable-v2=false"]);
     cluster.run(0);
-    cluster.serves(0).await;
+    cluster.wait_until_serving(0).await;
     cluster.allocate();
     let [old, new] = [0, 1].map(|n| Session::anonymous(cluster.addresses()[n]));
     old.ok("kv/put", r#"{"key":"<a>"}"#).await;
@@ -73,7 +73,7 @@ async fn a_learner_joins_without_v2_is_promoted_and_takes_over() {
 
     cluster.set_joining(1);
     cluster.run(1);
-    cluster.serves(1).await;
+    cluster.wait_until_serving(1).await;
     new.ok("kv/put", r#"{"key":"<b>"}"#).await;
     assert_eq!(new.ok("maintenance/status", "{}").await["isLearner"], true);
     let hash = async |member: &Session, revision: i64| {
@@ -112,7 +112,7 @@ async fn a_learner_joins_without_v2_is_promoted_and_takes_over() {
         "clientURLs": [format!("http://{}", new.address)],
     }]);
     assert_eq!(remaining["members"], expected);
-    assert_eq!(cluster.ended(0).await, Some(0));
+    assert_eq!(cluster.wait_for_exit(0).await, Some(0));
 }
 
 #[tokio::test]

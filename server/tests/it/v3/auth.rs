@@ -1,4 +1,4 @@
-//! Tokens, certificates, guests, and roles that both APIs edit.
+//! Tests of v3 authentication: tokens, certificates, guests, and roles that both APIs edit.
 
 use std::fs;
 use std::time::Duration;
@@ -27,7 +27,7 @@ async fn a_token_works_on_every_member_and_after_restarts_until_auth_is_disabled
     let user = root.login("user").await;
     cluster.stop(2).await;
     cluster.run(2);
-    cluster.serves(2).await;
+    cluster.wait_until_serving(2).await;
     cluster.leader().await;
     for address in cluster.addresses() {
         let user = Session {
@@ -135,7 +135,7 @@ async fn guests_exist_only_in_v2_and_only_if_v2_enabled_authentication() {
         .await;
     for _ in 0..2 {
         guest.v2_ok("PUT", "auth/enable", "").await;
-        cluster.says(0, "v2 guests can access keys").await;
+        cluster.wait_for_log(0, "v2 guests can access keys").await;
         guest.v2_ok("GET", "keys/a", "").await;
         guest.fails("kv/range", KEY, "user name is empty").await;
         let root = guest.login("root").await;

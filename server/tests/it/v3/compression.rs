@@ -1,4 +1,4 @@
-//! gRPC with gzip.
+//! Tests of gzip compression in gRPC.
 
 use std::io::{Read as _, Write as _};
 

@@ -1,4 +1,5 @@
-//! One user's unread watches and large reads do not take what other users need.
+//! Tests that one user's unread watches and large reads do not starve other users of memory or of
+//! read slots.
 
 use std::fmt::Debug;
 use std::iter::repeat_n;
@@ -26,7 +27,7 @@ async fn metric_reaches(member: &Cluster, name: &str, least: usize) -> usize {
     member.until(name, probe).await
 }
 
-async fn used_reaches(member: &Cluster, least: usize) -> usize {
+async fn used_memory_reaches(member: &Cluster, least: usize) -> usize {
     metric_reaches(member, "quorate_client_memory_used_bytes", least).await
 }
 
@@ -61,11 +62,12 @@ async fn events_that_wait_for_a_v3_stream_count_until_they_are_read() {
     let member = Cluster::start(1, &[BUDGET]).await;
     let mut watches = watch_all(&member, keys(0..32)).await;
     put_large(&member, keys(0..32)).await;
-    used_reaches(&member, 20 * VALUE_BYTES).await;
+    used_memory_reaches(&member, 20 * VALUE_BYTES).await;
     for _ in 0..32 {
         assert_eq!(watches.next().await.expect("an event").events.len(), 1);
     }
-    let is_released = || async { (used_reaches(&member, 0).await < VALUE_BYTES).then_some(()) };
+    let is_released =
+        || async { (used_memory_reaches(&member, 0).await < VALUE_BYTES).then_some(()) };
     member.until("memory is released", is_released).await;
 }
 
@@ -90,9 +92,9 @@ async fn an_event_that_many_watches_wait_for_counts_once() {
     let member = Cluster::start(1, &[BUDGET]).await;
     let mut watches = watch_all(&member, repeat_n("/k0".to_owned(), 100)).await;
     put_large(&member, keys(0..1)).await;
-    used_reaches(&member, VALUE_BYTES).await;
+    used_memory_reaches(&member, VALUE_BYTES).await;
     for _ in 0..100 {
-        assert!(used_reaches(&member, 0).await < 16 * VALUE_BYTES);
+        assert!(used_memory_reaches(&member, 0).await < 16 * VALUE_BYTES);
         assert_eq!(watches.next().await.expect("an event").events.len(), 1);
     }
 }
@@ -109,16 +111,16 @@ async fn events_that_wait_for_v2_watchers_count() {
             unread.push(client);
         }
         put_large(&member, keys(0..12)).await;
-        used_reaches(&member, 10 * VALUE_BYTES).await;
+        used_memory_reaches(&member, 10 * VALUE_BYTES).await;
     }
 }
 
 #[tokio::test]
 async fn large_reads_do_not_wait_behind_another_users() {
-    // The request duration is then over a minute, so none of the long reads ends in this test.
+    // The request timeout is then over a minute, so none of the long reads ends in this test.
     let mut member = Cluster::new(1, &["--election-timeout=30000"]);
     member.run(0);
-    member.serves(0).await;
+    member.wait_until_serving(0).await;
     let guest = Session::anonymous(member.addresses()[0]);
     let client = connect(guest.address);
     for batch in 0..50 {
@@ -153,7 +155,7 @@ async fn large_reads_do_not_wait_behind_another_users() {
         let (greedy, long) = (greedy.clone(), long.clone());
         reads.spawn(async move { greedy.txn(long).await.map(drop) });
     }
-    // The user's own range shows when its reads have taken every slot.
+    // Once the greedy user's reads have taken every slot, its next range request has to wait.
     loop {
         let range = greedy.range(range_request("a", "b"));
         let Ok(result) = timeout(Duration::from_secs(2), range).await else {

@@ -1,4 +1,4 @@
-//! The effects of the v3 flags.
+//! Tests of the server flags that affect v3.
 
 use super::*;
 use crate::support::authority::Authority;
@@ -102,7 +102,7 @@ async fn a_short_history_is_reported() {
     for _ in 0..200 {
         put(&client, "a", &"x".repeat(4000)).await;
     }
-    cluster.says(0, "raise --history-bytes").await;
+    cluster.wait_for_log(0, "raise --history-bytes").await;
 }
 
 #[tokio::test]

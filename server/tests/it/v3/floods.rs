@@ -1,4 +1,5 @@
-//! Clients without a login that fill a member's memory or its connection limit.
+//! Tests that unauthenticated clients cannot lock others out by filling a member's memory or its
+//! connection limit.
 
 use std::net::Ipv4Addr;
 
@@ -111,8 +112,8 @@ fn websocket_frame(length: u64, sent: usize) -> Vec<u8> {
     .concat()
 }
 
-/// Sends `bytes` on `count` connections, which is more than the budget holds. Root comes from the
-/// same address, and has one connection from before.
+/// Sends `bytes` on `count` connections, which exceeds the memory budget. Root must still be served
+/// from the same address, both on an existing connection and on new ones.
 async fn check_flood(count: usize, bytes: &[u8]) {
     let scratch = Scratch::new();
     let server = start(&scratch, "--max-connections=4000");
@@ -192,7 +193,7 @@ async fn root_logs_in_despite_grpc_logins_without_a_body() {
 }
 
 #[tokio::test]
-async fn a_flood_spares_other_addresses_and_the_watchers_at_its_own() {
+async fn a_flood_evicts_neither_other_addresses_nor_watchers() {
     let scratch = Scratch::new();
     let server = start(&scratch, "--max-connections=4000");
     let mut other = send_from(2, server.address, b"GET /version HT").await;

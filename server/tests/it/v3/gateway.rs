@@ -1,4 +1,4 @@
-//! The JSON gateway, directly and through a proxy.
+//! Tests of the JSON gateway, directly and through a proxy.
 
 use serde_json::json;
 
@@ -13,7 +13,7 @@ async fn next_line(client: &mut Client) -> Value {
 }
 
 #[tokio::test]
-async fn input_is_lenient_and_output_is_etcds() {
+async fn input_is_parsed_leniently_and_output_matches_etcd() {
     let server = TestServer::start(&[]).await;
     let request = json!({
         "compare": [{"key": b64("a"), "target": 2, "modRevision": "5", "value": null}],

@@ -1,4 +1,4 @@
-//! The KV and Lease services over gRPC.
+//! Tests of the KV and Lease services over gRPC.
 
 use futures_util::{TryStreamExt as _, stream};
 

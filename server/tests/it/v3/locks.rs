@@ -1,4 +1,4 @@
-//! The Lock and Election services under contention.
+//! Tests of the Lock and Election services under contention.
 
 use serde_json::json;
 
@@ -32,24 +32,24 @@ impl Queue {
                     .send(path, json!({"name": "<q>", "lease": lease}))
                     .await,
             );
-            queue.reaches(lease).await;
+            queue.wait_for_length(lease).await;
         }
         (queue, calls.try_into().expect("N calls"))
     }
 
-    async fn reaches(&self, length: usize) {
+    async fn wait_for_length(&self, length: usize) {
         let check =
             || async { (self.session.dump().await.as_array()?.len() == length).then_some(()) };
         self.cluster.until("the queue's length", check).await;
     }
 }
 
-async fn returns(call: &mut Client, text: &str) {
+async fn expect_response(call: &mut Client, text: &str) {
     let body = call.answer(true).await.body;
     assert!(body.contains(text), "{text} is not in {body}");
 }
 
-async fn observes(stream: &mut Client, text: &str) {
+async fn expect_message(stream: &mut Client, text: &str) {
     let message = stream.piece().await.expect("a message");
     assert!(message.contains(&b64(text)), "{text} is not in {message}");
 }
@@ -58,17 +58,17 @@ async fn observes(stream: &mut Client, text: &str) {
 async fn a_lock_passes_in_order_and_skips_waiters_that_left() {
     let (mut queue, [mut holder, canceled, mut expired, mut next, mut last]) =
         Queue::start("lock/lock").await;
-    returns(&mut holder, &b64("q/1")).await;
+    expect_response(&mut holder, &b64("q/1")).await;
     drop(canceled);
     queue.session.ok("lease/revoke", r#"{"ID":3}"#).await;
-    returns(&mut expired, "session is expired").await;
-    queue.reaches(3).await;
+    expect_response(&mut expired, "session is expired").await;
+    queue.wait_for_length(3).await;
     assert!(next.is_quiet().await);
 
     queue.session.ok("lock/unlock", r#"{"key":"<q/1>"}"#).await;
-    returns(&mut next, &b64("q/4")).await;
+    expect_response(&mut next, &b64("q/4")).await;
     queue.cluster.stop(0).await;
-    returns(&mut last, "server stopped").await;
+    expect_response(&mut last, "server stopped").await;
 }
 
 #[tokio::test]
@@ -77,7 +77,7 @@ async fn an_observer_sees_only_leaders_and_their_proclamations() {
     let session = &queue.session;
     let mut observer = session.send("election/observe", r#"{"name":"<q>"}"#).await;
     observer.head().await;
-    observes(&mut observer, "q/1").await;
+    expect_message(&mut observer, "q/1").await;
 
     let leader = json!({"key": "<q/1>", "rev": 2, "lease": 1});
     session.ok("kv/put", r#"{"key":"<q/2>","lease":2}"#).await;
@@ -93,15 +93,15 @@ async fn an_observer_sees_only_leaders_and_their_proclamations() {
         .ok("election/resign", json!({"leader": leader}))
         .await;
     for expected in ["one", "two", "q/2"] {
-        observes(&mut observer, expected).await;
+        expect_message(&mut observer, expected).await;
     }
-    returns(&mut second, &b64("q/2")).await;
+    expect_response(&mut second, &b64("q/2")).await;
 
     session.ok("lease/revoke", r#"{"ID":2}"#).await;
     let third = session
         .ok("election/campaign", r#"{"name":"<q>","value":"<three>"}"#)
         .await;
-    observes(&mut observer, "three").await;
+    expect_message(&mut observer, "three").await;
     let lease = session
         .ok("lease/timetolive", json!({"ID": third["leader"]["lease"]}))
         .await;

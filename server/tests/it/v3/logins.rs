@@ -1,4 +1,4 @@
-//! The lifetime of tokens, and what a client may see without being a user.
+//! Tests of token lifetimes, and of what a client may see without being a user.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -165,10 +165,10 @@ async fn without_v2_the_member_list_needs_a_login() {
 }
 
 /// Starts the members that are down, and waits for a write.
-async fn revive(cluster: &mut Cluster, members: &[usize], root: &Session) {
+async fn start_and_write(cluster: &mut Cluster, members: &[usize], root: &Session) {
     for &member in members {
         cluster.run(member);
-        cluster.serves(member).await;
+        cluster.wait_until_serving(member).await;
     }
     let write = || async {
         let put = r#"{"key":"</secret>","value":"<1>"}"#;
@@ -179,11 +179,11 @@ async fn revive(cluster: &mut Cluster, members: &[usize], root: &Session) {
 }
 
 /// Leaves member 0 alone, with everything since its last checkpoint unapplied.
-async fn crash(cluster: &mut Cluster) {
+async fn crash_without_quorum(cluster: &mut Cluster) {
     cluster.kill(1);
     cluster.kill(0);
     cluster.run(0);
-    cluster.serves(0).await;
+    cluster.wait_until_serving(0).await;
 }
 
 #[tokio::test]
@@ -204,24 +204,24 @@ async fn a_crash_without_a_quorum_undoes_neither_authentication_nor_a_revocation
     };
     let mut cluster = Cluster::start(2, &[]).await;
     let anonymous = Session::anonymous(cluster.addresses()[0]);
-    revive(&mut cluster, &[], &anonymous).await;
+    start_and_write(&mut cluster, &[], &anonymous).await;
     // Stopping writes a checkpoint.
     cluster.stop(0).await;
-    revive(&mut cluster, &[0], &anonymous).await;
+    start_and_write(&mut cluster, &[0], &anonymous).await;
     let root = anonymous.enable_auth().await;
-    crash(&mut cluster).await;
+    crash_without_quorum(&mut cluster).await;
     assert_refused(&anonymous, "user name is empty").await;
     assert_eq!(root.ok("kv/range", READ).await["count"], "1");
 
-    revive(&mut cluster, &[1], &root).await;
+    start_and_write(&mut cluster, &[1], &root).await;
     root.add_user("app", &[["READ", "/secret", ""]]).await;
     let app = root.login("app").await;
     app.ok("kv/range", READ).await;
     cluster.stop(0).await;
-    revive(&mut cluster, &[0], &root).await;
+    start_and_write(&mut cluster, &[0], &root).await;
     let revocation = json!({"name": "app", "role": "app"});
     root.ok("auth/user/revoke", revocation).await;
-    crash(&mut cluster).await;
+    crash_without_quorum(&mut cluster).await;
     assert_refused(&app, "permission denied").await;
     root.ok("kv/range", READ).await;
 }

@@ -1,4 +1,5 @@
-//! Greedy clients: the memory budget, large requests and responses, and concurrent changes.
+//! Tests of the client memory budget (`--client-memory-bytes`), of large requests and responses,
+//! and of many concurrent changes.
 
 use std::iter::{once, repeat_n};
 
@@ -351,8 +352,8 @@ async fn abandoned_reads_release_their_slots() {
     // Each would sort the keys 64,000 times, which takes far longer than a request may wait.
     let reads = txn_request(repeat_n(op(Request::RequestRange(sorted.clone())), 40));
     let endless = nest(nest(reads, 40), 40);
-    let hurried = client.with_metadata("grpc-timeout", "4S").unwrap();
-    let results = stream::iter(0..8).map(|_| hurried.txn(endless.clone()));
+    let with_timeout = client.with_metadata("grpc-timeout", "4S").unwrap();
+    let results = stream::iter(0..8).map(|_| with_timeout.txn(endless.clone()));
     assert!(
         results
             .buffer_unordered(8)

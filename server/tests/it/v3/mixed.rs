@@ -1,4 +1,4 @@
-//! v2 and v3 clients on the same keys, connected to different members.
+//! Tests of v2 and v3 clients on the same keys, connected to different members.
 
 use quorate::proto::compare::{CompareTarget, TargetUnion};
 

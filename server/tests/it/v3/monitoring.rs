@@ -1,4 +1,4 @@
-//! The probes, metrics and log lines that etcd's monitoring and installers rely on.
+//! Tests of the probes, metrics and log lines that etcd's monitoring and installers rely on.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,9 @@ async fn liveness_probes_pass_without_a_majority_and_after_a_restart() {
             let response = cluster.ask(0, "GET", "/readyz/leader", "").await;
             response.body.contains("no leader").then_some(())
         };
-        cluster.until("the leader is missed", is_leaderless).await;
+        cluster
+            .until("the member reports no leader", is_leaderless)
+            .await;
         for (probe, status) in [
             ("/health?exclude=NOSPACE&serializable=true", 200),
             ("/health?serializable=false", 503),
@@ -195,9 +197,11 @@ fn files(directory: &Path) -> BTreeSet<PathBuf> {
 async fn a_removed_member_logs_etcds_phrases_and_creates_no_files() {
     let mut cluster = Cluster::start(3, &[]).await;
     put(&connect(cluster.addresses()[2]), "a", "1").await;
-    cluster.says(2, "ready to serve client requests").await;
+    cluster
+        .wait_for_log(2, "ready to serve client requests")
+        .await;
     let connected = "established TCP streaming connection with remote peer";
-    cluster.says(2, connected).await;
+    cluster.wait_for_log(2, connected).await;
     let (_, status) = post(cluster.addresses()[2], "maintenance/status", &[], json!({})).await;
     let request = json!({"ID": status["header"]["member_id"]});
     let before = files(cluster.data_dir(2));
@@ -209,13 +213,13 @@ async fn a_removed_member_logs_etcds_phrases_and_creates_no_files() {
         (status != 503).then_some(())
     };
     cluster.until("the member is removed", remove).await;
-    assert_eq!(cluster.ended(2).await, Some(0));
+    assert_eq!(cluster.wait_for_exit(2).await, Some(0));
     let after = files(cluster.data_dir(2));
     assert_eq!(&after - &before, BTreeSet::new());
 
     let removed = "the member has been permanently removed from the cluster";
     assert_eq!(cluster.log(2).matches(removed).count(), 1);
     cluster.run(2);
-    assert_eq!(cluster.ended(2).await, Some(0));
+    assert_eq!(cluster.wait_for_exit(2).await, Some(0));
     assert_eq!(cluster.log(2).matches(removed).count(), 2);
 }

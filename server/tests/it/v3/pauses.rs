@@ -1,4 +1,5 @@
-//! Bursts of HTTP/2 frames, as they collect in a socket while the member is paused.
+//! Tests that a connection survives a burst of HTTP/2 frames, such as accumulates in a socket while
+//! the member is paused.
 
 use prost::Message;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};

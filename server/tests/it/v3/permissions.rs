@@ -1,4 +1,4 @@
-//! Neither API bypasses permissions: runs `testdata/v3/permissions.txt` as every user.
+//! Tests that neither API bypasses permissions. Runs `testdata/v3/permissions.txt` as every user.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Security events in the log, and the audit log.
+//! Tests of the security events in the server's log, and of the audit log.
 
 use std::path::Path;
 
@@ -14,6 +14,7 @@ const VALUE: &str = "confidential";
 
 const EXPORTS: [&str; 2] = ["/admin/log", "/admin/history?key=L2E%3D"];
 
+/// Parses JSON log lines, after checking that they contain no secret.
 fn parse(text: &str) -> Vec<Value> {
     for secret in [VALUE, &b64(VALUE), "secret", "$2b$", "argon2"] {
         assert!(!text.contains(secret), "{secret} in {text}");
@@ -86,7 +87,7 @@ async fn security_and_administrative_events_of_all_apis_are_logged() {
     // Nothing checks this token any more.
     alice.ok("auth/role/add", json!({"name": "late"})).await;
 
-    let log = server.end(Signal::TERM).1;
+    let log = server.signal_and_wait(Signal::TERM).1;
     assert!(!log.contains(&root.token));
     let lines = parse(&log);
     for expected in [
@@ -142,7 +143,7 @@ async fn a_flood_of_denials_neither_fills_the_log_nor_hides_changes_nor_forges_l
     assert!(metrics.contains("\nquorate_denied_requests_total 100\n"));
     assert!(metrics.contains("\nquorate_failed_logins_total 1\n"));
 
-    let log = server.end(Signal::TERM).1;
+    let log = server.signal_and_wait(Signal::TERM).1;
     assert!(log.lines().all(|line| line.len() < 4096));
     for text in [log, std::fs::read_to_string(path).unwrap()] {
         let lines = parse(&text);
@@ -188,7 +189,7 @@ async fn the_audit_log_records_writes_without_values() {
     let has_left = async { while root.ok("kv/range", queue).await["count"] != "1" {} };
     timeout(TIMEOUT, has_left).await.unwrap();
 
-    server.end(Signal::TERM);
+    server.signal_and_wait(Signal::TERM);
     let text = std::fs::read_to_string(path).unwrap();
     assert!(!text.contains("/read"), "{text}");
     let lines = parse(&text);
@@ -225,7 +226,7 @@ fn records(path: &Path, action: &str) -> Vec<Value> {
         .collect()
 }
 
-/// A byte that takes five in a record.
+/// A put whose key consists of bytes that each take five bytes in an audit record.
 fn unprintable_put(key_bytes: usize) -> pb::PutRequest {
     pb::PutRequest {
         key: vec![0xff; key_bytes].into(),
@@ -252,7 +253,7 @@ async fn every_download_of_the_log_is_audited() {
         let mut client = Client::connect(server.address).await;
         assert_eq!(client.open_with(&target, &[]).await.status, 200);
     }
-    let log = server.end(Signal::TERM).1;
+    let log = server.signal_and_wait(Signal::TERM).1;
     assert!((1..5).contains(&log.matches("data downloaded").count()));
     let downloads = records(&path, "GET /admin/%6cog");
     assert_eq!(downloads.len(), 30);
@@ -271,7 +272,7 @@ async fn refused_anonymous_requests_cost_little_disk_space_and_memory() {
         success: vec![put_operation(1)],
         failure: vec![pb::RequestOp::default(); 700_000],
     };
-    // With authentication on, a stranger's request of this size is refused unread.
+    // With authentication on, an anonymous request of this size is refused before it is read.
     client.txn(txn).await.expect_err("beyond the budget");
     let guest = Session::anonymous(server.address);
     guest.enable_auth().await;
@@ -292,7 +293,7 @@ async fn refused_anonymous_requests_cost_little_disk_space_and_memory() {
     let peak = server.peak_bytes();
     assert!(peak < 200 << 20, "{peak} bytes of memory");
 
-    server.end(Signal::TERM);
+    server.signal_and_wait(Signal::TERM);
     let text = std::fs::read_to_string(&path).unwrap();
     assert!(text.lines().all(|line| line.len() < 2048));
     assert!(text.len() as u64 - before < 200_000, "{}", text.len());
@@ -315,7 +316,7 @@ async fn a_write_of_any_size_is_audited_with_all_its_keys() {
     };
     client.txn(txn).await.expect("a transaction");
     put(&client, "/next", "").await;
-    server.end(Signal::TERM);
+    server.signal_and_wait(Signal::TERM);
     assert!(std::fs::metadata(&path).unwrap().len() > 16 << 20);
     let record = &records(&path, "etcdserverpb.KV/Txn")[0];
     let last = &record["request"]["success"][1799]["request_put"]["key"];
@@ -353,7 +354,7 @@ async fn writes_are_refused_rather_than_applied_without_a_record() {
 
     std::fs::rename(&away, &directory).unwrap();
     put(&client, "/after", "").await;
-    server.end(Signal::TERM);
+    server.signal_and_wait(Signal::TERM);
     let puts = records(&path, "etcdserverpb.KV/Put");
     let recorded = puts.iter().filter(|it| it["outcome"] == "ok");
     assert_eq!(recorded.count(), applied + 1);

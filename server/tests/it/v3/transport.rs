@@ -1,4 +1,4 @@
-//! Behavior common to all gRPC methods: health, deadlines, leader loss, shutdown and slow clients.
+//! Tests of what all gRPC methods share: health, deadlines, leader loss, shutdown and slow clients.
 
 use std::convert::Infallible;
 
@@ -64,8 +64,8 @@ async fn without_a_leader_only_streams_that_require_one_end() {
         ..range_request("a", "")
     };
     assert_eq!(client.range(local).await.unwrap().count, 1);
-    let hurried = client.with_metadata("grpc-timeout", "20m").unwrap();
-    let (_requests, mut responses) = hurried.watch().await.unwrap();
+    let with_timeout = client.with_metadata("grpc-timeout", "20m").unwrap();
+    let (_requests, mut responses) = with_timeout.watch().await.unwrap();
     assert_eq!(
         responses.message().await.unwrap_err().code(),
         Code::DeadlineExceeded

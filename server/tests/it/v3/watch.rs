@@ -1,4 +1,4 @@
-//! The Watch service over gRPC.
+//! Tests of the Watch service over gRPC.
 
 use RequestUnion::{CancelRequest, CreateRequest, ProgressRequest};
 

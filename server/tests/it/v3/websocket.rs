@@ -1,4 +1,4 @@
-//! The JSON gateway over WebSockets.
+//! Tests of the JSON gateway over WebSockets.
 
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};

@@ -1,4 +1,5 @@
-//! Damaged objects, gaps and points that do not exist: each is named, and none is restored.
+//! Tests that a restore from a continuous backup reports corrupt objects, gaps in the log and
+//! nonexistent restore points, and restores nothing in those cases.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +13,7 @@ fn name(path: &Path) -> &str {
     path.file_name().and_then(|it| it.to_str()).expect("a name")
 }
 
-/// A field of an object's name.
+/// A field of an object's file name, which is split at `-` and `.`. Field 4 is the revision.
 pub(super) fn field(path: &Path, position: usize) -> &str {
     name(path).split(['-', '.']).nth(position).expect("a field")
 }
@@ -29,8 +30,8 @@ async fn a_damaged_object_is_named_with_the_latest_point_before_it() {
     });
     drop(runner);
     let logs = objects(&cluster, "log");
-    let holding = |revision: i64| logs.iter().find(|it| field(it, 4) == revision.to_string());
-    let [second, third] = [1, 2].map(|it| holding(revisions[it]).expect("an object"));
+    let object_with = |revision: i64| logs.iter().find(|it| field(it, 4) == revision.to_string());
+    let [second, third] = [1, 2].map(|it| object_with(revisions[it]).expect("an object"));
     let (original, other) = (fs::read(second).unwrap(), fs::read(third).unwrap());
     let mut altered = original.clone();
     altered[original.len() / 2] ^= 1;
@@ -54,9 +55,9 @@ async fn a_damaged_object_is_named_with_the_latest_point_before_it() {
     assert!(succeeds(&cluster, "backup list --from archive").contains(&latest));
     fs::write(second, original).unwrap();
 
-    // An earlier full backup and the log stand in for a damaged one.
+    // If a full backup is corrupt, an earlier one and the log are used instead.
     let runner = Runner::start(&cluster, "--to archive --full-interval=100ms");
-    runner.says("stored a full backup");
+    runner.wait_for_log("stored a full backup");
     put(&cluster.addresses(), "key", "e");
     assert_eq!(runner.stop(), Some(0));
     let fulls = objects(&cluster, "full");
@@ -134,7 +135,7 @@ fn the_first_format_stays_readable() {
     assert_eq!(at("latest").into_keys().collect::<Vec<_>>(), ["leased"]);
 }
 
-/// Version 0.1.1 wrote it from a follower whose clock was a minute behind.
+/// Version 0.1.1 wrote the fixture from a follower whose clock was a minute behind.
 #[test]
 fn an_older_backup_is_restored_by_the_times_of_its_changes() {
     let cluster = Cluster::new(1, &[]);

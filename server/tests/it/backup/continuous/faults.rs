@@ -1,5 +1,6 @@
-//! A seeded load on both APIs while members, the backup process and the store are killed. Restored
-//! servers must then show what the cluster showed. `QUORATE_SEED` selects another seed.
+//! Runs a seeded load on both APIs while members, the backup process and the destination are
+//! killed. A server restored to a revision must then serve what the cluster served at that
+//! revision. `QUORATE_SEED` selects another seed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ const RESTORES: usize = 20;
 /// Far from a multiple of 1000, so that `round_ttls` gives one result throughout a run.
 const TTL: u64 = 8900;
 
+/// What is killed.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Leader,
@@ -58,7 +60,7 @@ async fn restores_from_s3_equal_the_recorded_state() {
         put(&cluster.addresses(), &key.to_string(), value);
     }
     let flags = format!("--to {url} --full-interval=1s --retention=1ms");
-    Runner::start(&cluster, &flags).says("deleted objects");
+    Runner::start(&cluster, &flags).wait_for_log("deleted objects");
     let found = extract(&cluster, &format!("--from {url} --at latest"));
     assert!(found.into_values().eq(values));
     let missing = url.replace("backups", "no-such-bucket");
@@ -70,7 +72,7 @@ async fn run(store: &mut impl Store) {
     let mut rng = Rng::new(seed);
     let mut cluster = Cluster::start(3, SHORT_LOG).await;
     let members = cluster.addresses();
-    cluster.agreement().await;
+    cluster.wait_for_agreement().await;
     let endpoints: Vec<_> = members.iter().map(SocketAddr::to_string).collect();
     let (url, endpoints) = (store.url(), endpoints.join(","));
     let flags = format!("--to {url} --full-interval=3s --endpoints={endpoints}");
@@ -89,13 +91,13 @@ async fn run(store: &mut impl Store) {
     let mut recorded = Vec::new();
     let mut load = |rng: &mut Rng| {
         for _ in 0..2 {
-            (0..8).for_each(|_| operate(&members, rng));
+            (0..8).for_each(|_| send_random_request(&members, rng));
             let revision = put(&members, "marker", &rng.next_u64().to_string());
             recorded.push((revision, observe(&members, revision)));
         }
     };
     while !faults.is_empty() {
-        let fault = take(&mut faults, &mut rng);
+        let fault = take_random(&mut faults, &mut rng);
         let victims = match fault {
             Fault::Leader | Fault::BackupAndLeader => vec![cluster.leader().await],
             Fault::AllMembers | Fault::BackupAndAllMembers => vec![0, 1, 2],
@@ -136,7 +138,7 @@ async fn run(store: &mut impl Store) {
     assert_eq!(report["restorable"].as_array().map(Vec::len), Some(1));
     assert!(report["replayed"] == true && report["fullBackups"].as_u64() > Some(1));
     for _ in 0..RESTORES {
-        let (revision, expected) = take(&mut recorded, &mut rng);
+        let (revision, expected) = take_random(&mut recorded, &mut rng);
         let line = format!("snapshot restore --from {url} --at {revision} --data-dir restored");
         succeeds(&cluster, &line);
         let server = Process::start(&cluster.path("restored"), &[]);
@@ -163,12 +165,12 @@ fn difference(found: &Json, expected: &Json) -> Option<String> {
     inner.or_else(|| (found != expected).then(|| format!("restored {found}, recorded {expected}")))
 }
 
-fn take<T>(items: &mut Vec<T>, rng: &mut Rng) -> T {
+fn take_random<T>(items: &mut Vec<T>, rng: &mut Rng) -> T {
     items.swap_remove(usize::try_from(rng.below(items.len() as u64)).expect("an index"))
 }
 
-/// One random request. It may be refused, which the log records too.
-fn operate(members: &[SocketAddr], rng: &mut Rng) {
+/// The request may be refused, which the log records too.
+fn send_random_request(members: &[SocketAddr], rng: &mut Rng) {
     let (a, b, value) = (rng.below(3), rng.below(4), rng.next_u64());
     let v2 = |method, target: String| drop(send(members, method, &format!("/v2/keys{target}"), ""));
     let v3 = |path, request| drop(call(members, path, request));
@@ -206,7 +208,7 @@ fn operate(members: &[SocketAddr], rng: &mut Rng) {
     }
 }
 
-/// Everything that clients can read, without the times that remain. Only the keys that the
+/// Everything that clients can read, without exact remaining TTLs. Only the keys that the
 /// background load writes can have changed since `revision`, and they are read at that revision.
 fn observe(members: &[SocketAddr], revision: i64) -> Json {
     let list = |path, field: &str| {

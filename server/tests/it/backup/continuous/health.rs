@@ -1,4 +1,5 @@
-//! Whenever the backup reports health or success, the latest state can be restored.
+//! Tests that the latest state can be restored whenever a continuous backup reports health or
+//! success.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -52,22 +53,22 @@ async fn another_cluster_is_followed_only_if_most_endpoints_serve_it() {
     cluster.kill(1);
     cluster.kill(2);
     let restarted = Runner::start(&cluster, &flags);
-    restarted.says("no cluster has a majority of the endpoints");
+    restarted.wait_for_log("no cluster has a majority of the endpoints");
     assert_eq!(restarted.metric("restorable_timestamp_seconds"), 0.0);
-    runner.says("cannot store changes");
+    runner.wait_for_log("cannot store changes");
     assert_eq!(runner.metric("last_cluster_change_timestamp_seconds"), 0.0);
     assert_eq!(timelines(&cluster, "list --from archive").len(), 1);
     drop((foreign, restarted));
 
     let _foreign = start_foreign(&cluster, &members[..2]);
-    runner.says("the endpoints now belong to another cluster");
+    runner.wait_for_log("the endpoints now belong to another cluster");
     runner.catch_up();
     assert!(runner.metric("last_cluster_change_timestamp_seconds") > 0.0);
     assert_eq!(timelines(&cluster, "verify --from archive").len(), 2);
 }
 
 #[tokio::test]
-async fn a_forced_lone_member_gets_a_full_backup_and_an_import_does_not() {
+async fn force_new_cluster_causes_a_full_backup_but_an_import_does_not() {
     let mut cluster = Cluster::start(1, &[]).await;
     let members = cluster.addresses();
     let runner = Runner::start(&cluster, "--to archive");
@@ -85,7 +86,7 @@ async fn a_forced_lone_member_gets_a_full_backup_and_an_import_does_not() {
     let at = |point: &str| extract(&cluster, &format!("--from archive --at {point}"));
     assert_eq!(at("latest")["key"], "after");
     assert_eq!(at(&before.to_string())["key"], "before");
-    runner.says("as after --force-new-cluster");
+    runner.wait_for_log("as after --force-new-cluster");
 }
 
 #[tokio::test]
@@ -113,8 +114,8 @@ async fn plain_text_is_not_added_to_an_encrypted_backup() {
     Runner::start(&cluster, &format!("--to archive --recipient {key}")).catch_up();
     put(&cluster.addresses(), "key", "classified");
     let mut runner = Runner::start(&cluster, "--to archive");
-    assert_eq!(runner.ended(), Some(1));
-    runner.says("--recipient");
+    assert_eq!(runner.wait_for_exit(), Some(1));
+    runner.wait_for_log("--recipient");
     fails(
         &cluster,
         "backup full --to archive",
@@ -163,18 +164,18 @@ async fn a_stop_fails_unless_the_last_changes_are_stored() {
     let mut store = Directory::new(cluster.path("store"));
     let flags = format!("--to {} --interval=1h", store.url());
     let runner = Runner::start(&cluster, &flags);
-    runner.says("storing changes");
+    runner.wait_for_log("storing changes");
     put(&cluster.addresses(), "key", "stored");
     assert_eq!(runner.stop(), Some(0));
     let source = format!("--from {} --at latest", store.url());
     assert_eq!(extract(&cluster, &source)["key"], "stored");
 
     let mut runner = Runner::start(&cluster, &flags);
-    runner.says("storing changes");
+    runner.wait_for_log("storing changes");
     store.kill();
     put(&cluster.addresses(), "key", "unsaved");
     assert_eq!(runner.terminate(), Some(1));
-    runner.says("stopped, but");
+    runner.wait_for_log("stopped, but");
 }
 
 #[tokio::test]
@@ -244,8 +245,9 @@ async fn doctor_says_whether_a_backup_exists() {
     );
 }
 
-/// That release stored `a` and `b`, and its member then got `c`. In `forced`, it stored `b` after
-/// `--force-new-cluster`, which left it unrestorable.
+/// In each fixture, release b0e18c17 backed up the values `a` and `b`, and `c` was then written to
+/// the member. In `forced`, it backed up `b` after `--force-new-cluster`, which left the backup
+/// unrestorable.
 #[tokio::test]
 async fn backups_of_b0e18c17_are_restored_and_continued() {
     let key_file = testdata("continuous-1/test-key.txt");

@@ -1,4 +1,8 @@
-//! `backup run`, `list`, `verify` and `extract`, and `snapshot restore --from`.
+//! Tests of continuous backup: `backup run`, `list`, `verify` and `extract`, and
+//! `snapshot restore --from`.
+//!
+//! A destination holds objects of two kinds: full backups, and parts of the log. They are grouped
+//! into timelines, one for each history of a cluster.
 
 mod damage;
 mod faults;
@@ -25,7 +29,8 @@ use crate::support::cluster::{Cluster, TIMEOUT};
 use crate::support::wait::unless_unavailable;
 use crate::v3::b64;
 
-/// Makes members forget their Raft log soon, so that only the retained log can bridge an outage.
+/// Makes members trim their Raft log soon. After an outage, the backup can then resume only from
+/// the separate log that they retain for it.
 const SHORT_LOG: &[&str] = &["--checkpoint-bytes=8KiB", "--log-retention-bytes=8KiB"];
 
 /// Runs quoratectl in the cluster's scratch directory.
@@ -49,7 +54,7 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
-/// Returns standard output and standard error.
+/// Runs quoratectl, expects success, and returns standard output and standard error.
 #[track_caller]
 fn succeeds(cluster: &Cluster, line: &str) -> String {
     let output = ctl(cluster, line);
@@ -125,7 +130,7 @@ fn call(members: &[SocketAddr], path: &str, request: Json) -> Json {
     .document()
 }
 
-/// Returns the revision.
+/// Writes a key through v3, and returns the revision.
 #[track_caller]
 fn put(members: &[SocketAddr], key: &str, value: &str) -> i64 {
     let request = json!({"key": b64(key), "value": b64(value)});

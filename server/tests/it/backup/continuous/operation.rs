@@ -1,4 +1,5 @@
-//! Times, encryption, access, retention, and destinations that others write to.
+//! Tests of continuous backup in operation: restores by time, encryption, access control,
+//! retention, and destinations that several processes or clusters share.
 
 use std::fs;
 use std::io::Read as _;
@@ -30,7 +31,8 @@ async fn changes_that_are_fetched_late_keep_their_times() {
     Runner::start(&cluster, "--to archive").catch_up();
     let times = ["a", "b", "c"].map(|value| {
         put(&members, "key", value);
-        // The member dates a write in the round in which it responds, and so before the next one.
+        // The member timestamps a write in the round that sends its response, so the write above
+        // has its timestamp before this one is applied.
         put(&members, "filler", &"x".repeat(8192));
         sleep(Duration::from_millis(5));
         let time = time_text(now_ms());
@@ -113,7 +115,8 @@ async fn a_backup_needs_root_and_holds_no_secret_of_the_cluster() {
         assert_eq!(response.status, 401, "{target}");
         assert_eq!(send(&members, method, target, "").status, 401, "{target}");
     }
-    Runner::start(&cluster, "--to denied --username bob:pw").says("must have the root role");
+    Runner::start(&cluster, "--to denied --username bob:pw")
+        .wait_for_log("must have the root role");
 
     let public = succeeds(&cluster, "backup keygen key.txt");
     let public = public.lines().next().unwrap();
@@ -153,7 +156,7 @@ async fn a_backup_needs_root_and_holds_no_secret_of_the_cluster() {
         &cluster,
         "--to archive --username root:pw --full-interval=10ms",
     )
-    .says("a full");
+    .wait_for_log("a full");
     succeeds(&cluster, "backup verify --from archive");
     cluster.kill(0);
     fs::create_dir(cluster.path("tables")).unwrap();
@@ -231,7 +234,7 @@ async fn a_restored_or_rolled_back_cluster_gets_a_timeline_of_its_own() {
     cluster.run(0);
     put(&members, "key", "second");
     runner.catch_up();
-    runner.says("the cluster's log went back");
+    runner.wait_for_log("the cluster's log went back");
 
     cluster.kill(0);
     fs::remove_dir_all(&data_dir).unwrap();
@@ -245,7 +248,7 @@ async fn a_restored_or_rolled_back_cluster_gets_a_timeline_of_its_own() {
     assert_eq!(restored["kvs"][0]["value"], b64("second"));
     put(&members, "key", "third");
     runner.catch_up();
-    runner.says("holds another cluster's backup");
+    runner.wait_for_log("holds another cluster's backup");
 
     let found = timelines(&cluster, "verify --from archive");
     let found = found
@@ -293,7 +296,8 @@ async fn a_purge_erases_the_retained_log_without_leaving_a_gap() {
     };
     assert!(is_retained());
 
-    // The backup stops after it has the purge, and the member writes on before it erases its log.
+    // The backup stops once it has stored the purge entry. The member takes another write before
+    // it erases its log.
     std::thread::scope(|scope| {
         scope.spawn(|| succeeds(&cluster, "purge now --yes"));
         let has_begun = || cluster.log(0).contains("for a purge").then_some(());

@@ -1,4 +1,5 @@
-//! A full or slow destination, the memory of a restore, and the metrics listener.
+//! Tests of continuous backup with a full or slow destination, of a restore's memory usage, and of
+//! the backup's metrics listener.
 
 use std::fs;
 use std::io::{self, Read};
@@ -55,7 +56,7 @@ impl<F: FnMut()> Read for Hook<F> {
     }
 }
 
-/// The speed of the destination then cannot stall the member that sends it.
+/// This order ensures that a slow destination cannot stall the member that sends the backup.
 #[tokio::test]
 async fn a_full_backup_is_downloaded_before_its_upload_begins() {
     let (scratch, mut rng) = (Scratch::new(), Rng::new(1));
@@ -134,7 +135,7 @@ async fn metrics_on_a_wildcard_address_are_served_over_ipv6_too() {
     let (cluster, ipv4) = (Cluster::start(1, &[]).await, free_port());
     let flags = format!("--to archive --listen-metrics=0.0.0.0:{}", ipv4.port());
     let runner = Runner::start(&cluster, &flags);
-    runner.says("serving metrics");
+    runner.wait_for_log("serving metrics");
     for address in [ipv4, SocketAddr::from((Ipv6Addr::LOCALHOST, ipv4.port()))] {
         let response = blocking::ask(address, "GET", "/metrics", "").expect("a listener");
         assert!(response.body.contains("quorate_backup_lag_seconds"));

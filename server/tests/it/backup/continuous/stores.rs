@@ -1,4 +1,4 @@
-//! Destinations that a test can take away and bring back.
+//! Backup destinations (a directory and an S3 server) that a test can make unavailable and restore.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
