@@ -1,4 +1,7 @@
 //! Describes why a history is not linearizable.
+//!
+//! A *partition* is a top-level key or directory, `top`, which is checked on its own. A *dead end*
+//! is the furthest point that the search for a linearization reached.
 
 use std::fmt::Write;
 
@@ -70,6 +73,8 @@ fn find_dead_end(
     }
 }
 
+/// Returns the violated property (L1 for keys, L2 for directories), and a report that lists the
+/// operations that cannot come next, followed by related ones.
 fn format_report(
     history: &History,
     prepared: &Prepared,
@@ -140,6 +145,7 @@ fn write_record(description: &mut String, record: &Record) {
     );
 }
 
+/// Describes a *gap*: a v2 index that responses show, but that no acknowledged write has.
 fn write_gap(
     description: &mut String,
     prepared: &Prepared,

@@ -1,4 +1,5 @@
-//! Client requests and responses, with invocation and return times.
+//! Records the clients' v2 requests and responses, with their invocation and return times, for the
+//! black-box linearizability checker.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +29,7 @@ pub struct Record {
     pub invoked: Time,
     /// The return time and response, or `None` if the outcome is unknown.
     pub answer: Option<(Time, ClientResponse)>,
-    /// How often members received it, counting retries and duplicates (K3).
+    /// How often members received it, counting retries and duplicates.
     pub handed_in: usize,
     /// How often a member definitively refused it.
     pub refused: usize,
@@ -181,7 +182,8 @@ impl History {
         prefix
     }
 
-    /// How often the record's command may have taken effect without a response that shows it.
+    /// How many times `command` may have taken effect, apart from the time that its response
+    /// reports.
     #[must_use]
     pub fn unacknowledged_effects(&self, record: &Record, command: &Command) -> usize {
         let accepted = record.handed_in - record.refused;

@@ -1,4 +1,8 @@
-//! Maps the paths and values of a history to small integers.
+//! Maps the paths and values of a history to small integers, so that the search for a linearization
+//! can compare them cheaply.
+//!
+//! A *partition* is a top-level key or directory with all its descendants. An *in-order key* is one
+//! that a v2 POST has created and named after its index.
 
 use std::collections::BTreeMap;
 
@@ -105,6 +109,7 @@ impl Interner {
             .bits_used
             .entry(if self.single_partition { ROOT } else { top })
             .or_insert(1);
+        // A name that starts with `?` is the placeholder for an in-order key of unknown name.
         let is_in_order_key =
             path.name().len() == IN_ORDER_NAME_LEN || path.name().starts_with(b"?");
         let bit = if is_in_order_key || *bits_used == SHARED_BIT.trailing_zeros() {

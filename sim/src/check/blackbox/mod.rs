@@ -1,27 +1,31 @@
-//! A linearizability checker (L1, L2) that relies only on the clients' [`History`] of v2
-//! requests. [`v3`] checks histories with v3 requests and watches.
+//! A linearizability checker (L1, L2) that relies only on the clients' [`History`] of v2 requests.
+//! [`v3`] checks histories with v3 requests and watches. `docs/simulation.md` defines the IDs.
 //!
 //! **Compared.** Actions, paths, values, node kinds, granted TTLs, previous nodes, children and
 //!   error causes must match exactly. v2 indexes must agree with the order of the changes. Terms
 //!   and log indexes are ignored, and so are stale reads (L6).
 //!
 //! **Partitions.** Each top-level name is checked separately, since no write spans two. A recursive
-//!   listing of the root is checked per partition, which is weaker than checking it atomically. The
-//!   `whole` profile has a single partition.
+//! listing of the root is checked per partition, which is weaker than checking it atomically. The
+//! simulator's `whole` profile uses a single partition.
 //!
 //! **Unknown outcomes.** A write without a response may take effect any time after its invocation,
-//!   or never. Without a request ID it may take effect once per accepted delivery (K3); with an ID,
-//!   once, unless the store may have evicted an opaque ID. If its value was observed, it took
-//!   effect before the first observer returned, at the observed index unless an unacknowledged
-//!   refresh may have intervened. An observed index that belongs to no acknowledged change is a
-//!   *gap*, which one such write must fill.
+//! or never.
+//!
+//! - Without a request ID, it may take effect once per accepted delivery (K3). With an ID it takes
+//!   effect at most once, unless the ID is opaque (not numbered) and the store may have evicted its
+//!   response.
+//! - If a response shows its value, it took effect before the first such response returned. It has
+//!   the index shown there, unless an unacknowledged TTL refresh may have changed that index.
+//! - An observed index that belongs to no acknowledged change is a *gap*. One write with an unknown
+//!   outcome must *fill* it, by taking effect at that index.
 //!
 //! **Expiry.** A key and its subtree may expire from `ttl` after the granting write was invoked,
-//!   less one clock step per intervening leader. Lateness is left to T2.
+//! less the clock resolution for each leader in between. Late expiry is checked elsewhere (T2).
 //!
-//! **Search.** The ledger's order is tried first, as a hint that is verified like any other order.
-//!   Each partition gets 2,000,000 steps (about 200 ms), so that the result does not depend on
-//!   machine speed. A partition that needs more counts as undecided, not as a pass.
+//! **Search.** The order of the committed log is tried first, as a hint that is verified like any
+//! other order. Each partition gets 2,000,000 steps (about 200 ms), so that the result does not
+//! depend on machine speed. A partition that needs more counts as undecided, not as a pass.
 
 mod explain;
 mod history;
@@ -41,7 +45,7 @@ use self::search::{Guide, Outcome, Search};
 use super::{Verdict, Violation};
 use crate::check::model::Change;
 
-/// A sweep fails if this many partitions per thousand are undecided.
+/// A sweep (a run of many seeds) fails if this many partitions per thousand are undecided.
 const UNDECIDED_PER_MILLE_MAX: u64 = 1;
 
 /// The share of undecided partitions is not checked below this many partitions.

@@ -1,4 +1,12 @@
-//! Prepares a history for the search, and narrows down when unacknowledged writes took effect.
+//! Converts a client history into the operations that the search for a linearization orders.
+//!
+//! A write without a response may have taken effect zero or more times, so it becomes one optional
+//! operation (a *copy*) for each possible effect. If another response shows its value, that
+//! operation becomes required, and its time and v2 index are narrowed down. A v2 index that
+//! responses show, but no known write has, becomes a *gap* operation, which one of the copies must
+//! fill.
+//!
+//! Operations are grouped into *partitions*, one for each top-level key or directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,8 +35,8 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// Takes the leaders from the ledger. A leader that committed nothing cannot affect cluster
-    /// time.
+    /// Takes the leaders from the ledger of committed entries. A leader that committed nothing
+    /// cannot affect expiry.
     #[must_use]
     pub fn new(grain: Duration, ledger: &Ledger) -> Self {
         let mut leaders = Vec::new();
@@ -44,8 +52,8 @@ impl Clocks {
     /// The earliest time at which a `ttl` granted at `from` may expire.
     fn earliest_expiry(&self, from: Time, ttl: Duration) -> u64 {
         let end = from + ttl;
-        let before = |time| self.leaders.partition_point(|&leader| leader <= time);
-        let leaders = 1 + before(end) - before(from);
+        let leaders_by = |time| self.leaders.partition_point(|&leader| leader <= time);
+        let leaders = 1 + leaders_by(end) - leaders_by(from);
         let error = self.grain * u32::try_from(leaders).unwrap_or(u32::MAX);
         (end - error).0.max(from.0)
     }
@@ -104,6 +112,7 @@ struct UnattributedValue {
     path: PathId,
     /// The node's modification index, if the response showed it.
     modified: Option<u64>,
+    /// When that response returned.
     at: u64,
 }
 
@@ -118,7 +127,7 @@ struct Builder<'a> {
     /// The indexes of all answered changes.
     acknowledged_indexes: BTreeSet<u64>,
     unanswered: Vec<Unanswered>,
-    /// By value: the record in `unanswered` that wrote it.
+    /// By value: the history index of the unanswered write that has this value.
     writers: BTreeMap<ValueId, usize>,
     /// The observations of each record's effects.
     unattributed_values: BTreeMap<usize, Vec<UnattributedValue>>,
@@ -127,8 +136,8 @@ struct Builder<'a> {
     in_order_groups: BTreeMap<(PathId, Option<u64>), InOrderKeys>,
     /// Keys whose last change may be an unacknowledged refresh.
     refreshed: BTreeSet<PathId>,
-    /// By partition and observed index.
-    sightings: BTreeMap<(PathId, u64), IndexSighting>,
+    /// Where responses show each v2 index, by partition and index.
+    index_observations: BTreeMap<(PathId, u64), IndexObservation>,
     /// The node that a change left at its path, if a response shows it.
     nodes_by_index: BTreeMap<(PathId, u64), NodeView>,
     /// All top-level names that are not hidden.
@@ -151,14 +160,15 @@ struct Unanswered {
     copies: usize,
 }
 
-/// Where responses show one v2 index.
-struct IndexSighting {
+/// The paths at which responses show one v2 index.
+struct IndexObservation {
     paths: BTreeSet<PathId>,
     /// When the first of these responses returned.
     first_at: u64,
 }
 
-/// Indistinguishable in-order keys of one directory.
+/// The in-order keys (those that a v2 POST creates) of one directory that have no value and the
+/// same TTL, so that the writes that created them cannot be told apart.
 #[derive(Clone, Debug)]
 struct InOrderKeys {
     /// The earliest invocation of a write that may have created one.
@@ -188,7 +198,7 @@ impl Prepared {
             unattributed_values: BTreeMap::new(),
             in_order_groups: BTreeMap::new(),
             refreshed: BTreeSet::new(),
-            sightings: BTreeMap::new(),
+            index_observations: BTreeMap::new(),
             nodes_by_index: BTreeMap::new(),
             top_level: Vec::new(),
             ops: Vec::new(),
@@ -201,7 +211,7 @@ impl Prepared {
             builder.add_unacknowledged_ops(position);
         }
         if inference == Inference::Full {
-            builder.fill_gaps();
+            builder.add_gaps();
         }
         builder.top_level = builder.visible_top_level();
         for answered in std::mem::take(&mut builder.answered) {
@@ -499,11 +509,11 @@ impl Builder<'_> {
                         self.observe_value(*path, *value, None, at);
                     }
                     // A condition that the error does not mention was met.
-                    let met = answered
+                    let met_condition = answered
                         .request
                         .compare()
                         .and_then(|compare| compare.modified);
-                    self.observe_index(*path, modified.or(met), at);
+                    self.observe_index(*path, modified.or(met_condition), at);
                 }
                 Observed::Refused(_) | Observed::Unacknowledged(_) | Observed::Gap(..) => {}
             }
@@ -515,13 +525,13 @@ impl Builder<'_> {
         let Some(index) = index.filter(|index| *index > 0) else {
             return;
         };
-        let sighting = self.sightings.entry((self.partition(path), index));
-        let sighting = sighting.or_insert(IndexSighting {
+        let observation = self.index_observations.entry((self.partition(path), index));
+        let observation = observation.or_insert(IndexObservation {
             paths: BTreeSet::new(),
             first_at: at,
         });
-        sighting.paths.insert(path);
-        sighting.first_at = at.min(sighting.first_at);
+        observation.paths.insert(path);
+        observation.first_at = at.min(observation.first_at);
     }
 
     fn observe_node_indexes(&mut self, path: PathId, node: &NodeView, at: u64) {
@@ -542,25 +552,25 @@ impl Builder<'_> {
 
     /// The paths that responses show with `index`, in the partition of `path`.
     fn paths_at_index(&self, path: PathId, index: u64) -> Vec<PathId> {
-        let sighting = self.sightings.get(&(self.partition(path), index));
-        sighting.map_or_else(Vec::new, |it| it.paths.iter().copied().collect())
+        let observation = self.index_observations.get(&(self.partition(path), index));
+        observation.map_or_else(Vec::new, |it| it.paths.iter().copied().collect())
     }
 
     /// Adds a gap for each observed index that no known write accounts for.
-    fn fill_gaps(&mut self) {
-        let mut filled = BTreeSet::new();
+    fn add_gaps(&mut self) {
+        let mut attributed_indexes = BTreeSet::new();
         for position in 0..self.ops.len() {
             if let Observed::Unacknowledged(Index::Known(index)) = self.ops[position].observed {
                 self.ops[position].written_paths =
                     self.paths_at_index(self.ops[position].request.path(), index);
-                filled.insert(index);
+                attributed_indexes.insert(index);
             }
         }
-        for (&(_, index), IndexSighting { paths, first_at }) in &self.sightings {
+        for (&(_, index), IndexObservation { paths, first_at }) in &self.index_observations {
             let Some(&path) = paths.first() else {
                 continue;
             };
-            if self.acknowledged_indexes.contains(&index) || filled.contains(&index) {
+            if self.acknowledged_indexes.contains(&index) || attributed_indexes.contains(&index) {
                 continue;
             }
             self.ops.push(Op {
@@ -679,7 +689,7 @@ impl Builder<'_> {
             let op = Op {
                 record,
                 request: request.expect("only writes to keys are unanswered"),
-                observed: Observed::Unacknowledged(index.map_or(Index::Hidden, Index::Known)),
+                observed: Observed::Unacknowledged(index.map_or(Index::Unobserved, Index::Known)),
                 invoked: invoked.0,
                 returned: seen_at.unwrap_or(u64::MAX),
                 order_key: index.map(|index| order_key(index, false)),

@@ -1,7 +1,10 @@
-//! Searches for a linearization of one partition (Wing and Gong, with Lowe's memoization).
+//! Searches for a linearization of one partition (Wing and Gong, with Lowe's memoization). A
+//! partition holds the operations on one top-level key or directory.
 //!
 //! The search builds an order by *placing* one operation after another. An operation *fits* if the
-//! state at that point would produce its response.
+//! state at that point would produce its response. If it does not, its *conflict* is the set of
+//! paths that caused the mismatch. A *gap* is a v2 index that responses show but no acknowledged
+//! write has, and its *filler* is the unacknowledged write that is assumed to have that index.
 //!
 //! Four rules prune the search without excluding a valid order:
 //!
@@ -108,8 +111,8 @@ enum Benefit {
 /// A position to which the search can backtrack.
 #[derive(Clone, Copy, Debug)]
 struct Savepoint {
-    /// The length of [`Search::trail`].
-    trail: usize,
+    /// The length of [`Search::placed_order`].
+    placed_order: usize,
     /// The position in the state's undo log.
     undo_log: usize,
     /// The value of [`Search::ordered_placed`].
@@ -121,7 +124,7 @@ struct Savepoint {
 struct SearchNode {
     /// The position before the choice that led here, and after placing all reads that fit.
     before: Savepoint,
-    settled: Savepoint,
+    after_reads: Savepoint,
     /// The memoization key.
     key: u128,
     /// The required operations that may come next.
@@ -135,21 +138,23 @@ struct SearchNode {
     /// The paths on which the failures so far depend.
     conflict: PathSet,
     /// The number of consecutive unobserved changes that led here.
-    unobserved_run: u32,
+    consecutive_unobserved: u32,
     /// The paths that the current choice overwrites regardless of their previous state.
-    determined: PathSet,
+    overwritten: PathSet,
 }
 
 impl SearchNode {
     /// Records that the current choice failed because of the paths in `conflict`.
     fn add_conflict(&mut self, conflict: PathSet) {
-        self.conflict |= conflict & !self.determined;
+        self.conflict |= conflict & !self.overwritten;
     }
 }
 
 /// The result of entering a search node.
 enum Entered {
+    /// All required operations are placed.
     Done,
+    /// The node is known to fail, with this conflict.
     Failed(PathSet),
     Open(SearchNode),
 }
@@ -173,7 +178,7 @@ pub(super) struct Search<'a> {
     positions: BTreeMap<usize, usize>,
     placed: Vec<bool>,
     /// The placed operations, in order.
-    trail: Vec<usize>,
+    placed_order: Vec<usize>,
     required_left: usize,
     state: State<'a>,
     /// The XOR hash of the set of placed operations.
@@ -208,7 +213,7 @@ impl<'a> Search<'a> {
             unindexed: (0..count).filter(|&op| ops[op].is_unindexed()).collect(),
             positions,
             placed: vec![false; count],
-            trail: Vec::new(),
+            placed_order: Vec::new(),
             required_left: 0,
             state: State::new(&prepared.interner),
             placed_hash: 0,
@@ -232,7 +237,7 @@ impl<'a> Search<'a> {
     /// Tries the order of `changes`, and if that fails, searches up to the step limit.
     pub(super) fn run(&mut self, changes: &[&Change]) -> Outcome {
         let start = self.savepoint();
-        if self.follow(changes) {
+        if self.try_order(changes) {
             return Outcome::Linearizable;
         }
         self.rewind(start);
@@ -272,9 +277,9 @@ impl<'a> Search<'a> {
             }
             let node = stack.last_mut().expect("the stack has an open node");
             entered = match self.advance(node) {
-                Some(unobserved_run) => {
-                    let before = node.settled;
-                    self.enter(before, unobserved_run)
+                Some(consecutive_unobserved) => {
+                    let before = node.after_reads;
+                    self.enter(before, consecutive_unobserved)
                 }
                 None => {
                     let node = stack.pop().expect("the stack has an open node");
@@ -286,16 +291,16 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Enters a search node that follows `unobserved_run` consecutive unobserved changes.
-    fn enter(&mut self, before: Savepoint, unobserved_run: u32) -> Entered {
-        let (window, deadline) = self.place_reads();
+    /// Enters a search node that follows `consecutive_unobserved` consecutive unobserved changes.
+    fn enter(&mut self, before: Savepoint, consecutive_unobserved: u32) -> Entered {
+        let (next_required, deadline) = self.place_reads();
         if self.required_left == 0 {
             return Entered::Done;
         }
         // The remaining allowance of unobserved changes is part of the memoization key.
         let allowance_key = match self.pass.unobserved_max {
             u32::MAX => 0,
-            _ => u128::from(unobserved_run) << 64,
+            _ => u128::from(consecutive_unobserved) << 64,
         };
         let key = self.placed_hash ^ self.state.hash() ^ allowance_key;
         if let Some(&conflict) = self.known_failures.get(&key) {
@@ -303,7 +308,7 @@ impl<'a> Search<'a> {
             return Entered::Failed(conflict);
         }
         let mut candidates: Vec<Candidate> = Vec::new();
-        for op in window.into_iter().filter(|&op| self.may_be_next(op)) {
+        for op in next_required.into_iter().filter(|&op| self.may_be_next(op)) {
             if let Observed::Gap(_, paths) = &self.ops[op].observed {
                 let fillers = self.fillers(paths, deadline);
                 candidates.extend(fillers.map(|it| Candidate {
@@ -314,10 +319,10 @@ impl<'a> Search<'a> {
                 candidates.push(Candidate { op, filler: None });
             }
         }
-        candidates.sort_by_key(|it| self.ops[it.op].rank());
+        candidates.sort_by_key(|it| self.ops[it.op].priority());
         Entered::Open(SearchNode {
             before,
-            settled: self.savepoint(),
+            after_reads: self.savepoint(),
             key,
             candidates,
             next_candidate: 0,
@@ -325,8 +330,8 @@ impl<'a> Search<'a> {
             deadline,
             tried: Vec::new(),
             conflict: 0,
-            unobserved_run,
-            determined: 0,
+            consecutive_unobserved,
+            overwritten: 0,
         })
     }
 
@@ -337,7 +342,7 @@ impl<'a> Search<'a> {
             node.next_candidate += 1;
             if self.try_candidate(candidate) {
                 let Candidate { op, filler } = candidate;
-                node.determined = self.determines(Choice::Op(filler.unwrap_or(op)));
+                node.overwritten = self.overwritten_paths(Choice::Op(filler.unwrap_or(op)));
                 self.mark_placed(op);
                 if let Some(filler) = filler {
                     self.mark_placed(filler);
@@ -351,34 +356,34 @@ impl<'a> Search<'a> {
         let choice = self.choose_unobserved(node)?;
         node.tried.push(choice);
         self.apply_choice(choice);
-        node.determined = self.determines(choice);
+        node.overwritten = self.overwritten_paths(choice);
         if let Choice::Op(op) = choice {
             self.mark_placed(op);
         }
-        Some(node.unobserved_run.saturating_add(1))
+        Some(node.consecutive_unobserved.saturating_add(1))
     }
 
     /// Selects the unobserved change to try next.
     fn choose_unobserved(&mut self, node: &mut SearchNode) -> Option<Choice> {
         let choices = self.choices(node);
-        if node.unobserved_run >= self.pass.unobserved_max {
+        if node.consecutive_unobserved >= self.pass.unobserved_max {
             self.was_pruned |= !choices.is_empty();
             return None;
         }
         loop {
             let mut best = None;
-            let mut has_grown = false;
+            let mut has_conflict_grown = false;
             for &choice in &choices {
                 let affected = self.writable_paths(choice) | self.expirable_paths(choice);
                 if affected & node.conflict == 0 || node.tried.contains(&choice) {
                     continue;
                 }
                 if self.apply_choice(choice) {
-                    let changed = self.state.changed_since(node.settled.undo_log)
+                    let changed = self.state.changed_since(node.after_reads.undo_log)
                         | self.expirable_paths(choice);
                     let is_relevant = changed & node.conflict != 0;
                     let benefit = is_relevant.then(|| self.benefit(&node.mismatches));
-                    self.state.undo(node.settled.undo_log);
+                    self.state.undo(node.after_reads.undo_log);
                     if benefit == Some(Benefit::Complete) {
                         return Some(choice);
                     }
@@ -389,10 +394,10 @@ impl<'a> Search<'a> {
                 let dependencies = self.dependencies(choice);
                 if dependencies & !node.conflict != 0 {
                     node.conflict |= dependencies;
-                    has_grown = true;
+                    has_conflict_grown = true;
                 }
             }
-            if best.is_some() || !has_grown {
+            if best.is_some() || !has_conflict_grown {
                 return best.map(|(_, choice)| choice);
             }
         }
@@ -438,18 +443,18 @@ impl<'a> Search<'a> {
 
     /// The next operation in `ordered`, if it has this `order_key`.
     fn next_ordered(&self, order_key: u64) -> Option<usize> {
-        let head = self.ordered.get(self.ordered_placed).copied();
-        head.filter(|&head| self.ops[head].order_key == Some(order_key))
+        let next_write = self.ordered.get(self.ordered_placed).copied();
+        next_write.filter(|&next_write| self.ops[next_write].order_key == Some(order_key))
     }
 
     /// Places every read and failed write that fits. Returns the operations that real-time order
     /// allows next, and their earliest return time.
     fn place_reads(&mut self) -> (Vec<usize>, u64) {
         loop {
-            let (window, deadline) = self.window();
+            let (next_required, deadline) = self.next_required();
             let mut is_stable = true;
-            for &op in &window {
-                let is_read_only = self.ops[op].rank() == 0;
+            for &op in &next_required {
+                let is_read_only = self.ops[op].priority() == 0;
                 if !is_read_only || !self.may_be_next(op) {
                     continue;
                 }
@@ -459,23 +464,23 @@ impl<'a> Search<'a> {
                 }
             }
             if is_stable {
-                return (window, deadline);
+                return (next_required, deadline);
             }
         }
     }
 
     /// The unplaced required operations that were invoked before any of them returned.
-    fn window(&self) -> (Vec<usize>, u64) {
-        let (mut window, mut deadline) = (Vec::new(), u64::MAX);
+    fn next_required(&self) -> (Vec<usize>, u64) {
+        let (mut next_required, mut deadline) = (Vec::new(), u64::MAX);
         let mut op = self.next[self.ops.len()];
         while let Some(next_op) = self.ops.get(op)
             && next_op.invoked <= deadline
         {
             deadline = deadline.min(next_op.returned);
-            window.push(op);
+            next_required.push(op);
             op = self.next[op];
         }
-        (window, deadline)
+        (next_required, deadline)
     }
 
     /// Whether all writes that precede `op` are placed.
@@ -484,9 +489,10 @@ impl<'a> Search<'a> {
             return true;
         };
         // Errors at the same index may come in any order.
-        let head = self.ordered.get(self.ordered_placed);
-        let is_tied = |&head: &usize| self.ops[head].order_key == Some(key) && key % 2 == 1;
-        head.is_some_and(|head| *head == op || is_tied(head))
+        let next_write = self.ordered.get(self.ordered_placed);
+        let is_tied =
+            |&next_write: &usize| self.ops[next_write].order_key == Some(key) && key % 2 == 1;
+        next_write.is_some_and(|next_write| *next_write == op || is_tied(next_write))
     }
 
     /// The highest index shown so far.
@@ -530,7 +536,7 @@ impl<'a> Search<'a> {
         match observed {
             Observed::Changed(changed) => changed.index > self.highest_index(),
             Observed::Unacknowledged(Index::Known(index)) => *index > self.highest_index(),
-            Observed::Unacknowledged(Index::Hidden)
+            Observed::Unacknowledged(Index::Unobserved)
             | Observed::Found(_)
             | Observed::Refused(_)
             | Observed::Gap(..) => true,
@@ -585,12 +591,13 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn determines(&self, choice: Choice) -> PathSet {
+    /// The paths that `choice` overwrites regardless of their previous state.
+    fn overwritten_paths(&self, choice: Choice) -> PathSet {
         let interner = &self.prepared.interner;
         match choice {
             Choice::Op(op) => self.ops[op]
                 .request
-                .determines(&self.ops[op].observed, interner),
+                .overwritten_paths(&self.ops[op].observed, interner),
             Choice::Expiry(path) => interner.info(path).subtree & !SHARED_BIT,
         }
     }
@@ -650,7 +657,7 @@ impl<'a> Search<'a> {
     fn mark_placed(&mut self, op: usize) {
         assert!(!self.placed[op], "placed twice");
         self.placed[op] = true;
-        self.trail.push(op);
+        self.placed_order.push(op);
         self.placed_hash ^= self.op_hash(op);
         if self.ops[op].is_required {
             let (previous, next) = (self.previous[op], self.next[op]);
@@ -678,15 +685,15 @@ impl<'a> Search<'a> {
 
     fn savepoint(&self) -> Savepoint {
         Savepoint {
-            trail: self.trail.len(),
+            placed_order: self.placed_order.len(),
             undo_log: self.state.mark(),
             ordered: self.ordered_placed,
         }
     }
 
     fn rewind(&mut self, savepoint: Savepoint) {
-        while self.trail.len() > savepoint.trail {
-            let op = self.trail.pop().expect("the trail is not empty");
+        while self.placed_order.len() > savepoint.placed_order {
+            let op = self.placed_order.pop().expect("the trail is not empty");
             self.placed[op] = false;
             self.placed_hash ^= self.op_hash(op);
             if self.ops[op].is_required {
@@ -702,12 +709,12 @@ impl<'a> Search<'a> {
 
     /// Records the furthest point reached.
     fn record_dead_end(&mut self, node: &SearchNode) {
-        let placed = self.trail.len();
+        let placed = self.placed_order.len();
         if placed >= self.dead_end.placed && node.tried.is_empty() {
             let is_mismatch = |op| node.mismatches.iter().any(|(it, _)| it.op == op);
             let is_next = |op| node.candidates.iter().any(|it| it.op == op);
             let fits = |op: &usize| is_next(*op) && !is_mismatch(*op);
-            let (mut blocked, _) = self.window();
+            let (mut blocked, _) = self.next_required();
             blocked.retain(|op| !fits(op));
             self.dead_end = DeadEnd { placed, blocked };
         }
@@ -717,7 +724,7 @@ impl<'a> Search<'a> {
 impl Op {
     /// The order in which to try operations: reads and errors, then writes with a known index, then
     /// writes that were only observed.
-    const fn rank(&self) -> u8 {
+    const fn priority(&self) -> u8 {
         match (&self.observed, self.order_key) {
             (Observed::Found(_) | Observed::Refused(_), _) => 0,
             (_, Some(_)) => 1,
@@ -727,8 +734,9 @@ impl Op {
 
     /// Whether it is an unacknowledged write with an unknown index.
     fn is_unindexed(&self) -> bool {
-        matches!(self.observed, Observed::Unacknowledged(Index::Hidden))
+        matches!(self.observed, Observed::Unacknowledged(Index::Unobserved))
     }
 }
 
+// This file recovers an index from its order key by halving it.
 const _: () = assert!(order_key(1, false) / 2 == 1 && order_key(1, true) / 2 == 1);

@@ -1,17 +1,20 @@
-//! The sequential specification of a partition, independent of the store and the reference model.
+//! The sequential specification of the v2 API, which the search for a linearization uses to test
+//! whether an operation would produce its response. It is independent of the store and of the
+//! reference model, and covers one *partition*: a top-level key or directory.
 //!
-//! The caller supplies each change's index, or marks it *hidden* if no response shows it.
+//! The specification does not count v2 indexes. The caller supplies each change's index, or marks
+//! it *unobserved* if no response shows it.
 
 use quorate_core::store::Action;
 
 use super::intern::{EMPTY, Interner, PathId, PathSet, ROOT, SHARED_BIT, ValueId};
 
-/// The index of a change.
+/// The v2 index of a change, as a node stores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChangeIndex(u64);
 
 impl ChangeIndex {
-    pub(super) const HIDDEN: Self = Self(u64::MAX);
+    pub(super) const UNOBSERVED: Self = Self(u64::MAX);
 
     pub(super) const fn known(index: u64) -> Self {
         Self(index)
@@ -85,6 +88,7 @@ impl Reason {
 pub(super) enum Content {
     Value(ValueId),
     Directory,
+    /// A TTL refresh, which keeps the value.
     Kept,
 }
 
@@ -189,7 +193,7 @@ impl Request {
     }
 
     /// The paths whose resulting state does not depend on their previous state.
-    pub(super) fn determines(&self, observed: &Observed, interner: &Interner) -> PathSet {
+    pub(super) fn overwritten_paths(&self, observed: &Observed, interner: &Interner) -> PathSet {
         let info = interner.info(self.path());
         let paths = match (self, observed) {
             (Self::Get { .. }, _)
@@ -260,7 +264,7 @@ pub(super) enum Index {
     /// Other responses show it.
     Known(u64),
     /// No response shows it.
-    Hidden,
+    Unobserved,
 }
 
 /// What a command does.
@@ -287,8 +291,8 @@ pub(super) struct State<'a> {
     nodes: Vec<Option<Node>>,
     undo_log: Vec<(PathId, Option<Node>)>,
     hash: u128,
-    /// The paths that kept the last operation from fitting. All must change, or any one if the set
-    /// is a whole subtree.
+    /// The paths whose state contradicted the response of the last operation. For it to match, all
+    /// of them must change or, if the set is a whole subtree, any one of them.
     conflict: PathSet,
 }
 
@@ -316,7 +320,7 @@ impl<'a> State<'a> {
         self.hash
     }
 
-    /// The paths that kept the last operation from fitting.
+    /// The paths whose state contradicted the response of the last operation.
     pub(super) const fn conflict(&self) -> PathSet {
         self.conflict
     }
@@ -344,7 +348,8 @@ impl<'a> State<'a> {
         self.nodes[path].as_ref()
     }
 
-    /// Whether `request` could have written the nodes that were observed for a `gap`.
+    /// Whether `request` could have written the nodes that were observed for a `gap` (see
+    /// [`Observed::Gap`]).
     pub(super) fn could_fill_gap(
         request: &Request,
         interner: &Interner,
@@ -492,15 +497,15 @@ impl<'a> State<'a> {
                 if !self.matches_effect(path, &effect, changed) {
                     return self.fail_at(Some(path));
                 }
-                self.perform(path, &effect, ChangeIndex::known(changed.index));
+                self.apply_effect(path, &effect, ChangeIndex::known(changed.index));
                 true
             }
             (Ok(effect), Observed::Unacknowledged(index)) => {
                 let change_index = match *index {
                     Index::Known(index) => ChangeIndex::known(index),
-                    Index::Hidden => ChangeIndex::HIDDEN,
+                    Index::Unobserved => ChangeIndex::UNOBSERVED,
                 };
-                self.perform(path, &effect, change_index);
+                self.apply_effect(path, &effect, change_index);
                 true
             }
             (Err(reason), Observed::Refused(observed)) if reason == *observed => true,
@@ -534,7 +539,7 @@ impl<'a> State<'a> {
     }
 
     /// Whether the response's previous node matches the state. If an unacknowledged write compared
-    /// with a hidden index, that index becomes known.
+    /// with an unobserved index, that index becomes known.
     fn matches_previous(&mut self, request: &Request, path: PathId, observed: &Observed) -> bool {
         match observed {
             Observed::Changed(changed) => match &changed.previous {
@@ -544,7 +549,7 @@ impl<'a> State<'a> {
             Observed::Unacknowledged(_) => {
                 let compared = request.compare().and_then(|it| it.modified);
                 if let (Some(compared), Some(mut node)) = (compared, self.nodes[path])
-                    && node.modified == ChangeIndex::HIDDEN
+                    && node.modified == ChangeIndex::UNOBSERVED
                 {
                     node.modified = ChangeIndex::known(compared);
                     self.set(path, Some(node));
@@ -719,7 +724,7 @@ impl<'a> State<'a> {
             && view.granted == granted
     }
 
-    fn perform(&mut self, path: PathId, effect: &Effect, change_index: ChangeIndex) {
+    fn apply_effect(&mut self, path: PathId, effect: &Effect, change_index: ChangeIndex) {
         match *effect {
             Effect::Remove { .. } => self.remove(path),
             Effect::Write {

@@ -1,4 +1,8 @@
-//! Example histories, and random small ones compared with a brute-force search.
+//! Tests the black-box linearizability checker on example histories, and compares it with a
+//! brute-force search on random small ones.
+//!
+//! The two numbers that `write`, `read` and `record` take are the invocation and return times. L1
+//! is the ID of a violation that concerns a key, and L2 of one that concerns a directory.
 
 use std::time::Duration;
 
@@ -142,7 +146,7 @@ impl TestHistory {
     fn is_explained_by(&self, changes: &[Change]) -> bool {
         let prepared = Prepared::new(&self.history, &self.clocks, true, Inference::Full);
         let guide = Guide::new(&prepared, changes, true);
-        Search::new(&prepared, &prepared.partitions[&ROOT]).follow(guide.changes_in(ROOT))
+        Search::new(&prepared, &prepared.partitions[&ROOT]).try_order(guide.changes_in(ROOT))
     }
 
     fn violation_id(&self) -> &'static str {
@@ -236,10 +240,10 @@ fn l1_a_later_read_does_not_return_an_older_value() {
 fn l1_only_one_compare_and_swap_wins() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
-    let mut fork = fixture.store.clone();
+    let mut rolled_back_store = fixture.store.clone();
     fixture.write(30, 40, swap("/a", "1", "2"));
     assert_eq!(fixture.violation_id(), "holds");
-    std::mem::swap(&mut fixture.store, &mut fork);
+    std::mem::swap(&mut fixture.store, &mut rolled_back_store);
     fixture.applied = 1;
     fixture.write(30, 40, swap("/a", "1", "3"));
     assert_eq!(fixture.violation_id(), "L1");
@@ -249,10 +253,10 @@ fn l1_only_one_compare_and_swap_wins() {
 fn l1_an_update_is_not_lost() {
     let mut fixture = TestHistory::new();
     fixture.write(10, 20, set("/a", "1"));
-    let fork = fixture.store.clone();
+    let rolled_back_store = fixture.store.clone();
     fixture.write(30, 40, set("/b", "x"));
     fixture.write(50, 60, put("/a", "2", When::Exists, None));
-    fixture.store = fork;
+    fixture.store = rolled_back_store;
     fixture.applied = 1;
     fixture.record_unanswered(61, set("/c", "x"));
     fixture.apply(&set("/c", "x")).expect("the write succeeds");
@@ -328,7 +332,7 @@ fn l1_a_write_is_not_visible_before_its_invocation() {
 
 /// Hundreds of unacknowledged writes, many of which took effect: too many for an unguided search.
 #[test]
-fn the_ledger_shows_which_unanswered_writes_committed() {
+fn the_committed_order_explains_hundreds_of_unanswered_writes() {
     let mut fixture = TestHistory::new();
     for number in 0..400 {
         let operation = match number % 4 {
@@ -584,7 +588,7 @@ fn too_many_undecided_partitions_fail_a_sweep() {
 /// A brute-force search over all orders, without pruning or inferred indexes.
 struct BruteForce<'a> {
     ops: Vec<&'a Op>,
-    /// All observed indexes. An unacknowledged write has one of these or a hidden one.
+    /// All observed indexes. An unacknowledged write has one of these or an unobserved one.
     indexes: Vec<u64>,
     placed: Vec<bool>,
     state: State<'a>,
@@ -623,13 +627,13 @@ impl<'a> BruteForce<'a> {
                 continue;
             }
             let found = match &candidate.observed {
-                Observed::Unacknowledged(EffectIndex::Hidden) => {
+                Observed::Unacknowledged(EffectIndex::Unobserved) => {
                     let indexes = self.indexes.clone();
                     let known = indexes.into_iter().filter(|&index| index > highest_index);
                     let mut options: Vec<_> = known
                         .map(|index| (EffectIndex::Known(index), index))
                         .collect();
-                    options.push((EffectIndex::Hidden, highest_index));
+                    options.push((EffectIndex::Unobserved, highest_index));
                     options.into_iter().any(|(index, next)| {
                         self.continues_with(op, &Observed::Unacknowledged(index), next)
                     })
@@ -681,7 +685,7 @@ impl BruteForce<'_> {
     }
 }
 
-/// All indexes in an answer.
+/// All indexes in a response.
 fn indexes_in(observed: &Observed) -> Vec<u64> {
     let indexes_of = |node: &NodeView| [node.created, node.modified];
     match observed {

@@ -1,7 +1,10 @@
-//! Tries the ledger's order before searching.
+//! Tries the order of the *ledger*, the simulator's list of committed entries, before searching for
+//! a linearization.
 //!
 //! The order is verified operation by operation, so it cannot make an invalid history pass. It
 //! avoids an infeasible search when hundreds of writes have unknown outcomes.
+//!
+//! The parent module defines the terms *place*, *fit*, *gap* and *filler*.
 
 use std::collections::BTreeMap;
 
@@ -50,19 +53,19 @@ impl<'a> Guide<'a> {
 }
 
 /// Maps the real paths of unobserved in-order keys to their placeholder IDs.
-type Aliases<'a> = BTreeMap<&'a Path, PathId>;
+type Placeholders<'a> = BTreeMap<&'a Path, PathId>;
 
 impl Search<'_> {
     /// Whether the order of `changes` explains all responses. On failure, the operations placed so
     /// far stay placed.
-    pub(in super::super) fn follow(&mut self, changes: &[&Change]) -> bool {
-        let mut aliases = Aliases::new();
+    pub(in super::super) fn try_order(&mut self, changes: &[&Change]) -> bool {
+        let mut placeholders = Placeholders::new();
         for change in changes {
             let (_, deadline) = self.place_reads();
             if self.required_left == 0 {
                 return true;
             }
-            if !self.place_change(change, deadline, &mut aliases) {
+            if !self.place_change(change, deadline, &mut placeholders) {
                 return false;
             }
         }
@@ -75,20 +78,21 @@ impl Search<'_> {
         &mut self,
         change: &'c Change,
         deadline: u64,
-        aliases: &mut Aliases<'c>,
+        placeholders: &mut Placeholders<'c>,
     ) -> bool {
-        let head = self.next_ordered(order_key(change.index, false));
-        if let Some(head) = head
-            && !matches!(self.ops[head].observed, Observed::Gap(..))
+        // An operation or a gap may already be known to have the index of this change.
+        let indexed_op = self.next_ordered(order_key(change.index, false));
+        if let Some(indexed_op) = indexed_op
+            && !matches!(self.ops[indexed_op].observed, Observed::Gap(..))
         {
-            let fits = self.ops[head].invoked <= deadline && self.try_apply(head);
+            let fits = self.ops[indexed_op].invoked <= deadline && self.try_apply(indexed_op);
             if fits {
-                self.mark_placed(head);
+                self.mark_placed(indexed_op);
             }
             return fits;
         }
         if change.action == Action::Expire {
-            return self.place_expiry(change, deadline, aliases);
+            return self.place_expiry(change, deadline, placeholders);
         }
         // Among identical writes use the earliest, since later changes may need the others.
         let unacknowledged: Vec<usize> = self.placeable(&self.unindexed, deadline).collect();
@@ -98,7 +102,7 @@ impl Search<'_> {
                 continue;
             }
             let before = self.savepoint();
-            let fits = match head {
+            let fits = match indexed_op {
                 Some(gap) => self.try_candidate(Candidate {
                     op: gap,
                     filler: Some(op),
@@ -106,10 +110,10 @@ impl Search<'_> {
                 None => self.try_apply(op),
             };
             if fits && self.produced_node(&request, change) {
-                head.into_iter().for_each(|gap| self.mark_placed(gap));
+                indexed_op.into_iter().for_each(|gap| self.mark_placed(gap));
                 self.mark_placed(op);
                 if let Request::Append { child, .. } = request {
-                    aliases.insert(&change.path, child);
+                    placeholders.insert(&change.path, child);
                 }
                 return true;
             }
@@ -118,9 +122,14 @@ impl Search<'_> {
         false
     }
 
-    fn place_expiry(&mut self, change: &Change, deadline: u64, aliases: &Aliases<'_>) -> bool {
-        let alias = aliases.get(&change.path).copied();
-        let Some(path) = alias.or_else(|| self.prepared.interner.find(&change.path)) else {
+    fn place_expiry(
+        &mut self,
+        change: &Change,
+        deadline: u64,
+        placeholders: &Placeholders<'_>,
+    ) -> bool {
+        let placeholder = placeholders.get(&change.path).copied();
+        let Some(path) = placeholder.or_else(|| self.prepared.interner.find(&change.path)) else {
             return false;
         };
         let lease = self.state.node(path).and_then(|node| node.lease);

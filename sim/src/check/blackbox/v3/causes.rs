@@ -1,4 +1,7 @@
-//! Finds a cause for each revision that no acknowledged write created.
+//! Checks that each revision has a cause. If no acknowledged write created it, that must be a call
+//! without a response, a lock call, or an expiry that was due.
+//!
+//! In `docs/simulation.md`, a revision without a cause violates L5, and an early expiry T1.
 
 use std::collections::BTreeMap;
 
@@ -107,7 +110,8 @@ fn produces(record: &Record, log: &Log, revision: i64, events: &[KeyEvent]) -> b
     }
 }
 
-/// A lock call creates its key, and deletes it again unless it succeeds.
+/// Whether `events` can come from the lock call `record`. Such a call creates its key, and deletes
+/// it again unless it acquires the lock.
 fn is_from_lock(record: &Record, events: &[KeyEvent]) -> bool {
     let (Call::Lock { name, lease }, [event]) = (&record.call, events) else {
         return false;

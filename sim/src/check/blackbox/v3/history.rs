@@ -1,4 +1,5 @@
-//! What the clients record: calls with their times, and the updates of each watch.
+//! The input of the black-box v3 checker: the clients' calls with their times, and the updates that
+//! each watch received.
 
 use std::fmt;
 use std::time::Duration;

@@ -16,7 +16,8 @@ pub(super) struct Leases<'a>(BTreeMap<i64, Lease<'a>>);
 
 #[derive(Default)]
 struct Lease<'a> {
-    /// The latest time that an acknowledged grant or keepalive promised, counted from its start.
+    /// The latest time that an acknowledged grant or keepalive promised, counted from when the call
+    /// was sent.
     deadline: Time,
     /// When the first revocation was sent.
     revoked_at: Option<Time>,

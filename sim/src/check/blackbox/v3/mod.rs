@@ -1,7 +1,7 @@
 //! Checks a [`History`] of v3 and v2 calls on shared keys, using only what the clients observed.
 //!
 //! v3 needs no search, because revisions give the order. The checker rebuilds the store's past from
-//! the watch events, and then requires that:
+//! the watch events, and then checks these properties, whose IDs `docs/simulation.md` defines:
 //!
 //! - every watch of either API delivered exactly its part of that past (A4, A5, W1);
 //! - every acknowledged write is in it, and every response matches it at its revision (A1);

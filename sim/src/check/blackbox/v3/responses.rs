@@ -1,4 +1,5 @@
-//! Checks each response against the state at its revision, and against real time.
+//! Checks each response against the store's state at its revision (A1), against the events that
+//! watches delivered (A4), and against real-time order (L3). `docs/simulation.md` defines the IDs.
 
 use quorate_core::store::Value;
 use quorate_core::store::v3::{Error, KeyRange, Op, OpResult, Reply, Request};

@@ -1,4 +1,8 @@
-//! For each rule, a history that is just legal and one that breaks it. Times are in milliseconds.
+//! Tests the black-box v3 checker. Each rule has a history that is just legal and one that breaks
+//! it.
+//!
+//! Times are in milliseconds. A verdict is "holds", or the ID of the violated property in
+//! `docs/simulation.md`.
 
 use std::time::Duration;
 
@@ -63,6 +67,7 @@ fn lease_reply(ttl: i64) -> Response {
     Response::V3(1, Reply::Lease { id: LEASE, ttl })
 }
 
+/// Builds a history, one call at a time.
 struct Script(History);
 
 impl Script {
