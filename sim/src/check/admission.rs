@@ -1,4 +1,10 @@
-//! I1, I2: which peers are admitted, and which ID a joiner claims.
+//! Checks which peer connections a member admits (I1), and which member ID a joining process claims
+//! (I2). `docs/simulation.md` defines the IDs.
+//!
+//! A *hello* is the handshake message that opens a peer connection. Core's *roster* lists the peers
+//! that a member knows, and decides which of them sent a hello. The *directory* holds the peers and
+//! the cluster secret according to the current membership. A *voucher* proves that the sender of a
+//! hello knows that secret.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +27,9 @@ struct KnownPeer {
     name: String,
     id: Option<PeerId>,
     urls: Vec<String>,
+    /// Whether it is in the directory or the initial cluster, rather than only connected.
     is_listed: bool,
+    /// The copy of the cluster secret that it has sent.
     secret: Option<ClusterSecret>,
     /// The handle under which the roster first showed it.
     handle: Option<PeerHandle>,
@@ -54,10 +62,13 @@ pub(crate) struct CheckedRoster {
     identity: MemberIdentity,
     token: String,
     peers_max: usize,
+    /// Whether the member has no list of initial members, and is not initialized yet.
     is_starting: bool,
     cluster: Option<Cluster>,
     directory: PeerDirectory,
+    /// The peers that the roster is expected to have.
     known: Vec<KnownPeer>,
+    /// Every handle that the roster has ever issued.
     handles: BTreeSet<PeerHandle>,
 }
 
@@ -115,8 +126,9 @@ impl CheckedRoster {
         self.check_roster()
     }
 
+    /// Passes a new directory to the roster, which must disconnect exactly the removed members.
     pub(crate) fn update(&mut self, directory: &PeerDirectory) -> Verdict {
-        let closed = BTreeSet::from_iter(self.roster.update(directory));
+        let disconnected = BTreeSet::from_iter(self.roster.update(directory));
         self.add_members(&directory.peers);
         for peer in &mut self.known {
             peer.is_listed = (peer.node()).is_some_and(|id| directory.peers.contains_key(&id));
@@ -127,27 +139,29 @@ impl CheckedRoster {
         let is_removed = |peer: &&KnownPeer| peer.node().is_some_and(|id| removed.contains(&id));
         let expected = self.known.iter().filter(is_removed);
         let expected: BTreeSet<_> = expected.filter_map(|peer| peer.handle).collect();
-        ensure(closed == expected, "I1", &[self.node_index], || {
+        ensure(disconnected == expected, "I1", &[self.node_index], || {
             format!(
-                "removing {removed:?} disconnects {closed:?}; expected {expected:?} in {self:?}"
+                "removing {removed:?} disconnects {disconnected:?}; expected {expected:?} in \
+                 {self:?}"
             )
         })
     }
 
+    /// Adds `peers` to the known peers. An initial member, so far known only by name, gets its ID.
     fn add_members(&mut self, peers: &BTreeMap<NodeId, MemberIdentity>) {
         for (&node, member) in peers {
             let (id, urls) = (Some(PeerId::new(node, member)), &member.peer_urls);
             self.known
                 .retain(|peer| peer.id == id || peer.node() != Some(node));
-            let bound = self.known.iter().position(|peer| peer.id == id);
-            let is_named = |peer: &KnownPeer| peer.id.is_none() && peer.name == member.name;
-            match bound.or_else(|| self.known.iter().position(is_named)) {
+            let same_id_position = self.known.iter().position(|peer| peer.id == id);
+            let is_initial_entry = |peer: &KnownPeer| peer.id.is_none() && peer.name == member.name;
+            match same_id_position.or_else(|| self.known.iter().position(is_initial_entry)) {
                 Some(position) => self.known[position].id = id,
                 None => self
                     .known
                     .push(KnownPeer::new(&member.name, id, urls, true)),
             }
-            if let Some(position) = bound
+            if let Some(position) = same_id_position
                 && self.directory.peers.get(&node) != Some(member)
             {
                 self.known[position].urls.clone_from(urls);
@@ -242,7 +256,7 @@ impl CheckedRoster {
         let initial = cluster.and_then(|it| it.bootstrap.node_of(hello.sender.disk));
         let node = hello.node.or(initial);
         let (peer_formats, own_formats) = (&hello.formats, &hello.own_formats);
-        let has_format = peer_formats.contains(own_formats.start())
+        let has_common_format = peer_formats.contains(own_formats.start())
             || own_formats.contains(peer_formats.start());
         let is_other_cluster = both_known_and_differ(hello.cluster, cluster.map(|it| it.hash));
         let reasons = [
@@ -252,7 +266,7 @@ impl CheckedRoster {
             hello.is_own_process.then_some(Rejection::OwnProcess),
             node.filter(|_| self.is_removed(node))
                 .map(Rejection::Removed),
-            (!has_format).then_some(Rejection::NoCommonFormat),
+            (!has_common_format).then_some(Rejection::NoCommonFormat),
         ];
         reasons.into_iter().flatten().collect()
     }
@@ -282,13 +296,13 @@ impl CheckedRoster {
         add(is_misdirected, Rejection::WrongAddressee);
         let has_disk = |peer: &&KnownPeer| peer.id.is_some_and(|id| id.disk == sender.disk);
         let by_disk = self.known.iter().find(has_disk);
-        let is_vouched = voucher.is_some_and(|(secret, id)| {
-            let mut copies = self.known.iter().map(|peer| peer.secret);
-            (self.directory.secret == Some(secret) || copies.any(|it| it == Some(secret)))
+        let has_valid_voucher = voucher.is_some_and(|(secret, id)| {
+            let mut peer_secrets = self.known.iter().map(|peer| peer.secret);
+            (self.directory.secret == Some(secret) || peer_secrets.any(|it| it == Some(secret)))
                 && (Some(id.node), id.disk, id.key) == (hello.node, sender.disk, sender.key)
                 && hello.node != own_id
         });
-        if is_vouched && by_disk.is_none() {
+        if has_valid_voucher && by_disk.is_none() {
             let is_roster_full = self.known.len() >= self.peers_max;
             add(hello.has_leader || is_roster_full, Rejection::NotYetKnown);
             return None;
@@ -312,8 +326,8 @@ fn both_known_and_differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool
     one.is_some() && other.is_some() && one != other
 }
 
-/// I2: a joiner claims the member with its URL, unless another data directory has. Returns the
-/// claim to propose.
+/// I2: a joining process claims the added member that has its peer URL, unless a process with
+/// another data directory has already claimed that member. Returns the claim to propose.
 pub(crate) fn claim(
     node_index: usize,
     replica: &Replica,
@@ -338,8 +352,8 @@ pub(crate) fn claim(
     Ok(found.ok().map(|(_, change)| change))
 }
 
-/// I2: a joiner gets a ticket only for a claim that succeeded, and a final refusal only for a cause
-/// that retrying does not remove.
+/// I2: a joining process gets its join ticket only for a claim that succeeded, and a final refusal
+/// only for a cause that retrying does not remove.
 pub(crate) fn claim_result(
     node_index: usize,
     replica: &Replica,

@@ -1,4 +1,8 @@
-//! O1 to O3: a backup, and a forced recovery, keep exactly what clients stored.
+//! Checks that restoring a backup (O1, O2) and a forced recovery (O3) keep exactly what clients
+//! stored. `docs/simulation.md` defines the IDs.
+//!
+//! A *forced recovery* starts a new cluster from one member's data directory. The *model* is the
+//! simulator's reference implementation of the store.
 
 use std::time::Duration;
 
@@ -19,7 +23,7 @@ use super::model::Found;
 use super::{Checks, Verdict, Violation, ensure};
 use crate::marks::CoverageMark;
 
-/// The documented minimum of indexes and revisions that a forced recovery skips.
+/// The documented minimum by which a forced recovery raises the v2 index and the v3 revision.
 const SKIP_MIN: u64 = 1_000_000_000;
 
 impl Checks {
@@ -129,7 +133,8 @@ impl Checks {
         self.check_v2_keys("O3", node_index, &store, at, clock)
     }
 
-    /// Compares `store`, whose cluster time began at `origin`, with the model after the entry `at`.
+    /// Compares `store` with the model after the entry `at`. A restore resets the clock that TTLs
+    /// use: time zero in `store` is `origin` in the model.
     fn check_state(
         &self,
         id: &'static str,
@@ -282,8 +287,13 @@ fn check_first_write(node_index: usize, store: Store, checks: &Checks) -> Verdic
     })
 }
 
-/// Drives a lone replica until a request ends, and returns its result if it succeeded.
-fn first_reply(replica: &mut Replica, mut now: Instant, pause: Duration) -> Option<ReplyBody> {
+/// Drives the replica of a one-member cluster until a request ends, and returns its result if it
+/// succeeded.
+fn first_reply(
+    replica: &mut Replica,
+    mut now: Instant,
+    tick_interval: Duration,
+) -> Option<ReplyBody> {
     for _ in 0..100 {
         while let Some(output) = replica.poll_output(now) {
             if let Output::Persist(write) = output {
@@ -292,7 +302,7 @@ fn first_reply(replica: &mut Replica, mut now: Instant, pause: Duration) -> Opti
                 return result.ok().map(|reply| reply.body);
             }
         }
-        now = now + pause;
+        now = now + tick_interval;
         replica.handle_input(now, Input::Deadline);
     }
     None

@@ -1,4 +1,8 @@
-//! T9: cluster time stops during an outage. T8: responses report only times that it has reached.
+//! Checks that cluster time stops during an outage (T9), and that responses report only times that
+//! it has reached (T8). `docs/simulation.md` defines the IDs.
+//!
+//! *Cluster time* is the replicated clock that TTLs use: the leader *stamps* each entry with it.
+//! *True time* is the simulator's own clock. An *outage* is a long gap between commits.
 //!
 //! Every remaining TTL and expiration date that a client sees is the distance from the time in the
 //! response's header to a deadline, so checking the header covers them all.
@@ -19,10 +23,11 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// The longest interval between two entries of a healthy cluster that has TTLs.
+/// The longest interval between two entries of a healthy cluster that has TTLs. An idle leader
+/// appends an entry this often, only to record cluster time.
 pub(crate) fn tick(config: &Config) -> Duration {
-    let sealing = config.seal_after.saturating_mul(4);
-    config.election_timeout.max(sealing)
+    let seal_delay = config.seal_after.saturating_mul(4);
+    config.election_timeout.max(seal_delay)
 }
 
 /// How long after the last committed entry cluster time stops.
@@ -30,19 +35,20 @@ pub(super) fn outage_threshold(config: &Config) -> Duration {
     tick(config).saturating_add(tick(config) / 2)
 }
 
-/// For each committed entry: the first entry of the unbroken period with TTLs that includes it, or
-/// `None` if no TTL exists after it.
+/// The ranges of the log during which at least one TTL existed. For each committed entry, this
+/// holds the first index of its range, or `None` if no TTL exists after the entry.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TtlPeriods(Vec<Option<Index>>);
 
 impl TtlPeriods {
-    pub(super) fn since(&self, at: Index) -> Option<Index> {
+    /// The first index of the range that includes the entry `at`.
+    pub(super) fn range_start(&self, at: Index) -> Option<Index> {
         *self.0.get(usize::try_from(at.0.checked_sub(1)?).ok()?)?
     }
 
     /// Whether some TTL existed after each entry from `first` through `last`.
-    pub(super) fn cover(&self, first: Index, last: Index) -> bool {
-        self.since(last).is_some_and(|since| since <= first)
+    pub(super) fn spans(&self, first: Index, last: Index) -> bool {
+        self.range_start(last).is_some_and(|start| start <= first)
     }
 }
 
@@ -59,17 +65,19 @@ pub(super) struct Member {
 }
 
 impl Checks {
-    /// The measurement error of `span` if the leaders of terms `first` to `last` timed it in turn.
+    /// The largest error in measuring the duration `span`, if the leaders of the terms `first` to
+    /// `last` each measured a part of it with their own clocks.
     pub(super) fn clock_error(&self, span: Duration, first: Term, last: Term) -> Duration {
         let clocks = u32::try_from(last.0.saturating_sub(first.0) + 2).unwrap_or(u32::MAX);
         self.clock_resolution.saturating_mul(clocks) + span / 400
     }
 
-    /// T8: no TTL is shown longer than it was at the last applied entry, or shortened by more than
-    /// the true time since then.
+    /// T8: the time in `header` is no earlier than the stamp of the last applied entry, and exceeds
+    /// that stamp by no more than the true time that has passed since.
     pub(super) fn check_header(&self, now: Time, node_index: usize, header: Header) -> Verdict {
         let applied = self.ledger.get(header.index());
-        let Some(applied) = applied.filter(|it| self.ttl_periods.since(it.id.index).is_some())
+        let Some(applied) =
+            applied.filter(|it| self.ttl_periods.range_start(it.id.index).is_some())
         else {
             return Ok(());
         };
@@ -101,7 +109,7 @@ impl Checks {
         let member = &mut self.records[node_index].time;
         let before = member.reported.replace(header).filter(|before| {
             before.applied.term == header.term
-                && self.ttl_periods.cover(before.index(), header.index())
+                && self.ttl_periods.spans(before.index(), header.index())
         });
         let earlier = before.map_or(ClusterTime::ZERO, |before| before.now);
         ensure(earlier <= header.now, "T8", &[node_index], || {
@@ -110,18 +118,18 @@ impl Checks {
 
         let (position, progressed_at) = (member.position, member.progressed_at);
         let arrived = member.request.filter(|&(id, _)| id == request);
-        let has_ttls = self.ttl_periods.since(header.index()).is_some();
+        let has_ttls = self.ttl_periods.range_start(header.index()).is_some();
         if !has_ttls || position != (header.applied, header.index()) {
             return Ok(());
         }
         let stamp = replica.store().clock();
-        let stop = stamp + outage_threshold(&self.config);
-        ensure(header.now <= stop, "T8", &[node_index], || {
-            format!("the TTLs at n{node_index} run on in an outage: {header:?} is past {stop}")
+        let stops_at = stamp + outage_threshold(&self.config);
+        ensure(header.now <= stops_at, "T8", &[node_index], || {
+            format!("the TTLs at n{node_index} run on in an outage: {header:?} is past {stops_at}")
         })?;
         let idle_for = arrived.map_or(Duration::ZERO, |(_, at)| at.since(progressed_at));
         let earliest =
-            stop.min(stamp + idle_for) - self.clock_error(idle_for, header.term, header.term);
+            stops_at.min(stamp + idle_for) - self.clock_error(idle_for, header.term, header.term);
         let is_clock_unreliable = self.clocks_drift || self.suspended_until > progressed_at;
         let counts_down = earliest <= header.now || is_clock_unreliable;
         ensure(counts_down, "T8", &[node_index], || {
@@ -132,12 +140,13 @@ impl Checks {
     /// The time that the clock of the leader lost shortly before `entry`, as when it was suspended.
     /// A follower's estimate may have run on meanwhile.
     fn time_lost(&self, entry: &Committed) -> Duration {
-        let (entries, stop) = (self.ledger.entries(), outage_threshold(&self.config));
-        let is_old = |it: &Committed| it.id.term < entry.id.term || it.stamp + stop < entry.stamp;
+        let (entries, threshold) = (self.ledger.entries(), outage_threshold(&self.config));
+        let is_old =
+            |it: &Committed| it.id.term < entry.id.term || it.stamp + threshold < entry.stamp;
         let first = &entries[entries.partition_point(is_old)];
         let passed = entry.stamped.since(first.stamped);
         let lost = passed.saturating_sub(entry.stamp.since(first.stamp));
-        lost.min(stop)
+        lost.min(threshold)
     }
 }
 
@@ -151,29 +160,30 @@ fn record_progress(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     Ok(())
 }
 
-/// T9: while a TTL exists, no entry is stamped long after the last one that was committed by then.
+/// T9: while a TTL exists, a new entry's stamp is at most [`outage_threshold`] later than that of
+/// the last entry that was committed when the leader appended it.
 fn time_stops_without_commits(checks: &mut Checks, commit: &Commit) -> Verdict {
     if !checks.keeps_counters {
         return Ok(());
     }
-    let since = checks.ttl_periods.0.last().copied().flatten();
+    let range_start = checks.ttl_periods.0.last().copied().flatten();
     let has_ttls = checks.model.timers().next().is_some();
-    let period = has_ttls.then(|| since.unwrap_or(commit.index));
-    checks.ttl_periods.0.push(period);
+    let new_range_start = has_ttls.then(|| range_start.unwrap_or(commit.index));
+    checks.ttl_periods.0.push(new_range_start);
     let (entry, entries) = (commit.entry(&checks.ledger), checks.ledger.entries());
-    let Some(before) = commit
+    let Some(previous) = commit
         .previous_entry(&checks.ledger)
-        .filter(|_| since.is_some())
+        .filter(|_| range_start.is_some())
     else {
         return Ok(());
     };
     let committed_count =
         entries.partition_point(|it| it.committed <= entry.stamped && it.id < entry.id);
     let last = entries[..committed_count].last().map(|it| it.stamp);
-    let stop = last.unwrap_or_default() + outage_threshold(&checks.config);
-    ensure(entry.stamp <= stop.max(before.stamp), "T9", &[], || {
+    let limit = last.unwrap_or_default() + outage_threshold(&checks.config);
+    ensure(entry.stamp <= limit.max(previous.stamp), "T9", &[], || {
         format!(
-            "an outage counts against TTLs: {} is stamped {}, but time had to stop at {stop}",
+            "an outage counts against TTLs: {} is stamped {}, but time had to stop at {limit}",
             entry.id, entry.stamp
         )
     })

@@ -1,4 +1,7 @@
 //! Checker paths and functions from earlier releases, kept so that existing programs compile.
+//!
+//! Each line `old => new(…)` makes an old method name call the current method, which has the
+//! documentation.
 #![allow(missing_docs, reason = "hidden aliases of documented items")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -397,6 +400,7 @@ pub(crate) mod checkers {
 }
 
 impl Checks {
+    /// The former name of `before_input`, which takes the former `Input` type.
     #[doc(hidden)]
     pub fn absorbs(
         &mut self,
@@ -419,10 +423,13 @@ pub(crate) mod reported {
 
     use crate::check::{Verdict, ensure};
 
+    /// The deadline and the remaining TTL that were last reported for each key.
     #[derive(Clone, Debug, Default)]
     pub struct Reported(BTreeMap<Path, (ClusterTime, Duration)>);
 
     impl Reported {
+        /// Fails with T8 if the remaining TTL at `now` exceeds the granted one, or has risen
+        /// although the deadline is unchanged.
         #[doc(hidden)]
         pub fn shows(
             &mut self,
@@ -431,13 +438,14 @@ pub(crate) mod reported {
             lease: Lease,
             now: ClusterTime,
         ) -> Verdict {
-            let left = lease.deadline.since(now);
-            let before = self.0.insert(path.clone(), (lease.deadline, left));
+            let remaining = lease.deadline.since(now);
+            let before = self.0.insert(path.clone(), (lease.deadline, remaining));
             let before = before.filter(|before| before.0 == lease.deadline);
-            let most = before.map_or(lease.granted, |before| before.1.min(lease.granted));
-            ensure(left <= most, "T8", &[node_index], || {
+            let remaining_max = before.map_or(lease.granted, |before| before.1.min(lease.granted));
+            ensure(remaining <= remaining_max, "T8", &[node_index], || {
                 format!(
-                    "n{node_index} reports TTL {left:?} for {path}, instead of at most {most:?}"
+                    "n{node_index} reports TTL {remaining:?} for {path}, instead of at most \
+                     {remaining_max:?}"
                 )
             })
         }

@@ -1,4 +1,4 @@
-//! X1: a seed always produces the same run.
+//! Checks that a seed always produces the same run (property X1 in `docs/simulation.md`).
 
 use super::{Verdict, ensure};
 

@@ -1,4 +1,8 @@
-//! R8, R10, R11, M8: commits, acknowledgements and leadership transfers rest on durable data.
+//! Checks that commits (R8), acknowledgements (R10) and leadership transfers (M8) depend only on
+//! durable data, and that recovery finds that data (R11). `docs/simulation.md` defines the IDs.
+//!
+//! The *tables* hold the checkpointed store. A node's log *needs repair* if corruption has removed
+//! durable entries, until the leader has sent them again.
 
 use quorate_core::raft::{AppendOutcome, Entry, MessageBody};
 use quorate_core::{HardState, Index, LogId, Term, Write};
@@ -270,9 +274,9 @@ impl Durability {
         through: Index,
         id: Option<LogId>,
     ) -> Verdict {
-        let holds =
+        let is_durable =
             through == Index::ZERO || id.is_some_and(|id| self.images[node_index].contains(id));
-        ensure(holds, "R10", &[node_index], || {
+        ensure(is_durable, "R10", &[node_index], || {
             let last = self.images[node_index].last();
             format!("n{node_index} acknowledges {id:?} through {through}; its disk ends at {last}")
         })
@@ -286,12 +290,13 @@ impl Durability {
     /// acknowledged, and one whose log has a later term, which ignores this leader.
     pub fn check_transfer(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
         let image = &self.images[to];
-        let is_later = image.last().term > last.term;
-        let holds = image.contains(last) || image.repair_through.is_some() || is_later;
-        ensure(holds, "M8", &[node_index, to], || {
-            let has = image.last();
+        let has_later_term = image.last().term > last.term;
+        let is_allowed = image.contains(last) || image.repair_through.is_some() || has_later_term;
+        ensure(is_allowed, "M8", &[node_index, to], || {
+            let target_last = image.last();
             format!(
-                "n{node_index} at {last} transfers leadership to n{to}, whose disk ends at {has}"
+                "n{node_index} at {last} transfers leadership to n{to}, whose disk ends at \
+                 {target_last}"
             )
         })
     }
@@ -397,11 +402,11 @@ fn acknowledgements_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict
     let raft = sent.replica.raft();
     let id = raft.entry(through).map(|entry| entry.id);
     // Entries covered by a snapshot are committed, so the ledger has their IDs.
-    let known = checks.ledger.get(through).map(|entry| entry.id);
-    let known = known.filter(|_| through <= raft.log_start().index);
+    let ledger_id = checks.ledger.get(through).map(|entry| entry.id);
+    let ledger_id = ledger_id.filter(|_| through <= raft.log_start().index);
     checks
         .durability
-        .check_acknowledgement(node_index, through, id.or(known))
+        .check_acknowledgement(node_index, through, id.or(ledger_id))
 }
 
 // Names from earlier releases.

@@ -1,4 +1,6 @@
-//! R1 to R3, R13, R16, R19, V2, M8: election safety, terms, votes and campaigns.
+//! Checks elections: one leader per term (R1, R13), durable votes and terms (R2, R3), votes only
+//! for up-to-date logs (R19), no effect of stale messages (R16), and when a node may campaign (V2,
+//! M8). `docs/simulation.md` defines the IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,8 @@
-//! E3, E5, T6, T7, T10, L8: every replica produces the same events as the reference model.
+//! Checks that every replica produces the same v2 events (E3), and that they match those of the
+//! reference model (E5). Wrong expiries (T6, T7, T10) and wrong names of in-order keys (L8) have
+//! IDs of their own. `docs/simulation.md` defines the IDs.
+//!
+//! The *ledger* is the simulator's global list of committed entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -203,7 +207,7 @@ fn events_match_the_model(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     if apply.origin != Origin::Log {
         return Ok(());
     }
-    // Events below the history's floor were applied and evicted in the same step.
+    // Events older than the retained history were applied and evicted in the same step.
     let first = before.next().max(store.oldest());
     for index in first.0..=v2_index.0 {
         let event = store.event(V2Index(index)).map(Event::to_v2);

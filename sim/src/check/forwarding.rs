@@ -1,7 +1,10 @@
-//! L4, B4, B5, V3: request IDs and pacing of forwarded writes.
+//! Checks the writes that followers forward to the leader: their request IDs (L4, B4), how often
+//! they are resent (B5), and that they are sent at all (V3). `docs/simulation.md` defines the IDs.
 //!
-//! A member assigns an ID to each write it forwards so that it can resend it. The ID also releases
-//! earlier responses, and must never release one that the member still awaits.
+//! A member assigns an ID to each write that it forwards, so that it can resend the write. The
+//! store caches the response under that ID. Each ID also has an `acked` number, which *releases*
+//! the cached responses through that number: the store may then drop them. A member must never
+//! release a response that it still awaits.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +24,7 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// The lowest session ID that members generate. Clients use smaller ones.
+/// The lowest session ID that members generate for their request IDs. Clients use smaller ones.
 pub const MEMBER_SESSION_MIN: u64 = 1 << 32;
 
 /// The request ID that a member assigned to a command: session, sequence number, and the sequence
@@ -221,8 +224,8 @@ impl Forwarding {
         };
         // Like the store, do not let a request release its own response or later ones.
         let acked = acked.min(sequence.saturating_sub(1));
-        let mut through = self.pending.range((session, 0)..=(session, acked));
-        let Some(((_, waiting), (node_index, request))) = through.next() else {
+        let mut released = self.pending.range((session, 0)..=(session, acked));
+        let Some(((_, waiting), (node_index, request))) = released.next() else {
             return Ok(());
         };
         let description = format!(

@@ -1,7 +1,11 @@
-//! T11: after an outage, clients get the promised time to reconnect. T2: they get no more.
+//! Checks the *grace period*: after an outage, no TTL expires until clients have had the promised
+//! time to reconnect (T11), and expiry is not delayed beyond that (T2). `docs/simulation.md`
+//! defines the IDs.
 //!
-//! The periods are those of "TTLs during an outage" in `docs/guarantees.md`. An outage is a gap
-//! between two commits. A member knows only the part of it since it started or applied an entry.
+//! An *outage* is a long gap between two commits. A member knows only the part of it since it
+//! started or last applied an entry. "TTLs during an outage" in `docs/guarantees.md` gives the
+//! lengths of the grace periods. *Cluster time* is the replicated clock that TTLs use: the leader
+//! *stamps* each entry with it. *True time* is the simulator's own clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,16 +30,16 @@ pub(super) const RULES: Rules = Rules {
 };
 
 /// The longest grace period, and the shortest one after a restart, in election timeouts.
-const TIMEOUTS_MAX: u32 = 30;
-const RESTART_TIMEOUTS: u32 = 5;
+const GRACE_TIMEOUTS_MAX: u32 = 30;
+const RESTART_GRACE_TIMEOUTS: u32 = 5;
 
 /// The grace period after an outage of which a member saw `length`, before it is limited to a key's
 /// TTL. One more election timeout is added to it.
-fn period(config: &Config, length: Duration, has_restarted: bool) -> Duration {
+fn grace_length(config: &Config, length: Duration, has_restarted: bool) -> Duration {
     let timeout = config.election_timeout;
     let excess = length.saturating_sub(outage_threshold(config) + timeout);
-    let least = timeout * RESTART_TIMEOUTS * u32::from(has_restarted);
-    (excess * 2).clamp(least, timeout * TIMEOUTS_MAX)
+    let minimum = timeout * RESTART_GRACE_TIMEOUTS * u32::from(has_restarted);
+    (excess * 2).clamp(minimum, timeout * GRACE_TIMEOUTS_MAX)
 }
 
 /// The entries before and after a gap between commits.
@@ -54,6 +58,7 @@ struct GracePeriod {
     since: Time,
 }
 
+/// The outages of the whole cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     outages: Vec<Outage>,
@@ -61,7 +66,7 @@ pub(super) struct State {
     last: Index,
     /// The periods that each term's leader must grant.
     required: BTreeMap<Term, Vec<GracePeriod>>,
-    /// The TTLs with the earliest deadline, as of an entry.
+    /// A cache: a log index, and the TTLs with the earliest deadline after that entry.
     first_due: (Index, Vec<(Path, Lease)>),
 }
 
@@ -74,14 +79,16 @@ pub(super) struct Member {
     last_applied_at: Time,
     /// That entry, and whether its store had TTLs afterwards.
     last_applied: Option<(LogId, bool)>,
+    /// The grace periods that it must grant as leader.
     required: Vec<GracePeriod>,
-    /// The start and length of the grace periods that it may grant. It cannot tell its own absence
-    /// from an outage.
+    /// The start and length of the grace periods that it may grant. These are more than the
+    /// required ones, because a member cannot tell its own disconnection from an outage of the
+    /// cluster.
     allowed: Vec<(ClusterTime, Duration)>,
     /// As a leader: its slowest commit that delays expiry, and the stamp of its first entry.
     slowest_commit: Duration,
     term_start: ClusterTime,
-    /// Whether it may be unable to append an expiry, and when that was last so.
+    /// Whether it may be unable to append an expiry, and its local time when that was last true.
     is_busy: bool,
     busy_at: Instant,
 }
@@ -96,16 +103,16 @@ impl Checks {
     fn required_periods(&self, step: &Step<'_>, previous: Index) -> Vec<GracePeriod> {
         let member = &self.records[step.node_index].grace;
         let (applied, since) = (step.replica.store().applied(), member.last_applied_at);
-        let older = |it: &Committed| it.id.term < applied.term;
+        let is_earlier_term = |it: &Committed| it.id.term < applied.term;
         let first = member.last_applied.map_or_else(
             || {
-                Index(self.ledger.entries().partition_point(older) as u64)
+                Index(self.ledger.entries().partition_point(is_earlier_term) as u64)
                     .max(previous)
                     .next()
             },
             |(id, _)| id.index,
         );
-        if self.suspended_until > since || !self.ttl_periods.cover(first, applied.index) {
+        if self.suspended_until > since || !self.ttl_periods.spans(first, applied.index) {
             return Vec::new();
         }
         let outages = self.grace.outages.iter().rev();
@@ -118,7 +125,7 @@ impl Checks {
             let has_restarted = member.last_applied.is_none();
             (has_restarted || gap > outage_threshold(&self.config)).then(|| GracePeriod {
                 outage,
-                period: period(&self.config, gap, has_restarted),
+                period: grace_length(&self.config, gap, has_restarted),
                 since: step.now,
             })
         });
@@ -139,12 +146,13 @@ impl Checks {
             });
         if may_have_restarted || had_ttls && gap > outage_threshold(&self.config) {
             let clock = step.replica.raft().cluster_time(local);
-            let new = period(&self.config, gap, may_have_restarted);
+            let new = grace_length(&self.config, gap, may_have_restarted);
             let ends = member.allowed.iter().map(|&(start, length)| start + length);
             let length = ends.map(|end| end.since(clock)).fold(new, Duration::max);
             member.allowed.push((clock, length));
         }
-        let is_open = |it: &GracePeriod| step.now.since(it.since) <= timeout * (TIMEOUTS_MAX + 1);
+        let is_open =
+            |it: &GracePeriod| step.now.since(it.since) <= timeout * (GRACE_TIMEOUTS_MAX + 1);
         member.required.retain(is_open);
         member.required.extend(required);
         let has_ttls = store.lease_count() + store.v3_lease_count() > 0;
@@ -154,18 +162,23 @@ impl Checks {
     /// The cluster time by which the leader `member` must expire `lease`, if no other is due
     /// earlier.
     fn latest_expiry(&self, member: &Member, lease: Lease) -> ClusterTime {
-        let (timeout, renewed) = (self.config.election_timeout, lease.deadline - lease.granted);
-        let inherited = timeout * u32::from(renewed <= member.term_start);
-        let delay = (member.slowest_commit * 2).clamp(inherited, timeout * 2);
-        let overdue_max = lease.granted.min(timeout * TIMEOUTS_MAX);
-        let last = lease.deadline + overdue_max.max(outage_threshold(&self.config));
-        let periods = member.allowed.iter().filter(|(start, _)| renewed <= *start);
-        let ends = periods.map(|&(start, length)| last.min(start + length.min(lease.granted)));
+        let (timeout, granted_at) = (self.config.election_timeout, lease.deadline - lease.granted);
+        let inherited_delay = timeout * u32::from(granted_at <= member.term_start);
+        let delay = (member.slowest_commit * 2).clamp(inherited_delay, timeout * 2);
+        let overdue_max = lease.granted.min(timeout * GRACE_TIMEOUTS_MAX);
+        let hard_limit = lease.deadline + overdue_max.max(outage_threshold(&self.config));
+        let periods = member
+            .allowed
+            .iter()
+            .filter(|(start, _)| granted_at <= *start);
+        let ends =
+            periods.map(|&(start, length)| hard_limit.min(start + length.min(lease.granted)));
         ends.map(|end| end + timeout)
             .fold(lease.deadline + delay, ClusterTime::max)
     }
 }
 
+/// Updates the record of a member after its step.
 fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let record = &mut checks.records[step.node_index];
     let Some(local) = record.decisions.clock() else {
@@ -209,7 +222,8 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     Ok(())
 }
 
-/// T11: an expiry that is appended during an outage would take effect as soon as that ends.
+/// T11: a leader appends no expiry during an outage. The entry would commit as soon as the outage
+/// ends, and so leave no grace period.
 fn nothing_expires_during_an_outage(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, record) = (step.node_index, &checks.records[step.node_index]);
     let since = record.grace.last_applied_at;
@@ -237,7 +251,7 @@ fn record_outage(checks: &mut Checks, commit: &Commit) -> Verdict {
     }
     let (before, after) = (checks.grace.last, commit.index);
     checks.grace.last = after;
-    if checks.ttl_periods.cover(before, after)
+    if checks.ttl_periods.spans(before, after)
         && entry
             .committed
             .since(checks.committed_entry(before).committed)
@@ -255,19 +269,19 @@ fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
     let Some(periods) = checks.grace.required.get(&entry.id.term) else {
         return Ok(());
     };
-    let mut is_reached = false;
+    let mut is_long_grace = false;
     let applies = |it: &&GracePeriod| it.since < entry.stamped && !checks.clocks_drift;
     for required in periods.iter().filter(applies) {
         let before = checks.committed_entry(required.outage.before);
         let after = checks.committed_entry(required.outage.after);
         // A follower cannot know how long the entry took to commit.
-        let is_own = after.id.term == entry.id.term;
-        let resumed = if is_own {
+        let is_same_term = after.id.term == entry.id.term;
+        let resumed = if is_same_term {
             after.committed
         } else {
             after.stamped
         };
-        let lived = entry.stamped.since(resumed);
+        let elapsed = entry.stamped.since(resumed);
         let error = checks.clock_error(Duration::ZERO, after.id.term, entry.id.term);
         for (path, lease) in ttl::expired_by(checks, commit) {
             if lease.by > before.id.index || lease.deadline - lease.granted > before.stamp {
@@ -275,11 +289,12 @@ fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
             }
             let promised = required.period.min(lease.granted) + timeout;
             let overdue = entry.stamp.since(lease.deadline);
-            let is_used_up = overdue >= lease.granted.min(timeout * TIMEOUTS_MAX) + timeout;
-            is_reached |= overdue > timeout * RESTART_TIMEOUTS;
-            ensure(lived + error >= promised || is_used_up, "T11", &[], || {
+            // A series of outages may already have delayed the expiry by the maximum.
+            let is_capped = overdue >= lease.granted.min(timeout * GRACE_TIMEOUTS_MAX) + timeout;
+            is_long_grace |= overdue > timeout * RESTART_GRACE_TIMEOUTS;
+            ensure(elapsed + error >= promised || is_capped, "T11", &[], || {
                 format!(
-                    "{} expires {path} ({lease:?}) {lived:?} after an outage of {:?} ended with \
+                    "{} expires {path} ({lease:?}) {elapsed:?} after an outage of {:?} ended with \
                      {}; its client had {promised:?} to reconnect",
                     entry.id,
                     after.committed.since(before.committed),
@@ -288,11 +303,12 @@ fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
             })?;
         }
     }
-    (checks.model.marks).add_if(is_reached, CoverageMark::LongGrace);
+    (checks.model.marks).add_if(is_long_grace, CoverageMark::LongGrace);
     Ok(())
 }
 
-/// T2, T5: a leader that is free to append has neither an expiry nor a tick overdue.
+/// A leader that is free to append must not be late in expiring a TTL (T2), or in appending the
+/// periodic entry that records cluster time (T5).
 fn an_idle_leader_has_nothing_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
     let (node_index, last) = (idle.node_index, checks.ledger.last());
     let (record, interval) = (&checks.records[node_index], checks.config.expiry_interval);
@@ -334,10 +350,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_periods_are_those_of_the_manual() {
+    fn grace_periods_match_the_documented_lengths() {
         let seconds = |millis, has_restarted| {
             let length = Duration::from_millis(millis);
-            period(&Config::default(), length, has_restarted).as_secs()
+            grace_length(&Config::default(), length, has_restarted).as_secs()
         };
         let lengths = [2_500, 4_000, 7_500, 60_000];
         assert_eq!(lengths.map(|it| seconds(it, false)), [0, 3, 10, 30]);

@@ -1,4 +1,5 @@
-//! E6: the comparison of state hashes finds only true mismatches, and blames no intact member.
+//! Checks the periodic comparison of state hashes between members: it reports only true mismatches,
+//! and its alarm names no intact member (property E6 in `docs/simulation.md`).
 //!
 //! Each member's [`HashCheck`] samples its real store, as in the runtime. Its messages are delayed
 //! and lost at random. A member counts as corrupt while one bit of its samples is flipped.
@@ -15,6 +16,7 @@ use crate::rng::Draw;
 /// The hash comparison of all members, and the simulated network between them.
 #[derive(Debug)]
 pub(crate) struct HashChecks {
+    /// The source of random numbers.
     draw: Draw,
     interval: Duration,
     samples_max: usize,
@@ -28,9 +30,11 @@ pub(crate) struct HashChecks {
 #[derive(Debug)]
 pub(crate) struct Member {
     check: HashCheck,
+    /// Its latest applied indexes, each with the state hash there.
     recent: VecDeque<Sample>,
     /// Messages with their arrival times and senders.
     inbox: Vec<(Instant, NodeId, Message)>,
+    /// The peers with which it has compared a hash.
     pub(crate) compared: BTreeSet<NodeId>,
     pub(crate) alarm: Alarm,
 }
@@ -80,8 +84,9 @@ impl HashChecks {
                 }
                 Output::Alarm(alarm) => match &self.corruption {
                     None => !alarm.is_raised(),
-                    // The only voter is a majority. A member whose own state has just been repaired
-                    // suspects the peers that it has not compared with since.
+                    // The alarm may name an intact member in two cases. If the corrupt member is
+                    // the only voter, its hash is the majority's. And a member whose own state has
+                    // just been repaired suspects the peers that it has not compared with since.
                     Some((corrupt, at)) => {
                         alarm.corrupt.iter().all(|named| named == corrupt)
                             || members.voters.iter().eq([corrupt])

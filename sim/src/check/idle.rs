@@ -1,4 +1,5 @@
-//! B11: a member holds nothing for a request that has ended, or for a fault that is over.
+//! Checks for leaks: a member releases the resources of each request that has ended, and lifts the
+//! restrictions of each fault that is over (property B11 in `docs/simulation.md`).
 
 use quorate_core::Replica;
 
@@ -58,7 +59,8 @@ impl Checks {
     }
 }
 
-/// Once all faults and requests have ended, a member refuses nothing.
+/// Checks that a member has no reason left to refuse requests, once all faults and requests have
+/// ended.
 pub(crate) fn check_recovered(node_index: usize, replica: &Replica, is_disk_full: bool) -> Verdict {
     let (impairment, held) = (replica.impairment(), replica.holdings());
     let lacks_space = is_disk_full || replica.is_quorum_full();

@@ -1,4 +1,5 @@
-//! N13, D14, P7: corrupt or foreign input is rejected and changes nothing.
+//! Checks that a member rejects corrupt messages (N13), corrupt snapshots (D14) and messages from
+//! unknown peers (P7). `docs/simulation.md` defines the IDs.
 
 use super::election::ObservedState;
 use super::{Verdict, ensure};

@@ -1,5 +1,8 @@
-//! V8, L6, V3: a leader without a quorum or a working disk steps down, and members report their
-//! staleness correctly.
+//! Checks that a leader without a quorum or a working disk steps down (V8), and that members report
+//! their staleness correctly (L6, V3). `docs/simulation.md` defines the IDs.
+//!
+//! A member's *staleness* is the time since its last contact with the leader or, for the leader,
+//! with a quorum.
 //!
 //! `timeout` is always the longest election timeout.
 

@@ -1,4 +1,8 @@
-//! The ledger: the global list of committed entries.
+//! The *ledger*: the simulator's global list of committed entries, against which the checkers
+//! compare each member.
+//!
+//! *Cluster time* is the replicated clock that TTLs use: the leader *stamps* each entry with it.
+//! *True time* is the simulator's own clock.
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::{ClusterTime, Index, LogId, Term};

@@ -1,7 +1,15 @@
-//! L1 to L7, R17: linearizability, with the ledger as the witness order.
+//! Checks that client operations are linearizable in the order of the ledger (L1 to L7, R17).
+//! `docs/simulation.md` defines the IDs.
+//!
+//! The *ledger* is the simulator's global list of committed entries. The *model* is the simulator's
+//! reference implementation of the store.
 //!
 //! Each response must equal the model's at the index in its header and respect real-time order. A
 //! forwarded command may appear in the ledger several times, but takes effect only once.
+//!
+//! A client *invokes* an operation once, and *submits* it to a member once per attempt. A request
+//! ID is either *numbered* (a session and a sequence number) or *opaque* (arbitrary bytes). It
+//! *expires* when the store evicts its cached response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,6 +46,7 @@ pub enum Invocation {
 /// All client operations of a run.
 #[derive(Clone, Debug, Default)]
 pub struct ClientHistory {
+    /// The operations that clients have not finished, by operation number.
     open: BTreeMap<u64, PendingOperation>,
     /// The highest index that a completed write or linearizable read has shown to a client.
     visible: Index,
@@ -124,8 +133,9 @@ impl ClientHistory {
         command.client.is_some()
     }
 
-    /// Records an entry that committed after its request ID expired, if a member forwarded it or a
-    /// purge has erased the response to its opaque ID.
+    /// Records an entry that committed after its request ID expired. That justifies an unknown
+    /// outcome if a member forwarded the command, or if its ID is opaque, since a purge of history
+    /// erases cached responses.
     pub fn on_request_id_expired(&mut self, payload: &Payload) {
         let is_opaque = |it: &Command| matches!(it.client, Some(ClientRequest::Opaque(_)));
         if let Payload::Command(command) = payload

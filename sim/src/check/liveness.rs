@@ -1,8 +1,13 @@
-//! V1 to V11, M8: progress after faults end. L3, W5: shutdown ends all requests and watches.
+//! Checks that the cluster makes progress after faults end (V1 to V11, M8), and that shutdown ends
+//! all requests and watches (L3, W5). `docs/simulation.md` defines the IDs.
 //!
-//! The [heal phase](crate::world::heal) calls most of these. In their descriptions, E is
-//! `timeout`, the longest election timeout. `majority` holds the node indexes of the
-//! healthy majority.
+//! The [heal phase](crate::world::heal) at the end of a run calls most of these functions. In their
+//! descriptions, E is `timeout`, the longest election timeout. `majority` holds the node indexes of
+//! the *healthy majority*: the members whose faults have ended.
+//!
+//! A *probe* is a request that the simulator sends to test progress. A member *steps aside* when it
+//! cannot keep up: it refuses requests, so that clients fail over. A log needs *repair* after
+//! corruption has removed entries from it.
 
 use std::time::Duration;
 
@@ -21,7 +26,8 @@ pub(super) const RULES: Rules = Rules {
 /// A leader's term and node index.
 pub type Leader = (Term, usize);
 
-/// A member outside the healthy majority: node index, incarnation and term.
+/// A member outside the healthy majority: node index, incarnation (which identifies its current
+/// process) and term.
 pub type Outsider = (usize, u64, Term);
 
 /// Time for crash recovery, added to the election deadline (V1).
@@ -30,8 +36,8 @@ const RECOVERY: Duration = Duration::from_secs(1);
 /// Checks that the healthy majority has a leader after `waited`.
 ///
 /// # Errors
-/// Fails with V1 after 12 E: 10 for the election, one for partitioned members to notice the heal,
-/// and one for the result to be observed.
+/// Fails with V1 after 12 E: 10 for the election, one for partitioned members to notice that the
+/// partition has ended, and one for the result to be observed.
 pub fn check_elected(
     majority: &[usize],
     leader: Option<Leader>,
@@ -89,7 +95,7 @@ pub fn check_outsider_terms(before: &[Outsider], now: &[Outsider], leader_term: 
     for &(node_index, incarnation, term) in now {
         let same_process = before
             .iter()
-            .find(|&&(node, run, _)| (node, run) == (node_index, incarnation));
+            .find(|&&(node, process, _)| (node, process) == (node_index, incarnation));
         let Some(&(_, _, before)) = same_process else {
             continue;
         };
@@ -207,8 +213,8 @@ pub fn check_cancel_answered(node_index: usize, open: Option<RequestId>) -> Verd
     })
 }
 
-/// Checks an idle `node_index` that has `reached` a v2 index, and has a pending read that needs
-/// `at_least`.
+/// Checks an idle `node_index` whose v2 index is `reached`, and which has a pending local read that
+/// waits for the v2 index `at_least`.
 ///
 /// # Errors
 /// Fails with V3 if it could have served the read.
@@ -339,8 +345,8 @@ pub fn check_awaited_entry(node_index: usize, first: Option<LogId>, last: LogId)
 /// # Errors
 /// Fails with V6 if there is one.
 pub fn check_watches_caught_up(behind: Option<(WatchId, usize)>) -> Verdict {
-    let node_index: Vec<usize> = behind.iter().map(|&(_, node_index)| node_index).collect();
-    ensure(behind.is_none(), "V6", &node_index, || {
+    let nodes: Vec<usize> = behind.iter().map(|&(_, node_index)| node_index).collect();
+    ensure(behind.is_none(), "V6", &nodes, || {
         format!("{behind:?} has not received all its events")
     })
 }
@@ -381,7 +387,9 @@ pub(crate) struct Service {
     pub(crate) has_written: bool,
     /// Whether it has applied all that was committed when the write was sent.
     pub(crate) is_current: bool,
+    /// Why it steps aside, if it does.
     pub(crate) impairment: Option<Impairment>,
+    /// The number of its open watches.
     pub(crate) watches: usize,
 }
 
@@ -436,7 +444,8 @@ fn closed_logs_do_not_grow(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 
 fn finished_repairs_end(_: &mut Checks, idle: &Idle<'_>) -> Verdict {
     let raft = idle.replica.raft();
-    // An older copy may be long enough and still end in the wrong entries.
+    // A disk that was restored from an older copy may have a long enough log that ends in the wrong
+    // entries, so only committed entries count.
     let reached = match raft.rollback() {
         Some(_) => raft.persisted_index().min(raft.committed()),
         None => raft.persisted_index(),

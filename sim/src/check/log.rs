@@ -1,4 +1,9 @@
-//! R4 to R7, R9, R12, R14, R15: log matching, leader completeness and state machine safety.
+//! Checks Raft's Log Matching, Leader Completeness and State Machine Safety, and the related rules
+//! for truncation, configurations and snapshots (R4 to R7, R9, R12, R14, R15). `docs/simulation.md`
+//! defines the IDs.
+//!
+//! Logs are compared by *chain* hashes, each of which covers an entry and all entries before it.
+//! The *ledger* is the simulator's global list of committed entries.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +25,7 @@ pub(super) const RULES: Rules = Rules {
 pub struct Logs {
     /// The hash of the log through each (term, index). By Log Matching, it is unique.
     known: BTreeMap<LogId, KnownEntry>,
+    /// Per node: its log at the last check.
     tracked: Vec<TrackedLog>,
     /// Per node: its last observed log indexes.
     indexes: Vec<LogIndexes>,
@@ -316,6 +322,7 @@ impl Logs {
         })
     }
 
+    /// Appends `entry` to the tracked log of `node_index`, and checks Log Matching (R4).
     fn push(&mut self, now: Time, node_index: usize, entry: &Entry) -> Verdict {
         let log = &mut self.tracked[node_index];
         let before = log.entries.last().map_or(log.base_chain, |last| last.chain);

@@ -1,4 +1,10 @@
-//! B2, B3, W6, D9: members take checkpoints and seal an idle WAL in time.
+//! Checks a member's background work: checkpoints come neither too late (B2) nor too often (B3), an
+//! idle WAL is sealed (D9), and history slices are described correctly (W6). `docs/simulation.md`
+//! defines the IDs.
+//!
+//! A *seal* is an empty write that a member makes when its WAL is idle, so that recovery can detect
+//! the loss of the write before it. A *slice* is a run of consecutive watch events, stored in one
+//! file once it is closed.
 
 use std::time::Duration;
 
@@ -34,7 +40,7 @@ const EARLY_CHECKPOINTS_MAX: u32 = 3;
 /// Tolerance for coarse clocks and late timers.
 const SLACK: Duration = Duration::from_secs(2);
 
-/// A member's outstanding checkpoint and WAL seal work.
+/// The checkpoints and WAL seals that a member still has to write.
 #[derive(Clone, Debug, Default)]
 pub struct Maintenance {
     /// Applied entries that no checkpoint covers yet.

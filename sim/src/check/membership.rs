@@ -1,5 +1,6 @@
-//! R12, R13: members use the right configuration, and configurations change safely.
-//! L5: a membership request takes effect at most once, and never after a refusal.
+//! Checks that members use the right Raft configuration (R12), that configurations change safely
+//! (R13), and that a membership request takes effect at most once and never after a refusal (L5).
+//! `docs/simulation.md` defines the IDs.
 //!
 //! The quorum arithmetic here is independent of core's.
 
@@ -24,15 +25,18 @@ pub(super) const RULES: Rules = Rules {
 pub(super) struct Changes {
     /// Every configuration that was ever appended, committed or not.
     appended: BTreeMap<LogId, Configuration>,
+    /// The latest committed membership.
     committed: Option<Arc<Membership>>,
     /// URLs that were refused or replaced. Each request adds a unique URL, so if one of these
     /// appears again, its request has taken effect wrongly.
     retired_urls: BTreeSet<String>,
-    /// URLs that a request has borrowed from another member, to provoke a conflict.
+    /// Other members' URLs that a request has listed after its own, to provoke a conflict. These
+    /// may appear again.
     borrowed_urls: BTreeSet<String>,
 }
 
-/// Whether the nodes that satisfy `includes` are a majority of each half of `configuration`.
+/// Whether the nodes that satisfy `includes` are a majority of the voters of `configuration` and,
+/// if it is joint, also of its outgoing voters.
 pub(crate) fn is_quorum(configuration: &Configuration, includes: impl Fn(NodeId) -> bool) -> bool {
     let is_majority = |voters: &BTreeSet<NodeId>| {
         2 * voters.iter().filter(|&&id| includes(id)).count() > voters.len()

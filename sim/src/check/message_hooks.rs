@@ -1,4 +1,5 @@
-//! Runs the checkers on peer messages, client responses and watch events.
+//! The hooks through which the simulator runs the checkers on peer messages, client responses and
+//! watch events. `docs/simulation.md` defines the IDs.
 
 use quorate_core::raft::{AppendOutcome, Message, MessageBody};
 use quorate_core::store::{Body, Event, Response};
@@ -48,8 +49,9 @@ impl Checks {
             MessageBody::Append { round, .. } | MessageBody::Heartbeat { round, .. } => {
                 self.read_rounds.on_round_received(node_index, term, *round)
             }
-            // With up to three voters, a request is a round by itself and may overtake others.
-            // So the order is only checked in larger clusters of fixed size.
+            // With up to three voters, the requester and the leader are a quorum, so a request
+            // needs no round of heartbeats and may overtake others. So the order is only checked in
+            // larger clusters of fixed size.
             MessageBody::ReadIndex { .. }
                 if self.ids.len() > 3
                     && self.ids.len() == self.initial_members.voters.len()
@@ -73,8 +75,8 @@ impl Checks {
         message: &Message,
     ) -> (Term, Option<ObservedState>) {
         let raft = replica.raft();
-        let is_notice = matches!(message.body, MessageBody::Membership(_));
-        let is_stale = message.term < raft.hard_state().term && !is_notice;
+        let is_membership_message = matches!(message.body, MessageBody::Membership(_));
+        let is_stale = message.term < raft.hard_state().term && !is_membership_message;
         // A node with a live leader ignores vote requests (thesis §4.2.3).
         let has_leader = raft.is_leader()
             || raft.leader().is_some()
@@ -326,8 +328,9 @@ impl Checks {
             return Ok(());
         }
         let (v2_index, watches) = (replica.store().recorded_revision(), replica.watches());
-        // A step of a deferred removal queues events that only the next turn delivers, and the
-        // events of a large write are offered in parts.
+        // A member that divides large operations into steps may still have events queued: those of
+        // a removal are delivered only in its next step, and those of a large write are delivered
+        // in parts.
         let may_be_queued = watches.has_work() && replica.policy().removal_step.is_some();
         let is_live = |watch| watches.is_live(watch) && !may_be_queued;
         let is_replaying = watches.has_work() || is_reading_history;

@@ -1,10 +1,12 @@
-//! Checkers for the properties listed in `docs/simulation.md`.
+//! Checkers for the properties listed in `docs/simulation.md`. That page also defines the IDs of
+//! properties and faults, such as R1 and C4, that these files cite.
 //!
 //! Each family of properties has one file, containing:
 //!
 //! * **Checkers**, which take plain data and return a [`Violation`] with the property's ID.
-//! * **Rules**, which feed the checkers with global knowledge: true time, every disk and the
-//!   [`ledger`]. The file's `RULES` table says when each rule runs.
+//! * **Rules**, which feed the checkers with global knowledge: true time (the simulator's own
+//!   clock), every disk and the [`ledger`] of all committed entries. The file's `RULES` table says
+//!   when each rule runs.
 //! * **Tests**, with one history that violates the property and one that is just legal.
 //!
 //! [`liveness::check_no_pending_writes`] is a small example. State kept between steps lives in
@@ -17,7 +19,7 @@
 //! | X2, X3, X5 | `sim/tests` |
 //! | X4 | comparing `run --hash` on two architectures, manually |
 //! | R18 | nothing: quorate has no lease reads |
-//! | birth | [`bootstrap`](crate::world::bootstrap) |
+//! | birth (cluster bootstrap) | [`bootstrap`](crate::world::bootstrap) |
 //! | codec, wal, peer-fault, panic | production code rejecting its own data, or panicking |
 
 pub(crate) mod admission;
@@ -100,7 +102,7 @@ use traffic::{AppendWindows, SnapshotRequests};
 use ttl::{Outages, ResponseTimes};
 use watch::Streams;
 
-/// An upper bound on an entry's weight beyond its command's.
+/// The most bytes that an entry adds to the accounted size (`weight`) of its command.
 const ENTRY_BYTES: usize = 256;
 
 /// All checkers of a run.
@@ -119,9 +121,9 @@ pub struct Checks {
     keeps_counters: bool,
     /// The committed entries.
     pub ledger: Ledger,
-    /// The reference model of the ledger.
+    /// The reference store, which has applied all entries of the ledger.
     pub model: Model,
-    /// The clients' operations, checked for linearizability with the ledger as the witness order.
+    /// The clients' operations, which must be linearizable in the order of the ledger.
     pub witness: ClientHistory,
     forwarding: Forwarding,
     read_rounds: ReadRounds,
@@ -134,6 +136,7 @@ pub struct Checks {
     durability: Durability,
     states: States,
     events: Events,
+    /// The unacknowledged appends of each leader.
     windows: AppendWindows,
     /// When each leader last got a response from each peer in its current term.
     last_response: BTreeMap<(usize, NodeId), Time>,
@@ -186,7 +189,7 @@ struct NodeRecord {
     audited_at: Index,
     /// The history that it retained then.
     retained_history: RetainedHistory,
-    /// The image that would result if all its submitted writes were durable.
+    /// The state of its disk if all its submitted writes were durable.
     submitted_image: Image,
     /// Its v2 index when its events were last checked.
     v2_index: V2Index,
@@ -204,12 +207,14 @@ struct NodeRecord {
     snapshot_targets: BTreeSet<NodeId>,
     /// The largest size of its state at the start of such a transfer.
     snapshot_bytes: u64,
+    /// The cluster time that it has reported to clients.
     time: cluster_time::Member,
+    /// The outages that it has seen, which delay the expiry of TTLs.
     grace: grace::Member,
     read_quorum: read_quorum::Member,
     /// Its oldest retained event when a history read last completed or failed.
     oldest_event: V2Index,
-    /// Its outstanding checkpoint and WAL seal work.
+    /// The checkpoints and WAL seals that it still has to write.
     maintenance: Maintenance,
     /// The size of its forward queue before the write that it just received.
     forwarded_bytes_before: Option<usize>,
@@ -374,7 +379,8 @@ impl Checks {
         self.enabled
     }
 
-    /// Checks the state that a node recovered from its disk.
+    /// Checks the state that a node recovered from its disk. `repair_through` is set if corruption
+    /// has removed its log entries through that index.
     ///
     /// # Errors
     /// Fails with R3 or R11 if durable state was lost, and with R4 or R7 if its log is wrong.
@@ -430,7 +436,7 @@ impl Checks {
         *image = std::mem::take(image).needing_repair(Some(acknowledged));
     }
 
-    /// Records why a node steps aside, or that it serves again.
+    /// Records why a node refuses requests (steps aside), or that it serves again.
     pub(crate) fn on_impairment(&mut self, node_index: usize, impairment: Option<Impairment>) {
         self.records[node_index].is_lagging = impairment == Some(Impairment::Lagging);
     }
@@ -538,7 +544,7 @@ impl Checks {
         ttl::check_expiry_under_churn(&self.model, &self.ledger, now, ttl_min)
     }
 
-    /// Compares every path of an idle node's store with the model, including hidden ones.
+    /// Compares every path of an idle node's store with the model, including v2's hidden keys.
     ///
     /// # Errors
     /// Fails with E5 if they differ.

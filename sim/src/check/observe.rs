@@ -1,4 +1,7 @@
 //! Detects what changed in a node's step and runs the matching [rules](super::rule).
+//!
+//! The *ledger* is the simulator's global list of committed entries. The *model* is the simulator's
+//! reference implementation of the store. An *audit* compares a node's whole store with the model.
 
 use std::borrow::Cow;
 
@@ -166,7 +169,8 @@ impl Checks {
     }
 }
 
-/// The replica as it will be once its history has caught up with the entries that it has applied.
+/// The replica as it will be once it has worked off its *backlog*: the removals that it has
+/// applied, but not yet recorded in its watch history.
 pub(crate) fn without_backlog(replica: &Replica) -> Cow<'_, Replica> {
     let mut replica = Cow::Borrowed(replica);
     while replica.store().has_backlog() && !replica.store().is_mid_entry() {

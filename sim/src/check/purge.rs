@@ -1,4 +1,8 @@
-//! A8: a purge leaves no old value on a member that reports it as finished, and members finish.
+//! Checks that members finish a purge, and then have no purged value in memory or on disk (property
+//! A8 in `docs/simulation.md`).
+//!
+//! A *purge* is a v3 command that erases history through a revision, including its copies in the
+//! log and in cached responses. A store's *floor* is the oldest revision that it serves.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
@@ -70,8 +74,9 @@ impl Checks {
         }
     }
 
-    /// Checks a member that needs only a merge of its `tables` to finish the purge at `index`.
-    /// `segments` are its WAL files, with their contents.
+    /// Checks a member that has reached the last stage of the purge at `index`, in which only the
+    /// files of its `tables` (the checkpointed store) remain to be merged. `segments` are its WAL
+    /// files, with their contents.
     pub(crate) fn check_purged(
         &mut self,
         node_index: usize,
@@ -84,15 +89,15 @@ impl Checks {
             return Ok(());
         }
         self.model.marks.add(CoverageMark::Purged);
-        let require = |is_gone: bool, remnant: String| {
+        let require_gone = |is_gone: bool, remnant: String| {
             ensure(is_gone, "A8", &[node_index], || {
                 format!("n{node_index} finishes the purge at {index}, but keeps {remnant}")
             })
         };
         let start = replica.raft().log_start().index;
-        require(start >= index, format!("the log after {start} in memory"))?;
+        require_gone(start >= index, format!("the log after {start} in memory"))?;
         let checkpointed = tables.applied.index;
-        require(
+        require_gone(
             checkpointed >= index,
             format!("the checkpoint at {checkpointed}"),
         )?;
@@ -100,7 +105,7 @@ impl Checks {
             let row = Row::decode(&RowKey::decode(key)?, row)?;
             self.is_purged(index, &row).then_some(row)
         });
-        require(stale_row.is_none(), format!("{stale_row:?}"))?;
+        require_gone(stale_row.is_none(), format!("{stale_row:?}"))?;
         let commands = self.ledger.iter().filter(|it| it.id.index <= index);
         let commands = commands.filter(|it| matches!(it.payload, Payload::Command(_)));
         let encode = |entry| postcard::to_allocvec(&entry).expect("an entry encodes");
@@ -109,13 +114,13 @@ impl Checks {
             .collect();
         segments.iter().try_for_each(|(name, bytes)| {
             let found = find_entry(&entries, bytes);
-            require(found.is_none(), format!("the entry {found:?} in {name}"))
+            require_gone(found.is_none(), format!("the entry {found:?} in {name}"))
         })
     }
 
     /// Whether the purge at `index` must have removed `row`.
     fn is_purged(&self, index: Index, row: &Row) -> bool {
-        let cleared = self.model.cleared_through(index);
+        let cleared_through = self.model.cleared_through(index);
         if let Row::Answer(answer) = row {
             let last = self.model.revision_at(index).unwrap_or(0);
             return match &answer.outcome {
@@ -124,17 +129,18 @@ impl Checks {
                 Err(error) => answer.at <= index && error.reason != Refusal::Expired,
             };
         }
-        matches!(row, Row::Event(event) if event.id.revision.0 <= cleared)
-            || matches!(row, Row::Slice(info) if info.id.revision.0 <= cleared)
+        matches!(row, Row::Event(event) if event.id.revision.0 <= cleared_through)
+            || matches!(row, Row::Slice(info) if info.id.revision.0 <= cleared_through)
             || matches!(row, Row::Tombstone(_))
     }
 
-    /// Checks a member that has long been healthy, unless it waits to retry a checkpoint.
+    /// Checks that a member that has long been healthy has finished its purge, unless it waits to
+    /// retry a checkpoint.
     pub(crate) fn check_purge_finished(&self, node_index: usize, replica: &Replica) -> Verdict {
         let stage = replica.purge_stage();
-        let is_excused = !self.enabled || self.records[node_index].maintenance.is_failing();
+        let is_exempt = !self.enabled || self.records[node_index].maintenance.is_failing();
         let is_done = stage == PurgeStage::Done;
-        ensure(is_done || is_excused, "A8", &[node_index], || {
+        ensure(is_done || is_exempt, "A8", &[node_index], || {
             format!("n{node_index} does not finish its purge; it is at the stage {stage:?}")
         })
     }

@@ -1,4 +1,9 @@
-//! B1, B4, D12: queues stay within the limits of [`Config`] and [`Settings`].
+//! Checks that queues and caches stay within the limits of [`Config`] and [`Settings`], and that a
+//! member refuses requests as busy only at a limit (B1, B4). A leader with a full disk must accept
+//! no new data (D12). `docs/simulation.md` defines the IDs.
+//!
+//! A *held* message waits for an fsync before it is sent. A *slice* is a run of consecutive watch
+//! events, stored in one file once it is closed.
 
 use quorate_core::raft::{Entry, Payload, Raft};
 use quorate_core::store::Settings;
@@ -93,7 +98,7 @@ pub fn check_pending_requests(
     })
 }
 
-/// Checks the forward queue of `node_index`, which went from `before` to `now` bytes with a new
+/// Checks the forward queue of `node_index`, which went from `before` to `after` bytes with a new
 /// write.
 ///
 /// # Errors
@@ -116,7 +121,7 @@ pub fn check_forward_queue(
 #[must_use]
 pub fn may_refuse(queues: &Queues, bytes: usize, config: &Config) -> bool {
     let is_over = |others: usize| others > 0 && others + bytes > config.uncommitted_bytes_max;
-    // Some slots may be reserved.
+    // Up to a quarter of the queue may be reserved.
     queues.writes >= config.proposals_max - config.proposals_max / 4
         || is_over(queues.forwarded_bytes)
         || is_over(queues.uncommitted_bytes)
@@ -135,7 +140,8 @@ pub fn check_busy_write(node_index: usize, had_capacity: bool) -> Verdict {
 /// Checks an entry that a leader appended while it knew that its disk was full.
 ///
 /// # Errors
-/// Fails with D12 for a write that adds data, other than a member announcement or a refresh.
+/// Fails with D12 for a write that adds data, other than a member publishing its client URLs, or a
+/// TTL refresh.
 pub fn check_full_disk_append(node_index: usize, entry: &Entry) -> Verdict {
     let Payload::Command(command) = &entry.payload else {
         return Ok(());
@@ -261,8 +267,8 @@ fn queues_are_bounded(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     )
 }
 
-/// A membership change is exempt from the limit on uncommitted bytes. Returns `queues` without one
-/// that ends the log, and the weight of the last other entry.
+/// A membership change is exempt from the limit on uncommitted bytes. If the log ends with one,
+/// this subtracts it from `queues`. Also returns the size of the last entry apart from that change.
 pub(crate) fn without_last_membership(raft: &Raft, mut queues: Queues) -> (Queues, usize) {
     let mut last = raft.entry(raft.last().index);
     if let Some(change) = last.filter(|it| it.payload.configuration().is_some()) {

@@ -1,4 +1,9 @@
-//! B7: the quota refuses the writes that would grow the live data beyond it, and no others.
+//! Checks that the storage quota refuses the writes that would grow the live data beyond it, and no
+//! others (property B7 in `docs/simulation.md`).
+//!
+//! The *live data* is the current keys, directories and leases, without history. A member also
+//! *reserves* quota for each pending write. The checker knows only bounds on those reservations, so
+//! it predicts a result only where the bounds decide it.
 
 use std::collections::BTreeMap;
 
@@ -56,6 +61,7 @@ impl Bounds {
 pub(super) struct Writes {
     /// Whether the quota must refuse each, where that is certain.
     must_refuse: BTreeMap<RequestId, bool>,
+    /// The bytes that the member has reserved for each.
     reserved: BTreeMap<RequestId, Bounds>,
     /// Whether the member has no unsent response, so that it still counts all of `reserved`.
     pub is_exact: bool,
@@ -120,6 +126,7 @@ impl Writes {
     }
 }
 
+/// The bytes that the member may count against the quota for `command`.
 fn write_bounds(command: &Command, replica: &Replica, model: &Model) -> Bounds {
     let at = replica.store().applied().index;
     match call_in(command).map(|call| &call.request) {
@@ -138,7 +145,8 @@ fn write_bounds(command: &Command, replica: &Replica, model: &Model) -> Bounds {
     }
 }
 
-/// The member does not know a transaction's branch yet, so it must allow for the larger one.
+/// The bounds for a v3 operation. The member does not know a transaction's branch yet, so it must
+/// allow for the larger one.
 fn op_bounds(op: &Op, at: Index, model: &Model) -> Bounds {
     let branch = |ops: &[Op]| {
         ops.iter()
@@ -158,7 +166,7 @@ fn op_bounds(op: &Op, at: Index, model: &Model) -> Bounds {
     }
 }
 
-/// A new key may also create each of its parents.
+/// The bounds for a v3 put. A new key may also create each of its parents as a v2 directory.
 fn put_bounds(key: &Value, value: &Value, at: Index, model: &Model) -> Bounds {
     if let Some(old) = model.v3.get_at(at, key) {
         let growth = value.len().saturating_sub(old.value.len());
@@ -172,7 +180,7 @@ fn put_bounds(key: &Value, value: &Value, at: Index, model: &Model) -> Bounds {
     }
 }
 
-/// The size that the quota limits is the documented one.
+/// Checks that a member computes the size of its live data as documented.
 fn live_bytes_match(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, found) = (apply.node_index, apply.replica.store().live_bytes());
     let expected = live_bytes(apply.index, &checks.model);
@@ -196,6 +204,8 @@ pub(crate) const fn is_quota_error(error: &RequestError) -> bool {
     matches!(error.reason, Refusal::QuotaExceeded { .. })
 }
 
+/// Whether a v2 put names a path that is both a v2 directory and a v3 key. The directory then hides
+/// (*shadows*) the key from v2.
 fn targets_shadowed_key(operation: &Operation, at: Index, model: &Model) -> bool {
     let Operation::Put(put) = operation else {
         return false;
@@ -207,7 +217,10 @@ fn targets_shadowed_key(operation: &Operation, at: Index, model: &Model) -> bool
 }
 
 fn live_bytes(at: Index, model: &Model) -> usize {
-    let tree: usize = model.paths().filter_map(|path| size(path, at, model)).sum();
+    let tree: usize = model
+        .paths()
+        .filter_map(|path| node_bytes(path, at, model))
+        .sum();
     let only_in_v3 = model.v3.all(model.v3.revision_at(at)).filter(|kv| {
         let node = Path::new(&kv.key).and_then(|path| model.node_at(at, &path));
         node.is_none_or(|node| node.value.is_none())
@@ -218,7 +231,7 @@ fn live_bytes(at: Index, model: &Model) -> usize {
     tree + keys + model.v3.leases(at).count() * LEASE_BYTES
 }
 
-fn size(path: &Path, at: Index, model: &Model) -> Option<usize> {
+fn node_bytes(path: &Path, at: Index, model: &Model) -> Option<usize> {
     let value = model.node_at(at, path)?.value.as_ref();
     Some(NODE_BYTES + path.len() + value.map_or(0, |value| value.len()))
 }
@@ -240,5 +253,6 @@ fn growth(operation: &Operation, at: Index, model: &Model) -> usize {
     let is_missing = |path: &Path| model.node_at(at, path).is_none_or(|it| it.value.is_some());
     let parents = path.ancestors().filter(is_missing);
     let parents: usize = parents.map(|parent| NODE_BYTES + parent.len()).sum();
-    (parents + NODE_BYTES + path.len() + value).saturating_sub(size(&path, at, model).unwrap_or(0))
+    (parents + NODE_BYTES + path.len() + value)
+        .saturating_sub(node_bytes(&path, at, model).unwrap_or(0))
 }

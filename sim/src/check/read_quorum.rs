@@ -1,9 +1,12 @@
-//! R20: a quorum of voters confirms the leader after a linearizable read arrives, and before it is
-//! served.
+//! Checks that a quorum of voters confirms the leader after a linearizable read arrives, and before
+//! the read is served (R20). `docs/simulation.md` defines the IDs.
 //!
-//! The evidence is the messages, numbered in the order of the simulation. A reply counts from the
-//! moment at which the leader first sent the round that it echoes, because the leader cannot know
-//! more about its age. A follower's request for a read index confirms the leader too.
+//! To confirm its leadership, the leader sends a *round* number with its heartbeats and appends,
+//! and followers *echo* it in their replies. The checker orders reads and messages by their
+//! *moment*, a global sequence number.
+//!
+//! An echo counts from the moment at which the leader first sent that round, because the leader
+//! cannot know more about its age. A follower's request for a read index confirms the leader too.
 
 use std::collections::BTreeMap;
 
@@ -50,9 +53,9 @@ impl State {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
     reads: BTreeMap<RequestId, Start>,
-    /// The arrival of its latest read, or of a peer's request.
+    /// The arrival of its latest read, or of a peer's request for a read index.
     latest: Moment,
-    /// Whatever arrived before this moment has been confirmed.
+    /// Leadership is confirmed for the reads and requests that arrived before this moment.
     confirmed: Moment,
     terms: BTreeMap<Term, Rounds>,
 }
@@ -66,7 +69,8 @@ struct Rounds {
     sent: BTreeMap<u64, Moment>,
     /// When the latest round that each peer has echoed was sent.
     echoes: BTreeMap<NodeId, Moment>,
-    /// The first arrival of each peer's request, or zero if that peer completed a quorum.
+    /// By peer and nonce: when each request for a read index first arrived. Zero if that peer and
+    /// the leader are a quorum, so that the request needs no round.
     requests: BTreeMap<(NodeId, u64), Moment>,
 }
 
@@ -160,6 +164,7 @@ fn check_read_index(node_index: usize, index: Index, start: Start) -> Verdict {
     })
 }
 
+/// Advances the moment before which a leader's reads are confirmed.
 fn count_confirmations(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let member = &mut checks.records[step.node_index].read_quorum;
     if let Some(term) = step
@@ -176,6 +181,8 @@ fn count_confirmations(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     Ok(())
 }
 
+/// R20: a member echoes only rounds that it has received, and a leader grants a read index only
+/// after a confirmation.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the rest confirm nothing")]
 fn check_message(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     if !checks.keeps_counters {
@@ -185,7 +192,8 @@ fn check_message(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     let state = &mut checks.read_quorum;
     let member = &mut checks.records[node_index].read_quorum;
     let rounds = member.terms.entry(sent.message.term).or_default();
-    // A member under repair may have forgotten a vote for a later leader.
+    // A member that has lost part of its log, and awaits repair, may have forgotten a vote for a
+    // later leader.
     let may_confirm = raft.repairing().is_none();
     let is_justified = match *body {
         MessageBody::Append { round, .. } | MessageBody::Heartbeat { round, .. } => {

@@ -1,4 +1,8 @@
-//! V3: read-index rounds starve no request, and followers confirm them without waiting for disk.
+//! Checks that a leader starves no request for a read index, and that followers confirm read rounds
+//! without waiting for their disks (property V3 in `docs/simulation.md`).
+//!
+//! A *round* is a number that the leader sends with its heartbeats. When a quorum has confirmed it,
+//! the leader may serve the reads that arrived before the round began.
 
 use std::collections::BTreeMap;
 

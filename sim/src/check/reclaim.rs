@@ -1,4 +1,10 @@
-//! F1 to F4: the decisions of the disk-space policy, as docs/operations.md states them.
+//! Checks how a member reacts to a shortage of disk space, as `docs/operations.md` describes it:
+//! evicting history (F1), disk pressure (F2), a full disk (F3) and the quota alarm (F4).
+//! `docs/simulation.md` defines the IDs.
+//!
+//! History is evicted in *slices*, which are files of consecutive watch events. The *tables* hold
+//! the checkpointed store. A member is *under pressure* if its next writes may not fit even after
+//! eviction. The *reserve* is disk space that it sets aside, and releases when the disk is full.
 //!
 //! F1 and F2 do not fix how much free space a member aims for. Any amount is allowed between what
 //! its next writes require and an *ample* amount, beyond which evicting history is never justified.
@@ -17,13 +23,16 @@ pub(crate) struct CheckedReclaimer {
     node_index: usize,
     reclaimer: Reclaimer,
     limits: SpaceLimits,
+    /// The last v2 index of the slices that were deleted.
     deleted_through: V2Index,
     /// The latest measurement of the disk, and the free bytes after the eviction that followed it.
     usage: Usage,
     free_bytes: u64,
+    /// Whether free space was ample at that measurement.
     was_ample: bool,
     /// Whether space has been ample ever since the tables were last rewritten.
     has_stayed_ample: bool,
+    /// Whether the tables were rewritten since the last checkpoint.
     was_rewritten: bool,
 }
 
@@ -46,21 +55,22 @@ impl CheckedReclaimer {
         self.reclaimer.is_under_pressure()
     }
 
-    /// Returns the free bytes that the log, a released reserve and `checkpoint` require, and the
-    /// free bytes that are ample.
+    /// Returns two amounts of free bytes: the minimum that the log, `checkpoint` and taking back
+    /// the reserve require, and the amount that is ample.
     pub(crate) fn bounds(&self, usage: Usage, checkpoint: Option<&Changes>) -> (u64, u64) {
         let limits = &self.limits;
-        let (mut writes, mut rows) = (u64::from(usage.is_full) * limits.reserve_bytes, 0);
+        let (mut write_bytes, mut row_overhead) =
+            (u64::from(usage.is_full) * limits.reserve_bytes, 0);
         if let Some(changes) = checkpoint {
             let closed = changes.closed.iter().map(|slice| &slice.info);
             let written = closed.filter(|slice| slice.last_index > self.deleted_through);
-            writes += written.map(|slice| slice.bytes).sum::<u64>() + payload_bytes(changes);
-            rows = changes.len() as u64 * limits.row_overhead_bytes;
+            write_bytes += written.map(|slice| slice.bytes).sum::<u64>() + payload_bytes(changes);
+            row_overhead = changes.len() as u64 * limits.row_overhead_bytes;
         }
-        let log = limits.headroom_bytes.min(usage.total_bytes / 4);
+        let log_headroom = limits.headroom_bytes.min(usage.total_bytes / 4);
         (
-            log / 2 + writes,
-            2 * (log + writes + rows + usage.table_bytes),
+            log_headroom / 2 + write_bytes,
+            2 * (log_headroom + write_bytes + row_overhead + usage.table_bytes),
         )
     }
 
@@ -119,7 +129,8 @@ impl CheckedReclaimer {
         self.was_rewritten = false;
     }
 
-    /// F2: compaction never runs under pressure, resumes only if it fits, and runs in ample space.
+    /// F2: compaction of the tables never runs under pressure, resumes only if it fits, and runs in
+    /// ample space.
     pub(crate) fn pauses_compaction(&self, is_paused: bool) -> Result<bool, Violation> {
         let pauses = self.reclaimer.pauses_compaction(is_paused);
         let fits = self.free_bytes >= self.usage.table_bytes.min(self.limits.compaction_bytes_max);
@@ -135,7 +146,8 @@ impl CheckedReclaimer {
     }
 
     /// F2: the tables are rewritten only after a shortage, if the copy fits and frees space, and
-    /// once per checkpoint. Under pressure, tables that are mostly dead are rewritten if they fit.
+    /// once per checkpoint. Under pressure, tables that consist mostly of obsolete (dead) rows are
+    /// rewritten if the copy fits. `live` is the size of the current rows.
     pub(crate) fn should_rewrite(&mut self, live: u64, usage: Usage) -> Result<bool, Violation> {
         let rewrites = self.reclaimer.should_rewrite(live, || Some(usage));
         let free = usage.available_bytes;
@@ -241,7 +253,7 @@ pub(crate) struct CheckedAlarm {
     refused_at_bytes: Option<u64>,
 }
 
-/// What happens to the alarm besides a change of size.
+/// An input to the alarm: the quota refused a write, or an operator disarmed the alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AlarmEvent {
     Refusal,

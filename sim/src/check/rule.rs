@@ -1,4 +1,8 @@
 //! The points at which rules run, and the data available at each.
+//!
+//! A *rule* is a function that checks a property at one such point, for example after each commit.
+//! The *ledger* is the simulator's global list of committed entries. The *model* is the simulator's
+//! reference implementation of the store.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +38,9 @@ impl Rules {
     };
 }
 
-/// Runs the rules of all families for one hook. The first violation returns from the caller.
-/// More specific families come first: an expiry in the wrong order is reported as T7, not E5.
+/// Runs the rules of all families for one hook. The first violation returns from the caller. A
+/// family is one checker module. More specific ones come first: an expiry in the wrong order is
+/// reported as T7, not E5.
 ///
 /// This is a macro so that the calls, made several times per event, are direct.
 macro_rules! enforce {

@@ -1,4 +1,8 @@
-//! B2, B3: bounds on log size and disk usage.
+//! Checks that the log stays within its size limits, in memory and on disk (B2), and that a member
+//! leaves no obsolete files (B3). `docs/simulation.md` defines the IDs.
+//!
+//! An entry's *weight* is the approximate size in bytes that the limits count. A *slice* is a run
+//! of consecutive watch events, stored in one file once it is closed.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -127,7 +131,8 @@ impl WalUsage {
         self.largest_write = self.largest_write.max(bytes);
     }
 
-    /// Records that a purge has left a segment of `bytes`, after the entry `last`.
+    /// Records that a purge of history has closed a segment of `bytes` early, after the entry
+    /// `last`.
     pub(super) fn on_rotation(&mut self, last: Index, bytes: u64) {
         self.writes.push_back((last, bytes));
         self.bytes += bytes;
@@ -219,14 +224,14 @@ fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     };
     let needed_from = trimmable_through.min(raft.persisted_index()).next();
     // Entries appended since the trim may stay until the next one.
-    let new: usize = record.new_entries(raft).map(Entry::weight).sum();
+    let appended_bytes: usize = record.new_entries(raft).map(Entry::weight).sum();
     let is_sending_snapshot = !record.snapshot_targets.is_empty() || !raft.sending().is_empty();
     let mut limit = checks.config.log_bytes_max;
     if is_sending_snapshot {
         let snapshot_bytes = usize::try_from(record.snapshot_bytes).unwrap_or(usize::MAX);
         limit = limit.saturating_add(limit.max(snapshot_bytes));
     }
-    let bytes = raft.log_bytes() - new;
+    let bytes = raft.log_bytes() - appended_bytes;
     check_log_retention(
         step.node_index,
         raft.log_start().index,
@@ -257,7 +262,7 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     };
     let peers = raft.matched().into_iter();
     let matched_indexes = peers.filter_map(|(peer, matched)| has_contact(&peer).then_some(matched));
-    // Purged entries are not retained for anyone.
+    // Entries that a purge has erased are not retained for any peer.
     let applied = step.replica.store().applied().index;
     let purged = checks.model.v3.purge(applied).index;
     let lowest = matched_indexes.min().map(|lowest| lowest.max(purged));
@@ -269,7 +274,7 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let trimmed = trimmed.map(|entry| entry.entry().weight()).sum();
     // More is retained for a peer that is receiving a snapshot.
     let is_sending_snapshot = raft.sending().values().any(|last| last.next() >= start);
-    // A member that is short of space may keep only an eighth.
+    // A member that is short of space may keep only an eighth of the usual limit.
     let limit = checks.config.log_bytes_max / if record.is_under_pressure { 8 } else { 1 };
     let retention_min = if is_sending_snapshot {
         limit.saturating_add(limit / 8)

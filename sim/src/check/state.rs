@@ -1,4 +1,10 @@
-//! E1, E2, E4, E5, R15: stores are equal at equal indexes. W6, B3: history retention.
+//! Checks that stores are equal at equal log indexes, also after a restart or a snapshot, and match
+//! the reference model (E1, E2, E4, E5, R15). Also checks how much watch history they retain (W6,
+//! B3). `docs/simulation.md` defines the IDs.
+//!
+//! History is kept and evicted in *slices* of consecutive events. The newest slice is *open*, and
+//! the others are *closed*. A *tombstone* records when a key was removed. The *ledger* is the
+//! simulator's global list of committed entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +33,7 @@ pub(super) const RULES: Rules = Rules {
 pub struct StoreSummary {
     /// The last entry applied.
     pub applied: LogId,
-    /// Its set hash: keys, order of TTLs, clock, sessions, history.
+    /// Its state hash, which covers the keys, the order of TTLs, the clock, sessions and history.
     pub hash: u128,
     /// Its v2 index.
     pub revision: V2Index,
@@ -267,7 +273,8 @@ impl States {
             }
         });
         let stale = tombstones.filter(|removed| *removed < first).count() as u64;
-        // An entry retires a bounded number, and each tombstone had an event of its own.
+        // Each entry removes only a bounded number of tombstones, and each tombstone had an event
+        // of its own. So stale ones may remain only after that many events were evicted.
         let is_cleanup_running = first.0 > Settings::TOMBSTONES_RETIRED_MAX as u64 + stale;
         let is_clean = stale == 0 || is_cleanup_running;
         ensure(is_clean, "B3", &[node_index], || {
@@ -459,11 +466,12 @@ fn history_is_within_limits(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
         && let Some(previous_index) = model.revision_at(Index(apply.index.0.saturating_sub(1)))
     {
         if apply.since < model.configured().max(model.v3.purge(apply.index).index) {
-            // History that was purged, or evicted under other limits, says nothing about these.
+            // The earlier history cannot be compared if it was purged since, or was kept under
+            // other limits.
             record.retained_history = RetainedHistory::default();
         }
         let history = RetainedHistory::of(apply.replica.store());
-        // The slice with the newest v3 revision outlives the limits, hidden from v2.
+        // The slice with the newest v3 revision is kept beyond the limits, but is hidden from v2.
         let newest = model.v3.revision_at(apply.index);
         let is_pinned = history.slices.first().is_some_and(|first| {
             first.last_index < history.oldest

@@ -1,4 +1,8 @@
-//! Runs the checkers on WAL writes, checkpoints and snapshots.
+//! The hooks through which the simulator runs the checkers on WAL writes, checkpoints and
+//! snapshots. `docs/simulation.md` defines the IDs.
+//!
+//! A *slice* is a run of consecutive watch events, stored in one file once it is closed. An
+//! [`Image`] is the durable state of one node.
 
 use std::collections::BTreeSet;
 

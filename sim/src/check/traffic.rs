@@ -1,4 +1,8 @@
-//! B5, B6: bounds on peer traffic.
+//! Checks the limits on peer traffic: the appends and snapshots in flight (B5), and the messages of
+//! an idle cluster (B6). `docs/simulation.md` defines the IDs.
+//!
+//! An entry's *weight* is the approximate size in bytes that the limits count. A leader's *window*
+//! for a peer holds the batches that it has sent since that peer last responded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,9 @@
-//! H1 to H3: the decisions at both ends of a snapshot transfer.
+//! Checks the sender (H1), the receiver (H2) and the verification (H3) of a snapshot transfer.
+//! `docs/simulation.md` defines the IDs.
+//!
+//! A transfer sends a header, then the *slices* (files of watch history), and then the store's
+//! rows. If its *stream* breaks, a new stream resumes at the position (cursor) that the receiver
+//! requests.
 //!
 //! Each type wraps one of core's state machines, and checks its decisions against the actual
 //! course of the transfer.
@@ -42,6 +47,7 @@ impl CheckedSender {
         &self.limits
     }
 
+    /// Passes the receiver's `reply` to the sender, and checks its next step.
     pub(crate) fn on_reply(&mut self, reply: &SnapshotReply) -> Result<SendStep, Violation> {
         let step = self.sender.on_reply(reply.clone());
         let current = self.streams.last_mut().expect("there is a stream");
@@ -77,19 +83,21 @@ impl CheckedSender {
         self.check_interruption(step)
     }
 
+    /// Checks that the sender reconnects after a broken stream, or gives up at its limit of streams
+    /// without progress.
     fn check_interruption(&mut self, step: SendStep) -> Result<SendStep, Violation> {
-        let (mut stalled, mut reached) = (0, &None);
+        let (mut stalled, mut last_cursor) = (0, &None);
         for cursor in &self.streams {
             stalled += 1;
-            if cursor.is_some() && cursor != reached {
-                (stalled, reached) = (0, cursor);
+            if cursor.is_some() && cursor != last_cursor {
+                (stalled, last_cursor) = (0, cursor);
             }
         }
-        let expected = self.limits.retry_pause;
+        let retry_pause = self.limits.retry_pause;
         let is_expected = if stalled < self.limits.stalled_streams_max {
-            matches!(step, SendStep::Reconnect { pause } if pause == expected)
+            matches!(step, SendStep::Reconnect { pause } if pause == retry_pause)
         } else {
-            result_of(&step) == Some((false, expected))
+            result_of(&step) == Some((false, retry_pause))
         };
         ensure(is_expected, "H1", &[self.node_index], || {
             format!(
@@ -168,7 +176,9 @@ pub(crate) struct CheckedReceiver {
     receiver: Receiver,
     resume_timeout: Duration,
     partial: Option<PartialSnapshot>,
+    /// The last entry of a verified snapshot that waits to be installed.
     ready: Option<LogId>,
+    /// The last entry of the snapshot that was installed last.
     installed: Option<LogId>,
     /// A verification has failed since the last installation.
     has_failed: bool,
@@ -193,6 +203,8 @@ impl CheckedReceiver {
         })
     }
 
+    /// Checks the receiver's reply to `header`. `local` has the length of its own file for each
+    /// slice, and `available` is its free disk space.
     pub(crate) fn on_header(
         &mut self,
         header: &SnapshotHeader,
@@ -232,9 +244,12 @@ impl CheckedReceiver {
         Ok(offer)
     }
 
-    /// Whether `build` keeps the newest slices of `header` without a gap, each of them is either
-    /// local or sent, and those that are sent leave a quarter of the free space for the tables. No
-    /// slice may be declined while all missing ones would fit in a quarter.
+    /// Whether the receiver has chosen valid slices. `build` is `header` without the slices that it
+    /// declines, and `skipped` has the positions of those that will not be sent.
+    ///
+    /// - It keeps the newest slices, without a gap, and each of them is either local or sent.
+    /// - The slices that are sent leave a quarter of the free space for the store's rows.
+    /// - It declines no slice while all missing ones would fit in a quarter of the free space.
     fn is_valid_history_selection(
         &self,
         header: &SnapshotHeader,
@@ -243,7 +258,7 @@ impl CheckedReceiver {
         local: &[Option<u64>],
         available: Option<u64>,
     ) -> bool {
-        let (available, mut sent, mut missing) = (available.unwrap_or(u64::MAX), 0, 0);
+        let (available, mut sent_bytes, mut missing_bytes) = (available.unwrap_or(u64::MAX), 0, 0);
         let mut has_declined = false;
         for (position, (file, kept)) in header.slices.iter().zip(&build.slices).enumerate().rev() {
             let Some(bytes) = file.bytes else {
@@ -252,18 +267,18 @@ impl CheckedReceiver {
             // After a failed verification, a local file may be the cause.
             let is_local = local[position] == file.bytes && !self.has_failed;
             let is_sent = !skipped.iter().any(|&it| it as usize == position);
-            missing += if is_local { 0 } else { bytes };
-            sent += if is_sent { bytes } else { 0 };
+            missing_bytes += if is_local { 0 } else { bytes };
+            sent_bytes += if is_sent { bytes } else { 0 };
             let is_expected = match kept.bytes {
                 Some(_) => kept == file && !has_declined && is_sent != is_local,
-                None => !is_sent && missing > available / 4,
+                None => !is_sent && missing_bytes > available / 4,
             };
             if !is_expected {
                 return false;
             }
             has_declined |= kept.bytes.is_none();
         }
-        sent <= available - available / 4
+        sent_bytes <= available - available / 4
     }
 
     /// Passes a valid frame to the receiver, which must accept it.
@@ -297,7 +312,8 @@ impl CheckedReceiver {
         self.partial = None;
     }
 
-    /// Returns whether an interrupted snapshot has expired.
+    /// Passes the current time to the receiver. Returns whether it has stopped waiting for an
+    /// interrupted snapshot to resume.
     pub(crate) fn on_time(&mut self, now: Instant) -> Result<bool, Violation> {
         let since = self.partial.as_ref().and_then(|it| it.interrupted_at);
         let deadline = since.map(|since| since + self.resume_timeout);
@@ -354,17 +370,17 @@ pub(crate) fn check_verification(
     altered[0].hash ^= 1;
     altered[1].last.term.0 += 1;
     altered[2].last.index.0 += 1;
-    let mut is_strict = true;
+    let mut is_correct = true;
     for (position, file) in header.slices.iter().enumerate().rev().take(3) {
         altered.push(header.clone());
         altered.last_mut().expect("pushed").slices.remove(position);
         for wrong in [None, Some(SliceSum::default())] {
             let sum_of = |id| if id == file.id { wrong } else { sum_of(id) };
-            is_strict &= header.verify(store, sum_of).is_err() == file.bytes.is_some();
+            is_correct &= header.verify(store, sum_of).is_err() == file.bytes.is_some();
         }
     }
-    is_strict &= altered.iter().all(|it| it.verify(store, &sum_of).is_err());
-    ensure(is_strict, "H3", &[node_index], || {
+    is_correct &= altered.iter().all(|it| it.verify(store, &sum_of).is_err());
+    ensure(is_correct, "H3", &[node_index], || {
         format!(
             "verification at n{node_index} gives the wrong result for an altered copy of {header:?}"
         )

@@ -1,4 +1,10 @@
-//! T1 to T5, T9, T11: keys expire neither early nor too late. B6: expiries are batched.
+//! Checks that keys expire neither early nor too late (T1 to T5, T11), that cluster time follows
+//! true time (T9), and that expiries are batched (B6). `docs/simulation.md` defines the IDs.
+//!
+//! *Cluster time* is the replicated clock that TTLs use: the leader *stamps* each entry with it.
+//! *True time* is the simulator's own clock. The *ledger* is the simulator's global list of
+//! committed entries. A *renewal* is a new leader's first entry, if it restarts the TTLs that were
+//! granted just before the election.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -212,9 +218,11 @@ pub fn check_renewal(
 }
 
 /// Checks that the entry `expiry` did not end `lease` early. Each leader in between may have
-/// mismeasured by one clock `resolution`. If a later leader committed the grant, and it was stamped
-/// within `window` of the log's end, the TTL counts from that leader's first entry, since no client
-/// can have seen it earlier.
+/// mismeasured the time by one clock `resolution`.
+///
+/// The TTL counts from the entry that granted it, with one exception. If a later leader committed
+/// that entry, and it was stamped within `window` of the end of the old log, the TTL counts from
+/// that leader's first entry. No client can have seen the grant earlier.
 ///
 /// The client counts from the response, which comes after the timestamp. The leader that commits
 /// the grant knows this delay and postpones expiry by it, up to `window`. A later leader postpones
@@ -392,7 +400,8 @@ pub(crate) fn check_survived(model: &Model, path: &Path, outage: impl Debug) -> 
     })
 }
 
-/// Checks a key or lease whose holder died `dead` ago, while the leader has kept changing.
+/// Checks a key or lease whose holder has been dead for the duration `dead`, while the leader has
+/// kept changing.
 ///
 /// # Errors
 /// Fails with T4 if it still exists after `limit`.
@@ -522,7 +531,7 @@ fn only_recent_ttls_are_renewed(checks: &mut Checks, commit: &Commit) -> Verdict
     ) else {
         return Ok(());
     };
-    // Looser than core, so that a harmless change raises no alarm.
+    // Allow more than core does, so that retuning core does not fail the check.
     check_renewal(
         last.stamp,
         before,
@@ -536,9 +545,9 @@ fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
     if let Payload::Expire { limit, .. } = entry.payload
         && !checks.clocks_drift
     {
-        // Looser than core, so that a harmless change raises no alarm.
+        // Allow more than core does, so that retuning core does not fail the check.
         let interval = (checks.config.expiry_interval / 4).saturating_sub(checks.clock_resolution);
-        // In true time, because cluster time stops while commits are slow.
+        // Measured in true time, because cluster time stops while commits are slow.
         let (id, appended_at) = (entry.id, ClusterTime(entry.stamped.0));
         let hit_limit = checks.model.last_expiry_count >= limit as usize;
         let current = ExpiryEntry {
@@ -585,7 +594,7 @@ fn nothing_expires_early(checks: &mut Checks, commit: &Commit) -> Verdict {
     for (path, lease) in expired_by(checks, commit) {
         let responded_at = |start: &Committed| {
             let leader = checks.election.leader(start.id.term)?;
-            // C5: a leader whose clock stood still took longer than it knows.
+            // C5: a leader whose clock was suspended underestimates the delay.
             let is_known = checks.suspended_until <= start.stamped;
             let responded_at = checks.response_times.last_at_follower(lease.by, leader);
             responded_at.filter(|_| is_known)

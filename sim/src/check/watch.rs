@@ -1,4 +1,10 @@
-//! W1 to W13, V6: watches make progress and neither skip nor repeat events.
+//! Checks that v2 watches neither skip nor repeat events (W1 to W13), and make progress (V6).
+//! `docs/simulation.md` defines the IDs.
+//!
+//! A watch first *replays* events from history, and is *live* once it has caught up. Its *credit*
+//! is the number of events that the client is ready to receive. It is *cleared* if it needs history
+//! that was evicted. A *slice* is a run of consecutive watch events, stored in one file once it is
+//! closed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +38,8 @@ struct Stream {
     filter: Filter,
     /// The first v2 index requested, or `None` for a watch from now on.
     requested: Option<u64>,
-    /// The first v2 index that may still be delivered; `None` until a watch from now has begun.
+    /// The first v2 index that may still be delivered; `None` until a watch without a start index
+    /// has begun.
     next: Option<u64>,
     /// Whether it ends after one event.
     once: bool,
@@ -99,7 +106,8 @@ impl Streams {
         }
     }
 
-    /// The member of `watch`, and how many other watches were open there when it was requested.
+    /// The node index of the member that serves `watch`, and how many other watches were open there
+    /// when it was requested.
     #[must_use]
     pub fn member_and_load(&self, watch: WatchId) -> Option<(usize, usize)> {
         let watch = self.watches.get(&watch)?;
@@ -212,7 +220,7 @@ impl Streams {
             } else {
                 "W1"
             };
-            return Err(state.gap(id, filter, (next, index), missed));
+            return Err(state.gap_violation(id, filter, (next, index), missed));
         }
         stream.next = Some(index + 1);
         Ok(())
@@ -240,7 +248,7 @@ impl Streams {
             format!("{watch} is at {from} but receives progress {progress}")
         })?;
         if let Some(missed) = first_missed(model, filter, from, progress.0) {
-            return Err(state.gap("W13", filter, (from, progress.0), missed));
+            return Err(state.gap_violation("W13", filter, (from, progress.0), missed));
         }
         *next = Some(progress.0);
         Ok(())
@@ -289,7 +297,7 @@ impl Streams {
                 } else {
                     "W3"
                 };
-                return Err(state.gap(id, filter, (from, to), missed));
+                return Err(state.gap_violation(id, filter, (from, to), missed));
             }
             state.checked_through = v2_index.0;
         }
@@ -347,7 +355,7 @@ impl Streams {
             return Err(Violation::new("W1", &[], description));
         };
         let Some(next) = stream.next else {
-            // A watch from now that never began: its start is the resume index.
+            // The watch had no start index and never began, so it starts at the resume index.
             stream.next = Some(resume.0);
             self.watches.remove(&watch);
             return Ok(());
@@ -366,7 +374,7 @@ impl Streams {
         })?;
         if let Some(missed) = first_missed(model, &stream.filter, from, resume.0) {
             let range = (from, resume.0);
-            return Err(state.gap(id, &stream.filter, range, missed));
+            return Err(state.gap_violation(id, &stream.filter, range, missed));
         }
         // A resumed watch continues from here.
         stream.next = Some(resume.0);
@@ -454,8 +462,8 @@ fn first_missed<'a>(model: &'a Model, filter: &Filter, from: u64, to: u64) -> Op
 }
 
 impl Watch {
-    /// The violation `id` for skipping the change `missed` between two v2 indexes.
-    fn gap(
+    /// Builds the violation `id` for skipping the change `missed` between two v2 indexes.
+    fn gap_violation(
         self,
         id: &'static str,
         filter: &Filter,

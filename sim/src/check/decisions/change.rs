@@ -1,4 +1,8 @@
-//! The specification of membership changes, which shares no code with core.
+//! A reference model of membership changes: the membership that results from a request, or the
+//! reasons to refuse it. It shares no code with core.
+//!
+//! An added member is a learner without an identity, until a starting process *claims* its ID. The
+//! *cluster format* is the version of the log and peer protocol that the whole cluster uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +21,7 @@ const TEXT_BYTES_MAX: usize = 1024;
 struct Member {
     urls: BTreeSet<String>,
     identity: Option<Identity>,
+    /// Whether the leader promotes it to a voter once it has caught up.
     auto_promote: bool,
 }
 
@@ -67,7 +72,7 @@ impl Members {
         learners.map(|(&id, _)| MembershipChange::Promote { id })
     }
 
-    /// The state after a joint configuration.
+    /// The state after leaving a joint configuration.
     pub(super) fn finalized(&self) -> Self {
         let mut next = self.clone();
         for id in std::mem::take(&mut next.configuration.outgoing) {

@@ -1,4 +1,10 @@
-//! G1 to G4: the preconditions of a new membership. J6: the reasons for refusing one.
+//! Checks a leader's decisions on membership changes: the preconditions of a new membership (G1 to
+//! G4), and the reasons for refusing one (J6). `docs/simulation.md` defines the IDs.
+//!
+//! The *cluster format* is the version of the log and peer protocol that the whole cluster uses.
+//! Each member *announces* the highest one that it supports, and the leader *activates* a higher
+//! one with a new membership. A peer is *repairing* while it fetches log entries that it lost to
+//! corruption.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,7 +39,7 @@ pub(super) struct Decision {
 pub(super) struct Changes {
     /// The requests that may await a decision here, with the time of their arrival.
     local: Vec<(MembershipChange, Time)>,
-    /// Likewise, the requests that peers have forwarded, by token.
+    /// Likewise, the requests that peers have forwarded, by the token that identifies each.
     forwarded: BTreeMap<u64, (MembershipChange, Time)>,
     /// A retry gets the same refusal even if the state has changed, so only the first is checked.
     refused_tokens: BTreeSet<u64>,
@@ -60,6 +66,8 @@ impl Changes {
 }
 
 impl Checks {
+    /// Checks the membership that a leader has appended in this step, if any, and records the state
+    /// that the next check needs.
     pub(super) fn check_new_membership(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, replica, raft) = (step.node_index, step.replica, step.replica.raft());
         let new = raft.membership();
@@ -97,10 +105,11 @@ impl Checks {
         Ok(())
     }
 
-    /// G1: a membership ends a joint one, raises the format, or carries out one valid request.
+    /// G1: a new membership ends a joint configuration, raises the format, or carries out one valid
+    /// request.
     fn check_transition(&mut self, step: &Step<'_>, old: &Members, new: &Members) -> Verdict {
         let node_index = step.node_index;
-        let unexplained = || {
+        let no_valid_request = || {
             Violation::new(
                 "G1",
                 &[node_index],
@@ -110,13 +119,14 @@ impl Checks {
         if !old.configuration.outgoing.is_empty() {
             return (old.finalized() == *new)
                 .then_some(())
-                .ok_or_else(unexplained);
+                .ok_or_else(no_valid_request);
         }
         let mut activated = old.clone();
         activated.format = new.format;
         if new.format > old.format && activated == *new {
             self.check_activation(step, new.format)?;
-            // A higher format also needs a request.
+            // Formats up to `LATEST` are activated automatically. A higher one also needs a
+            // request.
             if new.format <= ClusterFormat::LATEST {
                 return Ok(());
             }
@@ -135,7 +145,7 @@ impl Checks {
         let (change, since) = causes
             .iter()
             .min_by_key(|(_, arrived)| *arrived)
-            .ok_or_else(unexplained)?;
+            .ok_or_else(no_valid_request)?;
         self.check_quorum_responded("G2", node_index, &old.configuration, *since)?;
         self.check_quorum_responded("G2", node_index, &new.configuration, *since)?;
         if let MembershipChange::Promote { id } = *change {
@@ -179,10 +189,10 @@ impl Checks {
         let (now, timeout) = (member.now(), self.config.election_timeout);
         let peer = member.peers.get(id);
         let log_growth = &member.changes.log_growth;
-        let old = log_growth
+        let old_log_end = log_growth
             .iter()
             .rfind(|(at, _)| now.since(*at) >= 3 * timeout);
-        let needed = old
+        let needed = old_log_end
             .or(log_growth.front())
             .map_or(Index::ZERO, |&(_, index)| index);
         let matched = step
@@ -204,8 +214,9 @@ impl Checks {
         })
     }
 
-    /// G4: every started member has announced the format. Unless an operator has requested it, each
-    /// is also up, so it was not rolled back.
+    /// G4: every started member has announced the format. Unless an operator has requested the
+    /// format, each member must also be up, because a stopped one may have been rolled back to an
+    /// older release.
     fn check_activation(&self, step: &Step<'_>, format: ClusterFormat) -> Verdict {
         let (node_index, raft) = (step.node_index, step.replica.raft());
         let member = &self.records[node_index].decisions;
@@ -274,23 +285,23 @@ impl Checks {
         if recent.any(|it| it.change == *change && it.error.as_ref() == error) {
             return Ok(());
         }
-        let known = replica.membership();
+        let membership = replica.membership();
         let is_justified = match (error, change) {
             // The removal may have been another request's.
             (None, MembershipChange::Remove { .. }) => true,
             (None, _) => false,
             (Some(MembershipError::InvalidMember), _) => is_invalid(change),
             (Some(MembershipError::Removed(it)), MembershipChange::Remove { id }) => {
-                it == id && known.is_removed(*id)
+                it == id && membership.is_removed(*id)
             }
             (Some(MembershipError::UpgradeRequired), _) if !replica.raft().is_leader() => {
                 let leader = replica
                     .raft()
                     .leader()
                     .and_then(|id| replica.peer_format(id));
-                known.format().min(leader.unwrap_or_default()) < ClusterFormat::V2
+                membership.format().min(leader.unwrap_or_default()) < ClusterFormat::V2
             }
-            // A later hello may already have replaced the one that caused the refusal.
+            // A peer may have announced another format since the refusal.
             (Some(MembershipError::FormatUnsupported { members }), _) => {
                 matches!(change, MembershipChange::RaiseFormat { .. }) && !members.is_empty()
             }
@@ -303,6 +314,7 @@ impl Checks {
         })
     }
 
+    /// J6: checks that the leader's `error` for `change` is true of its membership and its peers.
     fn check_refusal(
         &mut self,
         node_index: usize,
@@ -317,12 +329,12 @@ impl Checks {
             _ if !raft.is_leader() => false,
             (MembershipError::QuorumAtRisk { unavailable }, next) => {
                 self.model.marks.add(CoverageMark::QuorumAtRisk);
-                let is_lost =
+                let loses_quorum =
                     |it: &Members| !is_quorum(&it.configuration, |id| !unavailable.contains(&id));
                 unavailable
                     .iter()
                     .all(|&id| self.may_be_unavailable(node_index, id, replica))
-                    && (is_lost(&old) || next.as_ref().is_ok_and(is_lost))
+                    && (loses_quorum(&old) || next.as_ref().is_ok_and(loses_quorum))
             }
             (&MembershipError::LearnerNotReady(id), Ok(_)) => {
                 let peer = member.peers.get(id);
@@ -353,9 +365,9 @@ impl Checks {
     fn may_be_unavailable(&self, node_index: usize, id: NodeId, replica: &Replica) -> bool {
         let (member, raft) = (&self.records[node_index].decisions, replica.raft());
         let (peer, silence) = (member.peers.get(id), member.peers.silence(member.now(), id));
-        let (limits, usual) = (replica.policy().thresholds, Thresholds::default());
-        let may_not_fit = limits.leftover_bytes_max < usual.leftover_bytes_max
-            || limits.drain_bytes_max < usual.drain_bytes_max
+        let (limits, default_limits) = (replica.policy().thresholds, Thresholds::default());
+        let may_not_fit = limits.leftover_bytes_max < default_limits.leftover_bytes_max
+            || limits.drain_bytes_max < default_limits.drain_bytes_max
             || raft.matched().get(&id) < Some(&raft.log_start().index);
         id != self.ids[node_index]
             && (silence >= self.config.election_timeout / 2

@@ -1,4 +1,7 @@
-//! G5 to G9: the preconditions of the entries that a leader appends, other than memberships.
+//! Checks the entries that a leader appends, other than memberships: none during a leadership
+//! transfer (G5), compactions and expiries within their limits (G6, G7), and no new data while its
+//! checkpoint is far behind (G8) or no quorum has disk space (G9). `docs/simulation.md` defines the
+//! IDs.
 
 use std::collections::VecDeque;
 
@@ -15,7 +18,8 @@ use crate::marks::CoverageMark;
 /// The earlier state of a process on which the checks of its new entries depend.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EntryContext {
-    /// With automatic compaction: each v3 revision of the member, and since when it had it.
+    /// With automatic compaction: each v3 revision of the member, with the time at which it reached
+    /// it.
     revisions: VecDeque<(Instant, i64)>,
     /// This and the next field hold the state at the previous step.
     was_transferring_leadership: bool,

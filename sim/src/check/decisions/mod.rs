@@ -1,4 +1,5 @@
-//! J1 to J8: every refusal is justified. G1 to G9: a leader's decisions meet their preconditions.
+//! Checks that a member refuses a request only for a valid reason (J1 to J8), and that a leader's
+//! decisions meet their preconditions (G1 to G9). `docs/simulation.md` defines the IDs.
 //!
 //! The checkers see only a member's inputs: requests, messages and disk reports. From these,
 //! [`peers`] rebuilds what a leader can know, without the leader's own bookkeeping. Time limits
@@ -38,10 +39,10 @@ pub(super) struct State {
     membership: Vec<changes::Decision>,
 }
 
-/// Their state for one process.
+/// The state of these checkers for one process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
-    /// Its clock. `None` under a driver without these hooks, such as the exhaustive search.
+    /// Its local time. `None` under a driver without these hooks, such as the exhaustive search.
     clock: Option<Instant>,
     requests: refusals::Requests,
     peers: peers::Peers,
@@ -60,7 +61,8 @@ impl Member {
         self.clock.unwrap_or_default()
     }
 
-    /// Whether its checkpoint was too far behind when it last ran, so that it may refuse new data.
+    /// Whether its checkpoint was too far behind when the member was last idle, so that it may
+    /// refuse new data.
     pub(super) const fn may_throttle(&self) -> bool {
         self.throttle.was_behind
     }

@@ -1,4 +1,7 @@
-//! What a member has learned about its peers from messages. G9: disk reports are accurate.
+//! Tracks what a member can know about its peers from their messages. Also checks that members
+//! report full disks accurately, and act on those reports (property G9 in `docs/simulation.md`).
+//!
+//! The *quorum is full* if so many voters have full disks that no quorum can store a write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,9 +19,12 @@ pub(super) struct Peer {
     pub last_response: Option<Arrival>,
     /// When it last reported the state of its disk.
     disk_reported_at: Option<Instant>,
+    /// Whether its disk is full.
     pub is_full: bool,
+    /// Whether it is fetching log entries that it lost to corruption.
     pub is_repairing: bool,
-    /// The highest entry that it has acknowledged. A reordered refusal lowers the leader's record.
+    /// The highest entry that it has acknowledged. The leader's own match index can be lower, after
+    /// a rejection that arrived out of order.
     pub acknowledged: Index,
     caught_up: Option<CaughtUp>,
 }
@@ -46,6 +52,7 @@ impl Peer {
     }
 }
 
+/// What one process has heard from all its peers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peers {
     elected_at: Instant,
@@ -176,10 +183,10 @@ impl Checks {
                     .is_some_and(|at| now.since(at) < timeout / 2)
             };
             let may_be_up = |id| peers.silence(now, id) < 2 * timeout;
-            let is_settled = now.since(peers.elected_at) > timeout;
+            let has_led_for_a_timeout = now.since(peers.elected_at) > timeout;
             (
                 is_any_full && !has_space(&is_up),
-                is_any_full && is_settled && !has_space(&may_be_up),
+                is_any_full && has_led_for_a_timeout && !has_space(&may_be_up),
             )
         } else {
             let quorum_full_notice = peers

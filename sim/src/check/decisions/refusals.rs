@@ -1,6 +1,10 @@
-//! J1 to J5, J8: a request fails only for a reason that held between its arrival and its reply.
+//! Checks that a request fails only for a reason that held between its arrival and its reply (J1 to
+//! J5, J8). `docs/simulation.md` defines the IDs.
 //!
 //! B1 and B4 check the same for writes and reads that are refused as busy, and B7 for the quota.
+//!
+//! A member *steps aside* when it cannot keep up: it refuses requests, so that clients fail over.
+//! The reason is its [`Impairment`].
 
 use std::collections::BTreeMap;
 
@@ -23,10 +27,12 @@ const KEEPALIVES_BYTES: usize = 1024;
 /// The kinds of request that can be refused for different reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind {
+    /// A write that adds data, which a full disk or throttling refuses.
     NewData,
     /// A write that is accepted even on a full disk.
     OtherWrite,
-    /// New data that waits as a read first, until its leases are checked.
+    /// A transaction with new data. Before proposing it, the member makes a read to check the
+    /// user's permissions on its leases.
     CheckedWrite,
     KeepAlive,
     Read,
@@ -51,10 +57,10 @@ struct Justifications {
 struct PendingRequest {
     kind: Kind,
     arrived: Time,
-    /// The ledger's last index when the request arrived.
+    /// The highest committed index when the request arrived.
     committed: Index,
     is_cancelled: bool,
-    /// The property by which it must be refused at once, if any.
+    /// If the member must refuse it at once: the ID of the property that requires this.
     must_refuse: Option<&'static str>,
     justifications: Justifications,
 }
@@ -82,7 +88,7 @@ fn is_refresh(put: &Put) -> bool {
     put.content == Content::Kept && put.when != When::Missing
 }
 
-/// Whether a full disk or throttling refuses it.
+/// Whether `command` adds data, so that a full disk or throttling refuses it.
 pub(in crate::check) fn is_new_data(command: &Command) -> bool {
     match &command.operation {
         Operation::Guarded { write, .. } => {
@@ -168,7 +174,7 @@ impl Checks {
             }
             Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite | Kind::Read => false,
         };
-        // A full leader may be transferring leadership, and then forwards the write.
+        // A leader with a full disk may be transferring leadership, and then forwards the write.
         let has_no_space =
             replica.is_quorum_full() || record.is_disk_full && !replica.raft().is_leader();
         let must_refuse =
@@ -193,6 +199,7 @@ impl Checks {
         self.update_justifications(node_index, replica);
     }
 
+    /// Adds the reasons to refuse that hold now to each pending request.
     pub(super) fn update_justifications(&mut self, node_index: usize, replica: &Replica) {
         let (record, raft) = (&mut self.records[node_index], replica.raft());
         let no_space = record.is_disk_full || replica.is_quorum_full();
@@ -210,6 +217,7 @@ impl Checks {
         }
     }
 
+    /// Checks that an error in `result` had a reason while `request` was pending.
     pub(super) fn check_reply(
         &mut self,
         node_index: usize,
@@ -306,7 +314,7 @@ impl Checks {
         let (record, raft) = (&self.records[node_index], replica.raft());
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
         let is_justified = match replica.impairment() {
-            // During an election or a shutdown, the last assessment stands.
+            // During an election or a shutdown, the member keeps its last impairment.
             _ if raft.leader().is_none() || record.shutdown_term.is_some() => true,
             Some(Impairment::Isolated) => false,
             Some(Impairment::Lagging) => is_behind,

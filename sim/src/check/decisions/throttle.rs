@@ -1,4 +1,5 @@
-//! G8: a member stops taking new data exactly while its checkpoints are too far behind.
+//! Checks *throttling*: a member stops accepting new data exactly while too many of its applied
+//! entries wait for a checkpoint (property G8 in `docs/simulation.md`).
 
 use quorate_core::raft::Entry;
 use quorate_core::{Index, Replica, Write};
@@ -31,6 +32,7 @@ impl Throttle {
     }
 }
 
+/// Whether the backlog, the applied entries that no checkpoint covers, exceeds its limit.
 fn is_behind(replica: &Replica) -> bool {
     let limit = replica.policy().checkpoint_backlog_max;
     limit.is_some_and(|limit| {
@@ -45,7 +47,7 @@ fn is_behind(replica: &Replica) -> bool {
 }
 
 impl Checks {
-    /// A throttled follower writes no entries, so it acknowledges none.
+    /// Checks that a throttled follower writes no entries, and so acknowledges none.
     pub(super) fn check_throttled_write(
         &mut self,
         node_index: usize,

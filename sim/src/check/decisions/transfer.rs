@@ -1,4 +1,5 @@
-//! J7, G5: a leadership transfer starts exactly if the target could take over.
+//! Checks that a leadership transfer starts only if the target could take over (G5), and is refused
+//! only for a valid reason (J7). `docs/simulation.md` defines the IDs.
 
 use quorate_core::membership::MembershipError;
 use quorate_core::raft::MessageBody;

@@ -1,4 +1,5 @@
-//! Applies [`Operation::advance_index`](quorate_core::store::Operation::advance_index).
+//! Applies [`Operation::advance_index`](quorate_core::store::Operation::advance_index) to the
+//! reference model. That operation raises the v2 index, and clears the history before it.
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::store::{Action, Path, Publish};
@@ -14,7 +15,8 @@ impl Model {
         index.filter(|_| publish.member == NodeId::ZERO && self.format >= ClusterFormat::V2)
     }
 
-    /// Each skipped index gets a change that no watch sees, so clients must skip only a few.
+    /// Raises the v2 index to `to`. The model stores a placeholder change for each skipped index,
+    /// so simulated clients must skip only a few.
     pub(super) fn advance_index(&mut self, to: u64) {
         if to <= self.revision() {
             return;

@@ -1,4 +1,5 @@
-//! The records that a backup of the model has, with the fields that no read shows.
+//! Computes the records that a backup of the reference model would have, including the fields that
+//! no read shows.
 
 use quorate_core::store::backup::{self, Record};
 use quorate_core::store::{Path, Value};
@@ -44,6 +45,7 @@ impl Model {
         records
     }
 
+    /// The number of changes to `path` since `node` was created, which is the key's v3 version.
     pub(super) fn writes_since_creation(&self, path: &Path, node: &Node) -> u64 {
         let since = self
             .changes

@@ -1,5 +1,9 @@
-//! Mirrors each change to the other API. Unlike the real store, the model keeps the v2 tree
-//! and the v3 keys apart.
+//! Mirrors each change in the reference model to the other API. Unlike the real store, the model
+//! keeps the v2 tree and the v3 keys apart.
+//!
+//! A v3 key is *shadowed* if a v2 directory has the same path: v2 then shows only the directory. A
+//! directory is *transient* if it exists only as the parent of v3 keys, and it disappears with its
+//! last child. `v3.revision` is 0 until v3 is activated.
 
 use quorate_core::store::{Action, Path, Value};
 
@@ -35,7 +39,7 @@ impl Model {
     pub(super) fn mirror_put_to_v2(&mut self, key: &Value, keeps_ttl: bool) {
         self.written_by_v2.remove(key);
         let Some(path) = path_of(key) else {
-            return self.skip_index();
+            return self.consume_v2_index();
         };
         for parent in path.ancestors() {
             if let Some(node) = self.node(&parent).filter(|it| it.value.is_some()).cloned() {
@@ -90,7 +94,7 @@ impl Model {
     pub(super) fn delete_key(&mut self, key: &Value, action: Action) {
         self.v3.delete(key);
         let Some(path) = path_of(key) else {
-            return self.skip_index();
+            return self.consume_v2_index();
         };
         match self.shadowed.remove(&path) {
             Some(node) => self.record_removal(action, false, &path, node),
@@ -125,6 +129,7 @@ impl Model {
         }
     }
 
+    /// The v2 fields of the key at `path`, even if it is shadowed.
     pub(super) fn key_node(&self, path: &Path) -> Option<Node> {
         self.node(path)
             .filter(|it| it.value.is_some())
@@ -136,8 +141,9 @@ impl Model {
         self.node(path).is_some_and(|node| node.value.is_none())
     }
 
-    /// Takes a v2 index for a key that v2 cannot name. The root stands in for its path.
-    fn skip_index(&mut self) {
+    /// Uses up a v2 index for a v3 key that is not a valid v2 path. The change is recorded at the
+    /// root, and no watch sees it.
+    fn consume_v2_index(&mut self) {
         let root = self.node(&Path::root()).cloned().expect("the root exists");
         self.record_change(Action::Set, false, &Path::root(), root, None);
     }

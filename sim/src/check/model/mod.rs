@@ -1,6 +1,10 @@
-//! The reference model (E5): a simple, slow store that shares no code with the real one.
+//! The reference model: a simple, slow store that shares no code with the real one. It applies
+//! every committed entry, and the checkers compare members with it.
 //!
 //! It keeps every version of every path, so a response can be checked at any past index.
+//!
+//! It counts in three ways. An [`Index`] is a position in the Raft log. The *v2 index* counts v2
+//! events; it is a `u64`, which this file often calls `revision`. The *v3 revision* is an `i64`.
 
 mod advance;
 mod backup;
@@ -83,19 +87,22 @@ pub struct Model {
     removed_below: BTreeMap<u64, Vec<Path>>,
     /// The number of TTLs and leases that the last expiry entry ended.
     pub(crate) last_expiry_count: usize,
+    /// The v3 keys and leases.
     pub(crate) v3: Mvcc,
     v3_responses: BTreeMap<Index, V3Response>,
-    /// The revisions that v2 commands made.
+    /// The v3 revisions that v2 commands made.
     pub(crate) v2_revisions: BTreeSet<i64>,
-    /// The keys that v2 does not show, because a directory has their path.
+    /// The *shadowed* keys: v3 keys that v2 does not show, because a directory has their path.
     shadowed: BTreeMap<Path, Node>,
-    /// The directories that v3 created and v2 has not written to or into.
+    /// The directories that exist only as the parents of v3 keys, because v2 has not written to
+    /// them or below them. Each disappears with its last child.
     transient: BTreeSet<Path>,
     format: ClusterFormat,
-    /// The entry that activated cluster format 4.
+    /// The entry that activated cluster format 4, which allows purges.
     purge_enabled_at: Option<Index>,
     /// The v2 index through which each entry has cleared the history.
     cleared: mvcc::Timeline<Index, u64>,
+    /// The coverage marks: rare situations that this run has reached.
     pub(crate) marks: Reached,
 }
 
@@ -148,7 +155,7 @@ impl Model {
         }
     }
 
-    /// Applies the next entry of the ledger.
+    /// Applies the next committed entry, whose timestamp is `stamp`.
     pub fn apply(&mut self, stamp: ClusterTime, payload: &Payload) {
         self.clock = stamp;
         let first = self.revision() + 1;

@@ -1,4 +1,7 @@
-//! The model's v3 keyspace: every version of every key, the events and the leases.
+//! The v3 keyspace of the reference model: every version of every key, the events and the leases.
+//!
+//! A parameter `at` is a log index, and selects the state after that entry. A *purge* is like a
+//! compaction, but also erases the old values from the members' disks.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -52,12 +55,13 @@ pub(crate) struct Purge {
 /// The keys as v3 clients see them, without paths or history limits.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Mvcc {
-    /// The current revision, or 0 before activation.
+    /// The current revision, or 0 before v3 is activated.
     pub revision: i64,
     /// The revision of the atomic change in progress.
     pending_revision: i64,
     keys: BTreeMap<Value, Timeline<i64, KeyValue>>,
     events: Vec<KeyEvent>,
+    /// The revision after each log entry.
     pub(super) revisions: Timeline<Index, i64>,
     /// The revision after each v2 index.
     pub(super) by_v2_index: Timeline<u64, i64>,

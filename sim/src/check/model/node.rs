@@ -1,4 +1,4 @@
-//! The model's nodes, changes and read results.
+//! The v2 data types of the reference model: nodes, change events and read results.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ pub struct Lease {
     pub granted: Duration,
     /// When it expires.
     pub deadline: ClusterTime,
-    /// The entry that granted it; zero where a node only shows its key's v3 lease.
+    /// The entry that granted it. Zero in a node that has no v2 TTL and only mirrors the v3 lease
+    /// of its key.
     pub by: Index,
 }
 
@@ -124,7 +125,7 @@ impl Change {
             Audience::Nobody
         };
         if self.path.is_root() {
-            // A key that v2 cannot name only takes an index.
+            // This is a change to a v3 key that is not a valid v2 path. It only uses up an index.
             return self.index == actual.id.index().0 && audience == actual.audience.v2();
         }
         self.index == actual.id.index().0
@@ -151,6 +152,6 @@ impl Found {
                 .children
                 .iter()
                 .zip(&actual.children)
-                .all(|(expected, actual_node)| expected.agrees(actual_node))
+                .all(|(expected, actual_node)| expected.matches(actual_node))
     }
 }

@@ -1,4 +1,8 @@
-//! The permission rules of docs/security.md, evaluated key by key on the model's users and roles.
+//! Evaluates the permission rules of `docs/security.md` key by key, on the users and roles of the
+//! reference model.
+//!
+//! A role has v2 *patterns*, such as `/a/*`, and v3 *grants*, which are key ranges. A *guest* is a
+//! v2 client without credentials.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +12,7 @@ use quorate_core::store::{Auth, AuthEdit, Grant, GuardedWrite, Path, Refusal, Va
 
 use super::{Model, Users};
 
-/// What cluster format 3 adds to [`Users`].
+/// The v3 grants and the setting for guest access, which complement [`Users`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Grants {
     by_role: BTreeMap<String, Vec<Grant>>,
@@ -52,6 +56,7 @@ fn covers(spans: &[Span], range: &Span) -> bool {
     probes.all(|key| spans.iter().any(|span| contains(span, key)))
 }
 
+/// The keys that a v2 pattern matches, or `None` if it does not start with a slash.
 fn pattern_span(pattern: &str) -> Option<Span> {
     let pattern = if pattern == "*" { "/*" } else { pattern };
     let Some(prefix) = pattern.strip_prefix('/')?.strip_suffix('*') else {
@@ -111,7 +116,8 @@ impl<'a> Rights<'a> {
         self.is_root(user) || covers(&spans, &span(&keys.key, &keys.end))
     }
 
-    /// What a v2 access may act on at `raw_path`, the path as the client sent it.
+    /// The kinds of node that a v2 request may act on at `raw_path`, the path as the client sent
+    /// it.
     pub(crate) fn allowed_kinds(
         self,
         user: Option<&str>,
@@ -170,6 +176,7 @@ impl<'a> Rights<'a> {
     }
 }
 
+/// The range that holds only `key`.
 pub(crate) fn single(key: &[u8]) -> KeyRange {
     KeyRange::new(key, b"")
 }
@@ -180,29 +187,31 @@ pub(crate) fn prefix_of(name: &[u8]) -> KeyRange {
 }
 
 impl Model {
-    /// The version in force after the entry `at`.
+    /// The permissions in force after the entry `at`.
     pub(crate) fn rights(&self, at: Index) -> Rights<'_> {
         let mut versions = self.rights_since(at);
         versions.next().expect("the first version is at index 0")
     }
 
-    /// The version in force after the entry `at`, and all later ones.
+    /// The permissions in force after the entry `at`, and all later versions.
     pub(crate) fn rights_since(&self, at: Index) -> impl Iterator<Item = Rights<'_>> {
         self.rights_from(self.users.partition_point(|it| it.changed <= at))
     }
 
-    /// The version in force when `revision` was written, and all later ones.
+    /// The permissions in force when `revision` was written, and all later versions.
     pub(crate) fn rights_since_revision(&self, revision: i64) -> impl Iterator<Item = Rights<'_>> {
         let is_earlier = |it: &Users| self.v3.revision_at(it.changed) < revision;
         self.rights_from(self.users.partition_point(is_earlier).max(1))
     }
 
+    /// The versions from the `count`th on, counting from 1.
     fn rights_from(&self, count: usize) -> impl Iterator<Item = Rights<'_>> {
         let versions = self.users.iter().zip(&self.grants).skip(count - 1);
         versions.map(|(users, grants)| Rights { users, grants })
     }
 
-    /// Whether a restricted `user` may read or write every key of a lease after the entry `at`.
+    /// Whether `user` may read or write every key of a lease after the entry `at`. Here `None` is
+    /// unrestricted.
     pub(crate) fn may_use_lease(
         &self,
         at: Index,
@@ -215,7 +224,8 @@ impl Model {
         user.is_none() || keys().iter().all(allows)
     }
 
-    /// Whether the keys that are stored after the entry `at` forbid a read.
+    /// Whether a read of leases is denied after the entry `at`, because the user may not read a key
+    /// that is attached to one of them.
     pub(crate) fn forbids_read(&self, at: Index, call: &Call) -> bool {
         let is_forbidden_lease = |id| !self.may_use_lease(at, call.user.as_deref(), false, id);
         matches!(call.request, Request::TimeToLive { id, keys: true } if is_forbidden_lease(id))
@@ -223,7 +233,9 @@ impl Model {
                 && self.v3.leases(at).any(|(id, _)| is_forbidden_lease(id))
     }
 
-    /// Whether the stored keys forbid the write that is being applied.
+    /// Whether the write that is being applied is denied because of an existing key that the user
+    /// may not write: one attached to the write's lease, or a v2 key that the write would hide
+    /// behind a directory.
     pub(super) fn forbids_write(&self, call: &Call) -> bool {
         let (at, user) = (self.applied(), call.user.as_deref());
         let hides_protected_key = |ancestor: Path| {
@@ -247,7 +259,8 @@ impl Model {
         }
     }
 
-    /// Refuses a guarded write if the other kind of node is at its path.
+    /// Refuses a *guarded* write, which is permitted only on a directory or only on a key, if the
+    /// other kind of node is at its path.
     pub(super) fn check_guard(&self, directory: bool, write: &GuardedWrite) -> Result<(), Refusal> {
         let path = match write {
             GuardedWrite::Put(put) => &put.path,

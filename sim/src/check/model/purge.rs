@@ -1,6 +1,8 @@
-//! Applies a purge to the model.
+//! Applies a *purge* to the reference model. That v3 command erases history through a revision, and
+//! the cached responses that could hold old values.
 //!
-//! The model has no history slices, so it knows only the minimum that a purge must remove.
+//! The real store removes history in whole files (slices), which the model does not have. So the
+//! model knows only the minimum that a purge must remove.
 
 use quorate_core::Index;
 use quorate_core::store::Refusal;
@@ -10,7 +12,7 @@ use super::mvcc::Purge;
 use super::{CommandResult, Model, weight};
 
 impl Model {
-    /// Whether cluster format 4 is active after the entry `at`.
+    /// Whether cluster format 4, which allows purges, is active after the entry `at`.
     pub(crate) fn can_purge(&self, at: Index) -> bool {
         self.purge_enabled_at.is_some_and(|from| from <= at)
     }
@@ -42,6 +44,7 @@ impl Model {
         Ok(Reply::Done)
     }
 
+    /// Replaces each cached response that has an event or an error with the error `Expired`.
     fn redact_responses(&mut self) {
         let mut cached = std::mem::take(&mut self.response_cache.responses);
         for response in cached

@@ -1,4 +1,7 @@
-//! The model's cache of responses for retried requests.
+//! The reference model's cache of responses, which makes retried requests idempotent.
+//!
+//! A request ID is *numbered* (a session and a sequence number) or *opaque* (arbitrary bytes).
+//! `ClientRequest::Passed` is an opaque ID on a forwarded write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,7 @@
-//! Applies v3 requests, lease expiries and the activation of cluster format 3 to the model.
+//! Applies v3 requests, lease expiries and the activation of the v3 API (cluster format 3) to the
+//! reference model.
+//!
+//! The calls on `marks` only record which rare situations a run has covered.
 
 use std::time::Duration;
 
@@ -15,12 +18,12 @@ use crate::marks::CoverageMark;
 pub(crate) type V3Response = (i64, Result<Reply, Error>);
 
 impl Model {
-    /// The response to the v3 command at `index`. A retry has that of the first attempt.
+    /// The response to the v3 command at `index`. A retry has the response of the first attempt.
     pub(crate) fn v3_response(&self, index: Index) -> Option<&V3Response> {
         self.v3_responses.get(&index)
     }
 
-    /// Gives each existing key the revisions that follow from its v2 indexes.
+    /// Activates v3. Each existing v2 key gets revisions that are derived from its v2 indexes.
     pub(super) fn activate_v3(&mut self) {
         let keys = self.paths().filter_map(|path| {
             let node = self.node(path)?;
@@ -36,7 +39,7 @@ impl Model {
         let keys: Vec<_> = keys.collect();
         self.marks
             .add_if(keys.len() > 2, CoverageMark::ActivatedWithKeys);
-        // A new cluster uses up two indexes, and still starts at revision 1.
+        // A new cluster uses up two v2 indexes, and still starts at revision 1.
         let is_new = keys.is_empty() && self.revision() <= 2;
         let last = if is_new {
             0

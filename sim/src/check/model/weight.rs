@@ -1,4 +1,5 @@
-//! Computes the encoded size of a cached response, independently of the encoder.
+//! Computes the encoded size of a cached response, independently of the real encoder. The store
+//! caches the response to each request that has an ID, as one row of its tables.
 //!
 //! Eviction depends on exact sizes. Integers are varints, an enum tag takes one byte, and byte
 //! strings have a length prefix.

@@ -1,4 +1,7 @@
-//! Applies writes and expiries to the model.
+//! Applies commands, v2 writes and v2 expiries to the reference model.
+//!
+//! `self.revision()` is the v2 index. `Content::Kept` is a TTL refresh. The `mirror` module
+//! explains shadowed keys and transient directories.
 
 use std::time::Duration;
 
@@ -101,7 +104,8 @@ impl Model {
                 }
             }
         }
-        // This refusal is not cached, so that the request can be retried once reauthorized.
+        // `admitted` is the version of the users and roles that authorized the command. This
+        // refusal is not cached, so that the request can be retried once reauthorized.
         let is_outdated = command
             .admitted
             .is_some_and(|it| it != self.users(at).changed);

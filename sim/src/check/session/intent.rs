@@ -1,4 +1,5 @@
-//! The requests of restricted clients, and whether one version of the users and roles allows them.
+//! Describes a client's credentials ([`Login`]) and its request ([`Intent`]), and decides whether
+//! one version of the users and roles ([`Rights`]) allows that request.
 
 use quorate_core::session::Denial;
 use quorate_core::store::v3::{Call, KeyRange, Op, Request};
@@ -10,7 +11,8 @@ use crate::check::linearizability::Invocation;
 use crate::check::model::{AllowedKinds, Rights, prefix_of, single};
 use crate::check::v3::request::leases_in;
 
-/// A client's credentials. A password stands for a token too, since both end when it changes.
+/// A client's credentials. A password stands for a token too, since a change of the password
+/// invalidates both.
 #[derive(Clone, Debug)]
 pub(crate) enum Login {
     Anonymous,
@@ -21,12 +23,17 @@ pub(crate) enum Login {
 /// A request. For v2, the first field is the path as the client sent it, before normalization.
 #[derive(Clone, Debug)]
 pub(crate) enum Intent {
+    /// A v3 request.
     Call(Request),
     /// The creation of a v3 watch.
     Range(KeyRange),
+    /// A change to users or roles.
     Edit(Vec<AuthEdit>),
+    /// A v2 read.
     Read(Value, Query),
+    /// A v2 watch.
     Watch(Value, Filter),
+    /// A v2 write, with its request ID.
     Write(Value, Operation, Option<ClientRequest>),
 }
 
@@ -130,7 +137,8 @@ impl Intent {
     }
 }
 
-/// The call, if a member checks its leases by a read before it proposes it.
+/// Returns the call if it is a restricted user's transaction that names leases. Before proposing
+/// such a call, a member makes a read to check the user's permissions on those leases.
 pub(crate) fn lease_checked(invocation: &Invocation) -> Option<&Call> {
     let has_leases = |op: &Op| matches!(op, Op::Txn(_)) && !leases_in(op).is_empty();
     let call = invocation.v3().filter(|call| call.user.is_some());

@@ -1,6 +1,8 @@
-//! Checks what clients see of core's [`session`](quorate_core::session) machines.
+//! Checks what clients see of core's [`session`](quorate_core::session) state machines, which
+//! authorize requests and implement watch streams, locks and elections.
 //!
-//! Each simulated request or stream carries its own checker, which the world calls with the model.
+//! Each simulated request or stream carries its own checker, which the simulator calls with the
+//! [`TrueState`].
 
 mod intent;
 mod permissions;
@@ -18,7 +20,8 @@ use super::ledger::Ledger;
 use super::model::Model;
 use super::{Verdict, ensure};
 
-/// The committed state, and how much of it one member has applied.
+/// The committed entries (`ledger`), the reference store that has applied them (`model`), and how
+/// many of them one member has applied.
 #[derive(Clone, Copy)]
 pub(crate) struct TrueState<'a> {
     pub model: &'a Model,

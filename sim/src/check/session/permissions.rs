@@ -1,4 +1,9 @@
-//! U1 to U4: no client writes, reads or watches what it may not, and every denial is justified.
+//! Checks that no client writes, reads or watches what it may not, and that every denial is
+//! justified (U1 to U4). `docs/simulation.md` defines the IDs.
+//!
+//! Users and roles can change while a request runs, so the checks consider each *version* of them
+//! (`Rights`) that was in force meanwhile. A member *submits* a write again if the version that
+//! authorized it is no longer current when the write is applied.
 
 use quorate_core::raft::Payload;
 use quorate_core::session::Denial;
@@ -48,10 +53,10 @@ pub(crate) struct RequestCheck {
     applied: Index,
     /// The last write acknowledged to any client by then.
     acknowledged: Index,
-    /// Whether a denial may rest on permissions that are as stale as the member.
+    /// Whether the member may deny the request by its own, possibly stale, permissions.
     may_be_stale: bool,
     submissions: usize,
-    /// The `admitted` field of the last submission.
+    /// The version of the users and roles that authorized the last submission.
     admitted: Option<Index>,
     /// Whether the last submission found a directory at its v2 path, if it found a node.
     found_directory: Option<bool>,
@@ -62,6 +67,7 @@ impl RequestCheck {
         (self.applied, self.acknowledged) = (actual.applied, actual.acknowledged);
     }
 
+    /// Records the result of the read with which the member brings its permissions up to date.
     pub(crate) const fn on_catch_up(&mut self, succeeded: bool) {
         self.may_be_stale |= !succeeded;
     }
@@ -125,8 +131,8 @@ impl RequestCheck {
         })
     }
 
-    /// U1, U2: the client sees a result only if it was allowed to when the result was produced, or
-    /// has been since. That includes the permissions that depend on stored keys.
+    /// U1, U2: the client sees a result only if it had the permission when the result was produced,
+    /// or at some time since. That includes the permissions that depend on stored keys.
     pub(crate) fn check_response(
         &self,
         actual: TrueState<'_>,
@@ -218,7 +224,8 @@ impl RequestCheck {
         })
     }
 
-    /// U3: a transaction is denied at `at` because of a lease in any branch, or by its log entry.
+    /// U3: a transaction is denied at index `at` only if the user may not use a lease in one of its
+    /// branches, or if applying the entry at that index denied it.
     pub(crate) fn check_transaction_denial(
         actual: TrueState<'_>,
         call: &Call,
@@ -265,9 +272,9 @@ impl RequestCheck {
             && matches!(payload, Some(Payload::Command(it)) if it.admitted == self.admitted)
     }
 
-    /// Checks the permissions that depend on the keys attached to leases. A1 does so for the user
-    /// that the member named in the command. This covers the real user, and branches that did not
-    /// run.
+    /// Checks the permissions that depend on the keys attached to leases. The check of v3 responses
+    /// (A1) does so only for the user that the member named in the command. This one covers the
+    /// client's real user, and branches that did not run.
     fn check_stored_keys(
         &self,
         actual: TrueState<'_>,

@@ -1,5 +1,10 @@
-//! Q1 to Q5: locks and elections have one holder at a time, are granted in order, fence off former
-//! holders, and never leave a waiter or observer stuck.
+//! Checks that locks and elections have one holder at a time, are granted in order, fence off
+//! former holders, and never leave a waiter or observer stuck (Q1 to Q5). `docs/simulation.md`
+//! defines the IDs.
+//!
+//! As in etcd, each *contender* creates a key under the lock's name. These keys form a *queue*, and
+//! the oldest one holds the lock. A *ticket* names a contender's key, with its creation revision
+//! and lease.
 
 use quorate_core::Index;
 use quorate_core::session::{QueueError, QueueReply, Ticket};
@@ -39,8 +44,9 @@ pub(crate) struct ContenderCheck {
     value: Option<Value>,
     /// The revision that had been acknowledged when the last request was made.
     acknowledged_revision: i64,
-    /// The revisions of the first reply that concerned the key, and of the last reply.
+    /// The revision of the first reply that concerned the key, when the call joined the queue.
     joined_at: Option<i64>,
+    /// The revision of the last reply.
     revision: i64,
     /// The revision at which this call created its key.
     created_at: Option<i64>,
@@ -119,8 +125,9 @@ impl ContenderCheck {
         })
     }
 
-    /// Q1, Q2: at a current revision, the key exists and no older one does. So there is one holder
-    /// at a time, holders follow the order of their keys, and their ticket revisions rise.
+    /// Q1, Q2: the call acquires the lock only if, at an up-to-date revision, its key exists and no
+    /// older one does. So there is one holder at a time, holders follow the order of their keys,
+    /// and their ticket revisions rise.
     pub(crate) fn check_acquired(&self, actual: TrueState<'_>, ticket: &Ticket) -> Verdict {
         let (key, holder) = (self.key(), actual.holder(self.name, self.revision));
         let own_key = actual.key_at(&key, self.revision);

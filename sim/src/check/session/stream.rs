@@ -1,4 +1,8 @@
-//! S1 to S5: the responses of a v3 watch stream as its client sees them, and their delivery.
+//! Checks the responses of a v3 watch stream as its client sees them (S1 to S4), and their delivery
+//! to the client (S5). `docs/simulation.md` defines the IDs.
+//!
+//! A member queues responses in an *outbox*, and may delay them briefly to batch them (*pacing*). A
+//! watch's *credit* limits how much the client may have unread.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -37,7 +41,7 @@ pub(crate) struct StreamCheck {
     canceling: Option<i64>,
     /// The progress requests that may still be answered.
     progress_requests: usize,
-    /// The revision that the response to the last of them must reach.
+    /// The minimum revision in the response to the last of those requests.
     awaited_revision: Option<i64>,
     /// The reasons for which the member has ended watches, until the client is notified.
     unreported_ends: Vec<CancelReason>,
@@ -62,7 +66,9 @@ struct OpenWatch {
     next: i64,
     /// No event through this revision is outstanding.
     checked: i64,
+    /// Whether it got events since the last progress timer.
     has_had_events: bool,
+    /// Whether a periodic progress notification is due.
     needs_progress: bool,
 }
 
@@ -101,7 +107,8 @@ impl StreamCheck {
         }
     }
 
-    /// `is_quiet` says that neither the member nor the stream has anything left to do.
+    /// Records that the progress timer fired. `is_quiet` says that neither the member nor the
+    /// stream has anything left to do.
     pub(crate) fn on_timer(&mut self, actual: TrueState<'_>, is_quiet: bool) {
         for watch in self.open.values_mut() {
             let is_idle = !std::mem::take(&mut watch.has_had_events);
@@ -179,7 +186,7 @@ impl StreamCheck {
         })
     }
 
-    /// S1: once the earlier create requests are answered, so is a cancel request.
+    /// S1: a cancel request takes effect as soon as the earlier create requests are answered.
     pub(crate) fn check_cancel_handled(&mut self, actual: TrueState<'_>) -> Verdict {
         let canceled = self.canceling.take_if(|_| self.creating.is_empty());
         let is_ignored = canceled.is_some_and(|id| self.open.contains_key(&id));
@@ -260,7 +267,7 @@ impl StreamCheck {
             (_, CancelReason::Denied(denial)) => request.is_denied(actual, login, denial),
             (_, CancelReason::EmptyRange) => request.filter.keys.is_empty(),
             (_, CancelReason::DuplicateId) => request.may_be_duplicate,
-            (_, CancelReason::Busy) => request.may_be_busy || self.take_end(reason),
+            (_, CancelReason::Busy) => request.may_be_busy || self.take_unreported_end(reason),
             _ => false,
         }
     }
@@ -280,7 +287,7 @@ impl StreamCheck {
         } else if reason == CancelReason::Requested {
             self.canceling.take() == Some(id)
         } else {
-            self.take_end(reason)
+            self.take_unreported_end(reason)
         }
     }
 
@@ -308,7 +315,8 @@ impl StreamCheck {
         was_requested && self.open.values_mut().all(advance)
     }
 
-    fn take_end(&mut self, reason: CancelReason) -> bool {
+    /// Whether the member has ended a watch for `reason`. Each such end justifies one response.
+    fn take_unreported_end(&mut self, reason: CancelReason) -> bool {
         let position = self.unreported_ends.iter().position(|&it| it == reason);
         position.map(|at| self.unreported_ends.remove(at)).is_some()
     }
@@ -335,7 +343,8 @@ impl DeliveryCheck {
         self.queued.is_empty()
     }
 
-    /// A watch's unread events stay within its credit, apart from the last batch.
+    /// Charges `cost` to a watch. Its unread events must stay within its credit, apart from the
+    /// last batch.
     pub(crate) fn on_charge(
         &mut self,
         node_index: usize,

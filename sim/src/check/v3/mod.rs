@@ -1,4 +1,5 @@
-//! A1 to A7: the v3 API. This file checks each member's state (A2) and history (A3).
+//! Checks the v3 API (A1 to A7). This file compares each member's keys and leases (A2), and the
+//! revisions that it retains (A3), with the reference model. `docs/simulation.md` defines the IDs.
 //!
 //! Real-time order, retries and lease timing are checked as for v2, in [`super::linearizability`]
 //! and [`super::ttl`].
@@ -33,7 +34,7 @@ pub(crate) struct State {
     hashes: BTreeMap<i64, u32>,
 }
 
-/// Their state for one process.
+/// The state of the v3 checkers for one process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
     /// The highest value so far of its *floor*, the oldest revision that it serves. A snapshot may
@@ -94,29 +95,34 @@ fn revision_matches(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
 }
 
 /// A3: a revision becomes unavailable only by compaction, or along with its v2 events, whose
-/// retention W6 checks. The newest one stays, unless later rows or a lack of space displace it.
+/// retention W6 checks. The newest revision stays available, unless later v2 events that have no
+/// revision, or a lack of disk space, push it out of the history.
 fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, store, model) = (apply.node_index, apply.replica.store(), &checks.model);
     let last_dropped = store.oldest_available().0.saturating_sub(1);
-    let lowest = model.v3.floor(apply.index).max(1);
-    let mut highest = lowest.max(model.v3.revision_at_v2_index(last_dropped) + 1);
+    let floor_min = model.v3.floor(apply.index).max(1);
+    let mut floor_max = floor_min.max(model.v3.revision_at_v2_index(last_dropped) + 1);
     // The revision of an activation or import may have no v2 event.
-    highest = highest.max(model.v3.revision_at_v2_index(last_dropped + 1));
+    floor_max = floor_max.max(model.v3.revision_at_v2_index(last_dropped + 1));
     let last_change = model.change_at(store.revision().0);
-    let is_newest_last = last_change
+    let last_event_has_newest_revision = last_change
         .is_some_and(|it| model.v3.revision_at(Index(it.by.0 - 1)) < store.v3_revision());
-    // In the simulator, only members with a policy evict history.
+    // In the simulator, members without a `removal_step` in their policy never evict history for
+    // disk space.
     let purged = model.v3.purge(apply.index).revision;
-    if is_newest_last && apply.replica.policy().removal_step.is_none() && purged == 0 {
-        highest = highest.min(store.v3_revision());
+    if last_event_has_newest_revision
+        && apply.replica.policy().removal_step.is_none()
+        && purged == 0
+    {
+        floor_max = floor_max.min(store.v3_revision());
     }
-    highest = highest.max(purged + 1);
+    floor_max = floor_max.max(purged + 1);
     let floor = store.v3_floor().max(1);
-    let (at, is_justified) = (apply.index, (lowest..=highest).contains(&floor));
+    let (at, is_justified) = (apply.index, (floor_min..=floor_max).contains(&floor));
     ensure(is_justified, "A3", &[node_index], || {
         format!(
-            "at index {at}, n{node_index} serves revisions from {floor}; expected {lowest} to \
-             {highest}"
+            "at index {at}, n{node_index} serves revisions from {floor}; expected {floor_min} to \
+             {floor_max}"
         )
     })
 }

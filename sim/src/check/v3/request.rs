@@ -1,4 +1,5 @@
-//! Classifies requests. The simulator carries every v3 call, even a read, in a [`Command`].
+//! Classifies requests: as reads or writes, by whether they add data, and by the leases that they
+//! name. The simulator carries every v3 call, even a read, in a [`Command`].
 
 use quorate_core::store::v3::{Call, Op, Request};
 use quorate_core::store::{Command, Consistency, Operation};
@@ -62,6 +63,7 @@ impl Invocation {
     }
 }
 
+/// The v3 call that `command` carries, if any.
 pub(crate) fn call_in(command: &Command) -> Option<&Call> {
     let Operation::V3(call) = &command.operation else {
         return None;
@@ -78,7 +80,7 @@ pub(crate) fn is_internal(command: &Command) -> bool {
     })
 }
 
-/// Whether a full disk or the quota may refuse it.
+/// Whether a full disk or the quota may refuse `request`.
 pub(crate) fn adds_data(request: &Request) -> bool {
     matches!(request, Request::Grant { .. } | Request::Import { .. })
         || operations(request)

@@ -1,4 +1,5 @@
-//! A1: a v3 response equals the model's at the log index at which the member produced it.
+//! Checks that a v3 response equals that of the reference model, at the log index at which the
+//! member produced it (property A1 in `docs/simulation.md`).
 
 use quorate_core::raft::Payload;
 use quorate_core::store::Header;
@@ -46,17 +47,18 @@ impl Checks {
 
         let member = &self.records[node_index];
         let is_retry = is_write && !self.model.was_executed(at);
-        // The model has no history limits, so A3 checks the member's floor instead.
+        // The model has no history limits, so a member may have evicted a revision that the model
+        // still has. A3 checks its floor, the oldest revision that it serves.
         let reads_evicted = reads_below(request, member.v3.floor.min(revision));
         let may_lose_keys =
             is_write && (reads_evicted || is_retry || member.has_installed_snapshot);
         let is_expected = expected.as_ref().is_some_and(|(revision, expected)| {
-            let is_excused = match reply {
+            let is_allowed_error = match reply {
                 Err(Error::Compacted) => reads_evicted,
                 Err(Error::ResultLost) => may_lose_keys && returns_keys(expected),
                 Ok(_) | Err(_) => false,
             };
-            response_revision == revision && (reply == expected || is_excused)
+            response_revision == revision && (reply == expected || is_allowed_error)
         });
 
         let marks = &mut self.model.marks;
@@ -81,7 +83,7 @@ impl Checks {
             return None;
         };
         let (revision, reply) = self.model.v3_response(at)?;
-        let is_own = match (request, &call_in(command)?.request, reply) {
+        let is_same_request = match (request, &call_in(command)?.request, reply) {
             (&Request::KeepAlive(id), Request::Renew(ids), Ok(Reply::Renewed(ttls))) => {
                 let ttl = ttls[ids.iter().position(|&other| other == id)?];
                 return Some((*revision, ttl.map(|ttl| Reply::Lease { id, ttl })));
@@ -102,7 +104,7 @@ impl Checks {
             }
             (request, committed, _) => request == committed,
         };
-        is_own.then(|| (*revision, reply.clone()))
+        is_same_request.then(|| (*revision, reply.clone()))
     }
 
     #[expect(

@@ -1,5 +1,8 @@
-//! A4 to A7: v3 watches deliver whole revisions in order, report progress only after all earlier
-//! events, end only for a valid reason, and catch up.
+//! Checks that v3 watches deliver whole revisions in order (A4), report progress only after all
+//! earlier events (A5), end only for a valid reason (A6), and catch up (A7). `docs/simulation.md`
+//! defines the IDs.
+//!
+//! A watch's *credit* is the number of bytes that its client is ready to receive.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +21,7 @@ pub(in crate::check) struct Watches {
     requested: BTreeMap<u64, i64>,
 }
 
-/// The position of one watch.
+/// The state of one watch: what it has received, and what it may receive.
 #[derive(Clone, Debug, Default)]
 struct Cursor {
     stream: u64,
@@ -35,11 +38,12 @@ struct Cursor {
     /// No event through this revision is outstanding.
     checked: i64,
     credit: i64,
-    /// Credit that was reclaimed while events through `reclaimed_at` may already have been queued.
+    /// Credit that the driver took back at the revision `reclaimed_at`. It still covers the events
+    /// through that revision, which may already have been queued.
     reclaimed: i64,
     reclaimed_at: i64,
     crossed_snapshot: bool,
-    /// D10: a history slice was unreadable while it was open.
+    /// Whether a history file was unreadable (fault D10) while the watch was open.
     may_lose_history: bool,
 }
 
@@ -195,7 +199,7 @@ impl Checks {
             .insert(stream, revision);
     }
 
-    /// D10: `node_index` fails to read a history slice.
+    /// Records that `node_index` failed to read a history file (fault D10).
     pub(crate) fn on_history_unreadable(&mut self, node_index: usize) {
         self.streams.on_history_unreadable(node_index);
         let cursors = self.records[node_index].v3.watches.open.values_mut();
@@ -249,20 +253,20 @@ impl Checks {
                     prev_kv: event.prev_kv,
                 };
                 let events: Vec<_> = batch.events().map(convert).collect();
-                let is_large = events
+                let has_multi_key_revision = events
                     .windows(2)
                     .any(|it| it[0].kv.mod_revision == it[1].kv.mod_revision);
                 let is_from_v2 = events
                     .iter()
                     .any(|it| model.v2_revisions.contains(&it.kv.mod_revision));
-                let is_awaited = watches
+                let delays_progress = watches
                     .requested
                     .get(stream)
                     .is_some_and(|&at| batch.revision() <= at);
                 let marks = &mut model.marks;
-                marks.add_if(is_large, CoverageMark::LargeRevision);
+                marks.add_if(has_multi_key_revision, CoverageMark::LargeRevision);
                 marks.add_if(is_from_v2, CoverageMark::WatchSeesV2);
-                marks.add_if(is_awaited, CoverageMark::ProgressDelayed);
+                marks.add_if(delays_progress, CoverageMark::ProgressDelayed);
                 marks.add_if(cursor.crossed_snapshot, CoverageMark::WatchAcrossSnapshot);
                 return cursor.deliver(node_index, &events, batch.revision(), &model.v3);
             }
