@@ -1,5 +1,10 @@
 //! Model-checks the bootstrap protocol: in every order of events for two members, and in random
 //! orders for more. Members can crash, and their disks can be wiped.
+//!
+//! In that protocol, each initial member learns the disk ID of every peer through a handshake (a
+//! *challenge* and its response). It then stores a *record* of all members and their disks, and
+//! sends the record's hash to its peers as a *confirmation*. It is initialized once all of them
+//! have confirmed the same record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
@@ -62,7 +67,7 @@ struct Member {
     /// Handshake responses in transit.
     handshakes: Vec<Handshake>,
     challenges: u64,
-    /// The disk each peer last proved to have.
+    /// The disk ID in each peer's last handshake.
     verified_disks: BTreeMap<String, DiskId>,
     /// The record with which it finished bootstrap.
     initialized: Option<BootstrapRecord>,
@@ -177,7 +182,7 @@ impl World {
         digest(bootstrap) == digest(&next)
     }
 
-    /// Whether `other` has already proved its current disk to `position`.
+    /// Whether `other` has already proved its current disk ID to `position`, by a handshake.
     fn has_verified(&self, position: usize, other: usize) -> bool {
         let peer = &self.members[other].identity;
         self.members[position].verified_disks.get(&peer.name) == Some(&peer.disk)
@@ -497,7 +502,7 @@ fn apply_random_event(world: &mut World, rng: &mut Rng) {
 /// and the others finish without it.
 #[test]
 fn every_member_initializes_or_reports_why_not() {
-    let mut too_late = 0;
+    let mut late_wipes = 0;
     for seed in 0..300 {
         let size = 2 + usize::try_from(seed % 3).unwrap();
         let world = run_random_schedule(seed, size, 1);
@@ -531,11 +536,14 @@ fn every_member_initializes_or_reports_why_not() {
                     "seed {seed}: the error is reported"
                 );
                 assert_eq!(member.initialized, None);
-                too_late += 1;
+                late_wipes += 1;
             }
         }
     }
-    assert!(too_late > 10, "only {too_late} runs covered the late case");
+    assert!(
+        late_wipes > 10,
+        "only {late_wipes} runs covered the late case"
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Several members, joined by in-memory links of limited bandwidth.
+//! A test cluster: several members, joined by in-memory links of limited bandwidth.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;

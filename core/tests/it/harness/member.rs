@@ -1,4 +1,7 @@
 //! One replica with its driver and an in-memory disk.
+//!
+//! A *replica* is a member's state machine, which does no I/O. Its *driver* passes it inputs and
+//! carries out its outputs.
 
 use std::collections::BTreeSet;
 
@@ -100,8 +103,10 @@ pub(crate) struct Member {
     pub(crate) checkpoint_in_flight: Option<Changes>,
     /// The options for the next restart.
     pub(crate) options: ClusterOptions,
-    /// The durable log and hard state. A restart loads the store from `tables` instead.
+    /// The durable log and hard state. Its `store` is not kept up to date: a restart loads the
+    /// store from `tables`.
     pub(crate) durable: RecoveredState,
+    /// The rows of the last durable checkpoint.
     tables: Tables,
     config: Config,
     last_request: RequestId,
@@ -223,7 +228,8 @@ impl Member {
         self.input(Input::SetPolicy(policy));
     }
 
-    /// Carries out and records all outputs, but no deferred work. Returns whether there were any.
+    /// Carries out and records all outputs, but runs none of the work that the replica has deferred
+    /// to its next `Input::Deadline`. Returns whether there were any.
     pub(crate) fn poll(&mut self) -> bool {
         let mut had_output = false;
         while let Some(output) = self.replica.poll_output(self.now) {

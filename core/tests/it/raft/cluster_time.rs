@@ -1,4 +1,7 @@
-//! Cluster time, which the leader stamps on entries, and the age of a member's state.
+//! Tests cluster time, and the *age* (staleness) of a member's state.
+//!
+//! *Cluster time* is the replicated clock that TTLs use: the leader *stamps* each entry with it.
+//! Between entries, each member estimates it from its own clock.
 
 use quorate_core::{ClusterTime, Duration, NodeId};
 

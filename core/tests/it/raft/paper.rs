@@ -1,5 +1,9 @@
 //! The rules of the Raft paper and of Ongaro's thesis. Each test's name starts with its section:
 //! `s5_3` is §5.3 of the paper, and `thesis_3_10` is §3.10 of the thesis.
+//!
+//! `inject(from, to, term, body)` delivers a message, and `with_log(term, terms)` starts n1 with
+//! one log entry for each of `terms`. `id(index, term)` and `entry(index, term)` name log entries.
+//! A *round* is one exchange of heartbeats that confirms the leader for reads.
 
 use quorate_core::membership::MembershipError;
 use quorate_core::raft::{Configuration, Entry, MessageBody, Payload, RaftOutput, Role};
@@ -509,7 +513,7 @@ fn s6_a_configuration_takes_effect_on_append_and_is_undone_by_truncation() {
 }
 
 #[test]
-fn s6_one_change_at_a_time_and_none_before_the_leader_has_committed() {
+fn s6_a_leader_makes_one_change_at_a_time_and_none_before_it_has_committed() {
     let mut cluster = RaftCluster::elected_with_log(3, &[1]);
     let now = cluster.now;
     let change = Payload::Configuration(Configuration::of([NodeId(1), NodeId(2)]).into());
@@ -578,7 +582,7 @@ fn thesis_3_10_transfer_waits_until_the_target_has_caught_up() {
 }
 
 #[test]
-fn thesis_3_10_the_target_campaigns_at_once_and_overrides_stickiness() {
+fn thesis_3_10_the_target_campaigns_at_once_and_wins_despite_a_live_leader() {
     let mut cluster = RaftCluster::new(3, 0);
     cluster.elect(1);
     let now = cluster.now;

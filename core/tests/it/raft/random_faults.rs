@@ -44,7 +44,7 @@ struct Simulation {
 #[derive(Debug)]
 struct PendingRead {
     node: NodeId,
-    /// The commit index when the read started, which its read index must candidates.
+    /// The commit index when the read started, which its read index must reach.
     index_min: Index,
 }
 
@@ -365,6 +365,7 @@ impl Simulation {
 
     /// Checks an output: votes and terms are durable before they are sent (R2, R3), commits and
     /// acknowledgements describe durable state (R8, R10), and reads are linearizable (R17).
+    /// `docs/simulation.md` defines these IDs.
     fn check_output(&mut self, node: NodeId, output: &RaftOutput) {
         match output {
             RaftOutput::Send { message, .. } => self.check_message(node, message),

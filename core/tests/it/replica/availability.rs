@@ -1,4 +1,5 @@
-//! Clusters with slow links, full disks, slow checkpoints and lagging members.
+//! Tests that a cluster stays available with slow links, full disks, slow checkpoints and lagging
+//! members. A member is *full* if its disk is.
 
 use quorate_core::membership::MembershipChange;
 use quorate_core::replica::Input;
@@ -109,6 +110,8 @@ fn one_full_member_of_three_refuses_only_its_own_clients() {
     }
 }
 
+/// The *allowance* is how many more bytes of new data a follower writes after its disk becomes
+/// full, into reserved space, so that it can reach the deletes that follow.
 #[test]
 fn a_full_follower_keeps_up_within_its_allowance_and_then_refuses_at_once() {
     let mut cluster = Cluster::new(3);

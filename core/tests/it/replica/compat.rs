@@ -1,5 +1,6 @@
-//! The released interface of `Replica`, which is an adapter over `handle_input` and `poll_output`.
-//! No other test may use it.
+//! Tests the older interface of `Replica` (`step`, `poll` and others), which programs written for
+//! earlier releases use. It is an adapter over `handle_input` and `poll_output`. No other test may
+//! use it.
 
 use std::num::NonZeroUsize;
 
@@ -131,7 +132,7 @@ fn check_v2(driver: &mut ReleasedDriver) {
     assert_eq!(driver.count_children(), 1);
     assert!(driver.replica.take_listing(REQUEST).is_none());
 
-    // A lazy listing is fetched apart from its reply.
+    // With lazy listings the reply has no children, and the driver fetches them separately.
     let mut policy = Policy::default();
     policy.lazy_listings = true;
     driver.replica.set_policy(policy);
@@ -139,7 +140,7 @@ fn check_v2(driver: &mut ReleasedDriver) {
     assert_eq!(driver.replica.take_listing(REQUEST).unwrap().count(), 1);
 }
 
-/// v3 results and watch updates have methods of their own.
+/// The driver fetches v3 results and watch updates with separate methods, not as outputs.
 fn check_v3(driver: &mut ReleasedDriver) {
     let stream = 0;
     let filter = v3::Watch {

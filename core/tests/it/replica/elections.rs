@@ -1,4 +1,7 @@
-//! Unusual votes and terms, and a leader that gives up leadership.
+//! Tests how a member handles unexpected votes and terms, and when a leader gives up leadership.
+//!
+//! `deliver(from, term, body)` passes a peer's message to member 1 and polls it. `receive` does the
+//! same without polling.
 
 use quorate_core::raft::MessageBody;
 use quorate_core::replica::Input;
@@ -44,7 +47,8 @@ fn the_rejection_of_an_older_vote_request_is_ignored() {
     assert!(member.replica.raft().is_leader());
 }
 
-/// Adopting the term would leave none for further elections, and would spread it to all peers.
+/// A member that adopted such a term would spread it to all peers, and leave too few terms for
+/// further elections.
 #[test]
 fn an_implausibly_high_term_is_not_adopted() {
     let mut member = Member::first_of(3);
@@ -73,7 +77,7 @@ fn an_append_from_an_older_term_is_rejected_at_index_1() {
     );
 }
 
-/// A leader with a stalled disk commits only through its peers, so it should step aside.
+/// A leader with a stalled disk commits only through its peers, so it should transfer leadership.
 #[test]
 fn a_leader_with_a_stalled_disk_transfers_leadership() {
     let mut member = Member::leader_of(3);

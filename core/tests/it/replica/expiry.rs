@@ -1,5 +1,8 @@
-//! When a leader expires keys with a TTL. A key must never expire early, as counted from the moment
-//! at which the client got its response.
+//! Tests when a leader expires keys with a TTL. A key must never expire early, as counted from the
+//! moment at which the client got its response.
+//!
+//! *Cluster time* is the replicated clock that TTLs use: the leader *stamps* each entry with it.
+//! `deliver(from, term, body)` passes a peer's message to member 1 and polls it.
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::replica::Input;
@@ -136,7 +139,7 @@ fn a_restart_does_not_add_the_idle_time_to_a_ttl() {
     assert_eq!(restarted.store().key_count(), 1);
 }
 
-/// The cluster's own entries are written even to a full disk.
+/// Entries that only record the time or expire keys are written even to a full disk.
 #[test]
 fn cluster_time_advances_on_a_full_disk() {
     let mut member = Member::single(Config::default());

@@ -1,4 +1,7 @@
-//! How a follower forwards its clients' requests to the leader, and retries them.
+//! Tests how a follower forwards its clients' requests to the leader, and retries them.
+//!
+//! `deliver(from, term, body)` passes a peer's message to member 1 and polls it. `id(index, term)`
+//! and `entry(index, term)` name log entries.
 
 use quorate_core::raft::{Entry, Forwarded, MessageBody, Payload};
 use quorate_core::replica::Input;
@@ -134,7 +137,7 @@ fn a_cancelled_write_reports_whether_it_may_have_committed() {
     );
 }
 
-/// No message is sent in a term before that term is durable (property R3).
+/// No message is sent in a term before that term is durable (property R3 in `docs/simulation.md`).
 #[test]
 fn nothing_is_forwarded_until_the_term_is_durable() {
     let mut member = follower();
@@ -279,7 +282,7 @@ fn a_stopping_follower_waits_for_forwarded_writes_up_to_a_deadline() {
     assert!(member.replica.is_finished());
 }
 
-/// The write is in no log and cannot enter one, so it is safe to refuse.
+/// The leader's disk is full. The write is in no log and cannot enter one, so it is safe to refuse.
 #[test]
 fn a_full_leader_refuses_a_write_if_no_other_member_takes_over() {
     let half_timeout = Config::default().election_timeout / 2;

@@ -1,4 +1,8 @@
-//! Membership changes and format activation among complete replicas.
+//! Tests membership changes, and upgrades of the cluster format, in clusters of complete replicas.
+//!
+//! The *cluster format* is the version of the log and peer protocol that the whole cluster uses.
+//! The leader *activates* a higher one once all members support it. An added member is *unstarted*
+//! until a process *claims* its ID.
 
 use quorate_core::membership::MembershipChange::{Add, Claim, Promote, Remove, UpdateUrls};
 use quorate_core::membership::{ClusterFormat, MembershipError as Error};
@@ -332,6 +336,7 @@ fn a_member_campaigns_if_only_its_own_log_has_the_end_of_its_removal() {
     assert_voters(&mut cluster, &[other]);
 }
 
+/// A *detached* store has forgotten the membership of its old cluster.
 #[test]
 fn a_detached_store_starts_a_new_cluster_that_can_grow() {
     let mut old = Cluster::new(3);

@@ -1,4 +1,8 @@
-//! TTLs across outages and leader changes, and the remaining times that members report.
+//! Tests TTLs across outages and leader changes, and the remaining times that members report.
+//!
+//! *Cluster time* is the replicated clock that TTLs use: the leader *stamps* each entry with it. It
+//! stops during an outage. Afterwards, clients get a *grace period* to reconnect, in which no key
+//! expires.
 
 use quorate_core::raft::MessageBody;
 use quorate_core::replica::Input;
@@ -106,7 +110,8 @@ fn a_new_ttl_is_reported_in_full_after_a_restarted_member_becomes_leader() {
 fn a_follower_with_a_fast_clock_reports_a_new_ttl_in_full() {
     let mut cluster = Cluster::new(3);
     let [leader, follower, _] = cluster.leader_first();
-    // The follower serves one read with the gain of an idle hour, on a clock that is 0.1% fast.
+    // A clock that is 0.1% fast gains 3.6 s in an idle hour. The follower serves one read while its
+    // clock is that far ahead.
     let member = cluster.member(follower);
     member.advance_clock(millis(3_600));
     member.read(

@@ -1,5 +1,9 @@
-//! A member's local policy: removals in steps, listings, the quota, history eviction, and the
-//! first v2 indexes.
+//! Tests the settings in a member's local `Policy`: dividing large removals into steps, the storage
+//! quota, watch credit, the eviction of history when disk space is short, and reserving the first
+//! v2 indexes.
+//!
+//! A large removal takes effect at once, but leaves a *backlog* of work to record it in the watch
+//! history. A watch's *credit* is the number of events that its client is ready to receive.
 
 use std::num::NonZeroUsize;
 
@@ -81,7 +85,7 @@ fn writes_complete_while_a_large_removal_is_being_recorded() {
 
 /// The TTLs below a removed directory stay queued until an expiry discards them.
 #[test]
-fn expiry_skips_orphaned_leases_in_steps_with_the_same_result() {
+fn expiry_discards_the_ttls_of_removed_keys_in_steps_with_the_same_result() {
     let queued_ttls = |member: &Member| member.store().due_from(ClusterTime::ZERO).count();
     for removal in [Removal::Delete, Removal::Expiry] {
         let [in_steps, at_once] = [NonZeroUsize::new(10), None].map(|removal_step| {

@@ -1,5 +1,8 @@
 //! Linearizable reads at a follower: it requests a read index from the leader, and serves the read
 //! once it has applied that index (thesis §6.4).
+//!
+//! The leader first confirms its leadership with a *read round*: a numbered heartbeat that a quorum
+//! acknowledges. `deliver(from, term, body)` passes a peer's message to member 1 and polls it.
 
 use quorate_core::Index;
 use quorate_core::raft::MessageBody;
@@ -10,7 +13,7 @@ use crate::harness::{Member, entry};
 
 const NONCE: u64 = 77;
 
-/// A request from a peer that counts toward a quorum.
+/// A read index request whose sender counts toward the quorum that confirms the leader.
 const REQUEST: MessageBody = MessageBody::ReadIndex {
     nonce: NONCE,
     counts: true,
@@ -93,7 +96,7 @@ fn a_deposed_leader_sends_its_pending_read_to_the_next_leader() {
     assert_eq!(member.outputs.results(), [(read, Ok(()))]);
 }
 
-/// The requester and the leader are a quorum of three members, but not of four.
+/// The requester and the leader are a quorum in a cluster of three, but not in one of four.
 #[test]
 fn a_read_request_confirms_the_leader_if_the_two_form_a_quorum() {
     let mut leader = Member::leader_of(3);

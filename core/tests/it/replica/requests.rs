@@ -1,4 +1,6 @@
-//! When writes and reads get their replies.
+//! Tests when writes and reads get their replies.
+//!
+//! `deliver(from, term, body)` passes a peer's message to member 1 and polls it.
 
 use quorate_core::replica::{Input, ReplyBody};
 use quorate_core::store::Consistency;
@@ -90,6 +92,7 @@ fn a_deposed_leader_replies_to_committed_writes() {
     assert_eq!(member.outputs.forwarded().len(), 1);
 }
 
+/// The follower's disk is full, so it cannot catch up with the index that the read waits for.
 #[test]
 fn a_full_follower_whose_write_does_not_fit_refuses_waiting_reads() {
     let mut member = Member::first_of(3);

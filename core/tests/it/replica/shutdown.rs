@@ -79,7 +79,8 @@ fn a_watch_closed_before_its_refusal_gets_no_output() {
 #[test]
 fn shutdown_is_not_finished_until_the_watches_have_ended() {
     let mut member = Member::single(Config::default());
-    // Seal the log and take a checkpoint, so that only the watch remains to be handled.
+    // Let the member finish its background writes to the log and take a checkpoint, so that only
+    // the watch remains to be handled.
     member.run_for(2 * Config::default().checkpoint_interval);
     member.watch(WatchId(1), "/", None, 1);
     member.poll();

@@ -1,4 +1,7 @@
 //! Snapshots as seen by one member: first as the receiving follower, then as the sending leader.
+//!
+//! `deliver(from, term, body)` passes a peer's message to member 1 and polls it. `id(index, term)`
+//! and `entry(index, term)` name log entries.
 
 use quorate_core::raft::{AppendOutcome, MessageBody};
 use quorate_core::replica::Input;
@@ -170,7 +173,7 @@ fn a_snapshot_waits_for_the_checkpoint_in_flight() {
     assert_eq!(member.replica.status().applied, id(9, 1));
 }
 
-/// Property W10.
+/// Property W10 in `docs/simulation.md`.
 #[test]
 fn a_watch_continues_with_the_history_in_a_snapshot() {
     let mut member = follower();
@@ -212,7 +215,7 @@ fn a_watch_ends_if_the_history_in_a_snapshot_starts_too_late() {
 
 /// A deposed leader cannot tell whether its proposal is in the snapshot.
 #[test]
-fn a_snapshot_hides_the_outcome_of_a_proposal() {
+fn a_snapshot_makes_the_outcome_of_a_proposal_unknown() {
     let mut member = Member::leader_of(3);
     let write = member.propose(set("/key"));
     member.poll();
@@ -227,7 +230,7 @@ fn a_snapshot_hides_the_outcome_of_a_proposal() {
 /// A proposal with a request ID waits to be forwarded again. It may be in the snapshot, so its
 /// outcome is unknown if the wait ends early.
 #[test]
-fn a_snapshot_hides_the_outcome_of_a_proposal_with_an_id() {
+fn a_snapshot_makes_the_outcome_of_a_proposal_with_an_id_unknown() {
     enum EndOfWait {
         Cancellation,
         Shutdown,

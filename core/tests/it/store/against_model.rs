@@ -1,6 +1,9 @@
 //! Compares the store with the reference model on random entries: responses, events, reads, expiry
 //! and the history window. Watches lag, read slices from disk and survive reloads. After every
 //! entry, the incremental hash is checked against a full recomputation.
+//!
+//! A *slice* is a run of consecutive watch events, stored in one file once it is closed. A watch's
+//! *credit* is the number of events that its client is ready to receive.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -464,8 +467,8 @@ fn removal_entry() -> impl Strategy<Value = RemovalEntry> {
     ]
 }
 
-/// Applies each entry the given seconds after the previous one. Returns everything that clients or
-/// the disk could observe.
+/// Applies `entries`, each of which has its delay in seconds after the previous one. Returns
+/// everything that clients or the disk could observe.
 fn observe(
     entries: &[(u64, RemovalEntry)],
     removal_step: Option<NonZeroUsize>,
@@ -504,6 +507,7 @@ fn observe(
 }
 
 proptest! {
+    /// With a `removal_step`, the store records large removals in its history later, in steps.
     /// However far history lags, responses, watch events and checkpoints are those of a store that
     /// finishes every entry at once.
     #[test]

@@ -1,8 +1,12 @@
-//! The reference model of the store, written for clarity rather than speed.
+//! The reference model of the v2 store, written for clarity rather than speed.
 //!
 //! It shares only data types with the store, and keeps everything in a plain tree and in lists of
 //! all events and responses. It omits the limits that depend on encoded sizes: history by bytes or
 //! age, and responses by bytes.
+//!
+//! The store caches responses by request ID. An ID is *numbered* (a session and a sequence number)
+//! or *opaque* (arbitrary bytes). `ClientRequest::Passed` is an opaque ID on a forwarded write.
+//! `Content::Kept` is a TTL refresh.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,6 +39,7 @@ pub(super) struct Model {
     settings: Settings,
     /// The oldest v2 index that history retains.
     oldest: u64,
+    /// The v2 index before the current log entry, whose events history always retains.
     index_before_entry: u64,
     /// All v2 events. Index i is at position i - 1.
     events: Vec<ModelEvent>,
@@ -178,6 +183,7 @@ impl Model {
         expired
     }
 
+    /// Applies a log entry that has no command.
     pub(super) fn skip(&mut self, stamp: ClusterTime) {
         self.begin_entry(stamp);
         self.enforce_limits();
@@ -375,7 +381,7 @@ impl Model {
             (When::Missing, Err(_)) => (Action::Create, false),
             (When::Exists, _) => (Action::Update, true),
             (When::Matches(compare), Ok(node)) => {
-                check_equal(&put.path, node, compare)?;
+                check_compare(&put.path, node, compare)?;
                 (Action::CompareAndSwap, true)
             }
             (When::Matches(_), Err(_)) => (Action::CompareAndSwap, true),
@@ -401,7 +407,7 @@ impl Model {
             if matches!(&put.content, Content::Value(value) if !value.is_empty()) {
                 return Err(Refusal::NotAKey(Some(put.path.clone())));
             }
-            return Ok(self.renew_directory(put, lease, audience));
+            return Ok(self.update_directory_ttl(put, lease, audience));
         }
         let content = match (&put.content, &old) {
             (Content::Value(value), _) => NodeContent::Value(value.clone()),
@@ -425,8 +431,14 @@ impl Model {
         Ok(self.record_event(id, action, audience, &put.path, state, previous, Vec::new()))
     }
 
-    /// The event shows the directory as modified; the directory itself does not.
-    fn renew_directory(&mut self, put: &Put, lease: Option<Lease>, audience: Audience) -> Event {
+    /// Updates a directory's TTL. The event has a new modification index, but the stored directory
+    /// keeps its old one.
+    fn update_directory_ttl(
+        &mut self,
+        put: &Put,
+        lease: Option<Lease>,
+        audience: Audience,
+    ) -> Event {
         let id = self.next_id();
         let node = self.node_mut(&put.path);
         let previous = node.state();
@@ -462,7 +474,7 @@ impl Model {
     fn delete(&mut self, delete: &Delete) -> Result<Event, Refusal> {
         let path = &delete.path;
         if let Scope::Matches(compare) = &delete.scope {
-            check_equal(path, self.find(path)?, compare)?;
+            check_compare(path, self.find(path)?, compare)?;
             return Ok(self.remove(path, self.next_id(), Action::CompareAndDelete));
         }
         if path.is_root() {
@@ -674,7 +686,7 @@ fn is_same_request(one: &ClientRequest, other: &ClientRequest) -> bool {
     }
 }
 
-fn check_equal(path: &Path, node: &Node, compare: &Compare) -> Result<(), Refusal> {
+fn check_compare(path: &Path, node: &Node, compare: &Compare) -> Result<(), Refusal> {
     let NodeContent::Value(found) = &node.content else {
         return Err(Refusal::NotAKey((!path.is_root()).then(|| path.clone())));
     };

@@ -1,4 +1,9 @@
-//! v3 requests in a cluster: keepalives, long deletes, paged reads and compaction.
+//! Tests v3 requests in a cluster: keepalives, long deletes, paged reads and compaction.
+//!
+//! A replica replies with an *outcome*, which the caller *evaluates* to get the result. It is
+//! *cheap* if that takes only microseconds. A *view* holds the keys of one range at one revision,
+//! and the replica caches it for later pages. Keys are written as
+//! `key=value@create_revision/mod_revision/version`.
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::{Input, ReplyBody};
@@ -361,6 +366,8 @@ fn one_view_may_exceed_the_cache_limit() {
     assert!(cluster.outcome(request).is_cheap());
 }
 
+/// A *guarded* write is permitted only on a key or only on a directory. It must work before v3 is
+/// activated too.
 #[test]
 fn before_activation_a_guarded_refresh_reaches_a_key_but_not_a_directory() {
     let mut cluster = Cluster::with_format(1, ClusterFormat::V2);

@@ -1,5 +1,10 @@
-//! v3 history: revisions of older v2 keys, compaction, retention, and the flow control of watches.
-//! Keys are written as `key=value@create_revision/mod_revision/version`.
+//! Tests v3 history: revisions of older v2 keys, compaction, retention, and the flow control of
+//! watches.
+//!
+//! Keys are written as `key=value@create_revision/mod_revision/version`. A *slice* is a run of
+//! consecutive watch events, stored in one file once it is closed. The *floor* is the oldest
+//! revision that the store serves. `watch` takes an ID, a range, a start revision and a *credit*:
+//! the bytes that the client is ready to receive.
 
 use quorate_core::WatchId;
 use quorate_core::raft::Payload;
@@ -88,6 +93,8 @@ fn compaction_keeps_the_deletes_of_its_own_revision() {
     );
 }
 
+/// The event of the newest revision is exempt from the age limit of history, but not from its size
+/// limit. TTL refreshes add v2 events without creating a revision.
 #[test]
 fn the_newest_revision_outlives_the_age_limit_but_not_endless_refreshes() {
     let mut db = TestStore::new();

@@ -107,7 +107,8 @@ fn a_refused_transaction_changes_nothing() {
 fn repeated_ranges_in_one_transaction_cannot_exceed_the_response_limit() {
     let mut db = TestStore::new();
     let value = "v".repeat(1 << 20);
-    // A write reads 30 keys while it is applied, and 40 keys later from a snapshot.
+    // Cover both paths: a write evaluates a range of 30 keys while it is applied, but one of 40
+    // keys only later, from a snapshot.
     for count in [30, 40] {
         for key in 0..count {
             db.run(put(&key.to_string(), &value)).unwrap();
@@ -166,7 +167,7 @@ fn revoking_a_lease_deletes_only_the_keys_still_attached_to_it() {
 }
 
 #[test]
-fn a_retry_gets_the_original_result_unless_that_had_values() {
+fn a_retry_gets_the_original_result_unless_it_contained_values() {
     let mut db = TestStore::new();
     let create = txn_if(
         keys("a", ""),

@@ -1,4 +1,5 @@
-//! Both APIs on the same keys: all views of the store must agree.
+//! Tests the v2 and v3 APIs on the same keys: reads, watches, checkpoints and backups must all
+//! agree.
 
 use std::collections::BTreeMap;
 
@@ -239,7 +240,7 @@ fn a_directory_hides_a_key_with_the_same_path_from_v2_while_it_exists() {
 }
 
 #[test]
-fn v2_keeps_the_directories_it_writes_into_and_does_not_delete_v3_only_keys() {
+fn a_v2_write_makes_its_parents_permanent_and_a_v2_delete_spares_v3_only_keys() {
     let mut db = TestStore::new();
     db.run(txn([put("/a/b/c", ""), put("/a//c", "")])).unwrap();
     db.write(set_value("/a/b/c", ""));

@@ -1,4 +1,9 @@
-//! Purges in the replicated state, and the activation of cluster format 4.
+//! Tests *purges*, which erase history through a revision so that no copy of an old value remains,
+//! and the activation of cluster format 4, which purges need.
+//!
+//! The *cluster format* is the version of the log and peer protocol that the whole cluster uses.
+//! History is stored in *slices* of consecutive events. The newest one is *open*, and the others
+//! are *closed* files. Keys are written as `key=value@create_revision/mod_revision/version`.
 
 use std::iter::from_fn;
 
@@ -86,7 +91,7 @@ fn a_leader_without_format_4_never_receives_the_request() {
 }
 
 #[test]
-fn the_open_slice_is_cut_exactly_and_current_watches_continue() {
+fn a_purge_trims_the_open_slice_exactly_and_caught_up_watches_continue() {
     let mut db = TestStore::at_format_4();
     db.watch(WatchId(1), KeyRange::all(), 0, 1);
     db.watch(WatchId(2), keys("b", ""), 0, u32::MAX);

@@ -1,4 +1,7 @@
 //! A store with its watches and an in-memory disk, for tests that need no replica.
+//!
+//! A *slice* is a run of consecutive watch events, stored in one file once it is closed. A watch's
+//! *credit* is how much its client is ready to receive.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,4 +1,7 @@
-//! How the counted work of requests grows with the data, and the refusal of costly transactions.
+//! Tests how the work of requests grows with the data, and that costly transactions are refused.
+//!
+//! A replica counts its *work* in units of roughly 200 ns, so these tests need no clock. A *slice*
+//! is a run of consecutive watch events, stored in one file once it is closed.
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::{Input, ReplyBody};
@@ -139,7 +142,8 @@ fn deleting_watched_keys_takes_linear_work() {
         let work = call_all(&mut member, [Request::Kv(delete("/", "0"))]);
         let delivered = delivered(&member);
         assert_eq!(delivered.events, size);
-        // The batches count too, or each reader could be left to filter the whole revision.
+        // Count the delivered bytes too. Otherwise the member could pass by sending the whole
+        // revision to each watch, and leaving the filtering to the reader.
         work + delivered.bytes / 256
     });
 }
@@ -350,7 +354,7 @@ fn reads_are_served_between_long_entries() {
     );
 }
 
-/// An older leader may have accepted it.
+/// A leader of an older version may have accepted it.
 #[test]
 fn a_costly_transaction_that_is_in_a_log_still_applies() {
     let mut db = TestStore::new();

@@ -1,4 +1,10 @@
-//! Corruption: flipped bits, bad sectors, and truncated, misdirected or lost writes.
+//! Tests that recovery of the write-ahead log survives or detects corruption: flipped bits, bad
+//! sectors, and truncated, misdirected or lost writes. `docs/simulation.md` defines the fault IDs.
+//!
+//! A *seal* is an empty write that marks the end of an idle log, so that recovery can tell the loss
+//! of the last write from a torn one. When recovery finds corruption, it *abandons* the rest of the
+//! log. It reports the *repair target* in `Recovered::held`: the index through which the leader
+//! must send the entries again.
 
 use std::ops::Range;
 
@@ -137,25 +143,25 @@ fn an_unreadable_sector_is_not_mistaken_for_a_torn_write() {
 /// An unreadable sector (fault D10) has unknown contents and may become readable again, so a
 /// preallocated segment with one is replaced before the log reaches it.
 #[test]
-fn a_ready_segment_that_cannot_be_read_is_replaced() {
+fn an_unreadable_preallocated_segment_is_replaced() {
     let (wal, states) = random_log(1, 1);
     let mut files = wal.into_files();
-    let ready = SECOND_SEGMENT;
-    files.set_unreadable(ready, 0..512);
+    let preallocated = SECOND_SEGMENT;
+    files.set_unreadable(preallocated, 0..512);
     let (mut wal, recovered) = Wal::recover(files, TINY_LIMITS).unwrap();
     assert!(states.last().unwrap().matches(&recovered));
     wal.prepare().unwrap();
     assert!(
-        wal.files().len(ready).is_err(),
+        wal.files().len(preallocated).is_err(),
         "the preallocated segment must be deleted"
     );
     let (_, reopened) = reopen(wal);
     assert_eq!(reopened, recovered);
 }
 
-/// A file with an unreadable sector (fault D10) is never recycled, because a log that ended there
-/// could not be told from one that lost records. This holds even if the start that abandoned the
-/// file was interrupted.
+/// A file with an unreadable sector (fault D10) is never recycled, because recovery could not
+/// distinguish a log that ends in that sector from one that has lost records. This holds even if a
+/// crash interrupts the startup that abandons the file.
 #[test]
 fn a_corrupt_segment_is_not_reused() {
     let mut corrupt_runs = 0;
@@ -171,7 +177,7 @@ fn a_corrupt_segment_is_not_reused() {
         wal.resume().unwrap();
         let files = wal.into_files();
         let last = states.last().unwrap().last();
-        // Interrupt the start after each of its file operations in turn.
+        // Interrupt the startup after each of its file operations in turn.
         for changes in 0.. {
             let mut files = files.clone();
             files.fail_after(Some(changes));
@@ -307,7 +313,7 @@ fn a_lost_write_is_detected_unless_it_is_the_last() {
     }
 }
 
-/// The indices of a write that only has a term.
+/// The index range of a write that has no entries, and only sets the term.
 const NO_ENTRIES: Range<u64> = 0..0;
 
 /// Appends one write with entries of `term` at `indices`, and records the new state.
@@ -327,11 +333,11 @@ fn append(wal: &mut Wal<MemoryFiles>, states: &mut Vec<Model>, term: u64, indice
     states.push(model);
 }
 
-/// The log starts after an entry that a lost write overwrote. The newest record names the
-/// replacement, so none of the remaining entries can follow it.
+/// A write that overwrote the entry before the start of the trimmed log is lost. The newest record
+/// still names the replacement as the last entry, so all the remaining entries are obsolete.
 #[test]
 fn a_lost_write_before_the_start_of_the_log_invalidates_all_entries() {
-    // Entries below 5 are in the tables, which may be ahead of a log that ends at 3.
+    // Entries below 5 are checkpointed. A checkpoint may be ahead of a log that ends at 3.
     for last in [3, 4] {
         let (mut wal, mut states) = (new_wal(), vec![Model::default()]);
         append(&mut wal, &mut states, 1, 1..5);
@@ -362,12 +368,12 @@ fn a_lost_write_before_the_start_of_the_log_invalidates_all_entries() {
     }
 }
 
-/// Further corruption before the abandoned position keeps a pending repair, but does not revive a
-/// completed one.
+/// A second corruption, earlier in the log than the first, keeps the repair target of a pending
+/// repair. It does not bring back the target of a completed one.
 #[test]
 fn a_pending_repair_survives_more_corruption() {
     let (mut wal, mut states) = (new_wal(), vec![Model::default()]);
-    // The log was once longer than when it is corrupted.
+    // The log has three entries at first, but only two when it is corrupted.
     append(&mut wal, &mut states, 1, 1..4);
     append(&mut wal, &mut states, 2, NO_ENTRIES);
     append(&mut wal, &mut states, 3, 2..3);
@@ -497,7 +503,7 @@ fn sample_used_offsets(files: &MemoryFiles) -> Vec<(String, usize)> {
     samples
 }
 
-/// Opening and closing records are redundant.
+/// The opening and closing records of a segment are redundant.
 #[test]
 fn a_corrupt_opening_or_closing_record_loses_nothing() {
     for seed in 100..110 {

@@ -1,4 +1,10 @@
-//! Power loss at any file operation, and full disks.
+//! Tests the write-ahead log under a power loss at any file operation, and on full disks.
+//! `docs/simulation.md` defines the fault IDs.
+//!
+//! A *seal* is an empty write that marks the end of an idle log, so that recovery can tell the loss
+//! of the last write from a torn one. A segment ends with a *closing record*. `Recovered::held` is
+//! set if the log has lost entries to corruption. `fail_after(n)` makes the disk fail after `n`
+//! more changes, and `crash` drops the unsynced data that its closure does not keep.
 
 use quorate_core::rng::Rng;
 use quorate_core::wal::{Files, MemoryFiles, Wal, WalError};
@@ -161,7 +167,8 @@ fn a_full_disk_loses_nothing_and_writing_resumes_after_trimming() {
     }
 }
 
-/// Spare segments are deleted to make space for the new segment list.
+/// Spare segments, which are kept for recycling, are deleted to make space for the new segment
+/// list.
 #[test]
 fn trimming_works_on_a_full_disk() {
     let (mut wal, states) = random_log(5, 40);

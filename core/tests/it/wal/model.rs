@@ -1,4 +1,7 @@
-//! A model of the log's contents, and random logs for the tests to start from.
+//! A model of the write-ahead log's contents, and random logs for the tests to start from.
+//!
+//! A *seal* is an empty write that marks the end of an idle log, so that recovery can tell the loss
+//! of the last write from a torn one.
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::rng::Rng;

@@ -1,5 +1,6 @@
-//! A purge deletes every file that holds an old entry, including recycled ones. `Wal::purge`
-//! takes the index of the purge's entry, and the first index that no checkpoint covers.
+//! Tests *purging* the write-ahead log, which erases old secrets: it deletes every file that holds
+//! an old entry, including recycled ones. `Wal::purge` takes the index of the purge's entry, and
+//! the first index that no checkpoint covers.
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::wal::{Files, LogPurge, MemoryFiles, Wal};
@@ -34,7 +35,7 @@ fn has_secret(files: &MemoryFiles) -> bool {
     })
 }
 
-/// A log whose live, ready and spare segments all hold the secret.
+/// A log with the secret in all kinds of segment: in use, preallocated, and kept for recycling.
 fn log_with_secrets() -> Wal<MemoryFiles> {
     let mut wal = new_wal();
     for index in 1..=40 {

@@ -1,4 +1,7 @@
-//! Recovers a log that may be corrupt, and checks the result against the model.
+//! Recovers a write-ahead log that may be corrupt, and checks the result against the model.
+//!
+//! `Recovered::damage` describes corruption that this recovery has found. `Recovered::held` is the
+//! *repair target*: the index through which the leader must send the entries again.
 
 use quorate_core::Write;
 use quorate_core::rng::Rng;

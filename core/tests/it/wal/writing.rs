@@ -1,4 +1,4 @@
-//! Writing and reading the log without faults, and its format on disk.
+//! Tests writing and reading the write-ahead log without faults, and its format on disk.
 
 use std::fmt::Write as _;
 
