@@ -1,4 +1,4 @@
-//! Parses JSON that nests as deeply as the keys it describes, and numbers as tools spell them.
+//! JSON helpers for imports: a parser that allows deeply nested keys, and a lenient integer parser.
 
 use quorate_core::store::Path;
 use serde::de::{DeserializeOwned, Error as _};

@@ -1,7 +1,7 @@
-//! The files that carry data into and out of a cluster: backups, continuous backups, JSON exports,
-//! and etcd's snapshots and data directories.
+//! Reads and writes the files that carry data into and out of a cluster: backups, continuous
+//! backups, JSON exports, and etcd's snapshots and data directories.
 //!
-//! This crate is internal to quorate, and promises nothing: any release may change its API.
+//! This crate is internal to quorate: any release may change its API.
 //!
 //! A member needs only `feed` for a continuous backup. The feature `archive` adds the code that
 //! stores and restores it.

@@ -1,26 +1,29 @@
-//! Finds the log entry at a time, with the mapping that members use for their history.
+//! Finds the log entry that was current at a Unix time, for a restore by time. It uses the same
+//! [`TimeMap`] as members use for their history.
 //!
-//! It relies on the dates of the entries, which are the leader's. The times in the names of objects
-//! may come from any member's clock, and only say how long a state without a next entry lasted.
+//! Each entry has a stamp (monotonic cluster time) and a date (Unix time by the leader's clock).
+//! The search relies on these dates. The times in object names may come from any member's clock, so
+//! they only show how long the cluster stayed idle after an entry.
 
 use quorate_core::ClusterTime;
 use quorate_runtime::{Located, LogBatch, LogPosition, TimeMap};
 
 use super::{Archive, Catalog, Error, Gap, Object, time_text};
 
-/// The search for other occurrences of a time reads this much of the log, nearest objects first.
-/// It reads the rest too, unless that part gives exactly one state.
+/// A time can occur twice if a clock was set back. The search reads this much of the log, nearest
+/// objects first, and reads the rest only if that part does not give exactly one state.
 const OBJECTS_MAX: usize = 10_000;
 const BYTES_MAX: u64 = 256 << 20;
 
 /// A time this far from all objects is refused without reading the rest.
 const DISTANCE_MAX_MS: u64 = 24 * 3_600_000;
 
-/// Entries that are dated further from the wanted time need only be dated within the slack.
+/// Entries this close to the requested time get their exact date in the map. For the others, the
+/// map may be off by `SLACK_MS`, which saves memory.
 const EXACT_WITHIN_MS: u64 = 10_000;
 const SLACK_MS: u64 = 50;
 
-/// The entry that a time means.
+/// The entry that was current at the requested time.
 #[derive(Clone, Copy)]
 pub(super) struct Target {
     pub(super) index: u64,
@@ -45,7 +48,7 @@ struct Log {
     problem: Option<Error>,
 }
 
-/// The entries of an object that no earlier one holds.
+/// The entries of one log object, without those that an earlier object also holds.
 struct Part {
     object: Object,
     after: LogPosition,
@@ -110,6 +113,7 @@ impl Archive {
         Err(Error::Unreachable(format!("cannot reach {time}: {reason}")))
     }
 
+    /// Reads `objects` and looks up `time_ms` among their entries.
     fn locate(
         &self,
         catalog: &Catalog,
@@ -120,7 +124,7 @@ impl Archive {
         for (object, start) in self.read_ahead(objects) {
             match self.read_log(object, start) {
                 Ok(batches) => log.add(catalog, object, batches, time_ms),
-                Err(error) if is_about_one_object(&error) => {
+                Err(error) if affects_only_one_object(&error) => {
                     log.problem.get_or_insert(error);
                 }
                 Err(error) => return Err(error),
@@ -168,6 +172,7 @@ impl Archive {
 }
 
 impl Log {
+    /// Adds the entries of `object` that are not in the map yet.
     fn add(&mut self, catalog: &Catalog, object: &Object, batches: Vec<LogBatch>, wanted_ms: u64) {
         let mut last = self.parts.last().map(|it| it.object.mark.position);
         let mut part = None;
@@ -200,7 +205,8 @@ impl Log {
         self.parts.extend(part);
     }
 
-    /// A state at an end of the dated entries, if the names show that it lasted through the time.
+    /// For a time that the map does not cover: the state at either end of the entries that were
+    /// read, if the object names show that it was current at `time_ms`.
     fn idle_state(&self, catalog: &Catalog, time_ms: u64) -> Option<Target> {
         let groups = catalog.objects.chunk_by(|a, b| a.index() == b.index());
         let mut covering = groups.filter(|objects| {
@@ -208,8 +214,8 @@ impl Log {
             let ended = self.parts.partition_point(|it| it.object.index() <= index);
             let ends = self.parts[..ended].last();
             let ends = ends.filter(|it| it.object.index() == index);
-            let follows = self.parts.get(ended).filter(|it| it.after.index <= index);
-            let until_ms = match follows {
+            let next_part = self.parts.get(ended).filter(|it| it.after.index <= index);
+            let until_ms = match next_part {
                 None => idle_until(objects).unwrap_or(first.time_ms),
                 // The map already covers these.
                 Some(part) if ends.is_some() || part.after.index < index => return false,
@@ -225,6 +231,7 @@ impl Log {
         })
     }
 
+    /// Explains why `time_ms` cannot be restored, and names the nearest point that can.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "only names can place the rest"
@@ -271,8 +278,9 @@ impl Log {
     }
 }
 
-/// Damage and a missing key leave the other objects usable, unlike a failure of the store.
-fn is_about_one_object(error: &Error) -> bool {
+/// Whether the other objects stay usable: true for corruption or a missing key, false for a failure
+/// of the store.
+fn affects_only_one_object(error: &Error) -> bool {
     matches!(error, Error::Damaged { .. } | Error::NoKey(_))
         || error.to_string().contains("--identity")
 }
@@ -288,7 +296,8 @@ fn at_index(catalog: &Catalog, index: u64) -> &[Object] {
     &objects[..objects.partition_point(|it| it.index() == index)]
 }
 
-/// Until when the log objects that end with one entry show that no other followed.
+/// For objects that end with the same entry: the latest time at which their log objects show that
+/// no further entry existed.
 fn idle_until(objects: &[Object]) -> Option<u64> {
     let logs = objects.iter().filter(|it| !it.is_full());
     logs.map(|it| it.mark.time_ms).max()
@@ -304,9 +313,9 @@ fn nearest(objects: &[Object], time_ms: u64) -> Vec<Object> {
     positions.sort_by_key(distance);
     let mut bytes = 0_u64;
     let fits = |&&position: &&usize| {
-        let has_room = bytes < BYTES_MAX;
+        let is_within_limit = bytes < BYTES_MAX;
         bytes = bytes.saturating_add(objects[position].bytes);
-        has_room
+        is_within_limit
     };
     let count = positions.iter().take(OBJECTS_MAX).take_while(fits).count();
     positions.truncate(count);

@@ -1,4 +1,4 @@
-//! Lists an archive, and finds out from the names what can be restored and what can be deleted.
+//! Lists an archive, and works out from the object names what can be restored and deleted.
 
 use std::fs;
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub struct Gap {
     pub next: Object,
 }
 
-/// What a deletion must leave.
+/// The limits on deleting old objects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retention {
     /// Every point from this Unix time on stays restorable.
@@ -168,7 +168,8 @@ impl Archive {
         }
     }
 
-    /// Never guesses, since revisions and times of different clusters may overlap.
+    /// The one timeline that matches `wanted`. Fails if several do, because the revisions and times
+    /// of different clusters may overlap.
     pub(super) fn select_timeline(&self, wanted: Option<&str>) -> Result<Timeline, Error> {
         let timelines = self.matching_timelines(wanted)?;
         if let [only] = timelines[..] {
@@ -247,7 +248,8 @@ impl Archive {
         Ok(self.runtime.block_on(listing)?)
     }
 
-    /// In a directory, an object is written as `NAME#NUMBER` and then renamed.
+    /// Deletes the temporary files of killed processes. In a directory, an object is written as
+    /// `NAME#NUMBER` and then renamed.
     fn remove_abandoned_files(&self, timeline: Timeline) {
         let Some(directory) = &self.directory else {
             return;

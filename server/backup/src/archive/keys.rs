@@ -1,4 +1,5 @@
-//! The age keys of an archive, and the fingerprint that tells for which ones an object was written.
+//! Parses the age encryption keys of an archive, and marks each object with a fingerprint of the
+//! public keys that it was encrypted to.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
@@ -32,7 +33,7 @@ impl Recipients {
         let texts: BTreeSet<_> = texts.iter().map(|it| it.trim().to_lowercase()).collect();
         let keys = texts.iter().map(|text| parse_recipient(text));
         let keys = keys.collect::<Result<Vec<_>, _>>()?;
-        // The two kinds cannot be mixed.
+        // Fails if classic and post-quantum keys are mixed.
         age::Encryptor::with_recipients(keys.iter().map(|it| &**it as _)).map_err(other)?;
         Ok(Some(Self::new(keys, &Vec::from_iter(texts).join(","))))
     }

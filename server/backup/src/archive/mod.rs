@@ -1,4 +1,5 @@
-//! A continuous backup in a directory or an S3 bucket: full backups, and the log between them.
+//! An archive is a continuous backup in a directory or an S3 bucket. Its files, called objects, are
+//! full backups and the Raft log between them.
 //!
 //! A full backup is an exact copy of a member's store, and a log object holds committed entries.
 //! A restore replays them with core's store, so both APIs get exactly the state that they had.
@@ -6,8 +7,8 @@
 //! Invariants:
 //! - An object is written once and completely. Its checksum covers its name, and its name says
 //!   which entries it holds, so writing, listing and deleting need no private key.
-//! - Within a [`Timeline`], an index always means the same entry. Log objects may therefore
-//!   overlap, and several processes can write without a lock.
+//! - Within a [`Timeline`] (one history of one cluster), an index always means the same entry. Log
+//!   objects may therefore overlap, and several processes can write without a lock.
 //! - A restore reaches the requested point, or fails. It never returns an earlier state instead.
 //!
 //! The methods of [`Archive`] block, and must not be called on a worker thread of the runtime.
@@ -194,8 +195,8 @@ pub async fn state_at(
         output.flush()?;
         Ok(restored)
     };
-    // The allocator reuses the store's memory only for the thread that had it, and a restore goes
-    // on to load the same state again.
+    // Stay on the caller's thread. The allocator reuses freed memory only on the thread that
+    // allocated it, and a restore goes on to load the same state again.
     let archive = Archive::open(location)?;
     block_in_place(|| write(&archive))
 }

@@ -1,4 +1,5 @@
-//! The names of objects, which say what each one holds.
+//! Formats and parses the names of archive objects. A name gives the object's timeline, its range
+//! of log entries, and the state after the last one.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -67,8 +68,9 @@ impl Object {
         self.mark.position.index
     }
 
-    /// Whether it leaves no entry out after the one at `index`. A full backup of that very state
-    /// does so too: it shows that nothing changed until its time.
+    /// Whether this object continues the log after the entry at `index` without a gap. A full
+    /// backup of exactly that state also does: it shows that nothing changed until the backup's
+    /// time.
     pub(super) fn continues(&self, index: u64) -> bool {
         (self.after.unwrap_or(self.index())..=self.index()).contains(&index)
     }

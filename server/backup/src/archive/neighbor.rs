@@ -1,4 +1,5 @@
-//! Describes the changes just before and after a state, by which an operator can recognize it.
+//! Describes the changes just before and after a restored state, so that an operator can check that
+//! it is the intended one.
 
 use quorate_core::store::v3::{HistoryPosition, HistoryQuery, KeyRange};
 use quorate_core::store::{HistoryLost, Store};

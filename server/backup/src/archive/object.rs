@@ -102,19 +102,24 @@ impl Archive {
     }
 
     /// Verifies the checksum, which needs no key.
-    pub(super) fn check(&self, object: &Object, start: Bytes) -> Result<(), Error> {
-        self.download(object, start, |_| Ok(()))
+    pub(super) fn check(&self, object: &Object, prefetched: Bytes) -> Result<(), Error> {
+        self.download(object, prefetched, |_| Ok(()))
     }
 
-    /// Why a holder of the current keys cannot rely on `object`, if there is a reason.
-    pub(super) fn defect(&self, object: &Object, start: Bytes) -> Result<Option<String>, Error> {
+    /// Why `object` cannot be restored with the current keys: it is corrupt, or is not encrypted
+    /// like new objects. `None` if it can.
+    pub(super) fn defect(
+        &self,
+        object: &Object,
+        prefetched: Bytes,
+    ) -> Result<Option<String>, Error> {
         if object.is_encrypted != self.recipients.is_some() {
             return Ok(Some(format!("{object} is not encrypted like new objects")));
         }
         let header = self.recipients.as_ref().map(|it| it.header_start());
         let header = header.unwrap_or_default();
         let expected = [&MAGIC[..], &VERSION.to_le_bytes(), header.as_bytes()].concat();
-        let result = self.download(object, start, |input| {
+        let result = self.download(object, prefetched, |input| {
             let mut found = vec![0; expected.len()];
             if input.read_exact(&mut found).is_ok() && found == expected {
                 return Ok(());
@@ -137,8 +142,12 @@ impl Archive {
         }
     }
 
-    pub(super) fn read_log(&self, object: &Object, start: Bytes) -> Result<Vec<LogBatch>, Error> {
-        self.read(object, start, |input| {
+    pub(super) fn read_log(
+        &self,
+        object: &Object,
+        prefetched: Bytes,
+    ) -> Result<Vec<LogBatch>, Error> {
+        self.read(object, prefetched, |input| {
             let mut input = input.take(LOG_BYTES_MAX);
             iter::from_fn(|| LogBatch::read(&mut input).transpose()).collect()
         })
@@ -161,8 +170,8 @@ impl Archive {
             let missing = READ_AHEAD - pending.len();
             pending.extend(requests.by_ref().take(missing));
             let (object, request) = pending.pop_front()?;
-            let start = request.and_then(|it| self.runtime.block_on(it).ok()?.ok());
-            Some((object, start.unwrap_or_default()))
+            let prefetched = request.and_then(|it| self.runtime.block_on(it).ok()?.ok());
+            Some((object, prefetched.unwrap_or_default()))
         })
     }
 
@@ -170,7 +179,7 @@ impl Archive {
     fn read<T>(
         &self,
         object: &Object,
-        start: Bytes,
+        prefetched: Bytes,
         decode: impl FnOnce(&mut dyn Read) -> io::Result<T>,
     ) -> Result<T, Error> {
         if !self.can_read(object) {
@@ -178,7 +187,7 @@ impl Archive {
                 "the object {object} is encrypted; pass the private key with --identity FILE"
             )));
         }
-        self.download(object, start, |input| {
+        self.download(object, prefetched, |input| {
             let mut header = [0; MAGIC.len() + 4];
             let read = input.read_exact(&mut header);
             if read.is_err() || header[..] != [&MAGIC[..], &VERSION.to_le_bytes()].concat() {
@@ -209,14 +218,14 @@ impl Archive {
     fn download<T>(
         &self,
         object: &Object,
-        start: Bytes,
+        prefetched: Bytes,
         consume: impl FnOnce(&mut dyn Read) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let mut download = Download {
             archive: self,
             object,
-            offset: start.len() as u64,
-            unread: start,
+            offset: prefetched.len() as u64,
+            unread: prefetched,
             digest: digest(object),
             failure: None,
         };

@@ -1,4 +1,4 @@
-//! The point that a restore is to reach.
+//! Parses and formats the target of a point-in-time restore.
 
 use std::cmp::Ordering;
 use std::fmt;

@@ -40,7 +40,8 @@ impl Archive {
             }
         };
         let mut replay = match replayed {
-            // The write itself is not in the log, but a full backup may have its keys.
+            // The archived log does not reach the point, but a full backup may have exactly that
+            // revision or index.
             Err(Error::Unreachable(reason)) => {
                 let mut equal = catalog.fulls().filter(|it| point.locate(&it.mark).is_eq());
                 let loaded = equal.find_map(|base| self.start(base, point).ok());
@@ -90,7 +91,8 @@ impl Archive {
     ) -> Result<Replay, Error> {
         let target = self.entry_at(catalog, time_ms, warnings)?;
         let point = Point::Entry(target.index);
-        // Only a replay from an earlier revision passes the last change, which is to be shown.
+        // Prefer a full backup with an earlier revision. The replay then includes the last change,
+        // which is shown to the operator.
         let replay = self.replay_to(catalog, point, target.revision, warnings);
         match replay.or_else(|_| self.replay_to(catalog, point, i64::MAX, warnings)) {
             Err(Error::Unreachable(reason)) => {
@@ -129,15 +131,16 @@ impl Archive {
             };
             let objects = catalog.since(base.index());
             replay.run(self, objects, warnings)?;
-            if replay.is_beyond() && replay.was_expiry {
-                // One entry expires many keys, each in its own revision.
-                let split = Some(replay.store.applied().index.0);
+            if replay.is_past_point() && replay.was_expiry {
+                // One entry expires many keys, each in its own revision. Replay again, and apply
+                // that entry one key at a time.
+                let split_expiry_index = Some(replay.store.applied().index.0);
                 drop(replay);
                 replay = self.start(base, point)?;
-                replay.split = split;
+                replay.split_expiry_index = split_expiry_index;
                 replay.run(self, objects, &mut Vec::new())?;
             }
-            if replay.is_beyond() {
+            if replay.is_past_point() {
                 let mark = replay.mark().describe();
                 return Err(Error::Unreachable(format!(
                     "it never existed on its own, because one write led from before it to {mark}"
@@ -158,15 +161,16 @@ impl Archive {
             point,
             time_ms: base.mark.time_ms,
             reached: *base,
-            split: None,
+            split_expiry_index: None,
             was_expiry: false,
-            changed_ms: None,
-            described: None,
+            last_change_ms: None,
+            cached_last_change: None,
         })
     }
 
-    /// Reads every object, and removes the damaged ones from `catalog`. Then replays each span that
-    /// it has the keys for. Returns the problems other than gaps. `progress` gets each object read.
+    /// Reads every object, and removes the corrupt ones from `catalog`. Then replays each span for
+    /// which the decryption keys are present. Returns the problems other than gaps. `progress` is
+    /// called for each object that was read.
     ///
     /// # Errors
     /// The store fails, or a key is wrong.
@@ -204,6 +208,7 @@ impl Archive {
     }
 }
 
+/// A store that is being advanced from a full backup to `point`.
 struct Replay {
     store: Store,
     point: Point,
@@ -212,11 +217,12 @@ struct Replay {
     /// The last object that was applied completely.
     reached: Object,
     /// The index of an expiry entry that is to be applied one key at a time.
-    split: Option<u64>,
+    split_expiry_index: Option<u64>,
+    /// Whether the last applied entry expired keys.
     was_expiry: bool,
-    /// The time of the last change, until it is `described`.
-    changed_ms: Option<u64>,
-    described: Option<Neighbor>,
+    /// The time of the last change, until `cached_last_change` is filled in for it.
+    last_change_ms: Option<u64>,
+    cached_last_change: Option<Neighbor>,
 }
 
 impl Replay {
@@ -226,10 +232,10 @@ impl Replay {
 
     /// The last change that was replayed.
     fn last_change(&mut self) -> Option<Neighbor> {
-        if let Some(time_ms) = self.changed_ms.take() {
-            self.described = Neighbor::of(&self.store, self.store.v3_revision(), time_ms);
+        if let Some(time_ms) = self.last_change_ms.take() {
+            self.cached_last_change = Neighbor::of(&self.store, self.store.v3_revision(), time_ms);
         }
-        self.described.clone()
+        self.cached_last_change.clone()
     }
 
     /// Continues to the next change, if the backup has it.
@@ -242,7 +248,7 @@ impl Replay {
     }
 
     /// How the state compares with the point.
-    fn progress(&self) -> Ordering {
+    fn compare_with_point(&self) -> Ordering {
         match self.point {
             Point::Revision(_) | Point::Index(_) | Point::Entry(_) => {
                 self.point.locate(&self.mark())
@@ -251,8 +257,8 @@ impl Replay {
         }
     }
 
-    fn is_beyond(&self) -> bool {
-        self.progress().is_gt()
+    fn is_past_point(&self) -> bool {
+        self.compare_with_point().is_gt()
     }
 
     /// Applies `objects` until the point is reached or passed. Damaged ones go into `warnings`,
@@ -263,7 +269,7 @@ impl Replay {
         objects: &[Object],
         warnings: &mut Vec<String>,
     ) -> Result<(), Error> {
-        if self.progress().is_ge() {
+        if self.compare_with_point().is_ge() {
             return Ok(());
         }
         let mut is_end_damaged = false;
@@ -278,7 +284,7 @@ impl Replay {
             match batches.map(|batches| self.apply_object(object, batches)) {
                 Ok(Ok(true)) => return Ok(()),
                 Ok(Ok(false)) => (self.reached, is_end_damaged) = (*object, false),
-                Ok(Err(reason)) => return Err(self.stopped(damaged(object, reason))),
+                Ok(Err(reason)) => return Err(self.unreachable_error(damaged(object, reason))),
                 Err(error @ (Error::Damaged { .. } | Error::NoKey(_))) => {
                     warnings.push(error.to_string());
                     is_end_damaged |= object.index() > self.reached.index();
@@ -288,19 +294,20 @@ impl Replay {
         }
         let before = self.reached;
         match objects.iter().find(|it| it.index() > before.index()) {
-            _ if is_end_damaged => Err(self.stopped("no other object holds its entries")),
-            Some(&next) => Err(self.stopped(Gap { before, next }.describe())),
+            _ if is_end_damaged => Err(self.unreachable_error("no other object holds its entries")),
+            Some(&next) => Err(self.unreachable_error(Gap { before, next }.describe())),
             None if self.point == Point::Latest => Ok(()),
-            None => Err(self.stopped("the backup ends earlier")),
+            None => Err(self.unreachable_error("the backup ends earlier")),
         }
     }
 
-    fn stopped(&self, reason: impl std::fmt::Display) -> Error {
+    fn unreachable_error(&self, reason: impl std::fmt::Display) -> Error {
         let latest = self.reached.mark.describe();
         Error::Unreachable(format!("{reason}; the latest point before it is {latest}"))
     }
 
-    /// Returns whether the point was reached.
+    /// Applies the batches of `object`. Returns whether the point was reached, or why the object is
+    /// inconsistent.
     fn apply_object(
         &mut self,
         object: &Object,
@@ -319,9 +326,9 @@ impl Replay {
                 self.time_ms = *time_ms;
                 self.apply(entry)?;
                 if matches!(self.point, Point::Entry(_)) && self.store.v3_revision() > revision {
-                    self.changed_ms = Some(*time_ms);
+                    self.last_change_ms = Some(*time_ms);
                 }
-                if self.progress().is_ge() {
+                if self.compare_with_point().is_ge() {
                     return Ok(true);
                 }
             }
@@ -354,12 +361,14 @@ impl Replay {
         }
         self.was_expiry = matches!(entry.payload, Payload::Expire { .. });
         if let Payload::Expire { limit, until } = entry.payload
-            && self.split == Some(entry.id.index.0)
+            && self.split_expiry_index == Some(entry.id.index.0)
         {
             // Each step uses up a log index, which a backup file does not hold.
             let mut id = entry.id;
             for _ in 0..limit {
-                if self.store.expire(id, entry.stamp, 1, until) == 0 || self.progress().is_ge() {
+                if self.store.expire(id, entry.stamp, 1, until) == 0
+                    || self.compare_with_point().is_ge()
+                {
                     break;
                 }
                 id.index = id.index.next();

@@ -1,7 +1,8 @@
 //! Sends the bytes of one object to the store, followed by their checksum.
 //!
-//! A large object goes through a temporary file. Its source is a member, which gives up on a
-//! download that a slow store would stall. The file is compressed and encrypted like the object.
+//! A large object is first written to a temporary file. It is downloaded from a member, which would
+//! abort the download if a slow store stalled it. The file is compressed and encrypted like the
+//! object.
 
 use std::fs::File;
 use std::io::{self, Write};

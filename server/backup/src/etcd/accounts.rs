@@ -140,8 +140,8 @@ pub fn permission(grant: &Grant) -> Option<pb::Permission> {
     })
 }
 
-/// What etcd allows for a permission. That is nothing if its type is unknown, or if it starts at
-/// the empty key, which etcd's permission check sorts after all others.
+/// Converts an etcd permission. `None` if it allows nothing in etcd: its type is unknown, or it
+/// starts at the empty key, which etcd's permission check sorts after all others.
 #[must_use]
 pub fn grant(permission: &pb::Permission) -> Option<Grant> {
     let kind = Type::try_from(permission.perm_type).ok()?;

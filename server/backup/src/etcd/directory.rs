@@ -111,12 +111,17 @@ pub fn read_data_dir(
     };
     let cluster_id = replayed.metadata.cluster_id;
     let (revision, auth_revision) = (v3.revision, v3.accounts.revision);
-    let v2 = v2_records::convert(store, cluster_id, now).map_err(|error| at(data_dir, error))?;
-    let mut contents = merge(v2.header, v2.records, v3).map_err(|error| at(data_dir, error))?;
+    let v2 =
+        v2_records::convert(store, cluster_id, now).map_err(|error| with_path(data_dir, error))?;
+    let mut contents =
+        merge(v2.header, v2.records, v3).map_err(|error| with_path(data_dir, error))?;
     if left_out > 0 {
         let finding = format!("--only leaves out the {left_out} key(s) of the other store");
         if contents.header.keys == 0 {
-            return Err(at(data_dir, finding + ", and no key would be imported"));
+            return Err(with_path(
+                data_dir,
+                finding + ", and no key would be imported",
+            ));
         }
         warnings.push(finding);
     }
@@ -159,7 +164,7 @@ pub fn read(
         ));
     }
     let import = v2_records::convert(replayed.store, replayed.metadata.cluster_id, unix_nanos());
-    let mut import = import.map_err(|error| at(data_dir, error))?;
+    let mut import = import.map_err(|error| with_path(data_dir, error))?;
     import.warnings = [replayed.warnings, import.warnings, warnings].concat();
     Ok(import)
 }
@@ -170,13 +175,13 @@ fn replay_files(
     options: &ReadOptions,
     progress: impl Fn(u64),
 ) -> Result<(Replayed, V3Store, Vec<String>), String> {
-    fs::read_dir(data_dir).map_err(|error| at(data_dir, error))?;
+    fs::read_dir(data_dir).map_err(|error| with_path(data_dir, error))?;
     let member = member_directory(data_dir);
     let wal_dir = (options.wal_dir.clone()).unwrap_or_else(|| member.join("wal"));
     let segments = list(&wal_dir, ".wal")?;
     let Some((_, last_segment)) = segments.last() else {
         let advice = "no etcd WAL found; name etcd's --data-dir, and its --wal-dir if it had one";
-        return Err(at(&wal_dir, advice));
+        return Err(with_path(&wal_dir, advice));
     };
     // The files of a running etcd could look corrupt, so this check comes first.
     open_unlocked(last_segment)?;
@@ -200,9 +205,9 @@ fn replay_files(
     for (_, path) in &segments[first.unwrap_or(0)..] {
         let mut segment = Vec::new();
         let read = open_unlocked(path)?.read_to_end(&mut segment);
-        read.map_err(|error| at(path, error))?;
+        read.map_err(|error| with_path(path, error))?;
         log.read_segment(&segment)
-            .map_err(|error| at(path, error + "; import another member's directory"))?;
+            .map_err(|error| with_path(path, error + "; import another member's directory"))?;
         progress(segment.len() as u64);
     }
     // The replay starts at the snapshot, so it cannot replace a database that was lost.
@@ -215,12 +220,12 @@ fn replay_files(
              {DATABASE_ADVICE}",
             snapshot.last.index
         );
-        return Err(at(&member.join("snap/db"), problem));
+        return Err(with_path(&member.join("snap/db"), problem));
     }
     let all = options.include_uncommitted;
     let replayed = replay::run(snapshot, log, all, reads_v3.then_some(&mut v3));
     let replayed = replayed.map_err(|error| {
-        warnings.insert(0, at(data_dir, error));
+        warnings.insert(0, with_path(data_dir, error));
         warnings.join("; ")
     })?;
     Ok((replayed, v3, warnings))
@@ -246,9 +251,9 @@ pub fn last_transaction(data_dir: &Path) -> Result<Option<u64>, String> {
     let path = data_dir.join("member/snap/db");
     let file = match File::open(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(|error| at(&path, error))?,
+        file => file.map_err(|error| with_path(&path, error))?,
     };
-    let database = Database::open(file).map_err(|error| at(&path, error))?;
+    let database = Database::open(file).map_err(|error| with_path(&path, error))?;
     Ok(Some(database.transaction()))
 }
 
@@ -303,18 +308,18 @@ fn member_directory(data_dir: &Path) -> PathBuf {
 fn load_v3(directory: &Path, snapshot_index: u64) -> Result<V3Store, String> {
     let load = |path: &Path| {
         // etcd 2 has no database.
-        if !path.try_exists().map_err(|error| at(path, error))? {
+        if !path.try_exists().map_err(|error| with_path(path, error))? {
             return Ok(V3Store::default());
         }
         V3Store::load(open_unlocked(path)?)
-            .map_err(|error| at(path, format!("{error}; {DATABASE_ADVICE}")))
+            .map_err(|error| with_path(path, format!("{error}; {DATABASE_ADVICE}")))
     };
     let path = directory.join("db");
     let store = load(&path)?;
     // A database that the leader sent keeps this name until the member has installed it.
     let received = directory.join(format!("{snapshot_index:016x}.snap.db"));
     if store.applied < snapshot_index
-        && fs::exists(&received).map_err(|error| at(&received, error))?
+        && fs::exists(&received).map_err(|error| with_path(&received, error))?
     {
         return load(&received);
     }
@@ -324,23 +329,24 @@ fn load_v3(directory: &Path, snapshot_index: u64) -> Result<V3Store, String> {
             "it ends at log entry {}, before the snapshot at {snapshot_index}; {DATABASE_ADVICE}",
             store.applied
         );
-        return Err(at(&path, problem));
+        return Err(with_path(&path, problem));
     }
     Ok(store)
 }
 
-/// An older snapshot serves as well if the WAL reaches back to it, which the replay checks.
+/// The newest intact snapshot. An older one works too if the WAL reaches back to it, which the
+/// replay checks.
 fn newest_snapshot(
     directory: &Path,
     warnings: &mut Vec<String>,
     progress: impl Fn(u64),
 ) -> Result<Snapshot, String> {
     for (_, path) in list(directory, ".snap")?.iter().rev() {
-        let file = fs::read(path).map_err(|error| at(path, error))?;
+        let file = fs::read(path).map_err(|error| with_path(path, error))?;
         progress(file.len() as u64);
         match Snapshot::decode(&file) {
             Ok(snapshot) => return Ok(snapshot),
-            Err(error) => warnings.push(format!("skipped the snapshot {}", at(path, error))),
+            Err(error) => warnings.push(format!("skipped the snapshot {}", with_path(path, error))),
         }
     }
     Ok(Snapshot::default())
@@ -350,7 +356,7 @@ fn newest_snapshot(
 fn list(directory: &Path, suffix: &str) -> Result<Vec<(u64, PathBuf)>, String> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(|error| at(directory, error))?,
+        entries => entries.map_err(|error| with_path(directory, error))?,
     };
     let index_of = |path: &Path| {
         let (first, index) = path
@@ -364,7 +370,7 @@ fn list(directory: &Path, suffix: &str) -> Result<Vec<(u64, PathBuf)>, String> {
     };
     let mut files = Vec::new();
     for entry in entries {
-        let path = entry.map_err(|error| at(directory, error))?.path();
+        let path = entry.map_err(|error| with_path(directory, error))?.path();
         files.extend(index_of(&path).map(|index| (index, path)));
     }
     files.sort_by(|a, b| a.1.cmp(&b.1));
@@ -373,12 +379,12 @@ fn list(directory: &Path, suffix: &str) -> Result<Vec<(u64, PathBuf)>, String> {
 
 /// Opens a file unless etcd has locked it, by `flock` or `fcntl` depending on its version.
 fn open_unlocked(path: &Path) -> Result<File, String> {
-    let file = File::open(path).map_err(|error| at(path, error))?;
+    let file = File::open(path).map_err(|error| with_path(path, error))?;
     let record_lock = fcntl_lock(&file, FlockOperation::NonBlockingLockShared);
     if matches!(record_lock, Err(Errno::AGAIN | Errno::ACCESS))
         || matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
     {
-        return Err(at(
+        return Err(with_path(
             path,
             "etcd is still running; stop it first, or import with --from-v3 URL or --from URL",
         ));
@@ -386,6 +392,6 @@ fn open_unlocked(path: &Path) -> Result<File, String> {
     Ok(file)
 }
 
-fn at(path: &Path, error: impl Display) -> String {
+fn with_path(path: &Path, error: impl Display) -> String {
     format!("{}: {error}", path.display())
 }

@@ -90,8 +90,9 @@ fn key_bucket(snapshot: Snapshot, revision: i64) -> Bucket {
         (kv.mod_revision, kv.key, bytes)
     }));
     order.sort_unstable();
-    // etcdutl takes the last entry's revision for the snapshot's, and bumps from there. If no key
-    // has that revision, the deletion of the empty key, which no watch can cover, stands in.
+    // etcdutl uses the last entry's revision as the snapshot's, and `--bump-revision` starts from
+    // there. If no key has the current revision, add a deletion of the empty key, which no watch
+    // can cover.
     let last = order.last().map_or(1, |&(last, ..)| last);
     let marker = (last < revision).then(|| [revision_key(revision, 0), vec![TOMBSTONE]].concat());
 
@@ -131,7 +132,7 @@ fn encode_without_value(kv: &KeyValue) -> Vec<u8> {
     bytes
 }
 
-/// Describes all that etcd does not honor in the snapshot of this state.
+/// Warnings about the parts of this state that behave differently, or not at all, in etcd.
 #[must_use]
 pub fn limitations(snapshot: &Snapshot) -> Vec<String> {
     let (mut v2_keys, mut expiring, mut directories, mut leases) = (0, Vec::new(), 0, 0);
@@ -150,11 +151,11 @@ pub fn limitations(snapshot: &Snapshot) -> Vec<String> {
         leases += usize::from(matches!(record, Record::Lease { .. }));
     }
     let auth = snapshot.auth();
-    let locked = auth.users().iter();
-    let locked = locked.filter(|(_, user)| user.password.starts_with("$argon2"));
-    let patterned = auth.roles().iter();
-    let patterned =
-        patterned.filter(|(_, role)| role.read.iter().chain(&role.write).flatten().count() > 0);
+    let argon2_users = auth.users().iter();
+    let argon2_users = argon2_users.filter(|(_, user)| user.password.starts_with("$argon2"));
+    let roles_with_v2_patterns = auth.roles().iter();
+    let roles_with_v2_patterns = roles_with_v2_patterns
+        .filter(|(_, role)| role.read.iter().chain(&role.write).flatten().count() > 0);
     let has_guests =
         auth.is_enabled() && auth.admits_guests() && auth.roles().contains_key(Auth::GUEST);
     let counted = |count, text| (count > 0).then(|| format!("{count} {text}"));
@@ -182,11 +183,13 @@ pub fn limitations(snapshot: &Snapshot) -> Vec<String> {
         named(
             "etcd cannot verify Argon2 hashes, so these users cannot log in with a password until \
              it is set again, for example with --set-password",
-            locked.map(|(name, _)| quoted(name)).collect(),
+            argon2_users.map(|(name, _)| quoted(name)).collect(),
         ),
         named(
             "v2 permissions do not apply in etcd, so these roles keep only their v3 permissions",
-            patterned.map(|(name, _)| quoted(name)).collect(),
+            roles_with_v2_patterns
+                .map(|(name, _)| quoted(name))
+                .collect(),
         ),
         has_guests.then(|| "etcd refuses guests, which have no credentials".to_owned()),
     ];

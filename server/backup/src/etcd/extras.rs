@@ -1,8 +1,9 @@
-//! The bucket of an etcd snapshot that holds what only quorate has.
+//! Writes and reads the "extras": an additional bucket in an etcd snapshot, for the data that only
+//! quorate has, such as v2 directories and TTLs.
 //!
 //! Its values, joined, are a fingerprint of the other buckets and then a complete quorate backup in
 //! which the names and values of the keys are blank. etcd keeps the bucket but does not update it,
-//! so it counts only while the fingerprint matches.
+//! so it is valid only while the fingerprint matches.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -16,7 +17,8 @@ use super::v3_store::{Key, V3Store, Values};
 use crate::bolt::write::Entry;
 use crate::format::{self, Contents, Header, Reader};
 
-/// Covers all that etcd can change. The revision stands for the keys.
+/// A hash of everything that etcd can change. The revision covers the keys, because every write
+/// raises it.
 pub(super) fn fingerprint(
     revision: i64,
     leases: &BTreeMap<i64, i64>,
@@ -96,6 +98,7 @@ pub(super) fn restore(store: V3Store) -> Result<Contents, String> {
 
 const MISMATCH: &str = "the database is corrupt: quorate's bucket does not match the keys";
 
+/// Fills in the blank name and value of `record` from etcd's key.
 fn fill(record: &mut Record, name: Value, key: &Key, values: &mut Values) -> Result<(), String> {
     let path = || Path::from_key(name.clone()).ok_or(MISMATCH);
     if let Record::Kv { kv, node, .. } = record {

@@ -1,4 +1,5 @@
-//! Replays etcd's membership changes. They take v2 indexes, and name the members of a swap.
+//! Replays etcd's membership changes. Each one advances the v2 index, and the resulting members
+//! form the new cluster under `--import-etcd-data`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -35,7 +36,8 @@ impl Member {
     }
 }
 
-/// Applies a change, unless etcd rejected it. Only etcd 3.6 `allows_learners` beyond the first.
+/// Applies a change, unless etcd rejected it. `allows_learners` is true for etcd 3.6, the only
+/// version that accepts more than one learner.
 pub(super) fn apply(
     store: &mut Store,
     change: &MemberChange,
@@ -114,8 +116,8 @@ pub struct Peer {
     pub has_started: bool,
 }
 
-/// The members. `logged_names` stand in for those that were not published through the v2 store,
-/// and `started` are the members that published theirs through v3.
+/// Lists the members. `logged_names` supplies the names that were not published through the v2
+/// store, and `started` are the members that published theirs through v3.
 pub(super) fn list(
     store: &Store,
     logged_names: &BTreeMap<u64, String>,

@@ -98,7 +98,7 @@ fn choose_auth(
         ));
     }
     if v2_is_enabled {
-        check_v2_stays_closed(v2_nodes, &auth)?;
+        check_no_new_v2_access(v2_nodes, &auth)?;
     }
     if !v2.is_empty() {
         warnings.push("left out the v2 users and roles; those of v3 apply to both APIs".into());
@@ -109,7 +109,8 @@ fn choose_auth(
     Ok(auth.backup_records())
 }
 
-fn check_v2_stays_closed(v2_nodes: &[Record], auth: &Arc<Auth>) -> Result<(), String> {
+/// Fails if a v3 user other than root would gain access to a v2 key.
+fn check_no_new_v2_access(v2_nodes: &[Record], auth: &Arc<Auth>) -> Result<(), String> {
     for user in auth.users().keys().filter(|user| !auth.is_root(user)) {
         let permissions = auth.permissions(Some(user));
         let mut paths = v2_nodes.iter().filter_map(|it| Some(&it.node()?.path));

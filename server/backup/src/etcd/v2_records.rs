@@ -37,7 +37,8 @@ pub(super) fn convert(mut store: Store, cluster_id: u64, now: i64) -> Result<Imp
             "left out {expired} key(s) and directories whose TTL has run out"
         ));
     }
-    // Keys that were once copied from another cluster can be named after higher indexes.
+    // In-order keys that were copied from another cluster can have higher indexes in their names.
+    // The index must not be lower than those.
     let named = records
         .iter()
         .filter_map(|record| in_order_index(&record.node()?.path));

@@ -13,7 +13,8 @@ use super::proto::{AuthCommand, RequestHeader, V3Command};
 use super::schema::{Role, User};
 use super::v3_store::V3Store;
 
-/// The files do not say which patch release wrote them, so such an entry cannot be replayed.
+/// The error for a request whose result depends on etcd's patch release. The files do not record
+/// that release, so such an entry cannot be replayed.
 const AMBIGUOUS: &str = "some versions of etcd accept this request and others refuse it; start \
                          etcd, write any key, and stop it cleanly";
 
@@ -82,7 +83,8 @@ impl Check<'_> {
             && (!delete.prev_kv || self.read(&delete.key, &delete.range_end))
     }
 
-    /// Only recent versions are `strict`: they check nested transactions, and all that a put does.
+    /// Whether the transaction is allowed. `strict` selects the rules of recent etcd versions,
+    /// which also check nested transactions, and a put's lease and `prev_kv`.
     fn txn(&self, txn: &pb::TxnRequest, strict: bool) -> bool {
         let mut ops = txn.success.iter().chain(&txn.failure);
         let may_compare = |compare: &pb::Compare| self.read(&compare.key, &compare.range_end);

@@ -16,7 +16,7 @@ const SNAPSHOT: i64 = 5;
 /// The unit that a disk writes completely or not at all.
 const SECTOR_BYTES: usize = 512;
 
-/// The log that the segments read so far add up to.
+/// The Raft log, rebuilt from the segments that were read so far.
 #[derive(Debug, Default)]
 pub struct Log {
     pub(super) metadata: Option<Metadata>,

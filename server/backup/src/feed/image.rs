@@ -1,4 +1,5 @@
-//! The contents of a full backup: the rows of a store, each with its key.
+//! Encodes and decodes an image: the body of a full backup, which is the store's rows, each with
+//! its key.
 
 use std::io::{self, Read, Write};
 use std::iter;

@@ -1,4 +1,4 @@
-//! Names a state of the cluster.
+//! Defines [`Mark`], which identifies one state of the cluster in a continuous backup.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use time::format_description::well_known::Rfc3339;
 
 use super::{numbers, position_text};
 
-/// A state of the cluster, in each of the ways that it can be named.
+/// Identifies a state of the cluster by its log position, v2 index, v3 revision and time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Mark {
@@ -17,7 +17,7 @@ pub struct Mark {
     pub position: LogPosition,
     /// The v2 index.
     pub v2_index: u64,
-    /// The v3 revision, or 0 before cluster format 3.
+    /// The v3 revision, or 0 before cluster format 3 (the feature level that enables v3).
     pub revision: i64,
     /// A Unix time in milliseconds at which this was the current state.
     pub time_ms: u64,

@@ -1,5 +1,5 @@
-//! What a member sends to the process of a continuous backup: the bodies, headers and parameters of
-//! `/admin/backup/image` and `/admin/log`.
+//! The protocol between a member and the continuous backup process: the bodies, headers and
+//! parameters of `/admin/backup/image` and `/admin/log`.
 
 pub mod image;
 mod mark;
@@ -23,8 +23,8 @@ pub const APPLIED: &str = "x-quorate-applied";
 /// before this Unix time, in milliseconds.
 pub const CURRENT_AT: &str = "x-quorate-current-at-ms";
 
-/// The same moment as [`CURRENT_AT`] or an earlier one, by the leader's clock, which dates the
-/// entries. Absent if the member does not know that clock.
+/// The same moment as [`CURRENT_AT`] or an earlier one, by the leader's clock, which gives log
+/// entries their Unix times. Absent if the member has no reading of that clock.
 pub const DATED_AT: &str = "x-quorate-dated-at-ms";
 
 /// The parameter of `PUT /admin/log` that reports the seconds since the newest restorable state,

@@ -1,4 +1,4 @@
-//! What the machine asks its driver to do, and the results.
+//! The actions that the writer's state machine gives to its driver, and their outcomes.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::archive::catalog::Retention;
 use crate::archive::protocol::{Image, LogResponse, Probe};
 use crate::archive::{Archive, Catalog, Error, Mark, Object, Timeline};
 
-/// Each lane has at most one action in flight, and the lanes run side by side. A slow full backup
-/// or deletion therefore delays neither the log nor the checks.
+/// A category of actions. Each lane has at most one action in flight, and the lanes run
+/// concurrently. A slow full backup or deletion therefore delays neither the log nor the checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lane {
     Members,
@@ -22,8 +22,8 @@ pub(super) enum Lane {
 
 #[derive(Debug)]
 pub(super) enum Action {
-    /// Ask each URL for its cluster's ID and members.
-    Survey(Vec<String>),
+    /// Request the cluster ID and the member list from each URL.
+    ProbeEndpoints(Vec<String>),
     /// Make these members retain their log, and tell them the age of the backup.
     Announce {
         urls: Vec<String>,
@@ -44,7 +44,7 @@ pub(super) enum Action {
 #[derive(Debug)]
 pub(super) enum StoreAction {
     /// List the full backups of every timeline.
-    Overview,
+    ListTimelines,
     /// See [`Archive::recent`].
     List {
         timeline: Timeline,
@@ -70,9 +70,9 @@ pub(super) enum StoreAction {
 
 #[derive(Debug)]
 pub(super) enum Outcome {
-    Surveyed(Vec<(String, Result<Probe, Error>)>),
+    EndpointsProbed(Vec<(String, Result<Probe, Error>)>),
     Announced,
-    Overview(Result<Vec<Catalog>, Error>),
+    TimelinesListed(Result<Vec<Catalog>, Error>),
     Session(SessionOutcome),
 }
 
@@ -82,7 +82,7 @@ pub(super) enum SessionOutcome {
     Fetched(Result<LogResponse, Error>),
     ImageOpened(Result<Image, Error>),
     Listed(Result<Catalog, Error>),
-    /// Each object with its defect.
+    /// Each object, with the reason why it is unusable, if it is.
     Checked(Result<Vec<(Object, Option<String>)>, Error>),
     LogWritten(Result<Object, Error>),
     FullWritten(Result<Object, Error>),
@@ -93,9 +93,11 @@ impl StoreAction {
     /// Carries the action out. Blocks.
     pub(super) fn perform(self, archive: &Archive) -> Outcome {
         Outcome::Session(match self {
-            Self::Overview => {
+            Self::ListTimelines => {
                 let list = |all: Vec<_>| all.into_iter().map(|it| archive.full_backups(it));
-                return Outcome::Overview(archive.timelines().and_then(|it| list(it).collect()));
+                return Outcome::TimelinesListed(
+                    archive.timelines().and_then(|it| list(it).collect()),
+                );
             }
             Self::List { timeline, since } => {
                 SessionOutcome::Listed(archive.recent(timeline, since))

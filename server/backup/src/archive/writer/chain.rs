@@ -1,10 +1,11 @@
-//! Finds out whether the listed objects lead from a full backup to the latest state.
+//! Checks that the listed objects form a chain without gaps from a full backup (the base) to the
+//! latest state.
 //!
-//! An object counts if this process has written or read it, and the listing shows it unchanged.
+//! An object is trusted if this process has written or read it, and the listing shows it unchanged.
 
 use std::collections::BTreeMap;
 
-use super::log::is_jump;
+use super::log::is_forced_index_bump;
 use crate::archive::{Catalog, Object};
 
 /// The most objects that one action reads.
@@ -25,7 +26,7 @@ enum Condition {
 }
 
 #[derive(Debug)]
-pub(super) enum Finding {
+pub(super) enum ChainStatus {
     /// These objects must be read first.
     Unchecked(Vec<Object>),
     Intact {
@@ -33,10 +34,11 @@ pub(super) enum Finding {
         end: Object,
     },
     /// The listing may have missed an object that was being written.
-    Unclear,
+    Inconclusive,
     Broken(String),
 }
 
+/// Remembers which objects this process has written or read.
 #[derive(Debug, Default)]
 pub(super) struct Chain {
     /// The objects since the last intact base.
@@ -58,34 +60,37 @@ impl Chain {
             .retain(|((index, ..), ..), _| *index >= base.index());
     }
 
-    /// `settled` is an index up to which all objects were stored before the listing began.
-    pub(super) fn examine(&self, catalog: &Catalog, settled: u64) -> Finding {
+    /// Follows the chain from the newest usable full backup. All objects up to the index
+    /// `stored_through` were stored before the listing began, so the chain must reach at least that
+    /// far.
+    pub(super) fn examine(&self, catalog: &Catalog, stored_through: u64) -> ChainStatus {
         let Some(&base) = catalog.fulls().rfind(|it| self.defect(it).is_none()) else {
             let defect = catalog.fulls().next_back().and_then(|it| self.defect(it));
-            return Finding::Broken(defect.unwrap_or("there is no full backup").to_owned());
+            return ChainStatus::Broken(defect.unwrap_or("there is no full backup").to_owned());
         };
         let (mut end, mut unchecked) = (base, Vec::new());
         for object in catalog.since(base.index()) {
             let condition = self.known.get(&key(object));
-            // An earlier release stored the log across a forced recovery, which breaks the replay.
+            // Archives from an earlier release can have a log that continues across
+            // `--force-new-cluster`. Such a log cannot be replayed.
             let is_suspect = condition != Some(&Condition::Written)
-                && is_jump(end.mark.v2_index, object.mark.v2_index);
+                && is_forced_index_bump(end.mark.v2_index, object.mark.v2_index);
             if object.continues(end.index()) && self.defect(object).is_none() && !is_suspect {
                 end = *object;
                 unchecked.extend(condition.is_none().then_some(*object));
             }
         }
         let next = catalog.since(end.index().saturating_add(1)).first();
-        if end.index() < settled {
+        if end.index() < stored_through {
             let missing = || format!("no usable object continues {end}");
             let defect = next.and_then(|it| self.defect(it));
-            return Finding::Broken(defect.map_or_else(missing, str::to_owned));
+            return ChainStatus::Broken(defect.map_or_else(missing, str::to_owned));
         }
         unchecked.truncate(CHECK_OBJECTS_MAX);
         match next {
-            _ if !unchecked.is_empty() => Finding::Unchecked(unchecked),
-            Some(_) => Finding::Unclear,
-            None => Finding::Intact { base, end },
+            _ if !unchecked.is_empty() => ChainStatus::Unchecked(unchecked),
+            Some(_) => ChainStatus::Inconclusive,
+            None => ChainStatus::Intact { base, end },
         }
     }
 

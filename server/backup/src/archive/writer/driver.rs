@@ -1,4 +1,4 @@
-//! Connects the machine to the clock, the members and the store.
+//! Runs the writer's state machine with the real clock, members and object store.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -90,16 +90,16 @@ pub async fn run(
     }
 }
 
-/// Fails only if a thread panics.
+/// Performs an action. I/O errors are part of the outcome, so this fails only if a thread panics.
 async fn perform(
     action: Action,
     archive: &Archive,
     members: &impl Members,
 ) -> Result<Outcome, Error> {
     Ok(match action {
-        Action::Survey(urls) => {
+        Action::ProbeEndpoints(urls) => {
             let probes = join_all(urls.iter().map(|url| members.probe(url))).await;
-            Outcome::Surveyed(urls.into_iter().zip(probes).collect())
+            Outcome::EndpointsProbed(urls.into_iter().zip(probes).collect())
         }
         Action::Announce {
             urls,

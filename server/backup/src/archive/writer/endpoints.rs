@@ -1,4 +1,4 @@
-//! The members' URLs, and which cluster each one serves.
+//! Tracks the members' client URLs, and which cluster each one serves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,11 +10,12 @@ const LEARNED_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Endpoints {
-    /// Only these have a vote. A foreign cluster would otherwise elect itself with its own list.
+    /// The URLs from `--endpoints`. Only they count toward a majority. Otherwise an unrelated
+    /// cluster could gain one through the URLs in its own member list.
     configured: BTreeSet<String>,
     /// The configured and the learned URLs. The one that served last comes first.
     urls: Vec<String>,
-    /// The results of the last survey.
+    /// The result of the last probe of each URL.
     probes: BTreeMap<String, Result<Probe, Error>>,
 }
 
@@ -37,7 +38,7 @@ impl Endpoints {
         self.probes = probes.into_iter().collect();
     }
 
-    pub(super) fn is_surveyed(&self) -> bool {
+    pub(super) fn has_probed(&self) -> bool {
         !self.probes.is_empty()
     }
 
@@ -45,6 +46,7 @@ impl Endpoints {
         Some(self.probes.get(url)?.as_ref().ok()?.cluster_id)
     }
 
+    /// The cluster ID of each configured endpoint that responded.
     fn votes(&self) -> impl Iterator<Item = u64> {
         self.configured
             .iter()
@@ -60,7 +62,7 @@ impl Endpoints {
 
     /// The cluster to start with if none has a majority. It must be the only one in the archive or,
     /// for a new archive, the only one that responds.
-    pub(super) fn undisputed(&self, archived: &BTreeSet<u64>) -> Option<u64> {
+    pub(super) fn only_candidate(&self, archived: &BTreeSet<u64>) -> Option<u64> {
         let served: BTreeSet<u64> = self.votes().collect();
         let known = if archived.is_empty() {
             &served
@@ -104,8 +106,8 @@ impl Endpoints {
         urls
     }
 
-    /// Whether a URL was learned after the last survey.
-    pub(super) fn has_unsurveyed(&self) -> bool {
+    /// Whether a URL was learned after the last probe.
+    pub(super) fn has_unprobed(&self) -> bool {
         self.urls.iter().any(|url| !self.probes.contains_key(url))
     }
 
@@ -122,7 +124,7 @@ impl Endpoints {
         self.urls.sort_by_key(|other| other == url);
     }
 
-    /// The last survey of the configured endpoints, for an operator.
+    /// The last probe results of the configured endpoints, for an operator.
     pub(super) fn describe(&self) -> String {
         let results = self.configured.iter().filter_map(|url| {
             Some(match self.probes.get(url)? {

@@ -1,4 +1,7 @@
-//! The end of the stored log, and whether a member's entries continue it.
+//! Tracks the last archived log entry, and checks that the entries fetched from a member follow it.
+//!
+//! A [`LogPosition`] identifies one log entry. A [`Mark`] identifies the cluster's state after that
+//! entry: the position, plus the v2 index, the v3 revision and a Unix time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -16,29 +19,32 @@ use crate::archive::{Error, Mark, other};
 /// How many of the last entries are remembered, to compare other processes' objects with them.
 const RECENT_MAX: usize = 1 << 16;
 
+/// The writer's place in the cluster's log.
 #[derive(Debug)]
 pub(super) struct Cursor {
-    /// The last stored state.
+    /// The state after the last archived entry.
     mark: Mark,
-    /// Later states that are in the archive, or may be, by index. The log must lead through them.
+    /// Later states that are in the archive, or may be, by log index. Fetched entries must match
+    /// their positions.
     ahead: BTreeMap<u64, Mark>,
-    /// The last entries up to `mark`.
+    /// The positions of the last entries up to `mark`.
     recent: VecDeque<LogPosition>,
 }
 
-/// The meaning of a member's response.
+/// What a member's response to a fetch means for the cursor.
 #[derive(Debug)]
-pub(super) enum Next {
+pub(super) enum FetchOutcome {
     Page(Page),
     /// The member no longer has the next entries.
     Missing,
-    /// The member's state changed outside its log, so the entries cannot be replayed.
-    Forced,
+    /// The member's state changed outside its log, as with `--force-new-cluster`, so the entries
+    /// cannot be replayed.
+    ForcedNewCluster,
     /// The member's log contradicts the archive.
     Diverged,
 }
 
-/// The changes that follow the cursor.
+/// The entries that follow the cursor, from one response.
 #[derive(Debug)]
 pub(super) struct Page {
     /// Encoded batches; empty if nothing has changed.
@@ -68,22 +74,23 @@ impl Cursor {
         self.ahead.last_key_value().map_or(self.mark, |(_, it)| *it)
     }
 
-    /// Notes a state of this timeline, and returns whether it fits the known entries.
+    /// Remembers `mark` if it is ahead of the cursor. Returns `false` if a different entry is known
+    /// at its index.
     #[must_use]
-    pub(super) fn note(&mut self, mark: Mark) -> bool {
+    pub(super) fn record_and_check(&mut self, mark: Mark) -> bool {
         let position = mark.position;
         let known = match self.mark.position.index.checked_sub(position.index) {
             None => Some(self.ahead.entry(position.index).or_insert(mark).position),
             Some(0) => Some(self.mark.position),
-            Some(back) => {
-                let back = usize::try_from(back).unwrap_or(usize::MAX);
-                self.recent.iter().nth_back(back).copied()
+            Some(distance) => {
+                let distance = usize::try_from(distance).unwrap_or(usize::MAX);
+                self.recent.iter().nth_back(distance).copied()
             }
         };
         known.is_none_or(|it| it == position)
     }
 
-    /// Moves past a page that is stored.
+    /// Moves past a page that has been archived.
     pub(super) fn advance(&mut self, page: Page) {
         self.recent.extend(page.positions);
         let excess = self.recent.len().saturating_sub(RECENT_MAX);
@@ -102,23 +109,28 @@ impl Cursor {
         self.ahead.retain(|&index, _| index > mark.position.index);
     }
 
-    /// `newest` is the value of [`Self::newest`] before the request was sent.
-    pub(super) fn interpret(&self, response: &LogResponse, newest: Mark) -> Result<Next, Error> {
+    /// Checks a member's response against the known entries. `newest` is the value of
+    /// [`Self::newest`] before the request was sent.
+    pub(super) fn interpret(
+        &self,
+        response: &LogResponse,
+        newest: Mark,
+    ) -> Result<FetchOutcome, Error> {
         if response.current_at.is_some() && response.applied.index < newest.position.index {
-            return Ok(Next::Diverged);
+            return Ok(FetchOutcome::Diverged);
         }
         let Some(frames) = &response.frames else {
-            return Ok(Next::Missing);
+            return Ok(FetchOutcome::Missing);
         };
         if frames.is_empty() && response.applied != self.mark.position {
-            return Ok(Next::Diverged);
+            return Ok(FetchOutcome::Diverged);
         }
         let (mut mark, mut positions) = (self.mark, Vec::new());
-        let (mut unread, mut length) = (&frames[..], 0);
+        let (mut unread, mut accepted_bytes) = (&frames[..], 0);
         while let Some(mut batch) = LogBatch::read(&mut unread)? {
             if !batch.skip_to(mark.position) {
-                if length == 0 && batch.after.index == mark.position.index {
-                    return Ok(Next::Diverged);
+                if accepted_bytes == 0 && batch.after.index == mark.position.index {
+                    return Ok(FetchOutcome::Diverged);
                 }
                 return Err(other("the member's retained log lacks entries"));
             }
@@ -128,14 +140,14 @@ impl Cursor {
                 expected.is_some_and(|mark| mark.position != it)
             };
             if entries().map(LogPosition::of).any(contradicts) {
-                return Ok(Next::Diverged);
+                return Ok(FetchOutcome::Diverged);
             }
-            let explained = entries()
+            let expected_v2_index = entries()
                 .filter_map(requested_index)
                 .fold(mark.v2_index, u64::max);
-            if is_jump(explained, batch.v2_index) {
-                if length == 0 {
-                    return Ok(Next::Forced);
+            if is_forced_index_bump(expected_v2_index, batch.v2_index) {
+                if accepted_bytes == 0 {
+                    return Ok(FetchOutcome::ForcedNewCluster);
                 }
                 break;
             }
@@ -143,16 +155,18 @@ impl Cursor {
             (mark.position, mark.revision) = (batch.last(), batch.revision);
             mark.v2_index = batch.v2_index;
             mark.time_ms = batch.entries.last().map_or(mark.time_ms, |&(time, _)| time);
-            length = frames.len() - unread.len();
+            accepted_bytes = frames.len() - unread.len();
         }
         let has_more = mark.position.index < response.applied.index;
-        // A follower's own clock may be ahead, and would then promise changes that are not stored.
-        let dated_at = response.dated_at.or(response.current_at);
+        // Prefer the leader's clock (`dated_at`) to the responding member's (`current_at`). A
+        // follower's clock may be ahead, and the archive would then claim to cover a time whose
+        // changes it lacks.
+        let leader_time_ms = response.dated_at.or(response.current_at);
         mark.time_ms = mark
             .time_ms
-            .max(dated_at.filter(|_| !has_more).unwrap_or(0));
-        Ok(Next::Page(Page {
-            frames: frames.slice(..length),
+            .max(leader_time_ms.filter(|_| !has_more).unwrap_or(0));
+        Ok(FetchOutcome::Page(Page {
+            frames: frames.slice(..accepted_bytes),
             mark,
             has_more,
             positions,
@@ -171,13 +185,14 @@ pub(super) fn can_follow(earlier: &Mark, later: &Mark) -> bool {
             && earlier.v2_index <= later.v2_index
 }
 
-/// Whether the v2 index grew as it does in `--force-new-cluster`. A lone member keeps its cluster
-/// ID and its log then, so nothing else shows the change. No batch has that many writes.
-pub(super) fn is_jump(from: u64, to: u64) -> bool {
+/// Whether the v2 index grew by as much as `--force-new-cluster` adds, which is more than any batch
+/// of writes can. A single member keeps its cluster ID and its log when it is forced, so nothing
+/// else reveals that.
+pub(super) fn is_forced_index_bump(from: u64, to: u64) -> bool {
     from < to && to >= safe_index(from, Duration::ZERO, Duration::ZERO)
 }
 
-/// The index that an entry of [`Operation::advance_index`] asks for, as in an import.
+/// The v2 index that an [`Operation::advance_index`] entry requests, as in an import.
 fn requested_index(entry: &Entry) -> Option<u64> {
     if let Payload::Command(command) = &entry.payload
         && let Operation::Publish(publish) = &command.operation

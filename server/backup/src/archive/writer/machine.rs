@@ -1,4 +1,5 @@
-//! Chooses the cluster and the timeline, hands out the actions, and decides when to exit.
+//! The writer's state machine. It chooses the cluster and the timeline, issues the actions, and
+//! decides when to exit. A [`Session`] does the work on the chosen timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,15 +13,16 @@ use super::session::{Context, End, Session};
 use super::{Moment, Settings, Status};
 use crate::archive::{Catalog, Timeline};
 
-/// How often the endpoints are asked for their cluster and its members.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the endpoints are probed for their cluster ID and member list.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A writer that is to exit gives up once a task has kept failing for this long.
+/// A stopping writer gives up once a task has kept failing for this long.
 const FAILING_MAX: Duration = Duration::from_secs(5);
 
 /// How long the last changes may take after a signal. Kubernetes kills a pod after 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The error for a writer without a key on an encrypted archive.
 const PLAIN_TEXT: &str = "the backup is encrypted, so this would add plain text to it; pass its \
     public key with --recipient, or choose a new URL for an unencrypted backup";
 
@@ -35,17 +37,20 @@ pub(super) struct Machine {
     /// The cluster that is being followed.
     cluster_id: Option<u64>,
     /// The full backups of all timelines, until a session starts.
-    overview: Option<Vec<Catalog>>,
+    timelines: Option<Vec<Catalog>>,
     session: Option<Session>,
     /// Counts the sessions. Outcomes for an earlier one are dropped.
     epoch: u64,
     /// The epoch and the start of each action in flight.
     running: BTreeMap<Lane, (u64, Moment)>,
-    survey_at: Duration,
-    overview_at: Duration,
+    /// When the next probe of the endpoints is due.
+    probe_at: Duration,
+    /// When a failed listing of the timelines may be retried.
+    list_timelines_at: Duration,
     is_announcement_due: bool,
     /// Whether the members were asked to retain their log, which must precede a full backup.
     is_announced: bool,
+    /// When the stop was requested. Zero for `backup full`, which exits as soon as it can.
     stop_at: Option<Duration>,
     exit: Option<Result<(), String>>,
 }
@@ -57,12 +62,12 @@ impl Machine {
             endpoints: Endpoints::new(&settings.endpoints),
             report: Report::default(),
             cluster_id: None,
-            overview: None,
+            timelines: None,
             session: None,
             epoch: 0,
             running: BTreeMap::new(),
-            survey_at: Duration::ZERO,
-            overview_at: Duration::ZERO,
+            probe_at: Duration::ZERO,
+            list_timelines_at: Duration::ZERO,
             is_announcement_due: false,
             is_announced: false,
             stop_at: settings.is_once.then_some(Duration::ZERO),
@@ -91,11 +96,11 @@ impl Machine {
 
     /// The elapsed time at which to poll, unless an outcome arrives earlier.
     pub(super) fn deadline(&self, now: Moment) -> Duration {
-        let own = [self.survey_at, self.overview_at];
+        let own = [self.probe_at, self.list_timelines_at];
         let timers = own.into_iter().chain(self.stop_deadline());
         let timers = timers.chain(self.session.iter().flat_map(Session::timers));
         let next = timers.filter(|&at| at > now.elapsed).min();
-        next.unwrap_or(now.elapsed + SURVEY_INTERVAL)
+        next.unwrap_or(now.elapsed + PROBE_INTERVAL)
     }
 
     pub(super) fn poll(&mut self, now: Moment) -> Option<(Lane, Action)> {
@@ -123,24 +128,25 @@ impl Machine {
     pub(super) fn handle(&mut self, now: Moment, lane: Lane, outcome: Outcome) {
         let (epoch, started) = self.running.remove(&lane).expect("an action in flight");
         match outcome {
-            Outcome::Surveyed(probes) => {
+            Outcome::EndpointsProbed(probes) => {
                 self.endpoints.record(probes);
                 self.select_cluster(now);
-                self.follow_survey(now);
+                self.after_probe(now);
             }
             _ if epoch != self.epoch => {}
             Outcome::Announced => self.is_announced = true,
-            Outcome::Overview(Ok(overview)) => {
-                self.overview = Some(overview);
+            Outcome::TimelinesListed(Ok(timelines)) => {
+                self.timelines = Some(timelines);
                 self.select_cluster(now);
-                self.follow_survey(now);
+                self.after_probe(now);
             }
-            Outcome::Overview(Err(error)) => {
+            Outcome::TimelinesListed(Err(error)) => {
                 let failures = self.report.fail(now, Task::Changes, error);
-                self.overview_at = now.elapsed + self.settings.pause(failures, SURVEY_INTERVAL);
+                self.list_timelines_at =
+                    now.elapsed + self.settings.pause(failures, PROBE_INTERVAL);
             }
             Outcome::Session(outcome) => {
-                let had_nothing = self.report.status.restorable.is_none();
+                let was_unrestorable = self.report.status.restorable.is_none();
                 let (session, mut context) = self.context(now).expect("the epoch's session");
                 let (timeline, result) = (
                     session.timeline(),
@@ -149,11 +155,12 @@ impl Machine {
                 if let Err(end) = result {
                     self.end_session(timeline, end);
                 }
-                self.is_announcement_due |= had_nothing != self.report.status.restorable.is_none();
+                self.is_announcement_due |=
+                    was_unrestorable != self.report.status.restorable.is_none();
                 if self.report.is_failing(Task::Changes) || self.report.is_failing(Task::Full) {
                     // The endpoints may have changed.
-                    let soon = now.elapsed + self.settings.pause(1, SURVEY_INTERVAL);
-                    self.survey_at = self.survey_at.min(soon);
+                    let soon = now.elapsed + self.settings.pause(1, PROBE_INTERVAL);
+                    self.probe_at = self.probe_at.min(soon);
                 }
             }
         }
@@ -163,8 +170,8 @@ impl Machine {
         match lane {
             Lane::Members => self.contact_members(now),
             Lane::Check if self.session.is_none() => {
-                let is_due = self.overview.is_none() && now.elapsed >= self.overview_at;
-                is_due.then_some(Action::Store(StoreAction::Overview))
+                let is_due = self.timelines.is_none() && now.elapsed >= self.list_timelines_at;
+                is_due.then_some(Action::Store(StoreAction::ListTimelines))
             }
             Lane::Log if !self.is_announced && !self.settings.is_once => None,
             Lane::Log | Lane::Full | Lane::Check | Lane::Prune => {
@@ -189,7 +196,7 @@ impl Machine {
     fn contact_members(&mut self, now: Moment) -> Option<Action> {
         if let Some(cluster_id) = self.cluster_id
             && !self.settings.is_once
-            && !self.endpoints.has_unsurveyed()
+            && !self.endpoints.has_unprobed()
             && std::mem::take(&mut self.is_announcement_due)
         {
             return Some(Action::Announce {
@@ -197,16 +204,16 @@ impl Machine {
                 restorable_age: self.report.status.restorable.map(|it| it.age(now)),
             });
         }
-        let is_due = now.elapsed >= self.survey_at || self.endpoints.has_unsurveyed();
-        is_due.then(|| Action::Survey(self.endpoints.all()))
+        let is_due = now.elapsed >= self.probe_at || self.endpoints.has_unprobed();
+        is_due.then(|| Action::ProbeEndpoints(self.endpoints.all()))
     }
 
-    fn follow_survey(&mut self, now: Moment) {
+    fn after_probe(&mut self, now: Moment) {
         let Some(cluster_id) = self.cluster_id else {
-            self.survey_at = now.elapsed + self.settings.pause(1, SURVEY_INTERVAL);
+            self.probe_at = now.elapsed + self.settings.pause(1, PROBE_INTERVAL);
             return;
         };
-        self.survey_at = now.elapsed + SURVEY_INTERVAL;
+        self.probe_at = now.elapsed + PROBE_INTERVAL;
         self.endpoints.learn(cluster_id);
         self.is_announcement_due = true;
         let foreign = self.endpoints.foreign(cluster_id);
@@ -223,29 +230,29 @@ impl Machine {
         let majority = self.endpoints.majority();
         if self.cluster_id.is_some() && majority.is_some() && majority != self.cluster_id {
             self.record_cluster_change(now);
-            (self.cluster_id, self.overview, self.is_announced) = (majority, None, false);
+            (self.cluster_id, self.timelines, self.is_announced) = (majority, None, false);
             self.replace_session(None);
         }
-        let Some(overview) = self.overview.take_if(|_| self.endpoints.is_surveyed()) else {
+        let Some(timelines) = self.timelines.take_if(|_| self.endpoints.has_probed()) else {
             return;
         };
-        let archived: BTreeSet<_> = overview.iter().map(|it| it.timeline.cluster_id).collect();
+        let archived: BTreeSet<_> = timelines.iter().map(|it| it.timeline.cluster_id).collect();
         let chosen = self.cluster_id.or(majority);
-        let Some(cluster_id) = chosen.or_else(|| self.endpoints.undisputed(&archived)) else {
+        let Some(cluster_id) = chosen.or_else(|| self.endpoints.only_candidate(&archived)) else {
             let error = format!(
                 "no cluster has a majority of the endpoints ({}); start its members, or correct \
                  --endpoints",
                 self.endpoints.describe()
             );
             self.report.fail(now, Task::Changes, error);
-            self.overview = Some(overview);
+            self.timelines = Some(timelines);
             return;
         };
-        self.start_session(now, cluster_id, &overview);
+        self.start_session(now, cluster_id, &timelines);
     }
 
-    fn start_session(&mut self, now: Moment, cluster_id: u64, overview: &[Catalog]) {
-        let (own, others): (Vec<_>, Vec<_>) = overview
+    fn start_session(&mut self, now: Moment, cluster_id: u64, timelines: &[Catalog]) {
+        let (own, others): (Vec<_>, Vec<_>) = timelines
             .iter()
             .partition(|it| it.timeline.cluster_id == cluster_id);
         for Catalog { timeline, .. } in &others {
@@ -261,17 +268,18 @@ impl Machine {
             self.exit = Some(Err(PLAIN_TEXT.into()));
             return;
         }
-        // The full backup after a change also tells the next process that it has been reported.
+        // The cluster has changed if another cluster has the newest full backup. Taking a full
+        // backup now keeps the next process from reporting the same change again.
         let own_time = newest.map(|it| it.mark.time_ms);
-        let is_change = newest_of_others.any(|it| Some(it.mark.time_ms) > own_time);
-        if is_change && self.cluster_id.is_none() {
+        let is_cluster_change = newest_of_others.any(|it| Some(it.mark.time_ms) > own_time);
+        if is_cluster_change && self.cluster_id.is_none() {
             self.record_cluster_change(now);
         }
         self.cluster_id = Some(cluster_id);
         let timeline = own
             .last()
             .map_or(Timeline::new(cluster_id, 1), |it| it.timeline);
-        let needs_full = is_change || self.settings.is_once;
+        let needs_full = is_cluster_change || self.settings.is_once;
         self.replace_session(Some(Session::new(timeline, needs_full)));
     }
 
@@ -296,7 +304,7 @@ impl Machine {
     }
 
     fn replace_session(&mut self, session: Option<Session>) {
-        self.report.withdraw();
+        self.report.clear_restorable();
         self.report.status.timeline = session.as_ref().map(Session::timeline);
         self.report.status.last_full = None;
         (self.session, self.is_announcement_due) = (session, true);
@@ -315,11 +323,11 @@ impl Machine {
             return Some(Ok(()));
         }
         let mut streaks = self.report.streaks();
-        let lasting = streaks.find(|it| it.last >= it.first.max(stop_at) + FAILING_MAX);
-        let is_late = self.stop_deadline().is_some_and(|at| now.elapsed >= at);
-        let cause = match lasting {
+        let persistent_failure = streaks.find(|it| it.last >= it.first.max(stop_at) + FAILING_MAX);
+        let is_timed_out = self.stop_deadline().is_some_and(|at| now.elapsed >= at);
+        let cause = match persistent_failure {
             Some(streak) => streak.error.clone(),
-            None if is_late => format!("they were not stored within {STOP_TIMEOUT:?}"),
+            None if is_timed_out => format!("they were not stored within {STOP_TIMEOUT:?}"),
             None => return None,
         };
         Some(Err(match status.latest {

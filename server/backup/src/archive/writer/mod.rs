@@ -1,19 +1,21 @@
-//! Keeps an archive up to date: the decisions of `backup run` and `backup full`.
+//! The writer keeps an archive up to date. It implements `backup run` and `backup full`.
 //!
-//! `machine::Machine` makes them without a clock, a socket or a file. [`run`] connects it to the
-//! members and the store, and `drill` connects it to a model with seeded faults.
+//! `machine::Machine` is a state machine that makes all decisions without a clock, a socket or a
+//! file. [`run`] connects it to the members and the object store. `drill`, a simulation test,
+//! connects it to a model with seeded faults.
 //!
 //! | Module | Decides |
 //! |---|---|
 //! | `machine` | Which cluster and timeline to write, and when to exit |
-//! | `endpoints` | Which cluster the endpoints serve, and which member to ask |
+//! | `endpoints` | Which cluster the endpoints serve, and which member to contact |
 //! | `session` | For one timeline: when to take a full backup, to check and to delete |
 //! | `log` | Whether a member's entries continue the stored ones |
 //! | `chain` | Whether the listed objects lead to the latest state |
 //!
 //! Invariants:
-//! - If [`Status::restorable`] is set, a listing after that moment showed a full backup and an
-//!   unbroken log, readable with the current keys, with every write acknowledged before it.
+//! - If [`Status::restorable`] is set, every write acknowledged before that moment can be restored:
+//!   a later listing showed a full backup and a log without gaps, both readable with the current
+//!   keys.
 //! - The writer moves to another cluster only if a majority of the configured endpoints serve it.
 //! - It keeps no state outside the archive, so it may be killed at any time.
 
@@ -50,14 +52,15 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The pause after this many failures in a row. It doubles from at most a second.
+    /// The backoff after this many consecutive failures. It starts at a second or less, and doubles
+    /// up to `limit`.
     fn pause(&self, failures: u32, limit: Duration) -> Duration {
         let first = self.interval.min(Duration::from_secs(1));
         limit.min(first * (1 << failures.saturating_sub(1).min(16)))
     }
 }
 
-/// A moment, by two clocks of the writer's machine.
+/// A point in time, by the monotonic clock and the wall clock of the writer's host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Moment {
@@ -68,8 +71,8 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// The time from this moment until `now`. The clock that shows more counts, so that neither a
-    /// step back nor a suspended machine makes a backup look recent.
+    /// The time from this moment until `now`. It is the larger of the two clocks' differences, so
+    /// that neither a step back of the wall clock nor a suspended host makes a backup look recent.
     #[must_use]
     pub fn age(self, now: Self) -> Duration {
         let by_wall_clock = Duration::from_millis(now.unix_ms.saturating_sub(self.unix_ms));

@@ -1,4 +1,4 @@
-//! What the writer tells its operator: the status, and warnings about failures.
+//! The writer's status for metrics, and its rate-limited warnings about failures.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub(super) enum Task {
 
 /// The failures of one task since its last success.
 #[derive(Clone, Debug)]
-pub(super) struct Streak {
+pub(super) struct FailureStreak {
     pub(super) count: u32,
     pub(super) first: Duration,
     pub(super) last: Duration,
@@ -63,12 +63,12 @@ pub(super) struct Streak {
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) status: Status,
-    streaks: [Option<Streak>; 4],
+    streaks: [Option<FailureStreak>; 4],
     next_warnings: [Duration; 4],
 }
 
 impl Report {
-    /// Returns the number of failures in a row.
+    /// Records a failure of `task`, and returns the number of consecutive failures.
     pub(super) fn fail(&mut self, now: Moment, task: Task, error: impl Display) -> u32 {
         let (counter, message) = match task {
             Task::Changes => (&mut self.status.failures, "cannot store changes"),
@@ -78,7 +78,7 @@ impl Report {
         };
         *counter += 1;
         let earlier = self.streaks[task as usize].take();
-        let streak = self.streaks[task as usize].insert(Streak {
+        let streak = self.streaks[task as usize].insert(FailureStreak {
             count: earlier.as_ref().map_or(1, |it| it.count.saturating_add(1)),
             first: earlier.map_or(now.elapsed, |it| it.first),
             last: now.elapsed,
@@ -91,7 +91,7 @@ impl Report {
         streak.count
     }
 
-    /// Returns whether the task had been failing.
+    /// Records a success of `task`, and returns whether it had been failing.
     pub(super) fn succeed(&mut self, task: Task) -> bool {
         let had_failed = self.streaks[task as usize].take().is_some();
         match task {
@@ -106,12 +106,12 @@ impl Report {
         self.streaks[task as usize].is_some()
     }
 
-    pub(super) fn streaks(&self) -> impl Iterator<Item = &Streak> {
+    pub(super) fn streaks(&self) -> impl Iterator<Item = &FailureStreak> {
         self.streaks.iter().flatten()
     }
 
-    /// Takes back every claim that something can be restored.
-    pub(super) const fn withdraw(&mut self) {
+    /// Clears the status fields that say what can be restored.
+    pub(super) const fn clear_restorable(&mut self) {
         let status = &mut self.status;
         (status.restorable, status.stored, status.latest) = (None, None, None);
     }

@@ -1,4 +1,5 @@
-//! Compares what the writer claims, and what a restore returns, with the model.
+//! The drill's checker. It compares restores with the model, and verifies the writer's claims: each
+//! update of `Status::restorable` or `Status::stored`, and each successful exit.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -36,7 +37,7 @@ impl World {
                 "{object} belongs to a cluster with one of three endpoints"
             ));
         }
-        // Like damage, an object with a key that another process lacks surprises that process.
+        // Another process cannot use an object with a different key, so count it as damage.
         let key = self.processes[&id].key;
         self.checker.damage += u64::from(self.processes.values().any(|it| it.key != key));
         let (started, checker) = (self.processes[&id].started, &mut self.checker);
@@ -152,8 +153,8 @@ impl World {
         Ok(())
     }
 
-    /// A time means the state during which the leader's clock showed it. If the archive has two
-    /// such states, the restore must refuse.
+    /// Checks a restore by time. It must return the state that was current when the leader's clock
+    /// showed `time_ms`. If the archive has two such states, the restore must fail.
     fn check_time(
         &mut self,
         archive: &Archive,
@@ -171,7 +172,7 @@ impl World {
             }
         };
         let cluster = self.cluster(timeline);
-        let shown = shown_states(cluster, time_ms);
+        let candidates = states_at_time(cluster, time_ms);
         let is_same = |other: &State| other.mark.revision == state.mark.revision;
         // Another timeline holds the states of a history that was rolled back.
         let catalog = archive.catalog(timeline).expect("a listing");
@@ -179,8 +180,8 @@ impl World {
             .objects
             .last()
             .and_then(|it| cluster.find(it.mark.position));
-        let shown = shown.filter(|(it, _)| last.is_some_and(|last| last.includes(it)));
-        // The archive knows a reading of the clock only from the entries that it has.
+        let candidates = candidates.filter(|(it, _)| last.is_some_and(|last| last.includes(it)));
+        // The archive has the leader's times only for the entries in its log.
         let is_logged = |other: &State| {
             [0, 1].into_iter().all(|step| {
                 let restored =
@@ -188,7 +189,7 @@ impl World {
                 restored.is_ok_and(|(it, _)| it.warnings.is_empty())
             })
         };
-        let (same, mut others): (Vec<_>, Vec<_>) = shown.partition(|(it, _)| is_same(it));
+        let (same, mut others): (Vec<_>, Vec<_>) = candidates.partition(|(it, _)| is_same(it));
         let has_stepped = cluster.offsets.len() > 1;
         others.retain(|(it, is_dated)| !has_stepped || *is_dated && is_logged(it));
         if let Some((other, _)) = others.first() {
@@ -237,10 +238,10 @@ impl World {
 
 /// The states that the cluster had whenever its leader's clock showed `time_ms`, each with whether
 /// it began after the clock's last step.
-fn shown_states(cluster: &Cluster, time_ms: u64) -> impl Iterator<Item = (&Rc<State>, bool)> {
+fn states_at_time(cluster: &Cluster, time_ms: u64) -> impl Iterator<Item = (&Rc<State>, bool)> {
     let ends = cluster.offsets.iter().skip(1).map(|(at, _)| *at);
-    let stretches = cluster.offsets.iter().zip(ends.chain([Duration::MAX]));
-    stretches.filter_map(move |(&(start, offset_ms), end)| {
+    let periods = cluster.offsets.iter().zip(ends.chain([Duration::MAX]));
+    periods.filter_map(move |(&(start, offset_ms), end)| {
         let since_ms = time_ms.checked_sub(unix_ms(Duration::ZERO, offset_ms))?;
         // The end of that millisecond.
         let at = Duration::from_millis(since_ms) + Duration::from_nanos(999_999);

@@ -20,7 +20,7 @@ use crate::archive::{Mark, image};
 /// The true Unix time at which a drill starts.
 const START: Duration = Duration::from_secs(1_800_000_000);
 
-/// What a clock shows that is `offset_ms` ahead.
+/// The Unix time at `now` on a clock that is `offset_ms` ahead.
 pub(super) fn unix_ms(now: Duration, offset_ms: i64) -> u64 {
     let true_ms = u64::try_from((START + now).as_millis()).expect("a date");
     true_ms.saturating_add_signed(offset_ms)
@@ -32,7 +32,7 @@ pub(super) struct State {
     /// Dated by the leader's clock.
     pub(super) mark: Mark,
     pub(super) keys: BTreeMap<String, String>,
-    /// The batch that leads here.
+    /// The encoded log batch that leads from `parent` to this state.
     frame: Vec<u8>,
 }
 
@@ -59,6 +59,7 @@ pub(super) struct Disks {
 pub(super) struct Cluster {
     pub(super) id: u64,
     pub(super) disks: Disks,
+    /// An older copy of the disks, for a rollback.
     pub(super) copy: Option<Disks>,
     pub(super) has_quorum: bool,
     /// The error of the leader's clock.
@@ -167,7 +168,7 @@ impl Cluster {
     fn append(
         &mut self,
         now: Duration,
-        terms: u64,
+        term_increase: u64,
         payload: Payload,
         keys: BTreeMap<String, String>,
     ) {
@@ -175,7 +176,7 @@ impl Cluster {
         let (last, mut batch) = (store.applied(), LogBatch::default());
         let entry = Entry {
             id: LogId {
-                term: Term(last.term.0 + terms),
+                term: Term(last.term.0 + term_increase),
                 index: last.index.next(),
             },
             stamp: ClusterTime::ZERO + certain(now),
@@ -240,8 +241,8 @@ impl Cluster {
 
     /// The state that was current at `time`, and all that it has had since.
     pub(super) fn states_since(&self, time: Duration) -> impl Iterator<Item = &Rc<State>> {
-        let begun = self.states.partition_point(|(at, _)| *at < time);
-        self.states[begun.saturating_sub(1)..]
+        let started_count = self.states.partition_point(|(at, _)| *at < time);
+        self.states[started_count.saturating_sub(1)..]
             .iter()
             .map(|(_, it)| it)
     }

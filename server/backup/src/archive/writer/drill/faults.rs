@@ -1,24 +1,27 @@
-//! What goes wrong, and how it ends.
+//! The drill's faults: how each one is injected and undone.
 
 use super::store::Damage;
 use super::world::{Endpoint, Event, World, pick};
 use crate::archive::Object;
 
-/// The errors that a clock may get, in milliseconds.
+/// The offsets that a wrong clock may have, in milliseconds.
 const OFFSETS_MS: [i64; 6] = [5000, -5000, 60_000, -60_000, 3_600_000, -3_600_000];
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fault {
     MemberDown(usize),
-    /// The address goes to somebody else's cluster.
+    /// The endpoint now leads to an unrelated cluster.
     Foreign(usize),
     NoQuorum,
     /// The members drop their retained log, as after a purge or a long outage.
     DropLog,
+    /// `--force-new-cluster`.
     Force,
-    /// A restored cluster takes over the endpoints. The old one may keep running on this one.
+    /// A restored cluster takes over the endpoints, except for this one, where the old cluster
+    /// keeps running.
     Restore(usize),
     CopyDisks,
+    /// Copies the disks, and goes back to that copy when the fault ends.
     RollBack,
     LeaderClock,
     MemberClock(usize),
@@ -26,8 +29,10 @@ pub(super) enum Fault {
     Kill,
     Terminate,
     ChangeKey,
+    /// The backup is restarted without its encryption key.
     ForgetKey,
     SecondProcess,
+    /// Runs `backup full`.
     FullNow,
     StoreDown,
     StoreSlow,
@@ -203,7 +208,8 @@ impl World {
         Ok(())
     }
 
-    /// Spares the last object of a cluster. Without any, no process can know whose archive it is.
+    /// Corrupts or deletes an object, unless it is the last one of its cluster. Without any object,
+    /// no process could know which cluster the archive belongs to.
     pub(super) fn damage(&mut self, object: &Object, damage: Damage) {
         let objects = self.bucket.objects().into_iter();
         let cluster_id = object.timeline.cluster_id;

@@ -1,8 +1,9 @@
-//! Runs the writer against a model, with seeded faults: foreign endpoints, clock steps, forced,
-//! restored and rolled-back clusters, changed keys, kills, and a slow, full or lossy store.
+//! The drill is a simulation test of the writer. It runs against model clusters, with seeded
+//! faults: endpoints of an unrelated cluster, clock steps, forced, restored and rolled-back
+//! clusters, changed keys, kills, and a slow, full or lossy store.
 //!
-//! The machine, the archive's format and the restore are those of production. The rule is that
-//! whenever the writer reports health or success, a restore equals the model.
+//! The state machine, the archive's format and the restore are the production code. The checked
+//! property is that whenever the writer reports health or success, a restore equals the model.
 //!
 //! `QUORATE_DRILL_SEEDS=0..1000` selects the seeds, and `QUORATE_DRILL_TRACE=1` prints each step.
 
@@ -20,7 +21,7 @@ use world::World;
 /// How often each kind of event and check occurred.
 type Counts = BTreeMap<&'static str, u64>;
 
-/// A drill in which one of these never occurs proves too little.
+/// Each of these must occur at least once across the seeds, or the coverage is too low.
 const EXPECTED: &[&str] = &[
     "health checked",
     "success checked",

@@ -1,4 +1,4 @@
-//! An archive in memory, its keys, and the ways in which it loses data.
+//! A simulated bucket in memory, with fake encryption keys and injected data loss.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl Bucket {
     }
 }
 
-/// A key that hides nothing, since real ones are slow without optimization.
+/// A fake key that leaves the file key unencrypted, since real keys are slow without optimization.
 struct Key(u32);
 
 impl age::Recipient for Key {

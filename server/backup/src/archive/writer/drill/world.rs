@@ -1,4 +1,4 @@
-//! The event loop: virtual time, the backup processes, and the effects of their actions.
+//! The drill's event loop: virtual time, the backup processes, and the effects of their actions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use crate::archive::writer::{Moment, Settings, Status};
 use crate::archive::{Archive, Error, other};
 
 /// How long faults occur, and how long the backup then has to recover.
-const FAULTS: Duration = Duration::from_secs(120);
-const RECOVERY: Duration = Duration::from_secs(200);
+const FAULT_PERIOD: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(200);
 
 const URLS: [&str; 3] = ["a", "b", "c"];
 
-/// The machine behind one of the configured URLs.
+/// The member behind one of the configured URLs.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Endpoint {
     /// A position in [`World::clusters`].
@@ -40,7 +40,7 @@ pub(super) struct Process {
     pub(super) stopped_at: Option<Duration>,
     /// The status that was last checked.
     pub(super) status: Status,
-    /// How much damage had occurred when it last asked for a listing.
+    /// The checker's `damage` count when this process last requested a listing.
     pub(super) damage_at_listing: u64,
     /// The same, for the last listing whose check has passed.
     pub(super) damage_at_check: u64,
@@ -63,14 +63,14 @@ pub(super) struct World {
     pub(super) rng: Rng,
     pub(super) counts: Counts,
     pub(super) settings: Settings,
-    /// The operator's cluster and its successors, after one that is somebody else's.
+    /// An unrelated ("foreign") cluster, then the operator's cluster and its successors.
     pub(super) clusters: Vec<Cluster>,
     pub(super) endpoints: [Endpoint; 3],
     pub(super) bucket: Bucket,
     pub(super) processes: BTreeMap<u64, Process>,
     /// The key that the operator holds.
     pub(super) key: Option<u32>,
-    /// The error of the clock on the backup's machine.
+    /// The error of the clock on the backup's host.
     pub(super) offset_ms: i64,
     pub(super) checker: Checker,
     events: BTreeMap<(Duration, u64), Event>,
@@ -119,7 +119,7 @@ impl World {
         self.schedule(1000, Event::Write);
         self.run_until_healthy()?;
         self.schedule(5000, Event::Fault);
-        let end = self.now + FAULTS;
+        let end = self.now + FAULT_PERIOD;
         while self.now < end {
             self.step()?;
         }
@@ -141,7 +141,7 @@ impl World {
                     .is_some_and(|it| process.started + it.elapsed > since)
         };
         while !self.processes.values().any(is_healthy) {
-            if self.now > since + RECOVERY {
+            if self.now > since + RECOVERY_TIMEOUT {
                 return Err("the backup did not recover after the faults had ended".into());
             }
             self.keep_running();
@@ -270,7 +270,7 @@ impl World {
         let limit = match action {
             Action::Store(StoreAction::WriteFull { .. }) => self.bucket.delay_ms * 8,
             Action::Store(_) => self.bucket.delay_ms,
-            Action::Survey(_)
+            Action::ProbeEndpoints(_)
             | Action::Announce { .. }
             | Action::Fetch { .. }
             | Action::OpenImage { .. } => *pick(&mut self.rng, &[5, 5, 5, 5, 5, 500]),
@@ -280,7 +280,7 @@ impl World {
 
     fn perform(&mut self, id: u64, action: Action) -> Result<Outcome, String> {
         Ok(match action {
-            Action::Survey(urls) => {
+            Action::ProbeEndpoints(urls) => {
                 let probe = |(cluster, _): (&Cluster, u64)| Probe {
                     cluster_id: cluster.id,
                     client_urls: self.client_urls(cluster),
@@ -288,7 +288,7 @@ impl World {
                 let results = urls
                     .iter()
                     .map(|it| (it.clone(), self.reach(it).map(probe)));
-                Outcome::Surveyed(results.collect())
+                Outcome::EndpointsProbed(results.collect())
             }
             Action::Announce { .. } => Outcome::Announced,
             Action::Fetch { url, after } => {
@@ -374,7 +374,7 @@ impl World {
 fn failure(action: &StoreAction) -> Outcome {
     let error = other("the store failed");
     Outcome::Session(match action {
-        StoreAction::Overview => return Outcome::Overview(Err(error)),
+        StoreAction::ListTimelines => return Outcome::TimelinesListed(Err(error)),
         StoreAction::List { .. } => SessionOutcome::Listed(Err(error)),
         StoreAction::Check(_) => SessionOutcome::Checked(Err(error)),
         StoreAction::WriteLog { .. } => SessionOutcome::LogWritten(Err(error)),

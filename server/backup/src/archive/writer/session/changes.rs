@@ -1,4 +1,5 @@
-//! Fetches the next entries from one member after another, and stores them.
+//! Fetches new log entries and stores them. In each round, the writer tries one member after
+//! another until one supplies the entries that follow the cursor.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,11 +8,12 @@ use super::{Context, End, Session};
 use crate::archive::protocol::LogResponse;
 use crate::archive::writer::Moment;
 use crate::archive::writer::action::{Action, StoreAction};
-use crate::archive::writer::log::{Next, Page};
+use crate::archive::writer::log::{FetchOutcome, Page};
 use crate::archive::writer::report::Task;
 use crate::archive::{Error, Mark, Object, other};
 
-/// While nothing changes, an empty object records that after this many intervals.
+/// After this many intervals without a change, an empty log object records that the cluster was
+/// idle.
 const IDLE_INTERVALS: u32 = 30;
 
 /// How long to wait for a member that is down, if only it may have the next entries.
@@ -29,16 +31,18 @@ pub(super) struct Changes {
     /// When the last round began.
     round_at: Option<Duration>,
     round: Option<Round>,
-    /// A page to write, and the moment before which it lacks no write.
+    /// A page to write. The moment is set if the page has every write that was acknowledged before
+    /// it.
     page: Option<(Page, Option<Moment>)>,
     /// Since when the members that respond have lacked the next entry.
     missing_since: Option<Duration>,
-    /// Since when, and why, the log cannot be continued from the cursor.
-    stranded: Option<(Duration, &'static str)>,
+    /// Since when, and why, the log cannot be continued from the cursor. The cursor must then skip
+    /// to a later state in the archive, such as a new full backup.
+    blocked: Option<(Duration, &'static str)>,
     /// A member's Unix time, if the last round reached a member with a quorum.
     pub(super) member_time_ms: Option<u64>,
-    /// Whether the store refused the last log object.
-    pub(super) is_refused: bool,
+    /// Whether writing the last log object failed.
+    pub(super) last_write_failed: bool,
 }
 
 /// One attempt to get the next entries.
@@ -48,19 +52,20 @@ struct Round {
     urls: VecDeque<String>,
     /// The newest state that was known when it began.
     newest: Mark,
+    /// Whether a member responded that it no longer has the next entry.
     is_missing: bool,
     errors: Vec<String>,
 }
 
 impl Changes {
-    /// Since when the cursor has needed a later state to continue from.
-    pub(super) fn stranded_since(&self) -> Option<Duration> {
-        self.stranded.map(|(since, _)| since)
+    /// Since when the log cannot be continued from the cursor.
+    pub(super) fn blocked_since(&self) -> Option<Duration> {
+        self.blocked.map(|(since, _)| since)
     }
 
     /// Prepares for a cursor that has skipped entries, and returns the reason why it had to.
     pub(super) fn resume(&mut self) -> Option<&'static str> {
-        let (_, cause) = self.stranded.take()?;
+        let (_, cause) = self.blocked.take()?;
         (self.round, self.missing_since, self.fetch_at) = (None, None, Duration::ZERO);
         Some(cause)
     }
@@ -87,8 +92,8 @@ impl Session {
 
     pub(super) fn start_round(&mut self, context: &mut Context<'_>) -> Option<Action> {
         let (newest, now) = (self.cursor.as_ref()?.newest(), context.now.elapsed);
-        let is_last = context.stop_at > self.changes.round_at;
-        if now < self.changes.fetch_at && !is_last && !self.full.awaits_round() {
+        let is_final_round = context.stop_at > self.changes.round_at;
+        if now < self.changes.fetch_at && !is_final_round && !self.full.awaits_round() {
             return None;
         }
         self.changes.round_at = Some(now);
@@ -123,32 +128,32 @@ impl Session {
             }
             // Applied entries are committed, but only a quorum can show that there are no others.
             let next = cursor.interpret(&response, round.newest)?;
-            let has_news = matches!(&next, Next::Page(page) if !page.frames.is_empty());
-            if response.current_at.is_none() && !has_news {
+            let has_entries = matches!(&next, FetchOutcome::Page(page) if !page.frames.is_empty());
+            if response.current_at.is_none() && !has_entries {
                 return Err(other("the member has no quorum"));
             }
             self.changes.member_time_ms = response.current_at;
             Ok(next)
         });
         match next {
-            Ok(Next::Page(page)) => {
+            Ok(FetchOutcome::Page(page)) => {
                 context.endpoints.prefer(&url);
                 self.close_round(context);
-                self.accept(context, started, page);
+                self.accept_page(context, started, page);
             }
-            Ok(Next::Forced) => {
+            Ok(FetchOutcome::ForcedNewCluster) => {
                 self.close_round(context);
-                self.strand(context, FORCED);
+                self.mark_blocked(context, FORCED);
             }
-            Ok(Next::Diverged) => return Err(End::Diverged),
-            Ok(Next::Missing) => round.is_missing = true,
+            Ok(FetchOutcome::Diverged) => return Err(End::Diverged),
+            Ok(FetchOutcome::Missing) => round.is_missing = true,
             Err(error) => round.errors.push(format!("{url}: {error}")),
         }
         Ok(())
     }
 
     fn close_round(&mut self, context: &mut Context<'_>) -> Option<Round> {
-        self.vet_image(context, self.changes.member_time_ms.is_some());
+        self.validate_image(context, self.changes.member_time_ms.is_some());
         self.changes.round.take()
     }
 
@@ -161,7 +166,7 @@ impl Session {
         let error = if round.is_missing {
             let since = *self.changes.missing_since.get_or_insert(now);
             if errors.is_empty() || context.settings.is_once || now >= since + MISSING_TIMEOUT {
-                return self.strand(context, NOT_RETAINED);
+                return self.mark_blocked(context, NOT_RETAINED);
             }
             format!("the next changes may be only on a member that does not respond: {errors}")
         } else if errors.is_empty() {
@@ -172,35 +177,36 @@ impl Session {
         self.fail_changes(context, &error);
     }
 
-    fn strand(&mut self, context: &Context<'_>, cause: &'static str) {
+    fn mark_blocked(&mut self, context: &Context<'_>, cause: &'static str) {
         self.changes
-            .stranded
+            .blocked
             .get_or_insert((context.now.elapsed, cause));
     }
 
-    fn accept(&mut self, context: &mut Context<'_>, started: Moment, page: Page) {
+    fn accept_page(&mut self, context: &mut Context<'_>, started: Moment, page: Page) {
         let cursor = self.cursor.as_mut().expect("a page follows a cursor");
-        (self.changes.missing_since, self.changes.stranded) = (None, None);
+        (self.changes.missing_since, self.changes.blocked) = (None, None);
         let is_current = self.changes.member_time_ms.is_some() && !page.has_more;
-        let current = is_current.then_some(started);
+        let complete_as_of = is_current.then_some(started);
         let idle = Duration::from_millis(page.mark.time_ms.saturating_sub(cursor.mark().time_ms));
         if page.frames.is_empty() && idle < context.settings.interval * IDLE_INTERVALS {
-            return self.complete_changes(context, current);
+            return self.complete_changes(context, complete_as_of);
         }
         // A write that fails may still have reached the store.
-        let fits = cursor.note(page.mark);
-        debug_assert!(fits, "the page was compared with the known states");
-        self.changes.page = Some((page, current));
+        let is_consistent = cursor.record_and_check(page.mark);
+        debug_assert!(is_consistent, "the page was compared with the known states");
+        self.changes.page = Some((page, complete_as_of));
     }
 
     pub(super) fn log_written(&mut self, context: &mut Context<'_>, result: Result<Object, Error>) {
-        let (page, current) = self.changes.page.take().expect("the page of this write");
-        let was_refused = std::mem::replace(&mut self.changes.is_refused, result.is_err());
+        let (page, complete_as_of) = self.changes.page.take().expect("the page of this write");
+        let previous_write_failed =
+            std::mem::replace(&mut self.changes.last_write_failed, result.is_err());
         let object = match result {
             Ok(object) => object,
             Err(error) => return self.fail_changes(context, &error.to_string()),
         };
-        if was_refused {
+        if previous_write_failed {
             self.full.retry_at = Duration::ZERO;
         }
         if page.has_more {
@@ -213,12 +219,12 @@ impl Session {
             .as_mut()
             .expect("a page follows a cursor")
             .advance(page);
-        self.complete_changes(context, current);
+        self.complete_changes(context, complete_as_of);
     }
 
-    fn complete_changes(&mut self, context: &mut Context<'_>, current: Option<Moment>) {
+    fn complete_changes(&mut self, context: &mut Context<'_>, complete_as_of: Option<Moment>) {
         context.report.succeed(Task::Changes);
-        if let Some(moment) = current {
+        if let Some(moment) = complete_as_of {
             self.confirm(context, moment);
         }
     }

@@ -1,4 +1,5 @@
-//! Lists the timeline again and again, to learn what can be restored and what can be deleted.
+//! Periodically lists the timeline, verifies that the latest state can be restored, and deletes the
+//! objects that are older than the retention.
 
 use std::time::Duration;
 
@@ -9,15 +10,16 @@ use super::{Context, End, Session};
 use crate::archive::catalog::Retention;
 use crate::archive::writer::Moment;
 use crate::archive::writer::action::{Action, StoreAction};
-use crate::archive::writer::chain::Finding;
+use crate::archive::writer::chain::ChainStatus;
 use crate::archive::writer::report::Task;
 use crate::archive::{Catalog, Error, Mark, Object};
 
 /// A listing follows the previous one after this many intervals.
 const LIST_INTERVALS: u32 = 5;
 
-/// It also waits this many times as long as the previous one took, to limit the cost.
-const LIST_REST_FACTOR: u32 = 20;
+/// The pause between listings is also at least this many times the duration of the previous one, to
+/// limit the cost.
+const LIST_PAUSE_FACTOR: u32 = 20;
 
 /// How long a step of the clock must last before it expires objects, unless the retention is less.
 const CLOCK_STEP_DELAY: Duration = Duration::from_secs(3600);
@@ -30,12 +32,12 @@ pub(super) struct Checks {
     pub(super) list_at: Duration,
     /// The last listing, and when it began.
     catalog: Option<(Catalog, Duration)>,
-    /// What the listing in progress has to show.
-    claim: Option<Claim>,
-    /// The objects that must be read before that is decided.
+    /// The session's state when the listing in progress began. The listing must confirm it.
+    listing_start: Option<ListingStart>,
+    /// The objects that must be read before the listing can be evaluated.
     unchecked: Option<Vec<Object>>,
     verdict: Verdict,
-    /// The index of the last full backup that has passed.
+    /// The index of the last full backup that has passed the check.
     base_index: Option<u64>,
     /// When the last listing began, even if it failed.
     attempted_at: Option<Duration>,
@@ -47,17 +49,19 @@ pub(super) struct Checks {
 
 /// The state of the session when a listing began.
 #[derive(Clone, Copy, Debug)]
-struct Claim {
+struct ListingStart {
     /// All objects up to this index had been stored.
-    settled: u64,
+    stored_through: u64,
+    /// The session's `confirmed`, which becomes `Status::restorable` if the check passes.
     confirmed: Option<Moment>,
 }
 
+/// Whether the last check found the latest state restorable.
 #[derive(Clone, Copy, Debug, Default)]
 enum Verdict {
     #[default]
     Unknown,
-    /// With the full backup that the latest state builds on.
+    /// Holds the full backup that the latest state builds on.
     Intact(Object),
     Broken,
 }
@@ -79,21 +83,25 @@ impl Checks {
 
     /// Discards the verdict and the check in progress, because the chain has a new start.
     pub(super) fn restart(&mut self) {
-        (self.claim, self.unchecked) = (None, None);
+        (self.listing_start, self.unchecked) = (None, None);
         (self.verdict, self.list_at) = (Verdict::Unknown, Duration::ZERO);
     }
 }
 
 impl Session {
+    /// The next listing or read of the check, if one is due.
     pub(super) fn check(&mut self, context: &Context<'_>) -> Option<Action> {
         let checks = &mut self.checks;
         if let Some(objects) = checks.unchecked.take() {
             return Some(Action::Store(StoreAction::Check(objects)));
         }
-        let is_news = |time: Duration| checks.attempted_at <= Some(time);
-        let is_awaited = context.stop_at.is_some() || context.report.status.restorable.is_none();
-        let is_urgent = self.changes.stranded_since().is_some_and(is_news)
-            || is_awaited
+        let is_after_last_listing = |time: Duration| checks.attempted_at <= Some(time);
+        let needs_result = context.stop_at.is_some() || context.report.status.restorable.is_none();
+        let is_urgent = self
+            .changes
+            .blocked_since()
+            .is_some_and(is_after_last_listing)
+            || needs_result
                 && checks.is_intact()
                 && self.confirmed > context.report.status.restorable
                 && !context.report.is_failing(Task::Check);
@@ -104,8 +112,8 @@ impl Session {
         }
         let index = self.cursor.as_ref().map(|it| it.mark().position.index);
         checks.attempted_at = Some(context.now.elapsed);
-        checks.claim = Some(Claim {
-            settled: index.unwrap_or(0),
+        checks.listing_start = Some(ListingStart {
+            stored_through: index.unwrap_or(0),
             confirmed: self.confirmed,
         });
         Some(Action::Store(StoreAction::List {
@@ -137,32 +145,36 @@ impl Session {
             self.start_at(context, mark);
         }
         if let Some(cursor) = &mut self.cursor
-            && !catalog.objects.iter().all(|it| cursor.note(it.mark))
+            && !catalog
+                .objects
+                .iter()
+                .all(|it| cursor.record_and_check(it.mark))
         {
             return Err(End::Diverged);
         }
         let end = |catalog: &Catalog| catalog.objects.last().map_or(0, Object::index);
-        if let Some(claim) = &mut self.checks.claim {
-            // What two listings in a row have shown is not being written any more.
+        if let Some(listing_start) = &mut self.checks.listing_start {
+            // Objects that two consecutive listings have shown are no longer being written.
             let earlier = self
                 .checks
                 .catalog
                 .as_ref()
                 .map_or(u64::MAX, |(it, _)| end(it));
-            claim.settled = claim.settled.max(earlier.min(end(&catalog)));
-            let rest = (context.now.elapsed - started.elapsed) * LIST_REST_FACTOR;
-            let pause = rest.max(context.settings.interval * LIST_INTERVALS);
+            listing_start.stored_through =
+                listing_start.stored_through.max(earlier.min(end(&catalog)));
+            let cost_pause = (context.now.elapsed - started.elapsed) * LIST_PAUSE_FACTOR;
+            let pause = cost_pause.max(context.settings.interval * LIST_INTERVALS);
             self.checks.list_at = context.now.elapsed + pause.min(PAUSE_MAX);
         }
         // Another process or a periodic full backup may have got further.
         if let Some(index) = self.cursor.as_ref().map(|it| it.mark().position.index)
-            && self.changes.stranded_since().is_some()
+            && self.changes.blocked_since().is_some()
             && let Some(span) = catalog.spans().iter().find(|it| it.last.index() > index)
         {
             self.skip_to(context, span.last.mark, span.first.index() > index);
         }
         self.checks.catalog = Some((catalog, started.elapsed));
-        self.judge(context);
+        self.evaluate_listing(context);
         Ok(())
     }
 
@@ -176,15 +188,17 @@ impl Session {
                 for (object, defect) in objects {
                     self.chain.record_checked(&object, defect);
                 }
-                self.judge(context);
+                self.evaluate_listing(context);
             }
             Err(error) => self.fail_check(context, &error),
         }
     }
 
-    fn judge(&mut self, context: &mut Context<'_>) {
+    /// Sets the verdict from the last listing, unless objects must be read first.
+    fn evaluate_listing(&mut self, context: &mut Context<'_>) {
         let checks = &mut self.checks;
-        let (Some(claim), Some((catalog, _))) = (checks.claim, &checks.catalog) else {
+        let (Some(listing_start), Some((catalog, _))) = (checks.listing_start, &checks.catalog)
+        else {
             return;
         };
         if self.cursor.is_none() || context.settings.is_once && self.full.is_required() {
@@ -192,28 +206,28 @@ impl Session {
             context.report.succeed(Task::Check);
             return;
         }
-        match self.chain.examine(catalog, claim.settled) {
-            Finding::Unchecked(objects) => checks.unchecked = Some(objects),
-            Finding::Unclear => {
+        match self.chain.examine(catalog, listing_start.stored_through) {
+            ChainStatus::Unchecked(objects) => checks.unchecked = Some(objects),
+            ChainStatus::Inconclusive => {
                 checks.verdict = Verdict::Unknown;
                 checks.list_at = context.now.elapsed + context.settings.pause(1, PAUSE_MAX);
             }
-            Finding::Broken(cause) => {
+            ChainStatus::Broken(cause) => {
                 checks.verdict = Verdict::Broken;
-                context.report.withdraw();
+                context.report.clear_restorable();
                 let error = format!("the latest state needs a new full backup, because {cause}");
                 context.report.fail(context.now, Task::Check, error);
             }
-            Finding::Intact { base, end } => {
+            ChainStatus::Intact { base, end } => {
                 (checks.verdict, checks.base_index) = (Verdict::Intact(base), Some(base.index()));
                 self.chain.forget_before(&base);
                 self.full.schedule(context, &base.mark);
                 context.report.succeed(Task::Check);
                 let status = &mut context.report.status;
-                (status.restorable, status.stored) = (claim.confirmed, self.confirmed);
+                (status.restorable, status.stored) = (listing_start.confirmed, self.confirmed);
                 (status.last_full, status.latest) = (Some(base.mark), Some(end.mark));
                 if !self.wants_full(context) {
-                    // The reason for one that has failed is gone.
+                    // No full backup is needed any more, so clear any failure to take one.
                     context.report.succeed(Task::Full);
                 }
             }
@@ -227,26 +241,30 @@ impl Session {
             context.now.elapsed + context.settings.pause(failures, RETRY_PAUSE_MAX);
     }
 
-    /// Depends on no write, so that it can free a full store.
+    /// The next deletion of expired objects, if one is due. It does not wait for a successful
+    /// write, so that it can free space in a full store.
     pub(super) fn prune(&mut self, context: &Context<'_>) -> Option<Action> {
         let (now, checks) = (context.now, &mut self.checks);
-        let period = context.settings.retention;
-        let own_ms = checks.clock.read(now, CLOCK_STEP_DELAY.min(period));
+        let retention_period = context.settings.retention;
+        let own_ms = checks
+            .clock
+            .read(now, CLOCK_STEP_DELAY.min(retention_period));
         let keep = match checks.verdict {
             Verdict::Unknown => return None,
             Verdict::Intact(base) => Some(base),
             Verdict::Broken => None,
         };
-        if period.is_zero() || context.stop_at.is_some() || now.elapsed < checks.prune_at {
+        if retention_period.is_zero() || context.stop_at.is_some() || now.elapsed < checks.prune_at
+        {
             return None;
         }
         let (catalog, _) = checks.catalog.as_ref()?;
         let newest = catalog.fulls().next_back()?.mark;
         let member_ms = self.changes.member_time_ms.unwrap_or(newest.time_ms);
-        let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
+        let retention_ms = u64::try_from(retention_period.as_millis()).unwrap_or(u64::MAX);
         let retention = Retention {
             // One wrong clock must not be enough to delete the backup.
-            since_ms: own_ms.min(member_ms).saturating_sub(period_ms),
+            since_ms: own_ms.min(member_ms).saturating_sub(retention_ms),
             now_ms: now.unix_ms.max(member_ms),
             keep,
         };
@@ -255,7 +273,7 @@ impl Session {
             Some(newest),
         ];
         // A store that refuses writes may be filled with temporary files.
-        let may_be_full = self.changes.is_refused || context.report.is_failing(Task::Full);
+        let may_be_full = self.changes.last_write_failed || context.report.is_failing(Task::Full);
         let is_done = checks.pruned.is_some_and(|(done, at)| {
             let is_same = done[1] == bounds[1] && (done[0] == bounds[0] || bounds[0].is_none());
             is_same && !(may_be_full && now.elapsed >= at + PAUSE_MAX)
@@ -291,8 +309,8 @@ impl Session {
     }
 }
 
-/// The state from which a new process continues. A full backup after a hole in the log is the last
-/// resort, because the members may still fill the hole.
+/// The state from which a new process continues. A full backup after a gap in the log is the last
+/// resort, because the members may still have the missing entries.
 fn resume_at(catalog: &Catalog) -> Option<Mark> {
     let first = catalog
         .fulls()

@@ -1,8 +1,9 @@
 //! Takes full backups: the first one, periodic ones, and those that repair the archive.
 //!
-//! An image must belong to the timeline's history, although the members' disks may be replaced at
-//! any time. So it is requested while the cursor rests, and is stored only after a further round
-//! has found the cursor's state in the cluster's log.
+//! The image (the body of a full backup) must belong to the timeline's history, although the
+//! members' disks may be replaced at any time. So the writer requests it between two rounds of
+//! fetching entries, while the cursor does not move. It stores the image only after the next round
+//! has found the cursor's entry in the cluster's log.
 
 use std::mem;
 use std::time::Duration;
@@ -20,32 +21,34 @@ use crate::archive::{Error, Mark, Object, other};
 /// The longest pause after a request that no member accepted.
 const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// The longest pause after a download that was in vain.
+/// The longest pause after a download that did not lead to a usable full backup.
 const DOWNLOAD_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Full {
     stage: Stage,
-    /// Whether one must be taken, whatever the archive holds.
+    /// Whether a full backup must be taken, whatever the archive holds.
     is_required: bool,
-    /// When the next periodic one is due.
+    /// When the next periodic full backup is due.
     pub(super) due_at: Duration,
     pub(super) retry_at: Duration,
-    /// When this process requested the last one that it has stored.
+    /// When this process requested the last full backup that it has stored.
     taken_at: Option<Duration>,
-    /// How many were stored since the archive last passed its check.
+    /// How many full backups were stored since the archive last passed its check.
     unverified: u32,
 }
 
+/// The progress of one full backup. Each `Moment` is the time of the request.
 #[derive(Debug, Default)]
 enum Stage {
     #[default]
     Idle,
-    /// With the member, and the newest state that was known before the request.
+    /// Holds the member's URL, and the newest state that was known before the request.
     Requested(String, Option<Mark>),
-    /// The following stages have the moment of the request.
+    /// The member has responded, and the image waits for the next round.
     Opened(Image, Moment),
-    Vetted(Image, Moment),
+    /// The image is known to belong to the timeline.
+    Validated(Image, Moment),
     Writing(Moment),
 }
 
@@ -65,7 +68,7 @@ impl Full {
         matches!(self.stage, Stage::Opened(..))
     }
 
-    /// Schedules the next one after `base` has passed the check.
+    /// Schedules the next periodic full backup, after `base` has passed the check.
     pub(super) fn schedule(&mut self, context: &Context<'_>, base: &Mark) {
         let now = context.now;
         // Its date comes from a member, whose clock may be wrong.
@@ -81,12 +84,12 @@ impl Full {
 impl Session {
     pub(super) fn wants_full(&self, context: &Context<'_>) -> bool {
         let is_due = context.now.elapsed >= self.full.due_at && context.stop_at.is_none();
-        let stranded_since = self.changes.stranded_since();
+        let blocked_since = self.changes.blocked_since();
         self.full.is_required
             || is_due && self.checks.is_intact()
             || self.checks.is_broken()
             || self.cursor.is_none()
-            || stranded_since.is_some_and(|since| self.checks.has_listed_since(since))
+            || blocked_since.is_some_and(|since| self.checks.has_listed_since(since))
     }
 
     pub(super) fn open_image(&mut self, context: &mut Context<'_>) -> Option<Action> {
@@ -128,26 +131,31 @@ impl Session {
             }
         };
         let Some(cursor) = &mut self.cursor else {
-            self.full.stage = Stage::Vetted(image, started);
+            self.full.stage = Stage::Validated(image, started);
             return Ok(());
         };
-        if newest.is_some_and(|it| !can_follow(&it, &image.mark)) || !cursor.note(image.mark) {
+        if newest.is_some_and(|it| !can_follow(&it, &image.mark))
+            || !cursor.record_and_check(image.mark)
+        {
             return Err(End::Diverged);
         }
         self.full.stage = Stage::Opened(image, started);
         Ok(())
     }
 
-    /// Call it at the end of a round that found no contradiction.
-    pub(super) fn vet_image(&mut self, context: &mut Context<'_>, had_quorum: bool) {
+    /// Accepts an opened image if the round reached a member with a quorum. Call it at the end of a
+    /// round that found no contradiction with the archive.
+    pub(super) fn validate_image(&mut self, context: &mut Context<'_>, had_quorum: bool) {
         match mem::take(&mut self.full.stage) {
-            Stage::Opened(image, at) if had_quorum => self.full.stage = Stage::Vetted(image, at),
+            Stage::Opened(image, at) if had_quorum => self.full.stage = Stage::Validated(image, at),
             Stage::Opened(..) => {
                 let error = other("no member with a quorum responds");
                 self.fail_full(context, &error, REQUEST_PAUSE_MAX);
             }
-            stage
-            @ (Stage::Idle | Stage::Requested(..) | Stage::Vetted(..) | Stage::Writing(_)) => {
+            stage @ (Stage::Idle
+            | Stage::Requested(..)
+            | Stage::Validated(..)
+            | Stage::Writing(_)) => {
                 self.full.stage = stage;
             }
         }
@@ -155,7 +163,7 @@ impl Session {
 
     pub(super) fn write_full(&mut self) -> Option<Action> {
         let stage = mem::take(&mut self.full.stage);
-        let Stage::Vetted(image, requested) = stage else {
+        let Stage::Validated(image, requested) = stage else {
             self.full.stage = stage;
             return None;
         };
@@ -190,7 +198,7 @@ impl Session {
 
         match self.cursor.as_ref().map(|it| it.mark().position.index) {
             None => self.start_at(context, object.mark),
-            Some(index) if index < object.index() && self.changes.stranded_since().is_some() => {
+            Some(index) if index < object.index() && self.changes.blocked_since().is_some() => {
                 self.skip_to(context, object.mark, true);
             }
             Some(_) => return,
@@ -201,8 +209,8 @@ impl Session {
     fn fail_full(&mut self, context: &mut Context<'_>, error: &Error, pause_max: Duration) {
         let failures = context.report.fail(context.now, Task::Full, error);
         self.full.retry_at = context.now.elapsed + context.settings.pause(failures, pause_max);
-        if self.cursor.is_none() || self.changes.stranded_since().is_some() {
-            // The changes wait for it.
+        if self.cursor.is_none() || self.changes.blocked_since().is_some() {
+            // No changes can be stored without this full backup, so count that as a failure too.
             context.report.status.failures += 1;
         }
     }

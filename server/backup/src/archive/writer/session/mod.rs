@@ -1,4 +1,8 @@
-//! Writes one timeline. Each lane's rules are in their own file, and share this state.
+//! A session writes one timeline. Its submodules share the state in [`Session`]:
+//!
+//! - `changes` fetches and stores log entries.
+//! - `full` takes full backups.
+//! - `checks` lists and verifies the archive, and deletes expired objects.
 
 mod changes;
 mod checks;
@@ -31,10 +35,10 @@ pub(super) struct Context<'a> {
     pub(super) report: &'a mut Report,
 }
 
-/// Why a session cannot go on.
+/// Why a session ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum End {
-    /// The cluster's history is not that of the timeline.
+    /// The cluster's log contradicts the timeline.
     Diverged,
     /// The timeline is encrypted, and this process has no key.
     Encrypted,
@@ -43,7 +47,7 @@ pub(super) enum End {
 #[derive(Debug)]
 pub(super) struct Session {
     timeline: Timeline,
-    /// `None` until the first listing, and while the timeline is empty.
+    /// The last archived entry. `None` until the first listing, and while the timeline is empty.
     cursor: Option<Cursor>,
     /// Every write that was acknowledged before this moment is in the cursor's state.
     confirmed: Option<Moment>,
@@ -96,7 +100,7 @@ impl Session {
         }
     }
 
-    /// `started` is when the action was handed out.
+    /// Handles the outcome of an action that was issued at `started`.
     pub(super) fn handle(
         &mut self,
         context: &mut Context<'_>,
@@ -121,7 +125,8 @@ impl Session {
         self.cursor = Some(Cursor::new(mark));
     }
 
-    /// Continues from a later state in the archive, since the log cannot lead there.
+    /// Moves the cursor to a later state in the archive, because no member can supply the entries
+    /// up to it.
     fn skip_to(&mut self, context: &mut Context<'_>, mark: Mark, leaves_gap: bool) {
         let (Some(cursor), Some(cause)) = (&mut self.cursor, self.changes.resume()) else {
             return;

@@ -1,4 +1,4 @@
-//! The time by which old objects are deleted.
+//! The clock that decides when old objects expire. It ignores brief jumps of the wall clock.
 
 use std::time::Duration;
 
@@ -7,12 +7,14 @@ use crate::archive::writer::Moment;
 /// Smaller steps are drift, or an ordinary correction.
 const STEP_MIN: Duration = Duration::from_secs(1);
 
-/// Follows the wall clock, but takes a step forward only once it has lasted. The writer and the
-/// members may share a clock, and a deletion cannot be undone when that clock steps back.
+/// Follows the wall clock, but accepts a step forward only after it has lasted for a while. The
+/// writer and the members may share a wrong clock, and a deletion cannot be undone when that clock
+/// is corrected.
 #[derive(Debug, Default)]
 pub(super) struct RetentionClock {
+    /// The last accepted reading.
     trusted: Option<Moment>,
-    /// When the wall clock was first seen ahead of that.
+    /// When the wall clock was first seen ahead of the time that `trusted` predicts.
     stepped_at: Option<Duration>,
 }
 
