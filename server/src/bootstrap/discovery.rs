@@ -22,10 +22,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The initial backoff after a failed request. It doubles with each failure.
-const PAUSE: Duration = Duration::from_millis(500);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(500);
 
 /// The maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// Redirects followed per request, as in etcd's client.
 const REDIRECTS_MAX: usize = 10;
@@ -37,7 +37,7 @@ const KEY_EXISTS: u64 = 105;
 /// A client for one discovery token URL.
 #[derive(Debug)]
 pub(super) struct Discovery {
-    caller: ApiClient,
+    client: ApiClient,
     url: String,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct Candidate {
 
 /// The contents of a token's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Register {
+struct Registrations {
     /// The cluster size.
     size: usize,
     /// The registrations, oldest first.
@@ -124,33 +124,33 @@ pub enum DiscoveryError {
 impl Discovery {
     pub(super) fn new(url: &str) -> Result<Self, DiscoveryError> {
         // An http service may redirect to https, but must also work on a system without CAs.
-        let caller =
+        let client =
             ApiClient::new(true, None).or_else(|_| ApiClient::new(url.starts_with("https:"), None));
-        let caller = caller.map_err(DiscoveryError::Tls)?;
+        let client = client.map_err(DiscoveryError::Tls)?;
         let url = url.trim_end_matches('/').to_owned();
-        Ok(Self { caller, url })
+        Ok(Self { client, url })
     }
 
     /// Fails if the cluster is already full.
-    pub(super) async fn has_place(&self) -> Result<(), DiscoveryError> {
-        let register = self.read().await?;
-        if register.initial_members().len() < register.size {
+    pub(super) async fn check_not_full(&self) -> Result<(), DiscoveryError> {
+        let registrations = self.read().await?;
+        if registrations.initial_members().len() < registrations.size {
             return Ok(());
         }
-        Err(self.full(&register))
+        Err(self.full_error(&registrations))
     }
 
     /// The peer URLs of the initial members registered so far.
     pub(super) async fn peer_urls(&self) -> Result<Vec<String>, DiscoveryError> {
-        let register = self.read().await?;
-        let initial_members = register.initial_members().into_iter();
+        let registrations = self.read().await?;
+        let initial_members = registrations.initial_members().into_iter();
         let urls = initial_members.flat_map(|entry| entry.members.values().flatten());
         Ok(urls.cloned().collect())
     }
 
     /// Reads the cluster size and the registrations, retrying until the service responds.
-    async fn read(&self) -> Result<Register, DiscoveryError> {
-        let size = self.ask(Method::GET, "/_config/size", "").await?;
+    async fn read(&self) -> Result<Registrations, DiscoveryError> {
+        let size = self.request(Method::GET, "/_config/size", "").await?;
         if size.error() == Some(KEY_NOT_FOUND) {
             return Err(DiscoveryError::NoSize(self.url.clone()));
         }
@@ -160,15 +160,15 @@ impl Discovery {
             url: self.url.clone(),
             found: found.to_owned(),
         })?;
-        let listing = self.ask(Method::GET, "", "").await?;
-        let none = Vec::new();
-        let nodes = self.node(&listing)?["nodes"].as_array().unwrap_or(&none);
+        let listing = self.request(Method::GET, "", "").await?;
+        let empty = Vec::new();
+        let nodes = self.node(&listing)?["nodes"].as_array().unwrap_or(&empty);
         let mut entries: Vec<_> = nodes
             .iter()
             .map(|node| self.entry(node))
             .collect::<Result<_, _>>()?;
         entries.sort_by_key(|entry| entry.created);
-        Ok(Register {
+        Ok(Registrations {
             size,
             entries,
             index: listing.index,
@@ -180,12 +180,12 @@ impl Discovery {
         &self,
         candidate: &Candidate,
     ) -> Result<BTreeMap<String, Vec<String>>, DiscoveryError> {
-        let mut register = self.read().await?;
-        self.check(&register, candidate)?;
-        let known = register.members_of(&candidate.id);
+        let mut registrations = self.read().await?;
+        self.check(&registrations, candidate)?;
+        let known = registrations.members_of(&candidate.id);
         if known != Some(&candidate.members()) {
             if let Some(known) = known {
-                if let Some(what) = register.taken_by_any(candidate) {
+                if let Some(what) = registrations.conflict_with_any(candidate) {
                     let url = self.url.clone();
                     return Err(DiscoveryError::Duplicate { url, what });
                 }
@@ -197,60 +197,64 @@ impl Discovery {
                 );
             }
             self.write(candidate, known.is_some()).await?;
-            register = self.read().await?;
+            registrations = self.read().await?;
         }
         let mut missing = usize::MAX;
         loop {
-            if let Err(error) = self.check(&register, candidate) {
+            if let Err(error) = self.check(&registrations, candidate) {
                 // Another member registered first. Withdraw, so that this entry blocks no others.
                 let _ = self
-                    .ask(Method::DELETE, &format!("/{}", candidate.id), "")
+                    .request(Method::DELETE, &format!("/{}", candidate.id), "")
                     .await;
                 return Err(error);
             }
-            let initial_members = register.initial_members();
-            if initial_members.len() == register.size {
+            let initial_members = registrations.initial_members();
+            if initial_members.len() == registrations.size {
                 return Ok(initial_members
                     .into_iter()
                     .flat_map(|entry| entry.members.clone())
                     .collect());
             }
-            let now = register.size - initial_members.len();
-            if now != missing {
-                missing = now;
+            let still_missing = registrations.size - initial_members.len();
+            if still_missing != missing {
+                missing = still_missing;
                 info!(
                     url = self.url,
                     missing, "waiting for other members to register"
                 );
             }
-            self.wait_for_change(register.index).await;
-            register = self.read().await?;
+            self.wait_for_change(registrations.index).await;
+            registrations = self.read().await?;
         }
     }
 
     /// Fails unless `candidate` is, or can still become, an initial member.
-    fn check(&self, register: &Register, candidate: &Candidate) -> Result<(), DiscoveryError> {
-        if let Some(what) = register.taken(candidate) {
+    fn check(
+        &self,
+        registrations: &Registrations,
+        candidate: &Candidate,
+    ) -> Result<(), DiscoveryError> {
+        if let Some(what) = registrations.conflict_with_earlier(candidate) {
             let url = self.url.clone();
             return Err(DiscoveryError::Duplicate { url, what });
         }
-        let initial_members = register.initial_members();
+        let initial_members = registrations.initial_members();
         let is_initial_member = initial_members.iter().any(|entry| entry.id == candidate.id);
-        if !is_initial_member && initial_members.len() == register.size {
-            return Err(self.full(register));
+        if !is_initial_member && initial_members.len() == registrations.size {
+            return Err(self.full_error(registrations));
         }
         Ok(())
     }
 
-    fn full(&self, register: &Register) -> DiscoveryError {
+    fn full_error(&self, registrations: &Registrations) -> DiscoveryError {
         DiscoveryError::Full {
             url: self.url.clone(),
-            size: register.size,
+            size: registrations.size,
         }
     }
 
     /// Creates the registration, or updates it in place, which keeps its position.
-    async fn write(&self, candidate: &Candidate, is_known: bool) -> Result<(), DiscoveryError> {
+    async fn write(&self, candidate: &Candidate, is_update: bool) -> Result<(), DiscoveryError> {
         let Candidate {
             id,
             name,
@@ -263,10 +267,10 @@ impl Discovery {
         let form = form_urlencoded::Serializer::new(String::new())
             .append_pair("value", &members.join(","))
             .finish();
-        let path = format!("/{id}?prevExist={is_known}");
-        let written = self.ask(Method::PUT, &path, &form).await?;
+        let path = format!("/{id}?prevExist={is_update}");
+        let written = self.request(Method::PUT, &path, &form).await?;
         // The key exists if an earlier attempt succeeded but its response was lost.
-        if !is_known && written.error() == Some(KEY_EXISTS) {
+        if !is_update && written.error() == Some(KEY_EXISTS) {
             return Ok(());
         }
         self.node(&written).map(drop)
@@ -279,32 +283,37 @@ impl Discovery {
             self.url,
             index + 1
         );
-        let response = self.follow(Method::GET, &wait, "", WATCH_TIMEOUT);
+        let response = self.request_with_redirects(Method::GET, &wait, "", WATCH_TIMEOUT);
         if !matches!(response.await, Ok(answer) if answer.status == StatusCode::OK) {
-            sleep(PAUSE).await;
+            sleep(BACKOFF_INITIAL).await;
         }
     }
 
     /// Sends a request, retrying with backoff on network errors and 5xx responses.
-    async fn ask(&self, method: Method, path: &str, form: &str) -> Result<Answer, DiscoveryError> {
+    async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        form: &str,
+    ) -> Result<Answer, DiscoveryError> {
         let url = format!("{}{path}", self.url);
-        let mut pause = PAUSE;
+        let mut backoff = BACKOFF_INITIAL;
         loop {
-            let response = self.follow(method.clone(), &url, form, TIMEOUT);
+            let response = self.request_with_redirects(method.clone(), &url, form, TIMEOUT);
             let reason = match response.await {
                 Ok(answer) if !answer.status.is_server_error() => return Ok(answer),
                 Ok(answer) => answer.status.to_string(),
                 Err(error) => error,
             };
             warn!(url, reason, "discovery request failed; retrying");
-            sleep(pause).await;
-            pause = PAUSE_MAX.min(2 * pause);
+            sleep(backoff).await;
+            backoff = BACKOFF_MAX.min(2 * backoff);
         }
     }
 
     /// Sends a request and follows redirects. Like etcd's client, it repeats the method and body
     /// whatever the status.
-    async fn follow(
+    async fn request_with_redirects(
         &self,
         method: Method,
         url: &str,
@@ -313,7 +322,7 @@ impl Discovery {
     ) -> Result<Answer, String> {
         let mut url = url.to_owned();
         for _ in 0..=REDIRECTS_MAX {
-            let answer = self.caller.ask(method.clone(), &url, form, timeout).await?;
+            let answer = self.client.ask(method.clone(), &url, form, timeout).await?;
             let Some(location) = &answer.location else {
                 return Ok(answer);
             };
@@ -334,7 +343,7 @@ impl Discovery {
             return Ok(&answer.body["node"]);
         }
         let message = answer.body["message"].as_str();
-        Err(self.foreign(format!(
+        Err(self.not_a_token_error(format!(
             "the server returned {}{}",
             answer.status,
             message.map_or_else(String::new, |message| format!(", {message:?}"))
@@ -344,9 +353,9 @@ impl Discovery {
     fn entry(&self, node: &Value) -> Result<Entry, DiscoveryError> {
         let (key, value) = (node["key"].as_str(), node["value"].as_str());
         let (Some(key), Some(value)) = (key, value) else {
-            return Err(
-                self.foreign("it contains an entry that is not a member registration".to_owned())
-            );
+            return Err(self.not_a_token_error(
+                "it contains an entry that is not a member registration".to_owned(),
+            ));
         };
         let members = parse_members(value)
             .ok()
@@ -354,12 +363,13 @@ impl Discovery {
         Ok(Entry {
             id: key.rsplit('/').next().unwrap_or_default().to_owned(),
             created: node["createdIndex"].as_u64().unwrap_or(0),
-            members: members
-                .ok_or_else(|| self.foreign(format!("{key} is {value:?}; expected NAME=URL")))?,
+            members: members.ok_or_else(|| {
+                self.not_a_token_error(format!("{key} is {value:?}; expected NAME=URL"))
+            })?,
         })
     }
 
-    fn foreign(&self, what: String) -> DiscoveryError {
+    fn not_a_token_error(&self, what: String) -> DiscoveryError {
         let url = self.url.clone();
         DiscoveryError::Foreign { url, what }
     }
@@ -386,7 +396,7 @@ impl Answer {
     }
 }
 
-impl Register {
+impl Registrations {
     /// The name and peer URLs registered under `id`.
     fn members_of(&self, id: &str) -> Option<&BTreeMap<String, Vec<String>>> {
         let mut entries = self.entries.iter();
@@ -400,7 +410,9 @@ impl Register {
         let mut initial_members: Vec<&Entry> = Vec::new();
         for entry in &self.entries {
             if initial_members.len() < self.size
-                && initial_members.iter().all(|one| one.clash(entry).is_none())
+                && initial_members
+                    .iter()
+                    .all(|one| one.conflict(entry).is_none())
             {
                 initial_members.push(entry);
             }
@@ -409,23 +421,23 @@ impl Register {
     }
 
     /// A name or URL that `candidate` shares with an earlier registration.
-    fn taken(&self, candidate: &Candidate) -> Option<String> {
+    fn conflict_with_earlier(&self, candidate: &Candidate) -> Option<String> {
         let own = candidate.entry();
         let mut before = self.entries.iter().take_while(|entry| entry.id != own.id);
-        before.find_map(|entry| entry.clash(&own))
+        before.find_map(|entry| entry.conflict(&own))
     }
 
     /// A name or URL that `candidate` shares with any other registration.
-    fn taken_by_any(&self, candidate: &Candidate) -> Option<String> {
+    fn conflict_with_any(&self, candidate: &Candidate) -> Option<String> {
         let own = candidate.entry();
         let mut others = self.entries.iter().filter(|entry| entry.id != own.id);
-        others.find_map(|entry| entry.clash(&own))
+        others.find_map(|entry| entry.conflict(&own))
     }
 }
 
 impl Entry {
     /// A name or URL that both registrations have.
-    fn clash(&self, other: &Self) -> Option<String> {
+    fn conflict(&self, other: &Self) -> Option<String> {
         let same_name = other
             .members
             .keys()

@@ -50,7 +50,7 @@ pub async fn initial_members(
 ) -> Result<Cluster, BootstrapError> {
     match &cluster.way {
         BootstrapMethod::Listed => Ok(cluster.clone()),
-        BootstrapMethod::Discovery { url, .. } => by_service(url, cluster, member).await,
+        BootstrapMethod::Discovery { url, .. } => discover_members(url, cluster, member).await,
         BootstrapMethod::Dns { domain, name } => {
             Ok(srv::initial_members(cluster, domain, name).await?)
         }
@@ -87,14 +87,15 @@ pub async fn check_token(cluster: &Cluster) -> Result<(), BootstrapError> {
     if let BootstrapMethod::Discovery { url, .. } = &cluster.way {
         let discovery = Discovery::new(url)?;
         // An unresponsive service is not an error here, because the proxy keeps retrying later.
-        if let Ok(asked) = timeout(TOKEN_TIMEOUT, discovery.peer_urls()).await {
-            asked?;
+        if let Ok(result) = timeout(TOKEN_TIMEOUT, discovery.peer_urls()).await {
+            result?;
         }
     }
     Ok(())
 }
 
-async fn by_service(
+/// Registers this member with the discovery service, and waits for the other initial members.
+async fn discover_members(
     url: &str,
     cluster: &Cluster,
     member: &quorate_runtime::Options,
@@ -106,7 +107,7 @@ async fn by_service(
     );
     if !quorate_runtime::is_formatted(&member.data_dir) {
         // Check first, so that a member that finds the cluster full creates no data directory.
-        discovery.has_place().await?;
+        discovery.check_not_full().await?;
     }
     let candidate = Candidate {
         id: disk_id(member).await?,

@@ -16,19 +16,19 @@ use crate::config::{Cluster, UsageError};
 use crate::net::dns::{Dns, DnsError, Target};
 
 /// How long the records must stay unchanged before they are used.
-const STEADY: Duration = Duration::from_secs(2);
+const STABLE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The initial backoff while the records are missing. It doubles with each attempt.
-const PAUSE: Duration = Duration::from_millis(500);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(500);
 
 /// The maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// The members listed in DNS.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Found {
+struct DnsMembers {
     /// `host:port` of each member.
-    places: BTreeSet<String>,
+    host_ports: BTreeSet<String>,
     /// This member's `host:port`.
     own: String,
 }
@@ -37,9 +37,9 @@ struct Found {
 #[derive(Debug)]
 enum SrvError {
     /// A temporary failure, which is retried.
-    Passing(String),
+    Temporary(String),
     /// A configuration error.
-    Lasting(UsageError),
+    Permanent(UsageError),
 }
 
 /// Waits until the SRV records of `domain` list the initial members.
@@ -52,77 +52,82 @@ pub(super) async fn initial_members(
     domain: &str,
     name: &str,
 ) -> Result<Cluster, UsageError> {
-    let (mut before, mut pause) = (None, PAUSE);
+    let (mut previous, mut backoff) = (None, BACKOFF_INITIAL);
     loop {
         // Reread the resolver configuration each time, because it may change too.
         let found = match Dns::of_system() {
-            Ok(dns) => look(&dns, cluster, domain, name).await,
-            Err(reason) => Err(SrvError::Passing(reason)),
+            Ok(dns) => look_up_members(&dns, cluster, domain, name).await,
+            Err(reason) => Err(SrvError::Temporary(reason)),
         };
         match found {
-            Ok(found) if before.as_ref() == Some(&found) => {
+            Ok(found) if previous.as_ref() == Some(&found) => {
                 return cluster_of(cluster, domain, found);
             }
             Ok(found) => {
-                info!(domain, members = ?found.places, "found the initial members in DNS");
-                before = Some(found);
-                sleep(STEADY).await;
+                info!(domain, members = ?found.host_ports, "found the initial members in DNS");
+                previous = Some(found);
+                sleep(STABLE_PERIOD).await;
             }
-            Err(SrvError::Lasting(error)) => return Err(error),
-            Err(SrvError::Passing(reason)) => {
+            Err(SrvError::Permanent(error)) => return Err(error),
+            Err(SrvError::Temporary(reason)) => {
                 warn!(
                     reason,
                     "cannot find the initial members in DNS yet; retrying"
                 );
-                before = None;
-                sleep(pause).await;
-                pause = PAUSE_MAX.min(2 * pause);
+                previous = None;
+                sleep(backoff).await;
+                backoff = BACKOFF_MAX.min(2 * backoff);
             }
         }
     }
 }
 
-fn cluster_of(cluster: &Cluster, domain: &str, found: Found) -> Result<Cluster, UsageError> {
+fn cluster_of(cluster: &Cluster, domain: &str, found: DnsMembers) -> Result<Cluster, UsageError> {
     let scheme = cluster.scheme();
     let member = |address: String| (address.clone(), vec![format!("{scheme}://{address}")]);
-    let members = found.places.into_iter().map(member).collect();
+    let members = found.host_ports.into_iter().map(member).collect();
     cluster.founded_by(members, found.own, format!("--discovery-srv {domain}"))
 }
 
-async fn look(dns: &Dns, cluster: &Cluster, domain: &str, name: &str) -> Result<Found, SrvError> {
+async fn look_up_members(
+    dns: &Dns,
+    cluster: &Cluster,
+    domain: &str,
+    name: &str,
+) -> Result<DnsMembers, SrvError> {
     let scheme = cluster.scheme();
     let targets = match targets(dns, scheme, domain, name).await {
         Ok(targets) => targets,
         Err(error) => {
             let other = if scheme == "http" { "https" } else { "http" };
             return Err(match targets(dns, other, domain, name).await {
-                Ok(_) => SrvError::Lasting(UsageError::new(format!(
+                Ok(_) => SrvError::Permanent(UsageError::new(format!(
                     "--discovery-srv: {domain} lists {other} members, but --listen-peer-urls is \
                      {scheme}; all members must use the same scheme"
                 ))),
-                Err(_) => SrvError::Passing(error.to_string()),
+                Err(_) => SrvError::Temporary(error.to_string()),
             });
         }
     };
-    let places: BTreeSet<_> = targets.iter().map(Target::place).collect();
-    let own = own_address(&cluster.peer_urls, &places).await?;
-    Ok(Found { places, own })
+    let host_ports: BTreeSet<_> = targets.iter().map(Target::place).collect();
+    let own = own_address(&cluster.peer_urls, &host_ports).await?;
+    Ok(DnsMembers { host_ports, own })
 }
 
 /// The peer URLs in the SRV records of `domain`: `https` if there are any, otherwise `http`.
 pub(super) async fn peer_urls(domain: &str, name: &str) -> Result<Vec<String>, String> {
     let dns = Dns::of_system()?;
-    let mut wrong = String::new();
+    let mut last_error = String::new();
     for scheme in ["https", "http"] {
         match targets(&dns, scheme, domain, name).await {
             Ok(targets) => {
                 let url = |target: &Target| format!("{scheme}://{}", target.place());
                 return Ok(targets.iter().map(url).collect());
             }
-            Err(error) => wrong = error.to_string(),
+            Err(error) => last_error = error.to_string(),
         }
     }
-    Err(wrong)
+    Err(last_error)
 }
 
 /// The SRV targets for `scheme`. quorate's service name takes precedence over etcd's.
@@ -144,38 +149,38 @@ async fn targets(
     }
 }
 
-/// Finds the entry of `places` that matches one of `urls`, by host name or else by address.
-async fn own_address(urls: &[String], places: &BTreeSet<String>) -> Result<String, SrvError> {
+/// Finds the entry of `host_ports` that matches one of `urls`, by host name or else by address.
+async fn own_address(urls: &[String], host_ports: &BTreeSet<String>) -> Result<String, SrvError> {
     let advertised: Vec<_> = urls
         .iter()
         .filter_map(|url| url.split_once("://"))
         .collect();
-    let is_advertised = |place: &&String| {
+    let is_advertised = |host_port: &&String| {
         advertised
             .iter()
-            .any(|(_, host)| host.eq_ignore_ascii_case(place))
+            .any(|(_, host)| host.eq_ignore_ascii_case(host_port))
     };
-    if let Some(own) = places.iter().find(is_advertised) {
+    if let Some(own) = host_ports.iter().find(is_advertised) {
         return Ok(own.clone());
     }
     let mut addresses: Vec<SocketAddr> = Vec::new();
     for (_, host) in advertised {
         addresses.extend(resolve(host).await?);
     }
-    for place in places {
-        if resolve(place)
+    for host_port in host_ports {
+        if resolve(host_port)
             .await?
             .iter()
             .any(|address| addresses.contains(address))
         {
-            return Ok(place.clone());
+            return Ok(host_port.clone());
         }
     }
-    let places: Vec<_> = places.iter().map(String::as_str).collect();
-    Err(SrvError::Lasting(UsageError::new(format!(
+    let host_ports: Vec<_> = host_ports.iter().map(String::as_str).collect();
+    Err(SrvError::Permanent(UsageError::new(format!(
         "--discovery-srv: the SRV records list {}, but not this member ({}); set \
          --initial-advertise-peer-urls to one of them",
-        places.join(", "),
+        host_ports.join(", "),
         urls.join(",")
     ))))
 }
@@ -183,7 +188,7 @@ async fn own_address(urls: &[String], places: &BTreeSet<String>) -> Result<Strin
 async fn resolve(address: &str) -> Result<Vec<SocketAddr>, SrvError> {
     match lookup_host(address).await {
         Ok(addresses) => Ok(addresses.collect()),
-        Err(error) => Err(SrvError::Passing(format!(
+        Err(error) => Err(SrvError::Temporary(format!(
             "{address} cannot be resolved: {error}"
         ))),
     }

@@ -57,12 +57,12 @@ impl Hosts {
 pub(crate) fn origin(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase();
     let (scheme, address) = text.trim_end_matches('/').split_once("://")?;
-    let usual = match scheme {
+    let default_port = match scheme {
         "http" => ":80",
         "https" => ":443",
         _ => return None,
     };
-    let address = address.strip_suffix(usual).unwrap_or(address);
+    let address = address.strip_suffix(default_port).unwrap_or(address);
     let is_address = !address.is_empty() && !address.contains(['/', '*', ' ']);
     is_address.then(|| format!("{scheme}://{address}"))
 }

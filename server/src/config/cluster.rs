@@ -13,7 +13,7 @@ use super::proxy;
 use super::statefulset::StatefulSet;
 use super::tls::{first_given, pair};
 use super::urls::{
-    Listen, clean, has_address, is_everywhere, is_https, listens, member_urls, service_url,
+    Listen, clean, has_address, is_https, is_wildcard, listens, member_urls, service_url,
 };
 
 /// This member's cluster and peer configuration.
@@ -76,22 +76,22 @@ impl Cluster {
             return Err(UsageError::new("--name must not contain '=', ',' or '/'"));
         }
         let advertised = flags.text("initial-advertise-peer-urls");
-        let told = member_urls("initial-advertise-peer-urls", advertised)?;
+        let advertised_urls = member_urls("initial-advertise-peer-urls", advertised)?;
         let listen_urls = member_urls("listen-peer-urls", flags.text("listen-peer-urls"))?;
-        let way = way(flags)?;
+        let way = bootstrap_method(flags)?;
         let members = if way != BootstrapMethod::Listed {
             BTreeMap::new()
         } else if flags.is_given("initial-cluster") {
             parse_members(flags.text("initial-cluster"))?
         } else {
-            BTreeMap::from([(name.clone(), told.clone())])
+            BTreeMap::from([(name.clone(), advertised_urls.clone())])
         };
         let tls = tls(flags, &listen_urls, warnings)?;
         Ok(Self {
-            statefulset: StatefulSet::check(flags, &told, &tls)?,
+            statefulset: StatefulSet::check(flags, &advertised_urls, &tls)?,
             listed_as: name.clone(),
             name,
-            peer_urls: told,
+            peer_urls: advertised_urls,
             token: flags.text("initial-cluster-token").to_owned(),
             may_format: flags.one_of("initial-cluster-state", [true, false]),
             way,
@@ -163,7 +163,9 @@ impl Cluster {
             urls.dedup();
             urls
         };
-        if sorted(listed) != sorted(&self.peer_urls) && !lead_alike(listed, &self.peer_urls) {
+        if sorted(listed) != sorted(&self.peer_urls)
+            && !resolve_to_same_addresses(listed, &self.peer_urls)
+        {
             return Err(UsageError::new(format!(
                 "--initial-cluster has {} for this member, {name:?}, but \
                  --initial-advertise-peer-urls is {}: they must be the same",
@@ -180,12 +182,7 @@ impl Cluster {
         if self.members.len() == 1 {
             return Ok(());
         }
-        if let Some(url) = self
-            .members
-            .values()
-            .flatten()
-            .find(|url| is_everywhere(url))
-        {
+        if let Some(url) = self.members.values().flatten().find(|url| is_wildcard(url)) {
             return Err(UsageError::new(format!(
                 "{} has {url}, a wildcard address that peers cannot connect to; use the member's \
                  own address",
@@ -233,34 +230,39 @@ impl Cluster {
 
 /// Whether two URL lists resolve to the same addresses. Like etcd, this accepts a host name in one
 /// and an IP address in the other; lists of names alone never match. Blocks on DNS.
-fn lead_alike(some: &[String], others: &[String]) -> bool {
+fn resolve_to_same_addresses(some: &[String], others: &[String]) -> bool {
     if !some.iter().chain(others).any(|url| has_address(url)) {
         return false;
     }
-    let places =
-        |urls: &[String]| -> Vec<ResolvedUrl> { urls.iter().map(|url| place(url)).collect() };
-    let (some, others) = (places(some), places(others));
-    let is_among = |(tls, here): &ResolvedUrl, all: &[ResolvedUrl]| {
+    let resolve_all =
+        |urls: &[String]| -> Vec<ResolvedUrl> { urls.iter().map(|url| resolve(url)).collect() };
+    let (some, others) = (resolve_all(some), resolve_all(others));
+    let is_among = |(tls, addresses): &ResolvedUrl, all: &[ResolvedUrl]| {
         let mut all = all.iter();
-        all.any(|(other_tls, there)| other_tls == tls && !there.is_disjoint(here))
+        all.any(|(other_tls, other_addresses)| {
+            other_tls == tls && !other_addresses.is_disjoint(addresses)
+        })
     };
-    some.iter().all(|place| is_among(place, &others))
-        && others.iter().all(|place| is_among(place, &some))
+    some.iter().all(|resolved| is_among(resolved, &others))
+        && others.iter().all(|resolved| is_among(resolved, &some))
 }
 
 /// Whether a URL uses TLS, and its resolved addresses.
 type ResolvedUrl = (bool, BTreeSet<SocketAddr>);
 
-fn place(url: &str) -> ResolvedUrl {
+fn resolve(url: &str) -> ResolvedUrl {
     let host = url.split_once("://").map_or(url, |(_, host)| host);
     let found = host.to_socket_addrs().map(Iterator::collect);
     (is_https(url), found.unwrap_or_default())
 }
 
 /// Selects the bootstrap method from the flags.
-fn way(flags: &Flags) -> Result<BootstrapMethod, UsageError> {
-    const WAYS: [&str; 3] = ["initial-cluster", "discovery", "discovery-srv"];
-    let given: Vec<_> = WAYS.into_iter().filter(|way| flags.is_given(way)).collect();
+fn bootstrap_method(flags: &Flags) -> Result<BootstrapMethod, UsageError> {
+    const METHOD_FLAGS: [&str; 3] = ["initial-cluster", "discovery", "discovery-srv"];
+    let given: Vec<_> = METHOD_FLAGS
+        .into_iter()
+        .filter(|flag| flags.is_given(flag))
+        .collect();
     if let [one, other, ..] = given[..] {
         return Err(UsageError::new(format!(
             "--{one} and --{other} are mutually exclusive; choose one bootstrap method"
@@ -316,11 +318,11 @@ struct Restrictions {
 
 impl Restrictions {
     fn of(flags: &Flags) -> Self {
-        let both = flags.path("peer-ca-file");
+        let legacy_ca_file = flags.path("peer-ca-file");
         let allowed_cn = flags.is_given("peer-cert-allowed-cn");
         Self {
-            client_cert_auth: flags.is_on("peer-client-cert-auth") || both.is_some(),
-            trusted_ca: flags.path("peer-trusted-ca-file").or(both),
+            client_cert_auth: flags.is_on("peer-client-cert-auth") || legacy_ca_file.is_some(),
+            trusted_ca: flags.path("peer-trusted-ca-file").or(legacy_ca_file),
             allowed_cn: allowed_cn.then(|| flags.text("peer-cert-allowed-cn").to_owned()),
         }
     }
@@ -347,8 +349,8 @@ fn tls(
     warnings: &mut Vec<String>,
 ) -> Result<PeerTls, UsageError> {
     let refused = |why: String| Err(UsageError::new(why));
-    let secure = listen.iter().filter(|url| is_https(url)).count();
-    if secure != 0 && secure != listen.len() {
+    let https_count = listen.iter().filter(|url| is_https(url)).count();
+    if https_count != 0 && https_count != listen.len() {
         let urls = listen.join(",");
         return refused(format!(
             "--listen-peer-urls: {urls}: cannot mix http and https"
@@ -357,7 +359,7 @@ fn tls(
     let pair = pair(flags, "peer-")?;
     let restrictions = Restrictions::of(flags);
     let auto_tls = flags.is_on("peer-auto-tls");
-    if secure == 0 {
+    if https_count == 0 {
         // A proxy has no peers. It uses the peer TLS flags to verify members.
         if proxy::is_wanted(flags) {
             return Ok(PeerTls::SelfMade);

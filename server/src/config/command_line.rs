@@ -24,10 +24,10 @@ pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setti
             continue;
         }
         let Some((name, value)) = split(&arg) else {
-            return Err(stray(&arg.to_string_lossy(), given.last()));
+            return Err(unexpected_argument(&arg.to_string_lossy(), given.last()));
         };
         let Some(flag) = table::find(&name) else {
-            return Err(unknown(&arg.to_string_lossy(), &name));
+            return Err(unknown_flag(&arg.to_string_lossy(), &name));
         };
         let value = match value {
             Some(value) => value.to_owned(),
@@ -39,7 +39,7 @@ pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setti
         given.push(Setting {
             flag,
             value,
-            layer: Layer::Line,
+            layer: Layer::CommandLine,
             origin: String::new(),
         });
     }
@@ -59,7 +59,7 @@ fn split(arg: &OsStr) -> Option<(String, Option<&OsStr>)> {
 }
 
 /// The error for an unknown flag.
-fn unknown(arg: &str, name: &str) -> UsageError {
+fn unknown_flag(arg: &str, name: &str) -> UsageError {
     if name.contains(char::is_whitespace) {
         return UsageError::new(format!(
             "{arg:?} was passed as one argument; in a systemd unit, write $FLAGS instead of \
@@ -72,8 +72,8 @@ fn unknown(arg: &str, name: &str) -> UsageError {
     })
 }
 
-/// The error for an argument that is neither a flag nor the value of the preceding flag, `before`.
-fn stray(arg: &str, before: Option<&Setting>) -> UsageError {
+/// The error for an argument that is neither a flag nor the value of the `previous` flag.
+fn unexpected_argument(arg: &str, previous: Option<&Setting>) -> UsageError {
     let name = arg.split('=').next().unwrap_or_default();
     if let Some(flag) = arg.strip_prefix(LONG_DASHES) {
         let flag = flag.trim_start_matches(LONG_DASHES).trim_start_matches('-');
@@ -94,7 +94,7 @@ fn stray(arg: &str, before: Option<&Setting>) -> UsageError {
     if name == "grpc-proxy" {
         return UsageError::new("\"grpc-proxy\" is not supported; use quorate gateway");
     }
-    if let Some(Setting { flag, value, .. }) = before {
+    if let Some(Setting { flag, value, .. }) = previous {
         if flag.is_switch() && values::boolean(arg).is_ok() {
             return UsageError::new(format!(
                 "unexpected argument {arg:?}: a boolean flag takes its value after \"=\", as in \

@@ -1,4 +1,5 @@
-//! Prevents starting with an empty store while the data is in another directory.
+//! Finds etcd's data directory, and prevents starting with an empty store while the data is in
+//! another directory.
 //!
 //! That can happen when quorate replaces etcd: etcd ignores flags and variables when it has a
 //! configuration file, its default directory is `NAME.etcd`, and its image has another working
@@ -20,8 +21,8 @@ pub(super) struct Bypassed {
     path: PathBuf,
     /// Why the operator may expect the data there.
     reason: String,
-    /// Overriding on the command line is how several members share one file, so quorate's data in
-    /// the directory is then no sign of a mistake.
+    /// Whether the command line overrides this directory. Several members share one configuration
+    /// file that way, so quorate's data in the directory does not indicate a mistake.
     is_deliberate: bool,
     /// Whether it is in `--etcd-working-dir`, where an unreadable directory counts as holding data.
     is_in_volume: bool,
@@ -48,24 +49,29 @@ impl EtcdData {
         let Some(working_dir) = working_dir(flags) else {
             return data;
         };
-        let (there, own) = (working_dir.join(etcd_path(flags)), flags.path("data-dir"));
+        let (etcd_dir, own_dir) = (working_dir.join(etcd_path(flags)), flags.path("data-dir"));
         let is_used = |path: &Path| {
-            // A swap leaves this subdirectory, and the operator may have deleted etcd's files.
+            // `--import-etcd-data` creates this subdirectory, and the operator may have deleted
+            // etcd's files since.
             holds_etcd_data(path) || is_formatted(path) || path.join("quorate").is_dir()
         };
-        if !is_used(&there) {
+        if !is_used(&etcd_dir) {
             return data;
         }
-        if let Some(used) = own.iter().chain(&data.default_dir).find(|it| is_used(it)) {
+        if let Some(used) = own_dir
+            .iter()
+            .chain(&data.default_dir)
+            .find(|it| is_used(it))
+        {
             warnings.push(format!(
                 "using the data in {}, and not that in {}, where etcd keeps it; set --data-dir to \
                  an absolute path to choose",
                 used.display(),
-                there.display()
+                etcd_dir.display()
             ));
         } else {
             data.wal_dir = data.wal_dir.map(|path| working_dir.join(path));
-            data.default_dir = Some(there);
+            data.default_dir = Some(etcd_dir);
         }
         data
     }
@@ -83,18 +89,19 @@ fn etcd_path(flags: &Flags) -> PathBuf {
     chosen_dir(flags).unwrap_or_else(|| format!("{}.etcd", flags.text("name")).into())
 }
 
-/// etcd's default directory, if it would use that.
+/// etcd's default data directory, unless the user has set `--data-dir`.
 fn default_dir(flags: &Flags) -> Option<PathBuf> {
     chosen_dir(flags).is_none().then(|| etcd_path(flags))
 }
 
-/// etcd's working directory, if it exists, and etcd would keep its data there but quorate not.
+/// `--etcd-working-dir`, if it exists, etcd would keep its data inside it, and quorate's data
+/// directory is outside it.
 fn working_dir(flags: &Flags) -> Option<PathBuf> {
     let working_dir = flags.path("etcd-working-dir")?;
-    let own = flags
+    let own_dir = flags
         .path("data-dir")
         .and_then(|it| path::absolute(it).ok());
-    let is_inside = own.is_some_and(|own| own.starts_with(&working_dir));
+    let is_inside = own_dir.is_some_and(|own_dir| own_dir.starts_with(&working_dir));
     (working_dir.is_dir() && etcd_path(flags).is_relative() && !is_inside).then_some(working_dir)
 }
 
@@ -102,7 +109,7 @@ fn working_dir(flags: &Flags) -> Option<PathBuf> {
 pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
     let mut found = Vec::new();
     let mut add = |path: PathBuf, reason: String, flag| {
-        let is_deliberate = flags.in_layer(flag, Layer::Line).is_some();
+        let is_deliberate = flags.in_layer(flag, Layer::CommandLine).is_some();
         found.push(Bypassed {
             path,
             reason,
@@ -138,9 +145,11 @@ pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
         add(format!("{name}.etcd").into(), default(), "data-dir");
     }
     let working_dir = working_dir(flags);
-    let places = working_dir.iter().map(|it| it.join(etcd_path(flags)));
-    let places = places.chain(working_dir.clone()).chain(default_dir(flags));
-    found.extend(places.map(|path| Bypassed {
+    let candidates = working_dir.iter().map(|it| it.join(etcd_path(flags)));
+    let candidates = candidates
+        .chain(working_dir.clone())
+        .chain(default_dir(flags));
+    found.extend(candidates.map(|path| Bypassed {
         is_in_volume: working_dir.as_ref().is_some_and(|it| path.starts_with(it)),
         path,
         reason: "where etcd keeps it".to_owned(),
@@ -210,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bypassed_directory_that_fails_to_open_is_not_taken_for_absent() {
+    fn an_unreadable_bypassed_directory_is_not_treated_as_absent() {
         let root = tempfile::tempdir().unwrap();
         let bypassed = [Bypassed {
             path: root.path().join("default.etcd"),

@@ -80,8 +80,8 @@ fn check_limits(flags: &Flags) -> Result<(), UsageError> {
     Ok(())
 }
 
-/// Compares the URLs that a variable sets for `name` with those of the flags `url_flags`. A
-/// file without any may still ask for TLS, through one of `tls_flags`.
+/// Fails if a variable sets listen URLs for `name` that are more exposed than the file's URLs in
+/// `url_flags`. A file without such URLs may still require TLS, through one of `tls_flags`.
 fn check_listeners(
     flags: &Flags,
     name: &'static str,

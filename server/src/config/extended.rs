@@ -1,7 +1,7 @@
 //! Settings added after version 0.1.0.
 //!
-//! Callers can construct [`Options`](super::Options), so it cannot gain fields. These settings
-//! travel in a private field of its `cluster` instead.
+//! Other crates can construct [`Options`](super::Options), so adding fields to it would break them.
+//! These settings are kept in a private field of its `cluster` instead.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ use super::flags::Flags;
 use super::v3::{Http2Options, V3Options};
 use super::{HashCheckOptions, LogOptions, UsageError, memory, tls, values};
 
-/// Leaves the store enough indexes to continue with.
+/// The limit for `--bump-revision`, which leaves half of the index range for later writes.
 const BUMP_MAX: u64 = INDEX_MAX / 2;
 
 /// Further validated settings; see [`Options::extended`](super::Options::extended).
@@ -25,7 +25,8 @@ pub struct Extended {
     /// Whether this member keeps its data but becomes the only member of a new cluster.
     pub force_new_cluster: bool,
     pub(crate) bump_revision: Option<u64>,
-    /// The highest cluster format that this member offers.
+    /// The highest cluster format (a cluster-wide feature level) that this member agrees to
+    /// activate.
     pub cluster_format: ClusterFormat,
     /// Further restrictions and certificates for peer TLS.
     pub peer_tls: PeerTlsOptions,

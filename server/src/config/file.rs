@@ -1,4 +1,5 @@
-//! `--config-file`: flags as keys, in YAML or TOML, with etcd's sections for TLS and sockets.
+//! Reads `--config-file`: YAML or TOML with flag names as keys, and etcd's sections for TLS and
+//! sockets.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,7 +14,7 @@ use super::{UsageError, hints};
 /// One of etcd's sections.
 struct Section {
     name: &'static str,
-    /// A key stands for the first flag that it names with one of these prefixes.
+    /// The prefixes that turn a key into a flag name. The first that gives a known flag is used.
     prefixes: &'static [&'static str],
     /// A typical key, for error messages.
     example: &'static str,
@@ -45,7 +46,7 @@ const SECURITY_KEYWORDS: [&str; 8] = [
 /// Reads the settings in a file: TOML if its name ends in `.toml`, otherwise YAML.
 ///
 /// # Errors
-/// The file cannot be read or parsed, or asks for something that quorate does not know.
+/// The file cannot be read or parsed, or sets an unknown key.
 pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Vec<Setting>, UsageError> {
     let mut file = File { path, warnings };
     let root = file.parse()?;
@@ -114,14 +115,15 @@ impl File<'_> {
         Ok(keys)
     }
 
-    /// The setting that a key stands for, unless it asks for nothing.
+    /// Converts a key and its value to a setting. `None` if the value is empty or the key is
+    /// ignored.
     fn setting(
         &mut self,
         key: &str,
         section: Option<&Section>,
         value: &Node,
     ) -> Result<Option<Setting>, UsageError> {
-        let (place, prefixes) = match section {
+        let (key_label, prefixes) = match section {
             Some(section) => (format!("{key} in {}", section.name), section.prefixes),
             None => (key.to_owned(), &[""][..]),
         };
@@ -131,36 +133,37 @@ impl File<'_> {
             .is_some_and(|text| text.is_empty() || boolean(text) == Some(false));
         // Old sample files have `peer-client-cert-auth` inside the peer section. etcd ignores it,
         // so it must never switch off what `client-cert-auth` switches on.
-        let short = key
+        let unprefixed = key
             .strip_prefix(prefixes[0])
             .filter(|_| !is_off)
             .unwrap_or(key);
         let flag = prefixes
             .iter()
-            .find_map(|prefix| table::find(&format!("{prefix}{short}")));
+            .find_map(|prefix| table::find(&format!("{prefix}{unprefixed}")));
         let Some(flag) = flag.filter(|flag| can_be_in_a_file(flag)) else {
-            let near = hints::near(&format!("{}{short}", prefixes[0]));
+            let near = hints::near(&format!("{}{unprefixed}", prefixes[0]));
             let near = near.filter(|flag| can_be_in_a_file(flag));
             let near = near.and_then(|flag| flag.name.strip_prefix(prefixes[0]));
             let hint = near.map_or_else(String::new, |key| format!(": did you mean {key}?"));
-            // Experiments come and go with etcd's versions, and each ignores those of the others.
+            // Experimental flags differ between etcd versions, and each version ignores unknown
+            // ones.
             let is_experiment = key.starts_with("experimental-")
                 && section.is_none()
                 && !key.split('-').any(|word| SECURITY_KEYWORDS.contains(&word));
             if !is_off && !is_experiment {
-                return Err(self.error(format_args!("unknown key {place}{hint}")));
+                return Err(self.error(format_args!("unknown key {key_label}{hint}")));
             }
-            self.warn(format_args!("ignoring unknown key {place}{hint}"));
+            self.warn(format_args!("ignoring unknown key {key_label}{hint}"));
             return Ok(None);
         };
         let Some(text) = text else {
-            return Err(self.error(format_args!("{place}: expected a value, not a mapping")));
+            return Err(self.error(format_args!("{key_label}: expected a value, not a mapping")));
         };
         Ok((!text.is_empty()).then(|| Setting {
             flag,
             value: normalize(flag, text).into(),
             layer: Layer::File,
-            origin: format!("{} has {place}", self.path.display()),
+            origin: format!("{} has {key_label}", self.path.display()),
         }))
     }
 }

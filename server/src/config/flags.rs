@@ -34,7 +34,7 @@ pub(super) enum Layer {
     File,
     Etcd,
     Quorate,
-    Line,
+    CommandLine,
 }
 
 impl Layer {
@@ -45,7 +45,7 @@ impl Layer {
             Self::File => "",
             Self::Etcd => "ETCD_",
             Self::Quorate => "QUORATE_",
-            Self::Line => "--",
+            Self::CommandLine => "--",
         }
     }
 
@@ -148,16 +148,16 @@ impl Flags {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (name, used) in &self.current {
-            let Some(lost) = self.in_layer(name, Layer::File) else {
+            let Some(in_file) = self.in_layer(name, Layer::File) else {
                 continue;
             };
-            if lost.value == used.value || used.flag.state == State::Ignored {
+            if in_file.value == used.value || used.flag.state == State::Ignored {
                 continue;
             }
             let source = used.source();
             warnings.push(format!(
 "{source}={:?} overrides the configuration file ({}: {:?}); etcd would use the file's value",
-used.value, lost.origin, lost.value));
+used.value, in_file.origin, in_file.value));
         }
         if !self.empty.is_empty() {
             let names: Vec<_> = self.empty.iter().copied().collect();
@@ -170,7 +170,7 @@ used.value, lost.origin, lost.value));
     ///
     /// # Errors
     /// The first invalid or unsupported value.
-    pub(super) fn settle(&mut self) -> Result<Vec<&'static str>, UsageError> {
+    pub(super) fn validate(&mut self) -> Result<Vec<&'static str>, UsageError> {
         self.current
             .retain(|name, given| !(given.value.is_empty() && CLEARABLE.contains(name)));
         // A default for the advertised URLs would contradict the listen URLs of a file.
@@ -180,10 +180,10 @@ used.value, lost.origin, lost.value));
                 .retain(|&name, given| !(name == "advertise-client-urls" && is_default(given)));
         }
         let [clients, peers] = ["client", "peer"].map(|side| self.implied_scheme(side));
-        let mut without_effect = Vec::new();
+        let mut ignored_flags = Vec::new();
         for (name, given) in &mut self.current {
             match given.flag.state {
-                State::Ignored => without_effect.push(given.flag.name),
+                State::Ignored => ignored_flags.push(given.flag.name),
                 State::Refused => refuse(given)?,
                 State::Supported | State::Own | State::Renamed(_) => check(name, given)?,
                 State::Address(_) => {
@@ -198,7 +198,7 @@ used.value, lost.origin, lost.value));
                 }
             }
         }
-        Ok(without_effect)
+        Ok(ignored_flags)
     }
 
     /// Whether the flag was set in any layer.
@@ -212,7 +212,7 @@ used.value, lost.origin, lost.value));
             .current
             .get(name)
             .and_then(|given| given.value.to_str());
-        given.unwrap_or(row(name).default)
+        given.unwrap_or(table_entry(name).default)
     }
 
     /// The value of a path flag, which has no default.
@@ -229,7 +229,9 @@ used.value, lost.origin, lost.value));
 
     /// Maps an enumerated flag's value to one of `meanings`, which are in the table's order.
     pub(super) fn one_of<T, const N: usize>(&self, name: &str, meanings: [T; N]) -> T {
-        let mut words = row(name).words().expect("the flag has a list of values");
+        let mut words = table_entry(name)
+            .words()
+            .expect("the flag has a list of values");
         let position = words.position(|word| word == self.text(name));
         let position = position.expect("a value that was checked");
         let meaning = meanings.into_iter().nth(position);
@@ -296,26 +298,26 @@ used.value, lost.origin, lost.value));
             )));
         }
         match T::try_from(number) {
-            Ok(number_here) if number <= most => Ok(number_here),
+            Ok(converted) if number <= most => Ok(converted),
             Ok(_) | Err(_) => Err(UsageError::new(format!("--{name} must be at most {most}"))),
         }
     }
 
     /// The origins of the flags that were set outside the command line.
     pub(super) fn origins(&self) -> Origins {
-        let elsewhere = self
+        let outside_command_line = self
             .current
             .iter()
             .filter(|(_, given)| !given.origin.is_empty());
         Origins(
-            elsewhere
+            outside_command_line
                 .map(|(&name, given)| (name, given.origin.clone()))
                 .collect(),
         )
     }
 }
 
-fn row(name: &str) -> &'static Flag {
+fn table_entry(name: &str) -> &'static Flag {
     table::find(name).expect("a flag of the table")
 }
 
@@ -343,8 +345,8 @@ fn refuse(given: &Setting) -> Result<(), UsageError> {
 /// Validates a supported flag's value against the table, and detects quoting and expansion
 /// mistakes.
 fn check(name: &str, given: &Setting) -> Result<(), UsageError> {
-    let flag = row(name);
-    let wrong = |why: &str| {
+    let flag = table_entry(name);
+    let invalid = |why: &str| {
         let value = given.value.to_string_lossy();
         Err(UsageError::new(format!("--{name}={value}: {why}")))
     };
@@ -355,22 +357,22 @@ fn check(name: &str, given: &Setting) -> Result<(), UsageError> {
         return if flag.is_path() {
             Ok(())
         } else {
-            wrong("invalid UTF-8")
+            invalid("invalid UTF-8")
         };
     };
-    if let Some(why) = hints::leftover(value, flag.is_path()) {
-        return wrong(&why);
+    if let Some(why) = hints::quoting_mistake(value, flag.is_path()) {
+        return invalid(&why);
     }
     if flag.is_switch()
         && let Err(why) = values::boolean(value)
     {
-        return wrong(&why);
+        return invalid(&why);
     }
     if let Some(mut words) = flag.words()
         && words.all(|word| word != value)
     {
         let words = flag.takes.replace('|', ", ");
-        return wrong(&format!("expected one of {words}"));
+        return invalid(&format!("expected one of {words}"));
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use super::{LogFormat, UsageError};
 use crate::net::dns::Target;
 
 /// The port of an endpoint that names none.
-const CLIENTS_PORT: u16 = 2379;
+const DEFAULT_CLIENT_PORT: u16 = 2379;
 
 /// A TCP proxy that gives clients one stable address for a cluster.
 #[derive(Debug, Parser)]
@@ -131,18 +131,18 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Usa
     let name = OsString::from("quorate gateway");
     let flags = match Flags::try_parse_from(std::iter::once(name).chain(args)) {
         Ok(flags) => flags,
-        Err(asked) if !asked.use_stderr() => return Ok(Invocation::Print(asked.to_string())),
+        Err(help) if !help.use_stderr() => return Ok(Invocation::Print(help.to_string())),
         Err(error) => {
             let text = error.to_string();
             let text = text.trim_start_matches("error: ");
-            let said = text
+            let message_lines = text
                 .lines()
                 .map(str::trim)
                 .take_while(|line| !line.starts_with("Usage"));
-            let said: Vec<_> = said.filter(|line| !line.is_empty()).collect();
+            let message_lines: Vec<_> = message_lines.filter(|line| !line.is_empty()).collect();
             return Err(UsageError::new(format!(
                 "gateway: {}; see quorate gateway --help",
-                said.join("; ")
+                message_lines.join("; ")
             )));
         }
     };
@@ -186,26 +186,26 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Usa
 
 /// Parses an endpoint: `host`, `host:port` or a member's client URL.
 pub(crate) fn target(text: &str) -> Result<Target, UsageError> {
-    let wrong = |why: &str| UsageError::new(format!("gateway: --endpoints: {text}: {why}"));
-    let position = match text.split_once("://") {
-        Some(("http" | "https", position)) => position.trim_end_matches('/'),
-        Some(_) => return Err(wrong("expected HOST:PORT")),
+    let invalid = |why: &str| UsageError::new(format!("gateway: --endpoints: {text}: {why}"));
+    let host_port = match text.split_once("://") {
+        Some(("http" | "https", host_port)) => host_port.trim_end_matches('/'),
+        Some(_) => return Err(invalid("expected HOST:PORT")),
         None => text,
     };
-    let (host, port) = match position.rsplit_once(':') {
+    let (host, port) = match host_port.rsplit_once(':') {
         // A bare IPv6 address has colons but no port.
-        Some((host, _)) if host.contains(':') && !host.ends_with(']') => (position, None),
+        Some((host, _)) if host.contains(':') && !host.ends_with(']') => (host_port, None),
         Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
-        Some(_) | None => (position, None),
+        Some(_) | None => (host_port, None),
     };
     let host = host.trim_start_matches('[').trim_end_matches(']');
     if host.is_empty() || host.contains(['/', ' ', '=']) {
-        return Err(wrong("expected HOST:PORT"));
+        return Err(invalid("expected HOST:PORT"));
     }
     let port = match port.map(str::parse) {
-        None => CLIENTS_PORT,
+        None => DEFAULT_CLIENT_PORT,
         Some(Ok(port @ 1..)) => port,
-        Some(_) => return Err(wrong("invalid port")),
+        Some(_) => return Err(invalid("invalid port")),
     };
     Ok(Target {
         priority: 0,
@@ -219,18 +219,18 @@ pub(crate) fn target(text: &str) -> Result<Target, UsageError> {
 mod tests {
     use super::*;
 
-    fn asked(line: &str) -> Result<Invocation, UsageError> {
+    fn invoke(line: &str) -> Result<Invocation, UsageError> {
         parse(line.split_whitespace().map(OsString::from))
     }
 
     fn options(line: &str) -> Options {
-        match asked(line) {
+        match invoke(line) {
             Ok(Invocation::Start(options)) => *options,
             other => panic!("{line}: {other:?}"),
         }
     }
 
-    fn places(line: &str) -> Vec<String> {
+    fn host_ports(line: &str) -> Vec<String> {
         match options(line).source {
             Source::Listed(targets) => targets.iter().map(Target::place).collect(),
             other @ Source::Dns { .. } => panic!("{line}: {other:?}"),
@@ -238,11 +238,11 @@ mod tests {
     }
 
     #[test]
-    fn the_documents_command_lines_are_taken() {
+    fn documented_command_lines_are_accepted() {
         let three = "infra0.example.com,infra1.example.com,infra2.example.com";
         let expected = [0, 1, 2].map(|n| format!("infra{n}.example.com:2379"));
-        assert_eq!(places(&format!("start --endpoints={three}")), expected);
-        assert_eq!(places(&format!("--endpoints {three} start")), expected);
+        assert_eq!(host_ports(&format!("start --endpoints={three}")), expected);
+        assert_eq!(host_ports(&format!("--endpoints {three} start")), expected);
         let found = options("--discovery-srv=example.com");
         let expected = Source::Dns {
             domain: "example.com".to_owned(),
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_written_in_many_ways() {
+    fn endpoints_may_be_hosts_addresses_or_urls() {
         let line = "--endpoints=a,http://b:1,https://c:2/,::1,[::1]:3,10.0.0.1:4";
         let expected = [
             "a:2379",
@@ -265,8 +265,8 @@ mod tests {
             "[::1]:3",
             "10.0.0.1:4",
         ];
-        assert_eq!(places(line), expected);
-        assert_eq!(places("start"), ["127.0.0.1:2379"]);
+        assert_eq!(host_ports(line), expected);
+        assert_eq!(host_ports("start"), ["127.0.0.1:2379"]);
     }
 
     #[test]
@@ -279,14 +279,14 @@ mod tests {
             ("start --endpoints=m0=http://a:1", "HOST:PORT"),
             ("start --retry-delay=soon", "retry-delay"),
         ] {
-            let error = asked(line).expect_err(line).to_string();
+            let error = invoke(line).expect_err(line).to_string();
             assert!(
                 error.contains(expected_text) && !error.contains('\n'),
                 "{line}: {error}"
             );
         }
         assert!(
-            matches!(asked("--help"), Ok(Invocation::Print(help)) if help.contains("--endpoints"))
+            matches!(invoke("--help"), Ok(Invocation::Print(help)) if help.contains("--endpoints"))
         );
     }
 }

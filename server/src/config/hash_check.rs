@@ -1,4 +1,5 @@
-//! etcd's flags for corruption checks, which all select one comparison of state hashes.
+//! Parses etcd's flags for corruption checks. In quorate, they all configure one check, which
+//! compares the members' state hashes.
 
 use std::time::Duration;
 

@@ -29,8 +29,8 @@ others are etcd's. Defaults are in brackets.
 pub(super) fn help() -> String {
     let mut help = INTRODUCTION.to_owned();
     for (title, flags) in GROUPS {
-        let served = |flag: &&Flag| matches!(flag.state, State::Supported | State::Own);
-        let mut flags = flags.iter().filter(served).peekable();
+        let is_listed = |flag: &&Flag| matches!(flag.state, State::Supported | State::Own);
+        let mut flags = flags.iter().filter(is_listed).peekable();
         if flags.peek().is_some() {
             let _ = writeln!(help, "\n{title}:");
         }

@@ -5,27 +5,27 @@ use super::table::{self, Flag};
 /// Suggests the flag that the unknown `name` most likely means.
 pub(super) fn near(name: &str) -> Option<&'static Flag> {
     let name = name.to_ascii_lowercase().replace('_', "-");
-    let far = |flag: &Flag| edits(&name, flag.name);
-    let near = table::all().min_by_key(|flag| far(flag))?;
+    let distance_to = |flag: &Flag| edit_distance(&name, flag.name);
+    let near = table::all().min_by_key(|flag| distance_to(flag))?;
     // Allow one edit per four letters. More than that is probably a different word.
-    (far(near) * 4 <= name.len()).then_some(near)
+    (distance_to(near) * 4 <= name.len()).then_some(near)
 }
 
-/// Like [`near`], but only for a slip of one or two letters, which cannot be another word.
+/// Like [`near`], but only for a typo of one or two letters, which cannot be another word.
 pub(super) fn misspelled(name: &str) -> Option<&'static Flag> {
-    near(name).filter(|flag| edits(name, flag.name) <= 2)
+    near(name).filter(|flag| edit_distance(name, flag.name) <= 2)
 }
 
 /// Describes a quoting, expansion or line-ending mistake in a value, if it has one.
-pub(super) fn leftover(value: &str, is_path: bool) -> Option<String> {
+pub(super) fn quoting_mistake(value: &str, is_path: bool) -> Option<String> {
     const QUOTES: [char; 2] = ['"', '\''];
 
-    let unreplaced = value.match_indices('$').map(|(at, _)| &value[at..]);
-    let unreplaced = unreplaced.into_iter().find(|rest| {
+    let unexpanded = value.match_indices('$').map(|(at, _)| &value[at..]);
+    let unexpanded = unexpanded.into_iter().find(|rest| {
         let next = rest[1..].chars().next();
         next.is_some_and(|next| matches!(next, '{' | '(') || next.is_ascii_uppercase())
     });
-    if let Some(variable) = unreplaced {
+    if let Some(variable) = unexpanded {
         let end = variable.find(['}', ')', ',', ':', '/']);
         let variable = end.map_or(variable, |end| {
             variable[..=end].trim_end_matches([',', ':', '/'])
@@ -45,23 +45,25 @@ pub(super) fn leftover(value: &str, is_path: bool) -> Option<String> {
 }
 
 /// The edit distance, counting insertions, deletions, substitutions and adjacent transpositions.
-fn edits(one: &str, other: &str) -> usize {
+fn edit_distance(one: &str, other: &str) -> usize {
     let (one, other) = (one.as_bytes(), other.as_bytes());
-    let mut before = Vec::new();
-    let mut last: Vec<_> = (0..=other.len()).collect();
+    let mut row_before_last = Vec::new();
+    let mut last_row: Vec<_> = (0..=other.len()).collect();
     for (row, a) in one.iter().enumerate() {
-        let mut now = vec![row + 1];
+        let mut current_row = vec![row + 1];
         for (column, b) in other.iter().enumerate() {
-            let change = last[column] + usize::from(a != b);
-            let mut least = change.min(last[column + 1] + 1).min(now[column] + 1);
+            let change = last_row[column] + usize::from(a != b);
+            let mut least = change
+                .min(last_row[column + 1] + 1)
+                .min(current_row[column] + 1);
             if row > 0 && column > 0 && *a == other[column - 1] && one[row - 1] == *b {
-                least = least.min(before[column - 1] + 1);
+                least = least.min(row_before_last[column - 1] + 1);
             }
-            now.push(least);
+            current_row.push(least);
         }
-        before = std::mem::replace(&mut last, now);
+        row_before_last = std::mem::replace(&mut last_row, current_row);
     }
-    last[other.len()]
+    last_row[other.len()]
 }
 
 #[cfg(test)]
@@ -69,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edits_are_counted() {
+    fn edit_distance_counts_each_kind_of_edit() {
         for (one, other, expected) in [
             ("", "abc", 3),
             ("name", "name", 0),
@@ -78,8 +80,8 @@ mod tests {
             ("ca", "abc", 3),
             ("kitten", "sitting", 3),
         ] {
-            assert_eq!(edits(one, other), expected, "{one} {other}");
-            assert_eq!(edits(other, one), expected, "{other} {one}");
+            assert_eq!(edit_distance(one, other), expected, "{one} {other}");
+            assert_eq!(edit_distance(other, one), expected, "{other} {one}");
         }
     }
 

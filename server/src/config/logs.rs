@@ -1,4 +1,4 @@
-//! Where the log goes: `--log-outputs` and the flags for rotation.
+//! Parses `--log-outputs` and the flags for log rotation.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -89,8 +89,8 @@ pub fn parse(
             gateway::Invocation::Print(text) => Invocation::Print(text),
         });
     }
-    let line = command_line::read(args)?;
-    match line
+    let from_command_line = command_line::read(args)?;
+    match from_command_line
         .iter()
         .map(|given| given.flag.current_name())
         .find(|name| matches!(*name, "help" | "version"))
@@ -99,10 +99,14 @@ pub fn parse(
         Some(_) => return Ok(Invocation::Print(help::version())),
         None => {}
     }
-    let (variables, unknown) = environment::read(environment)?;
+    let (variables, variable_warnings) = environment::read(environment)?;
     let mut flags = Flags::default();
-    let options = collect(&mut flags, variables.into_iter().chain(line), unknown)
-        .and_then(|warnings| Options::check(&flags, warnings));
+    let options = collect(
+        &mut flags,
+        variables.into_iter().chain(from_command_line),
+        variable_warnings,
+    )
+    .and_then(|warnings| Options::check(&flags, warnings));
     let options = options.map_err(|error| flags.origins().name(error))?;
     Ok(Invocation::Serve(Box::new(options)))
 }
@@ -111,7 +115,7 @@ pub fn parse(
 fn collect(
     flags: &mut Flags,
     given: impl Iterator<Item = Setting>,
-    unknown: Vec<String>,
+    variable_warnings: Vec<String>,
 ) -> Result<Vec<String>, UsageError> {
     for given in given {
         flags.add(given)?;
@@ -123,15 +127,15 @@ fn collect(
         }
     }
     warnings.extend(flags.warnings());
-    let without_effect = flags.settle()?;
+    let ignored_flags = flags.validate()?;
     exposure::check(flags)?;
-    if !without_effect.is_empty() {
-        let without_effect = without_effect.join(" --");
+    if !ignored_flags.is_empty() {
+        let ignored_flags = ignored_flags.join(" --");
         warnings.push(format!(
-            "ignoring flags that have no effect in quorate: --{without_effect}"
+            "ignoring flags that have no effect in quorate: --{ignored_flags}"
         ));
     }
-    warnings.extend(unknown);
+    warnings.extend(variable_warnings);
     Ok(warnings)
 }
 

@@ -196,7 +196,7 @@ impl Options {
             LogFormat::Json,
         ];
         let segments = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
-        let (any, some) = (0..=u64::MAX, 1..=u64::MAX);
+        let (any, nonzero) = (0..=u64::MAX, 1..=u64::MAX);
         Ok(Self {
             data_dir: flags
                 .path("data-dir")
@@ -216,7 +216,7 @@ impl Options {
             history_bytes: flags.read_given("history-bytes", values::bytes)?,
             history_events: flags.read_given("history-events", values::count)?,
             local_reads: flags.one_of("local-reads", [LocalReads::Asked, LocalReads::Never]),
-            checkpoint_bytes: flags.number("checkpoint-bytes", values::bytes, some.clone())?,
+            checkpoint_bytes: flags.number("checkpoint-bytes", values::bytes, nonzero.clone())?,
             log_bytes_max: flags.number("log-retention-bytes", values::bytes, any)?,
             checkpoint_interval,
             segment_bytes: flags.number("wal-segment-bytes", values::bytes, segments)?,
@@ -225,7 +225,7 @@ impl Options {
                 values::bytes,
                 0..=RESERVE_BYTES_MAX,
             )?,
-            connections_max: flags.number("max-connections", values::count, some)?,
+            connections_max: flags.number("max-connections", values::count, nonzero)?,
             worker_threads: flags.number(
                 "worker-threads",
                 values::count,

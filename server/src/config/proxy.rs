@@ -52,7 +52,7 @@ impl ProxyOptions {
         };
         let for_peers = trust(flags, "peer-")?;
         let for_clients = trust(flags, "")?;
-        let is_same = for_clients == Trust::default();
+        let has_no_client_tls = for_clients == Trust::default();
         Ok(Self {
             is_wanted: is_wanted(flags),
             is_read_only: flags.text("proxy") == "readonly",
@@ -63,7 +63,7 @@ impl ProxyOptions {
             write_timeout: timeout("proxy-write-timeout")?,
             read_timeout: timeout("proxy-read-timeout")?,
             // As in etcd, the peer TLS flags apply if no client TLS flag is set.
-            for_clients: if is_same {
+            for_clients: if has_no_client_tls {
                 for_peers.clone()
             } else {
                 for_clients
@@ -78,10 +78,10 @@ pub(super) fn is_wanted(flags: &Flags) -> bool {
     flags.text("proxy") != "off"
 }
 
-fn trust(flags: &Flags, owner: &str) -> Result<Trust, UsageError> {
-    let file = |which: &str| flags.path(&format!("{owner}{which}"));
+fn trust(flags: &Flags, prefix: &str) -> Result<Trust, UsageError> {
+    let file = |which: &str| flags.path(&format!("{prefix}{which}"));
     Ok(Trust {
-        pair: pair(flags, &format!("{owner}client-"))?.or(pair(flags, owner)?),
+        pair: pair(flags, &format!("{prefix}client-"))?.or(pair(flags, prefix)?),
         trusted_ca: file("trusted-ca-file").or_else(|| file("ca-file")),
     })
 }

@@ -16,7 +16,7 @@ mod reference;
 mod tls;
 mod v3;
 
-fn asked(args: &[&str], environment: &[(&str, &str)]) -> Result<Invocation, UsageError> {
+fn parse_args(args: &[&str], environment: &[(&str, &str)]) -> Result<Invocation, UsageError> {
     parse(
         args.iter().map(OsString::from),
         environment
@@ -26,20 +26,20 @@ fn asked(args: &[&str], environment: &[(&str, &str)]) -> Result<Invocation, Usag
 }
 
 fn options(args: &[&str], environment: &[(&str, &str)]) -> Options {
-    match asked(args, environment) {
+    match parse_args(args, environment) {
         Ok(Invocation::Serve(options)) => *options,
         other => panic!("{args:?}: {other:?}"),
     }
 }
 
 fn check_refused(args: &[&str], expected: &str) {
-    let error = asked(args, &[]).expect_err("a command line that cannot be served");
+    let error = parse_args(args, &[]).expect_err("the command line is invalid");
     assert_eq!(error.to_string(), expected, "{args:?}");
     assert!(!error.to_string().contains('\n'), "one line");
 }
 
 #[test]
-fn without_flags_it_serves_one_member_here() {
+fn the_default_is_a_single_member_on_localhost() {
     let options = options(&[], &[]);
     assert_eq!(options.data_dir.to_str(), Some("default.quorate"));
     assert_eq!(options.listen.len(), 1);
@@ -54,7 +54,7 @@ fn without_flags_it_serves_one_member_here() {
 }
 
 #[test]
-fn a_member_without_limits_keeps_those_of_the_others() {
+fn unset_history_flags_keep_the_cluster_wide_limits() {
     let known = Settings {
         history_events: 7,
         ..Settings::default()
@@ -65,7 +65,7 @@ fn a_member_without_limits_keeps_those_of_the_others() {
 }
 
 #[test]
-fn every_spelling_of_a_flag_counts() {
+fn all_spellings_of_a_flag_are_accepted() {
     for args in [
         &["--name", "a"][..],
         &["--name=a"],
@@ -88,7 +88,7 @@ fn every_spelling_of_a_flag_counts() {
 }
 
 #[test]
-fn a_flag_beats_the_environment_and_quorate_beats_etcd() {
+fn flags_override_quorate_variables_which_override_etcd_variables() {
     let etcd = ("ETCD_NAME", "e");
     let quorate = ("QUORATE_NAME", "q");
     assert_eq!(options(&[], &[etcd]).cluster.name, "e");
@@ -189,7 +189,7 @@ fn values_out_of_range_are_refused() {
         ("--max-connections=0", "must be at least 1"),
         ("--history-events=-1", "expected a number"),
     ] {
-        let error = asked(&[flag], &[]).expect_err(flag).to_string();
+        let error = parse_args(&[flag], &[]).expect_err(flag).to_string();
         let name = flag.split('=').next().expect("a name");
         assert!(error.starts_with(name), "{error}");
         assert!(error.contains(expected), "{error}");
@@ -197,7 +197,7 @@ fn values_out_of_range_are_refused() {
 }
 
 #[test]
-fn a_bad_variable_of_the_environment_is_named() {
+fn errors_name_the_invalid_environment_variable() {
     for (variable, value, expected) in [
         (
             "ETCD_HEARTBEAT_INTERVAL",
@@ -222,7 +222,7 @@ fn a_bad_variable_of_the_environment_is_named() {
             "--proxy=yes: expected one of off, readonly, on (ETCD_PROXY is set)",
         ),
     ] {
-        let error = asked(&[], &[(variable, value)]).expect_err(variable);
+        let error = parse_args(&[], &[(variable, value)]).expect_err(variable);
         assert_eq!(error.to_string(), expected);
     }
 }
@@ -236,7 +236,7 @@ fn invalid_utf_8_is_reported() {
 }
 
 #[test]
-fn urls_to_listen_on_are_addresses() {
+fn listen_urls_resolve_to_socket_addresses() {
     let listen = |url: &str| options(&["--listen-client-urls", url], &[]).listen;
     let texts = |listen: &[Listen]| {
         let all = listen.iter().flat_map(|listen| &listen.addresses);
@@ -261,11 +261,11 @@ fn urls_to_listen_on_are_addresses() {
 }
 
 /// The flags of member a in a three-member cluster.
-fn of_three<'a>(more: &[&'a str]) -> Vec<&'a str> {
+fn three_member_flags<'a>(more: &[&'a str]) -> Vec<&'a str> {
     let cluster = "--initial-cluster=a=http://h:1,b=http://h:2,c=http://h:3/,a=http://h:4";
-    let told = "--initial-advertise-peer-urls=http://h:4,http://h:1";
-    let heard = "--listen-peer-urls=http://127.0.0.1:1,http://127.0.0.1:4";
-    [&["--name=a", cluster, told, heard], more].concat()
+    let advertise = "--initial-advertise-peer-urls=http://h:4,http://h:1";
+    let listen_peers = "--listen-peer-urls=http://127.0.0.1:1,http://127.0.0.1:4";
+    [&["--name=a", cluster, advertise, listen_peers], more].concat()
 }
 
 fn check_initial_members_refused(args: &[&str], expected: &str) {
@@ -276,7 +276,7 @@ fn check_initial_members_refused(args: &[&str], expected: &str) {
 
 #[test]
 fn initial_members_are_read_from_the_flag() {
-    let three = options(&of_three(&[]), &[]).cluster;
+    let three = options(&three_member_flags(&[]), &[]).cluster;
     assert_eq!(three.check_founders(), Ok(()));
     assert_eq!(three.members["a"], ["http://h:1", "http://h:4"]);
     assert_eq!(three.members["c"], ["http://h:3"]);
@@ -293,7 +293,7 @@ fn initial_members_are_read_from_the_flag() {
 }
 
 #[test]
-fn a_host_may_be_named_here_and_given_as_an_address_there() {
+fn an_advertised_host_name_matches_its_address_in_the_initial_cluster() {
     let args = [
         "--name=a",
         "--initial-cluster=a=http://127.0.0.1:2380,b=http://10.0.0.2:2380",
@@ -306,21 +306,23 @@ fn a_host_may_be_named_here_and_given_as_an_address_there() {
 #[test]
 fn an_inconsistent_initial_cluster_is_refused() {
     check_initial_members_refused(
-        &of_three(&["--initial-advertise-peer-urls=http://h:9"]),
+        &three_member_flags(&["--initial-advertise-peer-urls=http://h:9"]),
         "--initial-cluster has http://h:1,http://h:4 for this member, \"a\", but \
          --initial-advertise-peer-urls is http://h:9: they must be the same",
     );
     check_initial_members_refused(
-        &of_three(&["--initial-cluster=a=http://h:1,a=http://h:4,b=http://h:1"]),
+        &three_member_flags(&["--initial-cluster=a=http://h:1,a=http://h:4,b=http://h:1"]),
         "--initial-cluster has http://h:1 for both \"a\" and \"b\": each member needs \
          URLs of its own",
     );
     check_initial_members_refused(
-        &of_three(&["--initial-cluster=a=http://h:1,a=http://h:4,b=http://h:2,b=http://h:2"]),
+        &three_member_flags(&[
+            "--initial-cluster=a=http://h:1,a=http://h:4,b=http://h:2,b=http://h:2",
+        ]),
         "--initial-cluster has http://h:2 twice for \"b\"",
     );
     check_initial_members_refused(
-        &of_three(&["--initial-cluster=a=http://h:1,a=http://h:4,b=https://h:2"]),
+        &three_member_flags(&["--initial-cluster=a=http://h:1,a=http://h:4,b=https://h:2"]),
         "--initial-cluster has https://h:2, but --listen-peer-urls is \
          http://127.0.0.1:1,http://127.0.0.1:4; all members must use the same scheme",
     );
@@ -358,7 +360,7 @@ fn peers_use_tls_for_https_urls() {
 }
 
 #[test]
-fn contradictions_about_tls_between_peers_are_refused() {
+fn contradictory_peer_tls_flags_are_refused() {
     let https = "--listen-peer-urls=https://127.0.0.1:1";
     check_refused(
         &[https],
@@ -392,7 +394,7 @@ fn contradictions_about_tls_between_peers_are_refused() {
 }
 
 fn printed(arg: &str) -> String {
-    match asked(&["--name=a", arg], &[]) {
+    match parse_args(&["--name=a", arg], &[]) {
         Ok(Invocation::Print(text)) => text,
         other => panic!("{arg}: {other:?}"),
     }
@@ -410,7 +412,7 @@ fn the_version_is_printed_in_etcds_format() {
 }
 
 #[test]
-fn help_has_every_flag_and_fits() {
+fn help_lists_every_flag_within_100_columns() {
     let help = printed("--help");
     assert_eq!(printed("-h"), help);
     for line in help.lines() {
@@ -445,7 +447,7 @@ fn every_flag_of_etcd_is_in_the_table_once() {
 }
 
 #[test]
-fn the_table_holds_together() {
+fn aliases_resolve_and_no_security_flag_is_ignored() {
     for flag in table::all() {
         let name = flag.name;
         let current_name =
@@ -453,7 +455,7 @@ fn the_table_holds_together() {
         assert_eq!(current_name.current_name(), current_name.name, "--{name}");
         assert!(
             !(table::restricts(flag) && flag.state == State::Ignored),
-            "--{name} may keep somebody out, so it is served or refused"
+            "--{name} restricts access, so it must be supported or refused"
         );
     }
 }

@@ -83,7 +83,7 @@ impl ClientTls {
             warnings.push("ignoring --auto-tls because --cert-file is set".to_owned());
         }
         if let Some(flag) = tls.restriction() {
-            warnings.extend(tls.gaps(flag, listen));
+            warnings.extend(tls.protection_gaps(flag, listen));
         }
         Ok(Some(tls))
     }
@@ -130,7 +130,7 @@ impl ClientTls {
     }
 
     /// Warnings about clients that `flag` appears to exclude but does not.
-    fn gaps(&self, flag: &str, listen: &[Listen]) -> Vec<String> {
+    fn protection_gaps(&self, flag: &str, listen: &[Listen]) -> Vec<String> {
         let mut gaps = Vec::new();
         if self.trusted_ca.is_none() {
             gaps.push(format!(
@@ -157,17 +157,17 @@ pub(super) fn first_given<const N: usize>(
     flags.find_map(|(flag, given)| given.then_some(flag))
 }
 
-/// The certificate and key flags with the prefix `owner`, which must be set together.
-pub(super) fn pair(flags: &Flags, owner: &str) -> Result<Option<(PathBuf, PathBuf)>, UsageError> {
-    let file = |which| flags.path(&format!("{owner}{which}-file"));
-    let lonely = |given, missing| {
-        let text = format!("--{owner}{given}-file needs --{owner}{missing}-file");
+/// The certificate and key flags with the prefix `prefix`, which must be set together.
+pub(super) fn pair(flags: &Flags, prefix: &str) -> Result<Option<(PathBuf, PathBuf)>, UsageError> {
+    let file = |which| flags.path(&format!("{prefix}{which}-file"));
+    let incomplete_pair = |given, missing| {
+        let text = format!("--{prefix}{given}-file needs --{prefix}{missing}-file");
         Err(UsageError::new(text))
     };
     match (file("cert"), file("key")) {
         (Some(cert), Some(key)) => Ok(Some((cert, key))),
-        (Some(_), None) => lonely("cert", "key"),
-        (None, Some(_)) => lonely("key", "cert"),
+        (Some(_), None) => incomplete_pair("cert", "key"),
+        (None, Some(_)) => incomplete_pair("key", "cert"),
         (None, None) => Ok(None),
     }
 }
@@ -178,8 +178,8 @@ fn secure_host(url: &str) -> Option<ServerName<'static>> {
     let is_any = host
         .parse()
         .is_ok_and(|address: IpAddr| address.is_unspecified());
-    let counts = is_https(url) && !is_any;
-    counts.then(|| ServerName::try_from(host.to_owned()).ok())?
+    let is_usable = is_https(url) && !is_any;
+    is_usable.then(|| ServerName::try_from(host.to_owned()).ok())?
 }
 
 fn host_name(text: &str) -> Result<ServerName<'static>, String> {
@@ -227,9 +227,9 @@ fn cipher_suites(
         .map(str::trim)
         .filter(|n| !n.is_empty())
         .collect();
-    let is_named = |suite: &&SupportedCipherSuite| named.iter().any(|name| is_called(suite, name));
+    let is_named = |suite: &&SupportedCipherSuite| named.iter().any(|name| has_name(suite, name));
     let mut chosen: Vec<_> = ALL_CIPHER_SUITES.iter().filter(is_named).copied().collect();
-    let is_unknown = |name: &&str| !chosen.iter().any(|suite| is_called(suite, name));
+    let is_unknown = |name: &&str| !chosen.iter().any(|suite| has_name(suite, name));
     let unknown: Vec<_> = named.iter().copied().filter(is_unknown).collect();
     if chosen.is_empty() {
         let all: Vec<_> = ALL_CIPHER_SUITES.iter().map(name).collect();
@@ -254,10 +254,10 @@ fn cipher_suites(
     Ok(chosen)
 }
 
-fn is_called(suite: &SupportedCipherSuite, called: &str) -> bool {
+fn has_name(suite: &SupportedCipherSuite, wanted: &str) -> bool {
     let name = name(suite);
     // Go's legacy names for some suites omit the hash.
-    name == called || name.strip_suffix("_SHA256") == Some(called)
+    name == wanted || name.strip_suffix("_SHA256") == Some(wanted)
 }
 
 /// The suite's IANA name.

@@ -68,8 +68,8 @@ pub(super) fn service_url(url: &str) -> Result<String, UsageError> {
     let url = clean(url);
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (host, path) = rest.split_once('/').unwrap_or_default();
-    let is_whole = matches!(scheme, "http" | "https") && !host.is_empty() && !path.is_empty();
-    if !is_whole || url.parse::<http::Uri>().is_err() {
+    let is_complete = matches!(scheme, "http" | "https") && !host.is_empty() && !path.is_empty();
+    if !is_complete || url.parse::<http::Uri>().is_err() {
         return Err(UsageError::new(format!(
             "--discovery: {url:?} is not a token URL such as {FORM}"
         )));
@@ -105,14 +105,14 @@ pub(super) fn listens(flag: &str, urls: Vec<String>) -> Result<Vec<Listen>, Usag
     let mut listens: Vec<Listen> = Vec::new();
     for url in urls {
         let addresses = addresses(flag, &url)?;
-        let same = |other: &&Listen| {
+        let conflicts = |other: &&Listen| {
             let pairs = other
                 .addresses
                 .iter()
                 .flat_map(|one| addresses.iter().map(move |a| (one, a)));
             is_https(&other.url) == is_https(&url) && pairs.into_iter().any(|(a, b)| overlap(a, b))
         };
-        if let Some(other) = listens.iter().find(same) {
+        if let Some(other) = listens.iter().find(conflicts) {
             return Err(UsageError::new(format!(
                 "--{flag}: {} and {url} use the same address and port; remove one",
                 other.url
@@ -126,16 +126,16 @@ pub(super) fn listens(flag: &str, urls: Vec<String>) -> Result<Vec<Listen>, Usag
 /// Whether binding both addresses would conflict.
 fn overlap(one: &SocketAddr, other: &SocketAddr) -> bool {
     let (a, b) = (one.ip(), other.ip());
-    let is_everywhere = a.is_unspecified() || b.is_unspecified();
+    let is_wildcard = a.is_unspecified() || b.is_unspecified();
     one.port() == other.port()
         && one.port() != 0
-        && (a == b || is_everywhere && a.is_ipv4() == b.is_ipv4())
+        && (a == b || is_wildcard && a.is_ipv4() == b.is_ipv4())
 }
 
 /// Returns a warning if clients could not reach an advertised URL.
 pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<String> {
     let ip = |url: &str| host_address(url.split_once("://")?.1.rsplit_once(':')?.0);
-    if let Some(url) = advertised.iter().find(|url| is_everywhere(url)) {
+    if let Some(url) = advertised.iter().find(|url| is_wildcard(url)) {
         return Some(format!(
             "advertising {url}, a wildcard address that clients cannot connect to; set \
              --advertise-client-urls"
@@ -153,7 +153,7 @@ pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<St
 }
 
 /// Whether a validated URL has a wildcard address, which cannot be connected to.
-pub(super) fn is_everywhere(url: &str) -> bool {
+pub(super) fn is_wildcard(url: &str) -> bool {
     address(url).is_some_and(|ip| ip.is_unspecified())
 }
 
@@ -163,8 +163,8 @@ pub(super) fn has_address(url: &str) -> bool {
 }
 
 fn address(url: &str) -> Option<IpAddr> {
-    let (_, position) = url.split_once("://")?;
-    let (host, _) = position.rsplit_once(':')?;
+    let (_, host_port) = url.split_once("://")?;
+    let (host, _) = host_port.rsplit_once(':')?;
     host_address(host)
 }
 
@@ -184,39 +184,39 @@ fn split(flag: &str, urls: &str) -> Result<Vec<String>, UsageError> {
 /// Parses `http://host:port`.
 fn parse<'a>(flag: &str, url: &'a str) -> Result<Url<'a>, UsageError> {
     const SCHEMES: &str = "http:// or https://";
-    let wrong = |why: &str| UsageError::new(format!("--{flag}: {url}: {why}"));
+    let invalid = |why: &str| UsageError::new(format!("--{flag}: {url}: {why}"));
     if url.contains(|c: char| c.is_whitespace() || c == ';') {
-        return Err(wrong("separate URLs with commas only"));
+        return Err(invalid("separate URLs with commas only"));
     }
     let rest = match url.split_once("://") {
         Some(("http" | "https", rest)) => rest,
-        Some(("unix" | "unixs", _)) => return Err(wrong("peers use UDP, so not unix sockets")),
-        Some(_) => return Err(wrong(&format!("a URL must begin with {SCHEMES}"))),
+        Some(("unix" | "unixs", _)) => return Err(invalid("peers use UDP, so not unix sockets")),
+        Some(_) => return Err(invalid(&format!("a URL must begin with {SCHEMES}"))),
         None => {
             let why = format!("a URL must begin with {SCHEMES}: did you mean http://{url}?");
-            return Err(wrong(&why));
+            return Err(invalid(&why));
         }
     };
     if rest.contains('/') {
-        return Err(wrong("a URL must not contain a path"));
+        return Err(invalid("a URL must not contain a path"));
     }
     let (host, port) = match rest.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => (host, port),
         Some(_) | None => {
-            let usual = if flag.contains("client") { 2379 } else { 2380 };
-            return Err(wrong(&format!(
-                "the port is missing: did you mean {url}:{usual}?"
+            let default_port = if flag.contains("client") { 2379 } else { 2380 };
+            return Err(invalid(&format!(
+                "the port is missing: did you mean {url}:{default_port}?"
             )));
         }
     };
     if host.contains(':') && !host.starts_with('[') {
-        return Err(wrong(
+        return Err(invalid(
             "an IPv6 address needs brackets, as in http://[::1]:2379",
         ));
     }
     match port.parse() {
         Ok(port) if !host.is_empty() => Ok(Url { host, port }),
-        Ok(_) | Err(_) => Err(wrong("a URL must have the form http://host:port")),
+        Ok(_) | Err(_) => Err(invalid("a URL must have the form http://host:port")),
     }
 }
 

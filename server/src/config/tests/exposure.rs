@@ -46,7 +46,7 @@ fn a_variable_may_narrow_the_file_but_not_widen_it() {
         let file = File::new("exposure.yml", lines.to_owned() + &own.unwrap_or_default());
         for prefix in ["ETCD_", "QUORATE_"] {
             let variable = format!("{prefix}{}", flag.to_ascii_uppercase().replace('-', "_"));
-            let error = asked(&[&file.flag()], &[(&variable, wider)]).expect_err(&variable);
+            let error = parse_args(&[&file.flag()], &[(&variable, wider)]).expect_err(&variable);
             let expected = format!("{variable}={wider:?} would expose more");
             assert!(error.to_string().starts_with(&expected), "{error}");
             options(&[&file.flag()], &[(&variable, narrower)]);
@@ -95,7 +95,7 @@ fn the_image_and_the_unit_only_set_defaults() {
         assert_eq!(options(&[], &defaults).data_dir.to_str(), Some("other"));
     }
     let file = File::new("dist-tls.yml", TLS);
-    let error = asked(&[&file.flag()], &image).expect_err("plain HTTP on every address");
+    let error = parse_args(&[&file.flag()], &image).expect_err("plain HTTP on every address");
     assert!(error.to_string().contains("expose more"), "{error}");
 }
 

@@ -31,7 +31,7 @@ impl Drop for File {
 const SAMPLE: &str = include_str!("../../../testdata/etcd.yml");
 
 #[test]
-fn etcds_sample_is_served() {
+fn etcds_sample_file_is_accepted() {
     let sample = File::new("sample.yml", SAMPLE);
     let options = options(&[&sample.flag()], &[]);
     assert_eq!(options.cluster.name, "default");
@@ -84,7 +84,7 @@ trusted-ca-file = 'ca.pem'
 }
 
 #[test]
-fn a_flag_beats_the_environment_and_that_a_file() {
+fn flags_override_the_environment_which_overrides_the_file() {
     let file = File::new("weight.yml", "name: file\nhistory-events: 7\ncors: x\n");
     let path = file.0.to_str().expect("UTF-8");
     let variables = [("ETCD_CONFIG_FILE", path), ("ETCD_CORS", "*")];
@@ -163,7 +163,9 @@ fn mistakes_in_a_file_name_it_and_the_key() {
         ),
     ] {
         let file = File::new(name, text);
-        let error = asked(&[&file.flag()], &[]).expect_err(text).to_string();
+        let error = parse_args(&[&file.flag()], &[])
+            .expect_err(text)
+            .to_string();
         let error = error.replace(file.0.to_str().expect("UTF-8"), "FILE");
         assert_eq!(error, expected, "{text}");
     }
@@ -171,7 +173,7 @@ fn mistakes_in_a_file_name_it_and_the_key() {
 
 #[test]
 fn a_file_that_cannot_be_read_is_named() {
-    let error = asked(&["--config-file=/nowhere/etcd.yml"], &[]).expect_err("no file");
+    let error = parse_args(&["--config-file=/nowhere/etcd.yml"], &[]).expect_err("no file");
     assert!(
         error
             .to_string()
@@ -179,10 +181,10 @@ fn a_file_that_cannot_be_read_is_named() {
         "{error}"
     );
     let twice = File::new("twice.yml", "name: a\n---\nname: b\n");
-    let error = asked(&[&twice.flag()], &[]).expect_err("two documents");
+    let error = parse_args(&[&twice.flag()], &[]).expect_err("two documents");
     assert!(error.to_string().contains("`---`"), "{error}");
     let tab = File::new("tab.yml", "name: a\n\tcors: x\n");
-    let error = asked(&[&tab.flag()], &[]).expect_err("a tab");
+    let error = parse_args(&[&tab.flag()], &[]).expect_err("a tab");
     assert!(error.to_string().contains("line 2"), "{error}");
 }
 
@@ -281,7 +283,7 @@ fn paste_artifacts_are_named_with_their_line() {
         ),
         ("name: a\n\tdebug: true", "line 2 is indented with a tab"),
     ] {
-        let error = asked(&[&File::new("pasted.yml", text).flag()], &[]).expect_err(text);
+        let error = parse_args(&[&File::new("pasted.yml", text).flag()], &[]).expect_err(text);
         assert!(error.to_string().contains(hint), "{error}");
     }
 }
@@ -311,7 +313,7 @@ peer-transport-security:
         ("--discovery-endpoints=http://a:1", "v3 discovery"),
         ("--client-cert-allowed-hostname=a,b", "only one host"),
     ] {
-        let error = asked(&[&file.flag(), flag], &[]).expect_err(flag);
+        let error = parse_args(&[&file.flag(), flag], &[]).expect_err(flag);
         assert!(error.to_string().contains(reason), "{error}");
     }
 }

@@ -3,8 +3,8 @@
 use super::*;
 
 /// The message for these flags: a parse error, a bootstrap error, or else the warnings.
-fn said(args: &[&str], environment: &[(&str, &str)]) -> String {
-    match asked(args, environment) {
+fn message_for(args: &[&str], environment: &[(&str, &str)]) -> String {
+    match parse_args(args, environment) {
         Ok(Invocation::Serve(options)) => match options.cluster.check_founders() {
             Ok(()) => options.warnings.join("\n"),
             Err(error) => error.to_string(),
@@ -83,7 +83,7 @@ fn mistakes_on_the_command_line_are_explained() {
             "--addr and --advertise-client-urls are aliases; use only --advertise-client-urls",
         ),
     ] {
-        assert_eq!(said(args, &[]), expected, "{args:?}");
+        assert_eq!(message_for(args, &[]), expected, "{args:?}");
     }
 }
 
@@ -152,7 +152,7 @@ fn mistakes_in_urls_are_explained() {
              connect to; use the member's own address",
         ),
     ] {
-        assert_eq!(said(args, &[]), expected, "{args:?}");
+        assert_eq!(message_for(args, &[]), expected, "{args:?}");
     }
 }
 
@@ -200,12 +200,16 @@ fn mistakes_in_the_environment_are_explained() {
              (ETCD_INITIAL_CLUSTER is set)",
         ),
     ] {
-        assert_eq!(said(&[], &[(variable, value)]), expected, "{variable}");
+        assert_eq!(
+            message_for(&[], &[(variable, value)]),
+            expected,
+            "{variable}"
+        );
     }
 }
 
 #[test]
-fn old_names_mean_todays_flags() {
+fn old_flag_names_are_aliases() {
     let old = options(
         &[
             "-addr=10.0.0.1:4001",

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::*;
 
 #[test]
-fn log_outputs_are_etcds() {
+fn log_outputs_accept_etcds_values() {
     let outputs = |args: &[&str]| options(args, &[]).extended().logs.outputs.clone();
     let file = |path: &str| LogOutput::File(path.into());
     assert_eq!(outputs(&[]), [LogOutput::Stderr]);

@@ -17,8 +17,8 @@ fn clients_use_tls_for_https_urls() {
     assert_eq!(tls.hosts, ["127.0.0.1".try_into().expect("a host")]);
     assert!(!tls.asks());
     assert_eq!(warnings, "");
-    let (made, _) = given(&[https, "--auto-tls"]);
-    assert_eq!(made.map(|tls| tls.pair), Some(None));
+    let (auto_tls, _) = given(&[https, "--auto-tls"]);
+    assert_eq!(auto_tls.map(|tls| tls.pair), Some(None));
     // A trusted CA requires client certificates, but only some flags make their names users.
     let ca = "--trusted-ca-file=ca.pem";
     for (args, is_user) in [
@@ -43,7 +43,7 @@ fn clients_use_tls_for_https_urls() {
 }
 
 #[test]
-fn contradictions_about_tls_towards_clients_are_refused() {
+fn contradictory_client_tls_flags_are_refused() {
     let https = "--listen-client-urls=https://127.0.0.1:1";
     check_refused(
         &[https],
@@ -95,7 +95,7 @@ fn cipher_suites_are_the_named_ones_and_those_of_tls_1_3() {
     let (names, warnings) = suites("TLS_AES_128_GCM_SHA256");
     assert_eq!(names, [of_1_3[1]]);
     assert!(warnings.is_empty());
-    let error = asked(&["--cipher-suites=x"], &[]).expect_err("no suite");
+    let error = parse_args(&["--cipher-suites=x"], &[]).expect_err("no suite");
     assert!(error.to_string().contains("TLS_AES_128_GCM_SHA256"));
 }
 
@@ -121,7 +121,7 @@ fn outgoing_certificates_and_peer_restrictions_are_validated() {
         "--tls-min-version=TLS1.3 is above --tls-max-version=TLS1.2",
     );
     for flag in ["--peer-crl-file=a", "--peer-cert-allowed-hostname=a"] {
-        let error = asked(&[flag], &[]).expect_err("peer URLs are http");
+        let error = parse_args(&[flag], &[]).expect_err("peer URLs are http");
         assert!(
             error.to_string().contains("would protect nothing"),
             "{error}"
