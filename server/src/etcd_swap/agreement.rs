@@ -1,7 +1,8 @@
-//! Decides with which copy of etcd's data a swapped cluster starts. Does no I/O.
+//! Decides which member's etcd data a new quorate cluster starts with. Does no I/O.
 //!
-//! Each member converts its whole log, including the entries that it does not know to be committed.
-//! It then adopts the copy with the highest last term and index, as a Raft election would.
+//! Each member converts its whole etcd log, including the entries that it does not know to be
+//! committed. The result is that member's copy. Each member then adopts (downloads) the copy with
+//! the highest last term and index, as a Raft election would choose it.
 //!
 //! No acknowledged write is lost: every majority of etcd's voters includes an initial member, so
 //! the newest of their logs has all committed entries (Raft §5.4.1). A member only ever exchanges
@@ -24,12 +25,13 @@ pub(super) struct EtcdCopy {
     pub(super) committed: u64,
     /// Whether it is a restored snapshot, whose log position says nothing about its data.
     pub(super) is_unused_restore: bool,
-    /// The time from which v2 TTLs were counted, if it differs from one reading to the next.
+    /// The clock reading from which v2 TTLs were counted, if the log has none. Two conversions of
+    /// the same data can then differ.
     pub(super) assumed_clock: Option<i64>,
     pub(super) revision: i64,
     pub(super) v2_index: u64,
     pub(super) auth_revision: u64,
-    /// Covers all records, except for password hashes.
+    /// A hash of all records, without password hashes.
     pub(super) hash: String,
     /// The size that counts toward the quota.
     pub(super) live_bytes: u64,
@@ -41,7 +43,7 @@ pub(super) struct EtcdCopy {
 pub(super) struct Members {
     /// By their ID in etcd.
     pub(super) initial: BTreeMap<u64, InitialMember>,
-    /// Describes etcd's other members.
+    /// Descriptions of the etcd members that are not initial members, for warnings.
     pub(super) left_out: Vec<String>,
 }
 
@@ -51,13 +53,14 @@ pub(super) struct InitialMember {
     pub(super) urls: Vec<String>,
 }
 
-/// What was found at a member's peer URL.
+/// The state that another member reports on its peer URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Report {
     Holds(EtcdCopy),
-    /// It has settled on the copy with this checksum. An older release does not reveal which.
+    /// The member has begun to bootstrap with the copy that has this checksum. An older release
+    /// does not report the checksum.
     Bootstrapping(Option<String>),
-    /// It belongs to a running cluster.
+    /// The member belongs to a running cluster.
     Initialized,
 }
 
@@ -120,26 +123,31 @@ impl EtcdCopy {
 }
 
 impl Members {
-    /// Takes etcd's voters. They come from its data, because the `--initial-cluster` of a member
-    /// lists only those that existed when it joined.
+    /// Makes etcd's voters the initial members. They come from etcd's data, because a member's
+    /// `--initial-cluster` lists only those that existed when it joined.
     ///
-    /// Voters that never started are left out, provided that the rest has every committed entry
-    /// and that no second cluster can form: it must be a majority, or one half if the other was
-    /// added later. Otherwise all voters are needed, as after a restore, when none has started.
+    /// Voters that never started are left out, provided that the started ones have every committed
+    /// entry and that no second cluster can form. For that, the started ones must be a majority, or
+    /// exactly half if the others were added after bootstrap. Otherwise all voters are needed, as
+    /// after a restore, when none has started.
     pub(super) fn of(peers: &[Peer]) -> Self {
         let voters = || peers.iter().filter(|peer| !peer.is_learner);
         let started = voters().filter(|peer| peer.has_started).count();
         let were_added = voters().all(|peer| peer.has_started || peer.name.is_empty());
-        let suffice = 2 * started + usize::from(were_added) > voters().count();
-        let (initial, left_out): (Vec<&Peer>, Vec<&Peer>) =
-            (peers.iter()).partition(|peer| !peer.is_learner && (peer.has_started || !suffice));
-        let are_named = initial.iter().all(|peer| {
-            let namesakes = initial.iter().filter(|other| other.name == peer.name);
-            !peer.name.is_empty() && namesakes.count() == 1
+        let started_are_enough = 2 * started + usize::from(were_added) > voters().count();
+        let (initial, left_out): (Vec<&Peer>, Vec<&Peer>) = (peers.iter())
+            .partition(|peer| !peer.is_learner && (peer.has_started || !started_are_enough));
+        let have_unique_names = initial.iter().all(|peer| {
+            let same_name = initial.iter().filter(|other| other.name == peer.name);
+            !peer.name.is_empty() && same_name.count() == 1
         });
         let member = |peer: &Peer| {
             let id = || format!("{:x}", peer.id);
-            let name = if are_named { peer.name.clone() } else { id() };
+            let name = if have_unique_names {
+                peer.name.clone()
+            } else {
+                id()
+            };
             let urls = peer.urls.clone();
             (peer.id, InitialMember { name, urls })
         };
@@ -158,7 +166,7 @@ impl Members {
     }
 }
 
-/// The members whose reports [`decide`] needs, as far as `reports` reveal them.
+/// The members whose reports [`decide`] needs. Newer copies in `reports` can add to them.
 pub(super) fn members_to_query(
     me: u64,
     held: &EtcdCopy,
@@ -169,21 +177,23 @@ pub(super) fn members_to_query(
     members.filter(|&(id, _)| id != me).collect()
 }
 
-/// The next step of the member that was `me` in etcd, holds `held`, and has no bootstrap record.
+/// The next step of a member that has no bootstrap record yet. `me` is its ID in etcd, and `held`
+/// is its current copy.
 pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
     let newest = newer_copies(held, reports).pop().unwrap_or(held);
     let is_initial = |copy: &EtcdCopy| copy.members.initial.contains_key(&me);
     let others = newest.members.initial.keys().filter(|&&id| id != me);
-    let (mut silent, mut behind, mut conflict) = (Vec::new(), Vec::new(), None);
-    let mut is_settled = false;
+    let (mut unreachable_ids, mut behind, mut conflict) = (Vec::new(), Vec::new(), None);
+    let mut is_peer_bootstrapping = false;
     for &id in others {
         match reports.get(&id) {
-            None => silent.push(id),
-            // A cluster that includes this directory would have needed its bootstrap record.
+            None => unreachable_ids.push(id),
+            // That cluster formed without this directory, which would otherwise have a bootstrap
+            // record.
             Some(Report::Initialized) => return Step::TooLate(id),
             Some(Report::Bootstrapping(checksum)) => {
                 if checksum.as_ref().is_none_or(|it| *it == held.checksum()) {
-                    is_settled = true;
+                    is_peer_bootstrapping = true;
                 } else {
                     let reason = "that member is already bootstrapping with other data";
                     conflict = Some(Step::Conflict(id, reason));
@@ -203,8 +213,9 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
                       restore";
         is_abandoned(newest, (me, held), reports).then_some(reason)
     });
-    if is_settled && is_initial(held) {
-        // That member has seen this copy everywhere, and bootstrap verifies it again.
+    if is_peer_bootstrapping && is_initial(held) {
+        // A bootstrapping member has seen this copy on all members, and bootstrap verifies that
+        // again.
         Step::Bootstrap
     } else if !is_initial(newest) && (behind.is_empty() || newest.origin != me) {
         Step::LeftOut
@@ -212,8 +223,8 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
         Step::Conflict(newest.origin, reason)
     } else if let Some(conflict) = conflict {
         conflict
-    } else if !silent.is_empty() {
-        Step::Await(silent)
+    } else if !unreachable_ids.is_empty() {
+        Step::Await(unreachable_ids)
     } else if !held.is_equivalent(newest) {
         Step::Adopt(newest.clone())
     } else if !behind.is_empty() {
@@ -223,9 +234,10 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
     }
 }
 
-/// Whether most members of `newest` lack entries that it holds as committed, which cannot be in one
-/// history. A restore of etcd starts the log again and keeps all IDs, so a disk that missed it can
-/// look newer than the data that the cluster has since acknowledged.
+/// Whether `newest` comes from an abandoned history: most of its members lack entries that it has
+/// as committed, which is impossible within one history. A restore of etcd restarts the log and
+/// keeps all IDs. A disk that missed the restore can therefore look newer than the data that the
+/// cluster has acknowledged since.
 fn is_abandoned(newest: &EtcdCopy, (me, held): (u64, &EtcdCopy), reports: &Reports) -> bool {
     let copy_at = |id| match reports.get(&id) {
         _ if id == me => Some(held),

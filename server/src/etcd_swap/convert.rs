@@ -1,4 +1,5 @@
-//! Writes the converted directory, from etcd's files or from the copy of another member.
+//! Writes the converted directory (the subdirectory `quorate` of etcd's data directory), either
+//! from etcd's files or from the data that another member sends.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -44,7 +45,7 @@ pub(super) struct Converted {
     pub(super) copy: EtcdCopy,
 }
 
-/// The exclusive right to change the converted directory.
+/// Changes the converted directory. It holds a lock that excludes other processes.
 #[derive(Clone)]
 pub(super) struct Converter(Arc<Directory>);
 
@@ -72,7 +73,7 @@ impl Converter {
         })))
     }
 
-    /// The result of an earlier conversion. Older releases did not describe theirs.
+    /// The description of an earlier conversion, if there is one. Older releases did not write it.
     pub(super) fn load(&self) -> Option<Converted> {
         let text = fs::read(self.0.path.join(CONVERTED).join(DESCRIPTION)).ok()?;
         serde_json::from_slice(&text).ok()
@@ -210,8 +211,8 @@ impl Directory {
         live_bytes_max: u64,
     ) -> Result<Converted, Box<dyn Error>> {
         let mut restore = RestoreOptions::default();
-        // etcd's history is not kept. One step ahead, a watch that has seen every revision can
-        // resume, and all others are told that their revision is compacted.
+        // etcd's history is not kept, so advance the index by one. A watch that has seen every
+        // revision can then resume, and all others are told that their revision is compacted.
         let index = converted.copy.v2_index;
         (restore.index, restore.new_index) = (index, index.saturating_add(1));
         restore.token = Some(format!("etcd-{:x}", converted.copy.cluster_id));
@@ -320,12 +321,12 @@ pub(super) fn read(
     options: &Options,
     clock: Option<i64>,
 ) -> Result<DataDir, String> {
-    let mut reading = ReadOptions::default();
-    reading.wal_dir = options.extended().etcd_data.wal_dir.clone();
-    reading.include_uncommitted = true;
-    reading.pauses_ttls = true;
-    reading.clock = clock;
-    etcd::read_data_dir(etcd_dir, &reading, |_| {})
+    let mut read_options = ReadOptions::default();
+    read_options.wal_dir = options.extended().etcd_data.wal_dir.clone();
+    read_options.include_uncommitted = true;
+    read_options.pauses_ttls = true;
+    read_options.clock = clock;
+    etcd::read_data_dir(etcd_dir, &read_options, |_| {})
 }
 
 /// Adds a record to the hash. Password hashes are left out; see [`super::share_passwords`].

@@ -1,4 +1,5 @@
-//! Carries out the [agreement](super::agreement): polls the other members, and transfers copies.
+//! Does the I/O for the [agreement](super::agreement): polls the other members, and transfers the
+//! newest copy of etcd's data between them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ const LEFT_OUT_TIMEOUT: Duration = Duration::from_secs(10);
 const REJOIN: &str = "run `member add` there (after `member remove`, if this member is listed), \
                       and start this member with --initial-cluster-state existing";
 
-/// How the member goes on.
+/// How the member starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// It starts on the converted directory.
@@ -31,7 +32,7 @@ pub(super) enum Outcome {
     Join,
 }
 
-/// What a member tells the others.
+/// The status that a member publishes to the others.
 #[derive(Serialize, Deserialize)]
 struct Status {
     holds: Converted,
@@ -47,7 +48,7 @@ struct Exchange<'a> {
     reports: Reports,
     /// Why each member without a report has none.
     errors: BTreeMap<u64, String>,
-    /// At most one for each member.
+    /// The outgoing transfers, at most one for each member.
     sending: BTreeMap<u64, AbortHandle>,
     tasks: JoinSet<()>,
     throttle: LogThrottle<&'static str>,
@@ -226,7 +227,8 @@ impl Exchange<'_> {
                 self.own = adopted;
                 self.rendezvous.publish(encode(&self.own, None));
             }
-            // The sender may have been restarted. Whatever is on disk describes itself.
+            // The sender may have been restarted. Reload the description of whichever copy is on
+            // disk now.
             Err(error) => {
                 warn!(error, "cannot adopt the copy from {origin}; retrying");
                 self.own = self.converter.load().ok_or(error)?;

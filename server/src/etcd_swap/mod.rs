@@ -1,4 +1,5 @@
-//! `--import-etcd-data`: converts etcd's data directory at startup.
+//! Implements `--import-etcd-data`, which converts etcd's data directory at startup. This lets an
+//! operator stop an etcd cluster and start quorate in its place, which is called a swap.
 //!
 //! The result is a restored data directory in the subdirectory `quorate`, which appears by a rename
 //! once it is complete. etcd's own files are only read.
@@ -7,8 +8,8 @@
 //! |---|---|
 //! | `startup`, `receipt` | Find etcd's data, and notice when it has changed |
 //! | `convert` | Write the converted directory, from etcd's files or from another member |
-//! | `agreement`, `exchange` | Choose the copy with which the cluster starts; the I/O for that |
-//! | `passwords` | Equalize the password hashes once the cluster runs |
+//! | `agreement`, `exchange` | Choose whose data the cluster starts with; the I/O for that |
+//! | `passwords` | Make the members' password hashes identical once the cluster runs |
 
 mod agreement;
 mod convert;
@@ -38,8 +39,8 @@ pub(crate) struct Swap {
     etcd_data: Option<Fingerprint>,
 }
 
-/// Finds etcd's directory, if the member runs in its subdirectory. Changes nothing.
-/// `state` is that of `--data-dir`.
+/// Returns a [`Swap`] if the member is to run in a subdirectory of etcd's data directory, and the
+/// receipt to write after startup. Changes nothing. `state` is that of `--data-dir`.
 ///
 /// # Errors
 /// Starting would ignore etcd's data, or convert it a second time.
@@ -62,8 +63,9 @@ impl Swap {
         self.etcd_dir.join(CONVERTED)
     }
 
-    /// Converts etcd's data and agrees on it with the other members, unless that is done. Returns
-    /// `false` if the member joins a running cluster instead, as its flags say.
+    /// Converts etcd's data and agrees with the other members on whose data to use, unless that is
+    /// already done. Returns `false` if the member joins a running cluster instead, as its flags
+    /// say.
     pub(crate) async fn prepare(self, options: &Options) -> Result<bool, UsageError> {
         let name = self.etcd_dir.display().to_string();
         let failed = |error| {

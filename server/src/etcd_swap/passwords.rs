@@ -6,14 +6,15 @@ use std::path::Path;
 use quorate_core::store::{AuthEdit, Command, Operation, User};
 use quorate_runtime::Node;
 
-/// In the converted directory, until [`share_passwords`] has succeeded.
+/// A marker file in the converted directory, which exists until [`share_passwords`] has succeeded.
 pub(super) const UNSHARED: &str = "etcd-passwords";
 
 /// Writes this member's users through the log once after a conversion, and returns whether nothing
 /// is left to do.
 ///
 /// Each member of etcd 3.4 hashes a password with its own salt. The hashes are equivalent, but the
-/// members' states must be identical, also for a token of one to be valid at the others.
+/// members' states must be identical. A token from one member would also be invalid at the others
+/// if they differed.
 pub(crate) async fn share_passwords(node: &Node, data_dir: &Path) -> bool {
     const USERS_PER_ENTRY: usize = 64;
     let marker = data_dir.join(UNSHARED);

@@ -1,8 +1,10 @@
-//! Records which etcd data a member has seen beside its own, to notice when that is replaced.
+//! A receipt is a file that records a fingerprint of the etcd data next to quorate's own. It lets a
+//! member notice at startup that etcd's data was replaced.
 //!
-//! A checksum finds other data. It cannot find the same snapshot restored again, and the file's
-//! time and inode alone would take every copy of the directory for a restore. A receipt therefore
-//! also holds its own time and inode: a copy changes those of both files, a restore only etcd's.
+//! A checksum detects different data, but not the same snapshot restored again. The modification
+//! time and inode of etcd's file detect that, but they also change when the whole directory is
+//! copied. So a receipt also records its own time and inode: a copy changes those of both files,
+//! and a restore only those of etcd's file.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -26,6 +28,7 @@ pub(super) const PROVISIONAL_RECEIPT: &str = "etcd-source";
 pub(super) struct Receipt {
     /// `None` if there was no etcd data.
     pub(super) etcd: Option<Fingerprint>,
+    /// The receipt file's own time and inode when it was written.
     written: Stamp,
     /// Whether the file still has the modification time in `written`.
     #[serde(skip)]
@@ -45,10 +48,12 @@ pub(super) struct Fingerprint {
     stamp: Stamp,
 }
 
+/// The modification time and the identity of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp {
     modified: Duration,
-    /// With the creation time, because inode numbers are reused. `None` if that is not available.
+    /// The inode number and the creation time, because inode numbers are reused. `None` if the
+    /// creation time is not available.
     inode: Option<(u64, Duration)>,
 }
 
@@ -100,7 +105,8 @@ impl Receipt {
 }
 
 impl Fingerprint {
-    /// Reads etcd's data in `etcd_dir`, unless it is untouched since `receipt`.
+    /// Fingerprints etcd's data in `etcd_dir`. Reuses the checksum in `receipt` if the file is
+    /// untouched.
     pub(super) fn take(etcd_dir: &Path, receipt: Option<&Receipt>) -> io::Result<Option<Self>> {
         let member = etcd_dir.join("member");
         if fs::read_dir(&member).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied) {

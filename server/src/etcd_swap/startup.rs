@@ -1,4 +1,5 @@
-//! Decides what to do about etcd's data in the data directory.
+//! Decides at startup whether to convert, ignore or refuse etcd's data in the data directory. It
+//! compares that data with the [`Receipt`], a record of the etcd data that this member saw last.
 //!
 //! Invariants: a member never starts silently beside etcd data that it has not converted, and data
 //! from which a cluster was formed is not converted again.
@@ -24,17 +25,18 @@ pub(super) enum Task {
     Convert,
     /// Compare the converted copy with those of the other members.
     Agree,
+    /// Start on the converted directory as it is.
     Open,
     /// Leave etcd's data alone, and join the cluster that was formed from it.
     Join,
 }
 
-/// How etcd's data relates to what this member knows of it.
+/// How etcd's data compares with the receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EtcdData {
     Absent,
     Same,
-    /// Also if there is no record of it.
+    /// The data differs, or there is no record of it.
     Changed,
 }
 
@@ -44,10 +46,12 @@ enum Subdirectory {
     Absent,
     /// Converted, and no other member relies on it yet.
     Converted,
-    /// The other members may have formed the cluster with it.
+    /// Bootstrap has begun, so the other members may have formed the cluster with this data.
     Bootstrapping,
+    /// Created empty, to join a running cluster.
     Joining,
-    /// It has served, or was restored by `quoratectl`. Either way it is never replaced.
+    /// It has been part of a cluster, or was restored by `quoratectl`. Either way it is never
+    /// replaced.
     Initialized,
 }
 
@@ -135,7 +139,7 @@ fn inspect_own(options: &Options) -> Result<PendingReceipt, UsageError> {
     Ok(PendingReceipt::new(data_dir, receipt.as_ref(), found))
 }
 
-/// Checks a directory that is or was etcd's. Returns `None` if it is of no use.
+/// Checks a directory that is or was etcd's. Returns `None` if there is no task for it.
 fn inspect_etcd(
     etcd_dir: &Path,
     options: &Options,
@@ -164,7 +168,8 @@ fn inspect_etcd(
         (Some(_), Some(_)) => EtcdData::Changed,
         (Some(found), None) => compare_without_receipt(etcd_dir, &state, found, options)?,
     };
-    // quorate's own snapshot is no migration, so it needs no consent.
+    // Restoring a snapshot that quorate wrote is not a migration, so it needs no
+    // `--import-etcd-data`.
     let may_convert = settings.converts
         || subdirectory != Subdirectory::Initialized
             && options.cluster.statefulset.is_none()
@@ -192,7 +197,8 @@ fn inspect_etcd(
     }
 }
 
-/// `None` leaves the directory to the checks for a new member, which refuse etcd's data.
+/// Chooses the task. With `None`, the member starts as a new one, and the checks for that refuse a
+/// directory with etcd's data.
 const fn decide(
     subdirectory: Subdirectory,
     etcd_data: EtcdData,
@@ -213,7 +219,8 @@ const fn decide(
     }))
 }
 
-/// Judges a conversion by a release that recorded only the database's last transaction.
+/// Whether etcd's data has changed since a conversion by an older release, which wrote no receipt
+/// and recorded only the database's last transaction.
 fn compare_without_receipt(
     etcd_dir: &Path,
     state: &DirectoryState,

@@ -41,7 +41,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a stopping pod tries to read the scale.
 const SCALE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a pod that was scaled away keeps voting while it waits for its removal.
+/// After a scale-down, how long a surplus pod keeps voting while it waits for its removal.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The largest cluster that core accepts.
@@ -227,8 +227,9 @@ impl Pod {
         });
     }
 
-    /// Delays a requested stop while this pod is scaled away but still a member. Its removal needs
-    /// a quorum of the old voters too, and ends the member by itself.
+    /// Delays a requested stop while the StatefulSet has been scaled down below this pod, but the
+    /// pod is still a member. The removal needs a quorum of the old voters too, and stops the
+    /// member by itself.
     pub(crate) async fn delay_stop(&self) {
         let started = Instant::now();
         let mut limit = SCALE_TIMEOUT;
@@ -249,7 +250,8 @@ impl Pod {
         }
     }
 
-    /// Called after the member has stopped. If it was removed, lets the next start join anew.
+    /// Called after the member has stopped. If it was removed, sets its data aside, so that the
+    /// next start joins as a new member.
     pub(crate) async fn finish(&self) -> io::Result<()> {
         if self.node.get().is_some_and(Node::is_removed) {
             self.volume.retire().await?;

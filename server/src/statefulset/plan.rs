@@ -20,7 +20,7 @@ pub(super) type Pods = BTreeMap<u32, State>;
 pub(super) enum State {
     /// A data directory with this ID, which has never been part of a cluster.
     Empty(String),
-    /// The same, next to other data, such as that of a member that was removed from a cluster.
+    /// Like `Empty`, but the volume also holds other data, such as that of a removed member.
     Removed(String),
     /// A restored backup.
     Restored,
@@ -64,14 +64,15 @@ pub(super) fn next_step(me: u32, own: &State, replicas: u32, others: &Pods) -> S
         State::Empty(_) | State::Removed(_) | State::Restored => None,
     });
     if let Some(disk) = own.joining_disk() {
-        let listing = |entry: Option<&String>| {
+        let members_if_listed_as = |entry: Option<&String>| {
             let mut views = views.clone();
             let view = views.find(|view| view.get(&me).map(Option::as_ref) == Some(entry));
             view.map(|view| view.keys().copied().collect())
         };
-        // A lagging member may not have seen the claim yet, so a view with the claim wins.
-        let resume = listing(Some(disk)).map(Step::Resume);
-        if let Some(step) = resume.or_else(|| listing(None).map(Step::Join)) {
+        // A lagging member may not know yet that this data directory has joined, so a view that
+        // lists the directory wins.
+        let resume = members_if_listed_as(Some(disk)).map(Step::Resume);
+        if let Some(step) = resume.or_else(|| members_if_listed_as(None).map(Step::Join)) {
             return step;
         }
     }
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_outweighs_a_lagging_view() {
+    fn a_view_that_lists_the_directory_overrides_a_lagging_one() {
         let mut others = pods("-M", "?bc");
         others.extend(pods("--M", "nbc"));
         let step = next_step(0, &State::Empty("n".to_owned()), 3, &others);

@@ -1,8 +1,8 @@
 //! Appends the records of the audit log to a file, on a thread of its own.
 //!
-//! The record of a request that may have taken effect is never dropped, whatever its size: a write
-//! that fails is retried. The queue is bounded by admission instead. While it is full or the file
-//! fails, no further request that needs a record starts.
+//! The record of a request that may have taken effect is never dropped, whatever its size, and a
+//! failed write is retried. Backpressure bounds the queue instead: while the queue is full or the
+//! file cannot be written, no new request that needs a record starts.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -115,7 +115,7 @@ impl AuditFile {
             || self.backlog.is_failing.load(Ordering::Relaxed)
     }
 
-    /// Waits briefly until the file takes records again.
+    /// Waits briefly until the queue has space and the file can be written.
     pub(super) async fn admit(&self) -> Result<(), Stalled> {
         let has_space = async {
             loop {
@@ -142,7 +142,7 @@ impl AuditFile {
         }
     }
 
-    /// Like [`AuditFile::append`], but only counts the line if the file has fallen behind.
+    /// Like [`AuditFile::append`], but drops and counts the line if the writer has fallen behind.
     pub(super) fn append_optional(&self, line: String, account: Option<&Account>) {
         if self.backlog.bytes.load(Ordering::Relaxed) < OPTIONAL_BYTES_MAX {
             self.append(line, account);
@@ -229,7 +229,7 @@ impl Writer {
         let identity = |file: fs::Metadata| (file.dev(), file.ino());
         if fs::metadata(&self.path).map(identity).ok() != Some(identity(self.file.metadata()?)) {
             self.file = open(&self.path)?;
-            // The new file gets all of a line that the old one had no space for.
+            // If the old file got only part of a line, write that whole line to the new file.
             *written = memchr::memrchr(b'\n', &lines[..*written]).map_or(0, |end| end + 1);
         }
         while *written < lines.len() {

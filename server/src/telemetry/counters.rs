@@ -32,7 +32,7 @@ pub struct Counters {
 /// Counts of successful and failed reads.
 #[derive(Debug)]
 struct Reads {
-    done: Counter,
+    succeeded: Counter,
     failed: Counter,
 }
 
@@ -100,11 +100,11 @@ impl Counters {
         }
     }
 
-    /// Counts a read. `done` is whether it succeeded.
-    pub fn read(&self, recursive: bool, done: bool) {
+    /// Counts a successful or failed read.
+    pub fn read(&self, recursive: bool, succeeded: bool) {
         let reads = &self.reads[usize::from(recursive)];
-        if done {
-            reads.done.inc();
+        if succeeded {
+            reads.succeeded.inc();
         } else {
             reads.failed.inc();
         }
@@ -132,8 +132,8 @@ impl Counters {
     }
 
     /// Counts a health check.
-    pub fn health(&self, is_well: bool) {
-        if is_well {
+    pub fn health(&self, is_healthy: bool) {
+        if is_healthy {
             self.healthy.inc();
         } else {
             self.unhealthy.inc();
@@ -150,10 +150,10 @@ impl Counters {
     /// The numbers of successful and failed reads.
     #[must_use]
     pub fn reads(&self) -> (u64, u64) {
-        let [one, all] = &self.reads;
+        let [single, recursive] = &self.reads;
         (
-            one.done.get() + all.done.get(),
-            one.failed.get() + all.failed.get(),
+            single.succeeded.get() + recursive.succeeded.get(),
+            single.failed.get() + recursive.failed.get(),
         )
     }
 
@@ -171,12 +171,12 @@ impl Drop for Open {
 }
 
 fn reads(registry: &mut Registry) -> [Reads; 2] {
-    let done = Family::<ActionLabel, Counter>::default();
+    let succeeded = Family::<ActionLabel, Counter>::default();
     let failed = Family::<ActionLabel, Counter>::default();
     registry.register(
         "etcd_debugging_store_reads",
         "Successful store reads, by action",
-        done.clone(),
+        succeeded.clone(),
     );
     registry.register(
         "etcd_debugging_store_reads_failed",
@@ -186,7 +186,7 @@ fn reads(registry: &mut Registry) -> [Reads; 2] {
     ["get", "getRecursive"].map(|action| {
         let label = ActionLabel { action };
         Reads {
-            done: done.get_or_create_owned(&label),
+            succeeded: succeeded.get_or_create_owned(&label),
             failed: failed.get_or_create_owned(&label),
         }
     })
@@ -199,7 +199,7 @@ fn requests(registry: &mut Registry) -> [Requests; Kind::ALL.len()] {
         "Valid key requests received, excluding watches, by method",
         received.clone(),
     );
-    let seconds = Family::<KindLabel, Histogram, _>::new_with_constructor(times);
+    let seconds = Family::<KindLabel, Histogram, _>::new_with_constructor(duration_histogram);
     let requests = Kind::ALL.map(|kind| {
         let method = kind.label();
         let label = KindLabel { method };
@@ -217,7 +217,7 @@ fn requests(registry: &mut Registry) -> [Requests; Kind::ALL.len()] {
 }
 
 fn phases(registry: &mut Registry) -> [Histogram; 3] {
-    let seconds = Family::<PhaseLabel, Histogram, _>::new_with_constructor(times);
+    let seconds = Family::<PhaseLabel, Histogram, _>::new_with_constructor(duration_histogram);
     let phases = ["body", "member", "answer"]
         .map(|phase| seconds.get_or_create_owned(&PhaseLabel { phase }));
     registry.register(
@@ -230,6 +230,6 @@ fn phases(registry: &mut Registry) -> [Histogram; 3] {
 }
 
 /// A histogram with etcd's buckets for request durations.
-fn times() -> Histogram {
+fn duration_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.0005, 2.0, 13))
 }

@@ -160,8 +160,8 @@ fn start_outputs(
         // The default panic message would miss a log file, and its lines would break a JSON log.
         panic::set_hook(Box::new(|panic| {
             let backtrace = Backtrace::capture();
-            let known = backtrace.status() == BacktraceStatus::Captured;
-            let backtrace = known.then(|| backtrace.to_string());
+            let is_captured = backtrace.status() == BacktraceStatus::Captured;
+            let backtrace = is_captured.then(|| backtrace.to_string());
             let thread = thread::current();
             error!(thread = thread.name(), backtrace, "{panic}");
         }));
@@ -175,7 +175,7 @@ fn targets(level: LevelFilter) -> Targets {
     let others = level.min(LevelFilter::INFO);
     Targets::new()
         .with_default(others)
-        // The table store reports routine work at the info level.
+        // The storage engine reports routine work at the info level.
         .with_targets(["fjall", "lsm_tree", "sfa"].map(|name| (name, level.min(LevelFilter::WARN))))
         .with_target("quorate", level)
 }

@@ -27,7 +27,7 @@ pub struct ProcessMetrics {
 impl ProcessMetrics {
     /// Registers the metrics. Free disk space is reported for `data_dir`.
     pub fn registered(registry: &mut Registry, data_dir: PathBuf) -> Self {
-        let all = Self {
+        let metrics = Self {
             data_dir,
             cpu_seconds: Counter::default(),
             resident: Gauge::default(),
@@ -39,29 +39,33 @@ impl ProcessMetrics {
         registry.register(
             "process_cpu_seconds",
             "User and system CPU time, in seconds",
-            all.cpu_seconds.clone(),
+            metrics.cpu_seconds.clone(),
         );
         let gauges = [
             (
                 "process_resident_memory_bytes",
                 "Resident memory, in bytes",
-                &all.resident,
+                &metrics.resident,
             ),
             (
                 "process_virtual_memory_bytes",
                 "Virtual memory, in bytes",
-                &all.virtual_memory,
+                &metrics.virtual_memory,
             ),
-            ("process_open_fds", "Open file descriptors", &all.open_files),
+            (
+                "process_open_fds",
+                "Open file descriptors",
+                &metrics.open_files,
+            ),
             (
                 "process_max_fds",
                 "Limit on open file descriptors",
-                &all.files_max,
+                &metrics.files_max,
             ),
             (
                 "quorate_disk_free_bytes",
                 "Free space on the data directory's file system, in bytes",
-                &all.disk_free,
+                &metrics.disk_free,
             ),
         ];
         for (name, help, gauge) in gauges {
@@ -76,7 +80,7 @@ impl ProcessMetrics {
             "Process start time, in seconds since the Unix epoch",
             started,
         );
-        all
+        metrics
     }
 
     /// Refreshes the metrics. Blocks, for longer with thousands of open files.
@@ -155,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_is_seen() {
+    fn the_metrics_describe_this_process() {
         let process = ProcessMetrics::registered(&mut Registry::default(), "/".into());
         process.look();
         assert!(process.cpu_seconds.get() > 0.0);
@@ -166,7 +170,9 @@ mod tests {
         assert!(process.disk_free.get() > 0);
         let began =
             SystemTime::UNIX_EPOCH + started_at().expect("the system reports the start time");
-        let age = SystemTime::now().duration_since(began).expect("it is over");
+        let age = SystemTime::now()
+            .duration_since(began)
+            .expect("the start is in the past");
         // The process is as old as the whole test run.
         assert!(age < Duration::from_secs(24 * 3600), "{age:?}");
     }

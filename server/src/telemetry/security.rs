@@ -1,7 +1,7 @@
 //! Logs security and administrative events of all APIs, and feeds the optional audit log.
 //!
-//! The front ends describe a request without its values, passwords and tokens. This module decides
-//! where the description goes.
+//! The API handlers describe a request without its values, passwords and tokens. This module
+//! decides whether the description goes to the server's log, the audit log, or both.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -21,14 +21,15 @@ use crate::http::budget::Account;
 
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Lines per client address and window for administrative requests that succeed. A script that
-/// sets up users should be logged in full.
+/// The limit on log lines for successful administrative requests, per client address and window. It
+/// is high, so that a script that sets up users is logged in full.
 const CHANGES_MAX: u32 = 1000;
 
-/// Lines per client address and window for each other combination of kind and outcome.
+/// The limit on log lines for each other combination of kind and outcome, per client address and
+/// window.
 const OTHERS_MAX: u32 = 10;
 
-/// A continuous backup downloads every second, so one line stands for this long.
+/// A continuous backup downloads every second, so repeated downloads are logged once per window.
 const EXPORT_WINDOW: Duration = Duration::from_secs(60);
 
 /// Longer fields are cut, except the action and request of a complete audit record.
@@ -80,7 +81,7 @@ pub(crate) struct Event {
 pub(crate) enum Extent {
     /// Every name and key.
     Complete,
-    /// A beginning of constant size, so that a refused request costs little memory and disk space.
+    /// A prefix of bounded size, so that a refused request costs little memory and disk space.
     Excerpt,
 }
 
@@ -92,7 +93,7 @@ pub(crate) struct Details<'a> {
     /// The gRPC method, or the HTTP method and path.
     pub(crate) action: String,
     pub(crate) headers: &'a HeaderMap,
-    /// Pays for the audit record until it is written.
+    /// The client's memory account, which is charged for the audit record until it is written.
     pub(crate) account: Option<&'a Account>,
     /// The names, keys and IDs that the request concerns, as JSON.
     pub(crate) request: Option<String>,
@@ -172,6 +173,8 @@ impl SecurityLog {
         }
         let ip = event.client.map(|address| address.ip());
         let admit_other = || self.others.admit_key((ip, kind, outcome), Instant::now());
+        // `None` if the event is not logged. Otherwise, the number of events that the throttle has
+        // suppressed.
         let mut suppressed = match (kind, outcome) {
             (Kind::Admin, Outcome::Ok) => self.changes.admit_key(ip, Instant::now()),
             (Kind::Admin, _) | (Kind::Login, Outcome::Ok) | (_, Outcome::Denied) => admit_other(),
@@ -291,7 +294,7 @@ impl Outcome {
     }
 }
 
-/// Cuts a text that comes from a client.
+/// Truncates a client's text to at most `FIELD_BYTES_MAX` bytes.
 pub(crate) fn shorten(text: &str) -> &str {
     let mut prefixes = (0..=FIELD_BYTES_MAX.min(text.len())).rev();
     prefixes.find_map(|end| text.get(..end)).unwrap_or_default()

@@ -65,9 +65,11 @@ impl Kind {
 /// Times the phases of one request.
 #[derive(Debug)]
 pub struct RequestTimer {
-    begun: Instant,
-    understood: Option<(Kind, Instant)>,
-    answered: Option<Instant>,
+    started_at: Instant,
+    /// When the request was fully read and validated.
+    parsed: Option<(Kind, Instant)>,
+    /// When the member's reply arrived.
+    replied_at: Option<Instant>,
 }
 
 /// The time from a request's headers until its response is ready. It excludes sending the response,
@@ -96,37 +98,37 @@ impl RequestTimer {
     #[must_use]
     pub fn begin() -> Self {
         Self {
-            begun: Instant::now(),
-            understood: None,
-            answered: None,
+            started_at: Instant::now(),
+            parsed: None,
+            replied_at: None,
         }
     }
 
     /// Marks the request as fully read and validated.
     pub fn understood(&mut self, kind: Kind) {
-        self.understood = Some((kind, Instant::now()));
+        self.parsed = Some((kind, Instant::now()));
     }
 
     /// Marks the arrival of the member's reply.
     pub fn answered(&mut self) {
-        self.answered = Some(Instant::now());
+        self.replied_at = Some(Instant::now());
     }
 
     /// Stops the timer when the response is ready to be sent.
     #[must_use]
     pub fn end(self) -> Times {
         let now = Instant::now();
-        let parts = self.understood.map(|(kind, understood)| {
-            let answered = self.answered.unwrap_or(now);
+        let parts = self.parsed.map(|(kind, parsed_at)| {
+            let replied_at = self.replied_at.unwrap_or(now);
             let phases = Phases {
-                body: understood - self.begun,
-                member: answered - understood,
-                answer: now - answered,
+                body: parsed_at - self.started_at,
+                member: replied_at - parsed_at,
+                answer: now - replied_at,
             };
             (kind, phases)
         });
         Times {
-            whole: now - self.begun,
+            whole: now - self.started_at,
             parts,
         }
     }
@@ -176,8 +178,8 @@ impl SlowRequests {
 
 /// Truncates a path for the log.
 fn shortened(path: &str) -> &str {
-    const MOST: usize = 256;
-    let end = path.char_indices().nth(MOST);
+    const CHARS_MAX: usize = 256;
+    let end = path.char_indices().nth(CHARS_MAX);
     end.map_or(path, |(end, _)| &path[..end])
 }
 
@@ -191,18 +193,18 @@ mod tests {
 
     #[test]
     fn the_phases_add_up_to_the_total() {
-        let mut progress = RequestTimer::begin();
+        let mut timer = RequestTimer::begin();
         assert_eq!(RequestTimer::begin().end().parts, None);
-        progress.understood(Kind::of(&Method::GET, true));
-        progress.answered();
-        let Times { whole, parts } = progress.end();
-        let (kind, phases) = parts.expect("it was understood");
+        timer.understood(Kind::of(&Method::GET, true));
+        timer.answered();
+        let Times { whole, parts } = timer.end();
+        let (kind, phases) = parts.expect("the request was parsed");
         assert_eq!(kind, Kind::QuorumGet);
         assert_eq!(phases.body + phases.member + phases.answer, whole);
     }
 
     #[test]
-    fn kinds_stand_at_their_numbers() {
+    fn all_kinds_are_listed_in_discriminant_order() {
         for (position, kind) in Kind::ALL.into_iter().enumerate() {
             assert_eq!(kind as usize, position);
         }

@@ -1,4 +1,5 @@
-//! Runs the agreement on the logs that a model of etcd leaves behind when it is killed.
+//! Tests the choice of a copy, mostly on the logs that a randomized model of etcd leaves when it is
+//! killed.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ fn a_swap_that_succeeds_has_every_acknowledged_write() {
     for seed in 0..seeds {
         let mut random = Random(seed);
         let etcd = Etcd::run(&mut random);
-        // Every third swap lacks a member for good, and need not finish.
+        // In every third swap one member never starts, so the swap need not finish.
         let absent = (seed % 3 == 0).then(|| random.below(NODES));
         let mut swap = Swap::new(&etcd, absent);
         for _ in 0..100 {

@@ -1,4 +1,4 @@
-//! Rolling updates of the chart's StatefulSet, run by a pod of their own.
+//! Performs rolling updates of the Helm chart's StatefulSet. It runs in a separate pod.
 //!
 //! Under `podManagementPolicy: Parallel`, Kubernetes stops the next pod even if a lower ordinal is
 //! down, which costs the quorum. The chart therefore uses the strategy `OnDelete`, and this loop
@@ -173,7 +173,8 @@ impl Rollout {
         Ok((Pod { is_updated, health }, metadata["uid"].clone()))
     }
 
-    /// Asks the member itself. A learner is ready for clients, but cannot keep up the quorum.
+    /// Checks readiness with the member itself. A learner is ready for clients, but does not count
+    /// toward the quorum.
     async fn confirm(&self, pod: &Value) -> Health {
         let Some(address) = probe_address(pod) else {
             return Health::Unconfirmed;

@@ -1,11 +1,11 @@
 //! Decides which pod a rolling update replaces next.
 //!
-//! A member that serves is stopped only while all others serve. One that is down may be replaced
+//! A ready member is stopped only while all others are ready. One that is down may be replaced
 //! earlier, because the update may be what repairs it.
 
 use std::time::Duration;
 
-/// After this long without a ready pod, the cause is not an election.
+/// An outage that lasts this long is not just an election.
 const OUTAGE_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
