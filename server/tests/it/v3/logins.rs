@@ -193,7 +193,7 @@ async fn a_crash_without_a_quorum_undoes_neither_authentication_nor_a_revocation
     let assert_refused = async |client: &Session, error: &str| {
         let (_, _, watch, read, status) = tokio::join!(
             client.fails("kv/range", READ, error),
-            client.fails("auth/user/list", "{}", error),
+            client.fails("auth/user/get", r#"{"name":"root"}"#, error),
             client.call("watch", WATCH),
             client.v2("GET", "keys/secret?quorum=false", ""),
             client.v2("GET", "auth/users", ""),
