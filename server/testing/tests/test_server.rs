@@ -69,6 +69,7 @@ async fn a_drop_ends_open_streams_and_removes_the_directory() {
     let data_dir = server.data_dir().to_owned();
     let mut client = connect(&server).await;
     let mut watch = client.watch("other", None).await.unwrap();
+    assert!(watch.message().await.unwrap().unwrap().created());
     client.put("key", "value", None).await.unwrap();
     assert!(data_dir.read_dir().unwrap().next().is_some());
 
