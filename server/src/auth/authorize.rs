@@ -158,7 +158,8 @@ impl Claim {
         Some(match (&self.credentials, &self.certificate_user) {
             (Ok(Some(Credentials { name, password })), _) => {
                 let hash = auth.users().get(name).map(|user| &*user.password);
-                match passwords.cached_result(name, password, hash)? && hash.is_some() {
+                let is_right = passwords.cached_result(name, password, hash)?;
+                match is_right && hash.is_some() && !password.is_empty() {
                     true => Identity::User(name),
                     false => Identity::Invalid,
                 }
