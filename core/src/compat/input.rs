@@ -8,7 +8,7 @@ use crate::replica;
 use crate::store::{Changes, Command, Filter, HistoryLost, Query, SliceEvents, SliceId, Store};
 
 /// The inputs of [`Replica::step`](crate::Replica::step). New code uses [`replica::Input`].
-#[doc(hidden)]
+#[expect(missing_docs, reason = "each variant is documented in its successor")]
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum Input {

@@ -9,7 +9,7 @@ use crate::replica::{self, Reply, ReplyBody};
 use crate::store::{Body, Changes, Event, Header, Response, SliceId};
 
 /// The outputs of [`Replica::poll`](crate::Replica::poll). New code uses [`replica::Output`].
-#[doc(hidden)]
+#[expect(missing_docs, reason = "each variant is documented in its successor")]
 #[derive(Clone, Debug)]
 pub enum Output {
     Persist(Write),
