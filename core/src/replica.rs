@@ -523,11 +523,13 @@ impl Replica {
         self.requeue_keepalives(request);
         let leader = self.raft.leader();
         let not_leader = Err(RequestError::NotLeader { leader });
+        let is_throttled = self.raft.is_leader() && self.forwards.is_throttled(request);
         let result = if self.requests.cancel_proposal(request) || self.v3.keepalives.cancel(request)
         {
             Err(RequestError::Dropped)
         } else if let Some(outcome) = self.forwards.cancel(request) {
             match outcome {
+                WriteOutcome::NotDone if is_throttled => Err(RequestError::Busy),
                 WriteOutcome::NotDone => not_leader,
                 WriteOutcome::Unknown => Err(RequestError::Dropped),
             }
@@ -696,6 +698,9 @@ impl Replica {
         let weight = entry.weight();
         self.store.work.add(work::of_bytes(weight));
         self.schedule.applied(now, weight);
+        if self.policy.scales_checkpoints {
+            self.schedule.scale_to(self.store.row_bytes());
+        }
         if self.store.open_slice_bytes() < open_bytes {
             self.schedule.on_slice_closed();
         }

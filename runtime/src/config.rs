@@ -107,6 +107,8 @@ pub struct ExtendedOptions {
     pub peer_tls: PeerTlsOptions,
     /// Writes to this member may not grow the live data beyond this many bytes.
     pub quota_bytes: Option<u64>,
+    /// Whether checkpoints grow with the store, up to four times the configured size.
+    pub scales_checkpoints: bool,
     /// `--auto-compaction-*`: how much v3 history to keep while this member leads.
     pub auto_compaction: Option<AutoCompaction>,
     /// Whether a new cluster's first write gets index 3 instead of 1, as etcd clients expect.

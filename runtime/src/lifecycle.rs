@@ -315,6 +315,7 @@ fn run(
             data_dir.space(),
             Arc::clone(shared),
             options,
+            extended,
         ),
     );
     let reader = HistoryReader::new(

@@ -625,6 +625,7 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.auto_compaction = options.extended().v3.auto_compaction;
     extended.reserve_first_indexes = true;
     extended.steps_aside = true;
+    extended.scales_checkpoints = options.extended().scales_checkpoints;
     extended.backup_log_bytes = Some(options.extended().backup_log_bytes);
     extended.drive_on_peer_thread = options.worker_threads == 1;
     extended

@@ -36,7 +36,7 @@ macro_rules! marks {
 marks! {
     RemovalReported "removal-reported" "a member learns of its removal from a refused connection",
     QuorumAtRisk "quorum-at-risk" "a membership change is refused because voters are unavailable",
-    LeaderThrottled "leader-throttled" "a write is refused because a checkpoint is too far behind",
+    LeaderThrottled "leader-throttled" "a write waits because a checkpoint is too far behind",
     FollowerThrottled "follower-throttled" "a follower delays entries until its checkpoint is done",
     AppendsPipelined "appends-pipelined" "a leader has five batches in flight to one peer",
     AutoCompacted "auto-compacted" "a leader compacts history by its policy",

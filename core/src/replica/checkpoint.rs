@@ -4,6 +4,7 @@
 
 use crate::config::Config;
 use crate::ids::LogId;
+use crate::space::scaled_checkpoint_bytes;
 use crate::time::{Duration, Instant};
 
 /// Under disk pressure, the threshold in bytes is lower by this factor and deleted data counts
@@ -14,6 +15,8 @@ const PRESSURE_DIVISOR: u64 = 4;
 /// bytes were applied since the last one began, or the oldest unsaved change is too old.
 #[derive(Clone, Debug)]
 pub(super) struct Schedule {
+    /// The configured threshold in bytes, and the one for the store's current size.
+    base_bytes: usize,
     bytes_max: usize,
     interval: Duration,
     in_flight: Option<InFlight>,
@@ -41,6 +44,7 @@ struct InFlight {
 impl Schedule {
     pub(super) fn new(config: &Config, now: Instant) -> Self {
         Self {
+            base_bytes: config.checkpoint_bytes,
             bytes_max: config.checkpoint_bytes,
             interval: config.checkpoint_interval,
             in_flight: None,
@@ -56,6 +60,12 @@ impl Schedule {
 
     pub(super) const fn set_disk_pressure(&mut self, is_short: bool) {
         self.is_under_pressure = is_short;
+    }
+
+    /// Sets the threshold in bytes for a store with `row_bytes` of rows.
+    pub(super) fn scale_to(&mut self, row_bytes: u64) {
+        let bytes = scaled_checkpoint_bytes(self.base_bytes as u64, row_bytes);
+        self.bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
     }
 
     /// Makes the next checkpoint due at once.
@@ -93,7 +103,7 @@ impl Schedule {
         }
         let reclaimable = self.freed.saturating_add(self.bytes as u64);
         let is_urgent =
-            self.is_under_pressure && reclaimable >= self.bytes_max as u64 / PRESSURE_DIVISOR;
+            self.is_under_pressure && reclaimable >= self.base_bytes as u64 / PRESSURE_DIVISOR;
         let due = if is_urgent || self.is_failing() || self.bytes >= self.bytes_max {
             changed_at
         } else {
@@ -203,6 +213,18 @@ mod tests {
         assert_eq!(schedule.deadline(), Some(seconds(301)));
         schedule.applied(seconds(3), 1);
         assert_eq!(schedule.deadline(), Some(seconds(1)));
+    }
+
+    #[test]
+    fn checkpoints_grow_with_the_store_up_to_a_limit() {
+        for (row_bytes, expected) in [(0, 100), (6_400, 200), (u64::MAX, 400)] {
+            let mut schedule = schedule();
+            schedule.scale_to(row_bytes);
+            schedule.applied(seconds(1), expected - 1);
+            assert_eq!(schedule.deadline(), Some(seconds(301)));
+            schedule.applied(seconds(1), 1);
+            assert_eq!(schedule.deadline(), Some(seconds(1)));
+        }
     }
 
     #[test]

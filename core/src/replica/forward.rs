@@ -2,6 +2,8 @@
 //!
 //! A forwarded write carries a request ID, so it is safe to resend after a leader change or a
 //! timeout. This member responds when it applies the first entry with that ID.
+//!
+//! A leader queues its own clients' writes here while it transfers leadership or throttles writes.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -56,6 +58,8 @@ struct Open {
     due: Instant,
     attempts: u32,
     outcome: WriteOutcome,
+    /// Whether it was queued because this member led and was throttling writes.
+    is_throttled: bool,
 }
 
 /// What is known about the outcome of a pending write.
@@ -115,6 +119,7 @@ impl Forwards {
             due,
             attempts: 0,
             outcome,
+            is_throttled: false,
         };
         let before = self.open.insert(request, open);
         assert!(before.is_none(), "duplicate request {request}");
@@ -160,6 +165,27 @@ impl Forwards {
             open.attempts += 1;
         }
         batch
+    }
+
+    /// Records that the write waits for this leader to stop throttling.
+    pub(super) fn mark_throttled(&mut self, request: RequestId) {
+        if let Some(open) = self.open.get_mut(&request) {
+            open.is_throttled = true;
+        }
+    }
+
+    /// See [`mark_throttled`](Self::mark_throttled).
+    pub(super) fn is_throttled(&self, request: RequestId) -> bool {
+        self.open.get(&request).is_some_and(|it| it.is_throttled)
+    }
+
+    /// Makes the writes due that have waited for this leader to stop throttling.
+    pub(super) fn retry_throttled(&mut self) {
+        let waiting = self.due.iter().take_while(|&&(due, _)| due < NEVER);
+        let requests: Vec<_> = waiting.map(|&(_, request)| request).collect();
+        for request in requests {
+            self.schedule(request, Instant::default());
+        }
     }
 
     /// Records that the write was sent, so it may be in a log.

@@ -6,7 +6,7 @@ use super::forward::WriteOutcome;
 use super::{Output, Replica, ReplyBody};
 use crate::ids::{Index, NodeId, RequestId, Term};
 use crate::protocol::RequestError;
-use crate::raft::{MessageBody, Payload};
+use crate::raft::{MessageBody, Payload, Throttle};
 use crate::store::{ClientRequest, Command, Refusal, StoreError};
 use crate::time::Instant;
 
@@ -44,9 +44,15 @@ impl Replica {
         if self.raft.is_handing_over() || self.raft.is_leaving() {
             return self.forward(request, command);
         }
+        let is_new_data = payload.is_refused_when_full();
         match self.raft.propose(now, payload) {
             Ok(at) => self.requests.proposed(at, request, command),
             Err(RequestError::NotLeader { .. }) => self.forward(request, command),
+            // Waiting slows down a client that waits for its responses, without failing it.
+            Err(RequestError::Busy) if is_new_data && self.raft.throttle != Throttle::Off => {
+                self.forward(request, command);
+                self.forwards.mark_throttled(request);
+            }
             Err(error) => self.reply(request, Err(error)),
         }
     }

@@ -58,10 +58,10 @@ pub struct Policy {
     /// deletes behind them. The driver must have reserved the space.
     pub full_disk_allowance: usize,
     /// While a checkpoint is due or being written, at most about this many bytes of log are applied
-    /// beyond the previous one. Then a leader refuses new data, and a follower stops acknowledging.
+    /// beyond the previous one. Then a leader delays new data, and a follower stops acknowledging.
     pub checkpoint_backlog_max: Option<usize>,
     /// The same limit for the committed log that waits to be applied. If either backlog exceeds its
-    /// limit by this much, a leader also refuses deletes and keepalives.
+    /// limit by this much, a leader refuses deletes and keepalives.
     #[serde(default)]
     pub apply_backlog_max: Option<usize>,
     /// While this member cannot keep up with a healthy majority, it refuses requests and ends its
@@ -73,6 +73,10 @@ pub struct Policy {
     /// flight would exceed this.
     #[serde(default)]
     pub write_cost_max: Option<u64>,
+    /// Checkpoints grow with the store, up to four times [`Config::checkpoint_bytes`], so that a
+    /// large store's tables need fewer merges.
+    #[serde(default)]
+    pub scales_checkpoints: bool,
     /// The sizes at which the member switches to another code path.
     #[serde(default)]
     pub thresholds: Thresholds,
@@ -93,6 +97,7 @@ impl Policy {
             watch_credit_bytes: Self::WATCH_CREDIT_BYTES,
             reserve_first_indexes: true,
             steps_aside: true,
+            scales_checkpoints: true,
             write_cost_max: Some(1 << 20),
             full_disk_allowance: usize::try_from(reserve_bytes / RESERVE_DIVISOR)
                 .unwrap_or(usize::MAX),
@@ -129,6 +134,9 @@ impl Replica {
         self.raft
             .set_full_disk_allowance(policy.full_disk_allowance);
         self.policy = policy;
+        if !self.policy.scales_checkpoints {
+            self.schedule.scale_to(0);
+        }
         self.begin_step();
     }
 
@@ -164,11 +172,16 @@ impl Replica {
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
         let unsaved = excess(self.schedule.backlog(), self.policy.checkpoint_backlog_max);
         let unapplied = excess(self.raft.unapplied_bytes(), self.policy.apply_backlog_max);
-        self.raft.throttle = match unsaved.max(unapplied) {
+        let throttle = match unsaved.max(unapplied) {
             0 => Throttle::Off,
             bytes if excess(bytes, self.policy.apply_backlog_max) == 0 => Throttle::NewData,
             _ => Throttle::AllWrites,
         };
+        let before = core::mem::replace(&mut self.raft.throttle, throttle);
+        if before != Throttle::Off && throttle == Throttle::Off && self.raft.is_leader() {
+            // The queued writes go first, or new ones could use up the capacity each time.
+            self.forwards.retry_throttled();
+        }
     }
 
     /// Checks a write against the quota, and reserves its growth until it is answered.

@@ -3,16 +3,17 @@
 //! The tables are only ever scanned, so dead rows and unmerged checkpoints cost space but slow down
 //! no request. Continuous compaction rewrites each changed row about three times. Waiting until
 //! half of the rows are dead rewrites it about once. The number of unmerged checkpoints is limited
-//! too, so the saving shrinks as a store grows beyond 48 checkpoints.
+//! too, so the saving shrinks as a store grows beyond 48 checkpoints. Checkpoints may therefore
+//! grow with the store.
 
 use super::Usage;
 use crate::config::Config;
 
-/// Merges are deferred only while the live data is within these bounds, in multiples of
-/// `Config::checkpoint_bytes`. Continuous compaction of a smaller store is as cheap, and one merge
-/// of a larger store would take too long.
+/// Merges are deferred only while the live data is within these bounds, in multiples of the size
+/// of a checkpoint. Continuous compaction of a smaller store is as cheap. During one merge of a
+/// larger store, too many checkpoints would accumulate.
 const LIVE_MIN: u64 = 4;
-const LIVE_MAX: u64 = 128;
+const LIVE_MAX: u64 = 160;
 
 /// The free space that deferring needs besides two copies of the tables, in multiples of
 /// `Config::checkpoint_bytes`.
@@ -25,10 +26,21 @@ const UNMERGED_MAX: usize = 48;
 /// Checkpoints that have added less than this fraction to the tables are not worth a merge.
 const GROWTH_DIVISOR: u64 = 8;
 
+/// A scaled checkpoint is this fraction of the store, but at most `SCALE_MAX` times the configured
+/// size. That is a quarter of the log that may wait for a checkpoint by default.
+const STORE_DIVISOR: u64 = 32;
+const SCALE_MAX: u64 = 4;
+
+/// The log that triggers a checkpoint of a store with `row_bytes` of rows: at least `base_bytes`.
+pub(crate) fn scaled_checkpoint_bytes(base_bytes: u64, row_bytes: u64) -> u64 {
+    (row_bytes / STORE_DIVISOR).clamp(base_bytes, base_bytes.saturating_mul(SCALE_MAX))
+}
+
 /// Decides between continuous compaction and deferred merges, and when to merge.
 #[derive(Clone, Debug)]
 pub struct MergePolicy {
     checkpoint_bytes: u64,
+    scales_checkpoints: bool,
     is_deferring: bool,
     has_failed: bool,
     /// The size of the tables when they last had few unmerged checkpoints.
@@ -43,11 +55,19 @@ impl MergePolicy {
     pub const fn new(config: &Config) -> Self {
         Self {
             checkpoint_bytes: config.checkpoint_bytes as u64,
+            scales_checkpoints: false,
             is_deferring: false,
             has_failed: false,
             merged_bytes: 0,
             is_absorbing: false,
         }
+    }
+
+    /// Takes over [`Policy::scales_checkpoints`](crate::Policy::scales_checkpoints).
+    #[must_use]
+    pub const fn with_scaled_checkpoints(mut self, is_scaled: bool) -> Self {
+        self.scales_checkpoints = is_scaled;
+        self
     }
 
     /// Chooses the mode for `live_bytes` of current rows. The limits for starting to defer are
@@ -56,10 +76,14 @@ impl MergePolicy {
         let with_margin = |it: u64| it.saturating_add(it / 4 * u64::from(!self.is_deferring));
         let checkpoints = |count| self.checkpoint_bytes.saturating_mul(count);
         let needed = (usage.table_bytes.saturating_mul(2)).saturating_add(checkpoints(SPARE));
+        let checkpoint_bytes = match self.scales_checkpoints {
+            true => scaled_checkpoint_bytes(self.checkpoint_bytes, live_bytes),
+            false => self.checkpoint_bytes,
+        };
         self.is_deferring = !self.has_failed
             && !usage.is_full
             && live_bytes >= with_margin(checkpoints(LIVE_MIN))
-            && with_margin(live_bytes) <= checkpoints(LIVE_MAX)
+            && with_margin(live_bytes) <= checkpoint_bytes.saturating_mul(LIVE_MAX)
             && usage.available_bytes >= with_margin(needed);
     }
 
@@ -118,9 +142,9 @@ mod tests {
             (70, 9000, false),
             (80, 9000, true),
             (70, 9000, true),
-            (2000, 9000, true),
-            (2100, 9000, false),
-            (2000, 9000, false),
+            (2500, 9000, true),
+            (2600, 9000, false),
+            (2500, 9000, false),
             (1000, 3500, false),
             (1000, 4000, true),
             (1000, 3500, true),
@@ -134,6 +158,13 @@ mod tests {
         assert!(!policy.is_due(199, 100, 47) && !policy.is_due(900, 100, 3));
         policy.on_failure();
         assert!(!defers(&mut policy, 1000, 9000) && !policy.is_due(900, 100, 48));
+    }
+
+    #[test]
+    fn scaled_checkpoints_let_a_store_of_the_default_quota_defer_merges() {
+        let mut policy = MergePolicy::new(&Config::default()).with_scaled_checkpoints(true);
+        assert!(defers(&mut policy, 8192, 50_000));
+        assert!(!defers(&mut policy, 11_000, 50_000));
     }
 
     #[test]

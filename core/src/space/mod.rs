@@ -13,6 +13,7 @@ mod reclaim;
 pub use alarm::QuotaAlarm;
 pub use full_disk::FullDisk;
 pub use merge::MergePolicy;
+pub(crate) use merge::scaled_checkpoint_bytes;
 pub use reclaim::{Eviction, Reclaimer, Usage};
 
 use crate::config::Config;

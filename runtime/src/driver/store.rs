@@ -20,6 +20,7 @@ pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
     policy.auto_compaction = extended.auto_compaction;
     policy.reserve_first_indexes = extended.reserve_first_indexes;
     policy.steps_aside = extended.steps_aside;
+    policy.scales_checkpoints = extended.scales_checkpoints;
     policy
 }
 

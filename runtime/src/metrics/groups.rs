@@ -349,7 +349,7 @@ impl CheckpointMetrics {
             ),
             (
                 "quorate_tables_reopened",
-                "Times the table store was reopened after an error or a stalled compaction",
+                "Times the table store was reopened after an error or to free disk space",
                 &all.reopened,
             ),
             (

@@ -14,6 +14,7 @@
 //! tables.<gen>/  the table store: the last checkpoint
 //! wal/           the log, from that checkpoint or earlier
 //! history/       past events, in immutable files called slices
+//! backup-log/    the log that is retained for a continuous backup
 //! times          the wall-clock times of history; optional
 //! incoming/      slices of an incoming snapshot, whose tables are the next generation
 //! reserve        disk space that is released when the disk is full

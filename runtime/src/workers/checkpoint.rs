@@ -172,13 +172,13 @@ impl Checkpointer {
         }
         self.finish_merge();
         if let Some(tables) = self.tables.as_ref().filter(|it| !it.is_merging()) {
-            self.reclaimer.observe_tables(tables.level0());
+            self.reclaimer.observe_tables(tables.unmerged());
         }
         self.reclaim_tables();
         if let Some(tables) = &mut self.tables
             && self.compaction == Compaction::Paused
             && !tables.is_merging()
-            && self.reclaimer.should_merge(tables.level0())
+            && self.reclaimer.should_merge(tables.unmerged())
             && let Err(error) = tables.start_merge()
         {
             warn!(what = error.what, "cannot start merging the tables");
@@ -190,12 +190,13 @@ impl Checkpointer {
         let Some(merged) = self.tables.as_mut().and_then(Tables::take_merged) else {
             return;
         };
+        // Background compaction deletes the replaced files itself, but not those of a failed merge.
+        self.has_merged_files = self.compaction == Compaction::Paused || merged.is_err();
         if let Err(error) = merged {
             warn!(what = error.what, "cannot merge the tables");
             self.reclaimer.merges.on_failure();
         }
         self.merges += 1;
-        self.has_merged_files = true;
         self.publish_table_metrics();
     }
 
@@ -214,8 +215,8 @@ impl Checkpointer {
             true => Compaction::Paused,
             false => Compaction::Background,
         };
-        // Checkpoints fail until a stalled level 0 has been compacted.
-        let is_allowed = compaction == Compaction::Background || !tables.is_compaction_stalled();
+        // Without compaction, a large level 0 would soon make checkpoints fail.
+        let is_allowed = compaction == Compaction::Background || !tables.is_compaction_behind();
         if compaction != self.compaction && is_allowed {
             self.compaction = compaction;
             self.reopen_uncounted();
@@ -273,7 +274,7 @@ impl Checkpointer {
     fn tables(&mut self) -> Result<&mut Tables, TablesError> {
         let tables = match self.tables.take() {
             Some(tables) => tables,
-            None => Tables::open_with(&self.directory, self.compaction)?,
+            None => Tables::open_existing(&self.directory, self.compaction)?,
         };
         Ok(self.tables.insert(tables))
     }
@@ -328,19 +329,28 @@ impl Checkpointer {
         // reopening.
         let tables = self.tables()?;
         let bytes = tables.ingest(changes.encode())?;
-        let (is_compaction_stalled, level0) = (tables.is_compaction_stalled(), tables.level0());
+        let is_behind = tables.is_compaction_behind();
         history::remove_others(&mut self.history, &changes.slices);
 
         let took = begun.elapsed();
         metrics.count(bytes, took);
         debug!(applied = %changes.applied, bytes, ?took, "checkpoint");
         self.publish_table_metrics();
-        if is_compaction_stalled {
-            self.compaction = Compaction::Background;
-            warn!(level0, "table compaction stalled; reopening the tables");
-            self.reopen();
+        if is_behind {
+            self.catch_up();
         }
         Ok(())
+    }
+
+    /// Compacts the checkpoints that have accumulated in the tables, while further ones continue.
+    fn catch_up(&mut self) {
+        if self.tables.as_ref().is_some_and(Tables::is_poisoned) {
+            warn!("table compaction failed; reopening the tables");
+            self.reopen();
+        }
+        if let Err(error) = self.tables().and_then(Tables::start_catch_up) {
+            warn!(what = error.what, "cannot start compacting the tables");
+        }
     }
 
     /// Updates the metrics for the tables' size and compaction.

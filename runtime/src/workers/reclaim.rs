@@ -14,7 +14,7 @@ use quorate_core::store::{Changes, SliceInfo};
 use quorate_util::LogThrottle;
 use tracing::warn;
 
-use crate::config::Options;
+use crate::config::{ExtendedOptions, Options};
 use crate::mailbox::{Mail, Shared};
 use crate::storage::files::{Directory, DiskSpace, disk_usage};
 use crate::storage::history;
@@ -39,11 +39,13 @@ impl SpaceManager {
         space: DiskSpace,
         driver: Arc<Shared>,
         options: &Options,
+        extended: &ExtendedOptions,
     ) -> Self {
         let limits = SpaceLimits::new(&options.core, &options.wal, options.reserve_bytes);
         Self {
             policy: Reclaimer::new(limits),
-            merges: MergePolicy::new(&options.core),
+            merges: MergePolicy::new(&options.core)
+                .with_scaled_checkpoints(extended.scales_checkpoints),
             table_bytes: 0,
             history,
             space,

@@ -49,6 +49,8 @@ pub struct Extended {
     /// The file that records every write, if any.
     pub audit_log_file: Option<PathBuf>,
     pub(crate) backup_log_bytes: u64,
+    /// Whether checkpoints grow with the store, because no flag has fixed their size.
+    pub(crate) scales_checkpoints: bool,
     pub(crate) logs: LogOptions,
     pub(crate) hash_check: HashCheckOptions,
     pub(crate) http2: Http2Options,
@@ -65,6 +67,7 @@ impl Extended {
                 "--enable-v2=false leaves no API, because v3 needs --cluster-format 3",
             ));
         }
+        let client_memory_bytes = flags.read("client-memory-bytes", memory::client_bytes)?;
         Ok(Self {
             force_new_cluster: flags.is_on("force-new-cluster")
                 || flags.is_given("force-new-cluster-on")
@@ -78,8 +81,12 @@ impl Extended {
             bypassed: data_dir::bypassed(flags),
             etcd_data: EtcdData::new(flags, warnings),
             handles_sighup: true,
-            quota_bytes: flags.read("quota-backend-bytes", values::quota)?,
-            client_memory_bytes: flags.read("client-memory-bytes", memory::client_bytes)?,
+            quota_bytes: match flags.read("quota-backend-bytes", values::quota)? {
+                Some(0) => Some(memory::default_quota(client_memory_bytes as u64)),
+                quota => quota,
+            },
+            client_memory_bytes,
+            scales_checkpoints: !flags.is_given("checkpoint-bytes"),
             enable_v2: flags.is_on("enable-v2"),
             enable_ui: flags.is_on("enable-ui"),
             http3: flags.is_on("http3"),

@@ -1,4 +1,4 @@
-//! The memory budget for clients, whose default follows the limit of the process's cgroup.
+//! The defaults that follow the memory of the machine or cgroup: the client budget and the quota.
 
 use std::fs;
 use std::path::Path;
@@ -15,10 +15,16 @@ const DEFAULT_BYTES_MAX: u64 = 4 << 30;
 /// The default on a system that reports no memory size.
 const FALLBACK_BYTES: u64 = 1 << 30;
 
+/// The highest default quota.
+const QUOTA_MAX: u64 = 8 << 30;
+
+/// The most memory that the default quota leaves for the log, history and checkpoints.
+const WORKING_BYTES_MAX: u64 = 1 << 30;
+
 /// Parses `--client-memory-bytes`.
 pub(super) fn client_bytes(text: &str) -> Result<usize, String> {
     let bytes = match values::bytes(text)? {
-        0 => default_bytes(physical_bytes(), |path| fs::read_to_string(path).ok()),
+        0 => default_bytes(memory_limit()),
         1..BYTES_MIN => return Err("expected at least 16MiB, or 0 for the default".to_owned()),
         bytes => bytes,
     };
@@ -41,8 +47,33 @@ const fn physical_bytes() -> Option<u64> {
     None
 }
 
-/// A quarter of the memory that this process may use.
-fn default_bytes(physical: Option<u64>, read: impl Fn(&Path) -> Option<String>) -> u64 {
+/// The default of `--quota-backend-bytes`, beside a client budget of `client_bytes`.
+pub(super) fn default_quota(client_bytes: u64) -> u64 {
+    memory_limit().map_or(QUOTA_MAX, |limit| quota_within(limit, client_bytes))
+}
+
+/// The live data that fits in `limit`, so that writes are refused before the process is killed.
+fn quota_within(limit: u64, client_bytes: u64) -> u64 {
+    let allocator_bytes = limit / 5;
+    let working_bytes = (limit / 5).min(WORKING_BYTES_MAX);
+    let rest = (limit - allocator_bytes - working_bytes).saturating_sub(client_bytes);
+    // A client budget near the limit must not leave a member that refuses every key.
+    rest.max(limit / 8).min(QUOTA_MAX)
+}
+
+/// The default client budget, which is a quarter of the memory `limit`.
+fn default_bytes(limit: Option<u64>) -> u64 {
+    limit.map_or(FALLBACK_BYTES, |limit| {
+        (limit / 4).clamp(DEFAULT_BYTES_MIN, DEFAULT_BYTES_MAX)
+    })
+}
+
+/// The memory that this process may use, if the system reports it.
+fn memory_limit() -> Option<u64> {
+    lowest_limit(physical_bytes(), |path| fs::read_to_string(path).ok())
+}
+
+fn lowest_limit(physical: Option<u64>, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let mut limits = Vec::from_iter(physical);
     // Some containers replace this file to show their own limit.
     let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
@@ -66,10 +97,7 @@ fn default_bytes(physical: Option<u64>, read: impl Fn(&Path) -> Option<String>) 
             limits.extend(text.and_then(|text| text.trim().parse::<u64>().ok()));
         }
     }
-    let limit = limits.into_iter().min();
-    limit.map_or(FALLBACK_BYTES, |limit| {
-        (limit / 4).clamp(DEFAULT_BYTES_MIN, DEFAULT_BYTES_MAX)
-    })
+    limits.into_iter().min()
 }
 
 #[cfg(test)]
@@ -80,7 +108,8 @@ mod tests {
 
     fn default_mebibytes(files: &[(&str, &str)]) -> u64 {
         let find = |path: &Path| files.iter().find(|file| Path::new(file.0) == path);
-        default_bytes(None, |path| find(path).map(|file| file.1.to_owned())) >> 20
+        let limit = lowest_limit(None, |path| find(path).map(|file| file.1.to_owned()));
+        default_bytes(limit) >> 20
     }
 
     #[test]
@@ -106,7 +135,22 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn the_size_of_the_machine_is_known_without_any_file() {
         assert!(physical_bytes().is_some_and(|bytes| bytes > 64 << 20));
-        assert_eq!(default_bytes(Some(2 << 30), |_| None), 512 << 20);
+        assert_eq!(lowest_limit(Some(2 << 30), |_| None), Some(2 << 30));
+    }
+
+    #[test]
+    fn the_default_quota_leaves_memory_for_clients_and_the_log() {
+        // In MiB.
+        for (limit, clients, expected) in [
+            (512, 128, 179),
+            (4096, 1024, 1433),
+            (4096, 64, 2393),
+            (4096, 4096, 512),
+            (16_384, 4096, 7987),
+            (65_536, 4096, 8192),
+        ] {
+            assert_eq!(quota_within(limit << 20, clients << 20) >> 20, expected);
+        }
     }
 
     #[test]

@@ -290,14 +290,16 @@ const SECURITY: &[Flag] = &[
 
 #[rustfmt::skip]
 const STORAGE: &[Flag] = &[
-    flag(Supported, "quota-backend-bytes", "BYTES", super::values::DEFAULT_QUOTA,
-        "Maximum size of the live keys and values; 0 means the default, a negative number none."),
+    flag(Supported, "quota-backend-bytes", "BYTES", "0",
+        "Maximum size of the live keys and values; 0 means what fits in memory, up to 8GiB, and a \
+         negative number none."),
     flag(Own, "history-age", "TIME", "72h", "Maximum age of events in the watch history."),
     flag(Own, "history-bytes", "BYTES", "512MiB", "Maximum size of the watch history."),
     flag(Own, "history-events", "COUNT", "0",
         "Maximum number of events in the watch history; 0 means no limit (etcd keeps 1000)."),
     flag(Own, "checkpoint-bytes", "BYTES", "16MiB",
-        "Log growth that triggers a checkpoint."),
+        "Log growth that triggers a checkpoint. If not given, it rises to 64MiB as the store \
+         grows."),
     flag(Own, "checkpoint-interval", "TIME", "5m",
         "Maximum time between a write and its checkpoint."),
     flag(Own, "log-retention-bytes", "BYTES", "128MiB",

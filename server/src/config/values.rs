@@ -4,18 +4,12 @@ use std::time::Duration;
 
 pub(super) use quorate_util::values::{boolean, bytes, duration};
 
-/// The default of `--quota-backend-bytes`.
-pub(super) const DEFAULT_QUOTA: &str = "8GiB";
-
-/// A quota in bytes. As in etcd, zero selects the default and a negative number disables it.
+/// A quota in bytes. As in etcd, a negative number disables it. Zero stands for the default.
 pub(super) fn quota(text: &str) -> Result<Option<u64>, String> {
     if text.parse::<i64>().is_ok_and(i64::is_negative) {
         return Ok(None);
     }
-    match bytes(text)? {
-        0 => bytes(DEFAULT_QUOTA).map(Some),
-        quota => Ok(Some(quota)),
-    }
+    bytes(text).map(Some)
 }
 
 /// Parses an unsigned integer.

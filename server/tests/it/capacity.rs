@@ -128,13 +128,21 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
 }
 
 #[tokio::test]
-async fn the_default_quota_is_8_gib() {
-    for flags in [&[][..], &["--quota-backend-bytes=0"]] {
-        let metrics = TestServer::start(flags)
-            .await
-            .ask("GET", "/metrics", "")
-            .await
-            .body;
-        assert!(metrics.contains("etcd_server_quota_backend_bytes 8589934592\n"));
-    }
+async fn the_default_quota_follows_the_memory_that_clients_leave() {
+    let quota = async |flags: &[&str]| -> u64 {
+        let server = TestServer::start(flags).await;
+        let metrics = server.ask("GET", "/metrics", "").await.body;
+        let mut lines = metrics.lines();
+        let value = lines.find_map(|it| it.strip_prefix("etcd_server_quota_backend_bytes "));
+        value.unwrap().parse().unwrap()
+    };
+    let default = quota(&[]).await;
+    assert!((1..=8 << 30).contains(&default));
+    assert_eq!(quota(&["--quota-backend-bytes=0"]).await, default);
+    let large_budget = "--client-memory-bytes=65536GiB";
+    let rest = quota(&[large_budget]).await;
+    // An eighth of the memory remains, which reaches the maximum on a machine with 64 GiB.
+    assert!(rest < default || rest == 8 << 30, "{rest} of {default}");
+    let given = quota(&[large_budget, "--quota-backend-bytes=900GiB"]).await;
+    assert_eq!(given, 900 << 30);
 }

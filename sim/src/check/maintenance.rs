@@ -272,12 +272,18 @@ fn maintenance_is_not_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
         || idle.replica.store().has_backlog();
     let maintenance = &mut checks.records[idle.node_index].maintenance;
     let suspended_until = checks.suspended_until;
+    // The checkpoints of a large store may be larger.
+    let mut config = checks.config.clone();
+    let share = usize::try_from(idle.replica.store().row_bytes() / 32).unwrap_or(usize::MAX);
+    if idle.replica.policy().scales_checkpoints {
+        config.checkpoint_bytes = share.clamp(config.checkpoint_bytes, 4 * config.checkpoint_bytes);
+    }
     maintenance.check_idle(
         idle.node_index,
         idle.now,
         suspended_until,
         is_blocked,
-        &checks.config,
+        &config,
     )
 }
 

@@ -211,16 +211,28 @@ fn writes_do_not_outrun_a_slow_checkpoint() {
     resume_checkpoints(&mut cluster, follower);
     assert_eq!(applied_by_follower(&mut cluster), start + 10);
 
-    // A leader refuses writes.
+    // At a leader, writes wait. One that is cancelled meanwhile has no effect.
     stall_checkpoints(&mut cluster, leader);
     for _ in 0..3 {
         cluster.write(leader, large_write()).unwrap();
     }
-    assert_eq!(
-        cluster.write(leader, large_write()),
-        Err(RequestError::Busy)
-    );
-    resume_checkpoints(&mut cluster, leader);
+    let last = cluster.replica(leader).raft().last().index;
+    let [cancelled, waiting] = [(); 2].map(|()| cluster.member(leader).propose(large_write()));
+    cluster.run_for(millis(500));
+    cluster.input(leader, Input::Cancel { request: cancelled });
     cluster.exchange_messages();
-    cluster.write(leader, large_write()).unwrap();
+    let reply = |cluster: &mut Cluster, request| {
+        let reply = cluster.member(leader).outputs.reply(request);
+        reply.map(|result| result.map(drop))
+    };
+    assert_eq!(
+        reply(&mut cluster, cancelled),
+        Some(Err(RequestError::Busy))
+    );
+    assert_eq!(reply(&mut cluster, waiting), None);
+    assert_eq!(cluster.replica(leader).raft().last().index, last);
+    resume_checkpoints(&mut cluster, leader);
+    cluster.run_for(millis(1));
+    assert_eq!(reply(&mut cluster, waiting), Some(Ok(())));
+    assert_eq!(cluster.replica(leader).raft().last().index, last.next());
 }

@@ -107,7 +107,7 @@ fn checkpoints_continue_while_every_write_takes_several_steps() {
 }
 
 #[test]
-fn a_leader_refuses_new_data_and_then_all_writes_while_too_much_is_unapplied() {
+fn a_leader_delays_new_data_and_then_refuses_deletes_while_too_much_is_unapplied() {
     let mut member = production_member();
     member.update_policy(|policy| policy.apply_backlog_max = Some(1 << 20));
     let refusals_of_put_and_delete = |member: &mut Member| {
@@ -118,13 +118,14 @@ fn a_leader_refuses_new_data_and_then_all_writes_while_too_much_is_unapplied() {
         busy_refusals(member) - before
     };
     // Backlogs of about 1.6 MiB and 3.2 MiB.
-    for (transactions, expected_refusals) in [(120, 1), (240, 2)] {
+    for (transactions, expected_refusals) in [(120, 0), (240, 1)] {
         for _ in 0..transactions {
             propose_puts(&mut member, "/load", 128);
         }
         step(&mut member);
         assert_eq!(refusals_of_put_and_delete(&mut member), expected_refusals);
         member.settle();
+        assert_eq!(member.pending_requests(), 0);
         assert_eq!(refusals_of_put_and_delete(&mut member), 0);
     }
 }

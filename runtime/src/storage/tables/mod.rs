@@ -13,16 +13,20 @@ mod merge;
 mod verify;
 mod writeback;
 
+use std::fs;
 use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
 
 use fjall::compaction::Leveled;
 use fjall::config::{BlockSizePolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy};
 use fjall::{
-    AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, Readable, Slice, Snapshot,
+    AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Slice,
+    Snapshot,
 };
 use merge::Merge;
 pub(crate) use verify::verify;
@@ -42,9 +46,10 @@ const TABLE_BYTES: u64 = 8 << 20;
 const CACHED_FILES_MAX: usize = 56;
 /// The tables are only scanned, so large blocks save system calls and cost nothing.
 const BLOCK_BYTES: u32 = 64 << 10;
-/// With more tables than this in level 0, compaction is assumed dead and the store is reopened.
+/// With more runs than this in level 0, compaction has fallen behind. A *run* is a sorted sequence
+/// of tables, and each checkpoint adds one.
 const LEVEL0_MAX: usize = 64;
-/// Ingestion fails at this many tables in level 0, because the manifest counts runs in one byte.
+/// Ingestion waits or fails at this many runs in level 0, since the manifest counts them in a byte.
 const LEVEL0_LIMIT: usize = 128;
 /// fjall stores a key's length in two bytes without checking it. The server refuses longer keys.
 const KEY_BYTES_MAX: usize = 65_535;
@@ -52,7 +57,7 @@ const KEY_BYTES_MAX: usize = 65_535;
 /// An open table store. Its methods block, so they must not run on an async thread.
 pub(crate) struct Tables {
     directory: PathBuf,
-    /// The full compaction in progress. Declared first, so that dropping the store waits for it.
+    /// The merge or catch-up in progress. Declared first, so that dropping the store waits for it.
     merge: Option<Merge>,
     state: Keyspace,
     /// Runs background compactions until dropped.
@@ -124,7 +129,17 @@ impl Tables {
         self.closing.store(true, Ordering::Relaxed);
         let directory = self.directory.clone();
         drop(self);
-        Self::open_with(&directory, compaction)
+        Self::open_existing(&directory, compaction)
+    }
+
+    /// Opens a store that was open before. If its files are gone, an empty one must not replace it:
+    /// checkpoints would succeed there, and the log that they lack would be trimmed.
+    pub(crate) fn open_existing(
+        directory: &Path,
+        compaction: Compaction,
+    ) -> Result<Self, TablesError> {
+        fs::metadata(directory.join("version")).map_err(fjall::Error::from)?;
+        Self::open_with(directory, compaction)
     }
 
     /// Atomically and durably writes `changes`, which must be sorted by key. Returns the total size
@@ -133,14 +148,12 @@ impl Tables {
         &self,
         changes: impl IntoIterator<Item = Change>,
     ) -> Result<u64, TablesError> {
-        if let Some(merge) = self
-            .merge
-            .as_ref()
-            .filter(|_| self.level0() >= LEVEL0_LIMIT)
+        if let Some(merge) = &self.merge
+            && self.unmerged() >= LEVEL0_LIMIT
         {
             merge.wait();
         }
-        if self.level0() >= LEVEL0_LIMIT {
+        if self.unmerged() >= LEVEL0_LIMIT {
             return Err(TablesError {
                 full: false,
                 what: "the tables can no longer be compacted".to_owned(),
@@ -200,6 +213,31 @@ impl Tables {
         Ok(())
     }
 
+    /// Starts to compact on another thread until level 0 is small again. It ends like a merge.
+    ///
+    /// fjall takes one step of compaction per ingestion, but a large store needs several.
+    pub(crate) fn start_catch_up(&mut self) -> Result<(), TablesError> {
+        let state = self.state.clone();
+        let tracker = self.database.supervisor.snapshot_tracker.clone();
+        let merge = Merge::start(move || {
+            while state.tree.l0_run_count() > LEVEL0_MAX / 2 {
+                let step = (state.tree).compact(leveled(), tracker.get_seqno_safe_to_gc());
+                step.map_err(fjall::Error::from)?;
+                // A step does nothing while fjall's own worker has the tables that it needs.
+                thread::sleep(Duration::from_millis(1));
+            }
+            Ok(())
+        });
+        self.merge = Some(merge.map_err(fjall::Error::from)?);
+        Ok(())
+    }
+
+    /// Whether fjall's compaction thread has ended with an error. Only reopening restarts it.
+    pub(crate) fn is_poisoned(&self) -> bool {
+        // The journal is empty, so this writes nothing.
+        self.database.persist(PersistMode::Buffer).is_err()
+    }
+
     /// Makes the deletion of replaced tables and manifests durable, which fjall does not.
     pub(crate) fn sync_deletions(&self) -> io::Result<()> {
         sync_directory(&self.state.path().join("tables"))?;
@@ -243,9 +281,14 @@ impl Tables {
         self.closing.store(true, Ordering::Relaxed);
     }
 
-    /// Whether level 0 has grown so large that compaction must have stopped.
-    pub(crate) fn is_compaction_stalled(&self) -> bool {
-        self.level0() > LEVEL0_MAX && !self.is_merging()
+    /// Whether level 0 has grown so large that it needs a [catch-up](Self::start_catch_up).
+    pub(crate) fn is_compaction_behind(&self) -> bool {
+        self.unmerged() > LEVEL0_MAX && !self.is_merging()
+    }
+
+    /// The number of runs in level 0, which is about the number of uncompacted checkpoints.
+    pub(crate) fn unmerged(&self) -> usize {
+        self.state.tree.l0_run_count()
     }
 
     /// The number of tables in level 0, which have not been compacted yet.
@@ -323,11 +366,13 @@ fn io_errors<'a>(
     std::iter::successors(Some(error), |it| it.source()).filter_map(|it| it.downcast_ref())
 }
 
+fn leveled() -> Arc<Leveled> {
+    Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES))
+}
+
 fn options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
-        .compaction_strategy(Arc::new(
-            Leveled::default().with_table_target_size(TABLE_BYTES),
-        ))
+        .compaction_strategy(leveled())
         // The tables are only scanned, so Bloom filters and pinned blocks would waste memory.
         .filter_policy(FilterPolicy::all(FilterPolicyEntry::None))
         .filter_block_pinning_policy(PinningPolicy::all(false))

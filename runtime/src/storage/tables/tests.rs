@@ -96,6 +96,36 @@ fn a_merge_keeps_concurrent_checkpoints_and_open_views() {
 }
 
 #[test]
+fn a_catch_up_empties_level_0_without_reopening() {
+    let scratch = Scratch::new();
+    let mut tables = Tables::open_with(scratch.path(), Compaction::Paused).expect("a new store");
+    let view = tables.view();
+    let mut round = 0;
+    while !tables.is_compaction_behind() {
+        round += 1;
+        let changes = [0, round].map(|key| (vec![key], Some(vec![round])));
+        tables.ingest(changes).expect("ingested");
+    }
+    tables.start_catch_up().expect("started");
+    tables.merge.as_ref().expect("running").wait();
+    tables.take_merged().expect("ended").expect("succeeded");
+    assert!(tables.unmerged() <= LEVEL0_MAX / 2);
+    assert!(!view.blocks_reopening() && !tables.is_poisoned());
+    let values = tables.rows().map(|row| row.expect("readable").1[0]);
+    assert!(values.eq([round].into_iter().chain(1..=round)));
+}
+
+#[test]
+fn reopening_does_not_replace_deleted_tables_with_empty_ones() {
+    let scratch = Scratch::new();
+    let directory = scratch.path().join("tables");
+    let tables = Tables::open(&directory).expect("a new store");
+    fs::remove_dir_all(&directory).expect("removed");
+    assert!(tables.reopen(Compaction::Background).is_err());
+    assert!(!directory.exists());
+}
+
+#[test]
 fn a_key_that_would_be_truncated_is_refused() {
     let scratch = Scratch::new();
     let tables = Tables::open(scratch.path()).expect("a new store");
@@ -145,6 +175,28 @@ fn corruption_is_reported_or_repaired() {
     }
     assert!(refused > 100, "only {refused} corruptions were detected");
     assert!(fs::exists(scratch.path().join("0.jnl")).expect("readable"));
+}
+
+#[test]
+fn each_of_many_tables_is_verified() {
+    let scratch = Scratch::new();
+    let tables = Tables::open_with(scratch.path(), Compaction::Paused).expect("a new store");
+    for key in 0..30 {
+        let change = (vec![key], Some(vec![key]));
+        tables.ingest([change]).expect("ingested");
+    }
+    let directory = tables.state.path().join("tables");
+    drop(tables);
+    let files = files_below(&directory);
+    assert_eq!(files.len(), 30);
+    for path in files.iter().map(|file| directory.join(file)) {
+        let intact = fs::read(&path).expect("readable");
+        fs::write(&path, &intact[1..]).expect("written");
+        let error = verify(scratch.path()).expect_err("corrupt").to_string();
+        assert!(error.contains(&*path.to_string_lossy()), "{error}");
+        fs::write(&path, intact).expect("written");
+    }
+    verify(scratch.path()).expect("intact");
 }
 
 #[cfg(target_os = "linux")]

@@ -19,6 +19,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::thread;
 
 use tracing::warn;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
@@ -32,6 +33,9 @@ const KEYSPACES: [&str; 2] = ["0", "1"];
 const JOURNAL: &str = "0.jnl";
 /// The size of `current`: a manifest number, a checksum and the checksum's type.
 const CURRENT_BYTES: usize = 8 + 16 + 1;
+/// The tables are read by up to this many threads, which helps with a cold disk on few cores too.
+const THREADS_MAX: usize = 8;
+const THREAD_TABLES_MIN: usize = 8;
 
 /// Checks every file of the store in `directory` against fjall's own checksums. Repairs the lock
 /// file and the journal, which are known to be empty.
@@ -81,12 +85,7 @@ fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
     let Some(tables) = listed_tables(&manifest) else {
         return Err(Damage::new(&path, None, "unknown manifest format").into());
     };
-    for (id, sum) in &tables {
-        let path = directory.join("tables").join(id.to_string());
-        if file_sum(&path)? != *sum {
-            return Err(Damage::new(&path, None, "checksum mismatch").into());
-        }
-    }
+    verify_tables(&directory.join("tables"), &Vec::from_iter(tables))?;
     // An unlisted table is left over from an interrupted checkpoint or compaction, and fjall
     // deletes it. Any other file would make fjall fail.
     for name in names(&directory.join("tables"))? {
@@ -97,6 +96,26 @@ fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
         }
     }
     Ok(())
+}
+
+/// Compares the tables with their checksums on several threads, and reports the first that fails.
+fn verify_tables(directory: &Path, tables: &[(u64, u128)]) -> Result<(), StartError> {
+    let verify_part = |part: &[(u64, u128)]| -> Result<(), StartError> {
+        for (id, sum) in part {
+            let path = directory.join(id.to_string());
+            if file_sum(&path)? != *sum {
+                return Err(Damage::new(&path, None, "checksum mismatch").into());
+            }
+        }
+        Ok(())
+    };
+    let mut parts = tables.chunks(tables.len().div_ceil(THREADS_MAX).max(THREAD_TABLES_MIN));
+    let first = parts.next().unwrap_or_default();
+    thread::scope(|scope| {
+        let others = Vec::from_iter(parts.map(|part| scope.spawn(move || verify_part(part))));
+        verify_part(first)?;
+        (others.into_iter()).try_for_each(|it| it.join().expect("verifying does not panic"))
+    })
 }
 
 /// Returns the ID and checksum of each table in a manifest, or `None` if it is malformed.

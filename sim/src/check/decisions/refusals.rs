@@ -165,6 +165,7 @@ impl Checks {
             return;
         }
         let record = &mut self.records[node_index];
+        let is_throttled = record.decisions.may_throttle();
         let requests = &mut record.decisions.requests;
         let is_change = |kind: &Kind| matches!(kind, Kind::Change(_));
         let overloaded = match kind {
@@ -183,6 +184,10 @@ impl Checks {
             } else {
                 (kind == Kind::NewData && has_no_space).then_some("J3")
             };
+        self.model.marks.add_if(
+            kind == Kind::NewData && replica.raft().is_leader() && is_throttled,
+            CoverageMark::LeaderThrottled,
+        );
         let justifications = Justifications {
             overloaded,
             ..Justifications::default()
@@ -277,13 +282,6 @@ impl Checks {
             (Err(RequestError::DiskFull), _) => ("J3", justifications.stalled),
             (Err(RequestError::Busy), Kind::KeepAlive | Kind::Change(_)) => {
                 ("J4", justifications.overloaded)
-            }
-            (Err(RequestError::Busy), Kind::NewData) => {
-                self.model.marks.add_if(
-                    record.decisions.may_throttle(),
-                    CoverageMark::LeaderThrottled,
-                );
-                return Ok(());
             }
             // B1, B4 and L5 check these.
             (Err(RequestError::Busy), _)
