@@ -191,8 +191,9 @@ async fn a_crash_without_a_quorum_undoes_neither_authentication_nor_a_revocation
     const READ: &str = r#"{"key":"</secret>","serializable":true}"#;
     const WATCH: &str = r#"{"create_request":{"key":"</secret>","start_revision":1}}"#;
     let assert_refused = async |client: &Session, error: &str| {
-        let (_, _, watch, read, status) = tokio::join!(
+        let (_, _, _, watch, read, status) = tokio::join!(
             client.fails("kv/range", READ, error),
+            client.fails("auth/user/list", "{}", "no leader"),
             client.fails("auth/user/get", r#"{"name":"root"}"#, error),
             client.call("watch", WATCH),
             client.v2("GET", "keys/secret?quorum=false", ""),
