@@ -156,13 +156,10 @@ impl Claim {
     /// on a cache miss.
     pub(super) fn verify_cached(&self, auth: &Auth, passwords: &Passwords) -> Option<Identity<'_>> {
         Some(match (&self.credentials, &self.certificate_user) {
-            (Ok(Some(Credentials { name, password })), _) => {
+            (Ok(Some(credentials @ Credentials { name, password })), _) => {
                 let hash = auth.users().get(name).map(|user| &*user.password);
                 let is_right = passwords.cached_result(name, password, hash)?;
-                match is_right && hash.is_some() && !password.is_empty() {
-                    true => Identity::User(name),
-                    false => Identity::Invalid,
-                }
+                credentials.identity(is_right && hash.is_some())
             }
             (Ok(None), Some(name)) => Identity::Certificate(name),
             (Ok(None), None) => Identity::Anonymous,
@@ -176,21 +173,19 @@ impl Claim {
         auth: &Auth,
         passwords: &Passwords,
     ) -> Result<Identity<'_>, Denied> {
-        let Credentials { name, password } = match (&self.credentials, &self.certificate_user) {
+        let credentials = match (&self.credentials, &self.certificate_user) {
             (Ok(Some(credentials)), _) if auth.is_enabled() => credentials,
             (Ok(None), Some(name)) => return Ok(Identity::Certificate(name)),
             (Ok(None), None) => return Ok(Identity::Anonymous),
             (Ok(Some(_)) | Err(_), _) => return Ok(Identity::Invalid),
         };
-        let user = auth.users().get(name);
-        let hash = user.map(|user| &*user.password);
+        let Credentials { name, password } = credentials;
+        let hash = auth.users().get(name).map(|user| &*user.password);
         match passwords
             .is_right_from(self.address, name, password, hash)
             .await
         {
-            // v3 can create a user with an empty password.
-            Ok(true) if user.is_some() && !password.is_empty() => Ok(Identity::User(name)),
-            Ok(_) => Ok(Identity::Invalid),
+            Ok(is_right) => Ok(credentials.identity(is_right && hash.is_some())),
             Err(PasswordError::Busy | PasswordError::Unfit) => Err(Denied::Busy),
         }
     }
@@ -237,6 +232,16 @@ struct Credentials {
 }
 
 impl Credentials {
+    /// The user that they prove, given whether the password matches a stored hash.
+    fn identity(&self, matches: bool) -> Identity<'_> {
+        // v3 can create a user with an empty password.
+        if matches && !self.password.is_empty() {
+            Identity::User(&self.name)
+        } else {
+            Identity::Invalid
+        }
+    }
+
     /// Parses the `Authorization` header, if there is one. An empty header counts as none.
     fn read(headers: &HeaderMap) -> Result<Option<Self>, Denied> {
         let given = headers.get(header::AUTHORIZATION);
@@ -302,6 +307,16 @@ mod tests {
             ("Bearer cm9vdDpycA==", None),
         ] {
             assert_eq!(Credentials::parse(header.as_bytes()), expected, "{header}");
+        }
+    }
+
+    #[test]
+    fn an_empty_password_proves_no_user_even_if_it_matches() {
+        for (password, expected) in [("", false), ("secret", true)] {
+            let (name, password) = ("app".to_owned(), password.into());
+            let credentials = Credentials { name, password };
+            let is_user = |matches| matches!(credentials.identity(matches), Identity::User("app"));
+            assert_eq!((is_user(true), is_user(false)), (expected, false));
         }
     }
 
