@@ -52,6 +52,9 @@ pub(crate) struct Bench {
     /// Number of keys
     #[arg(long, default_value_t = 1000)]
     keys: u64,
+    /// In the kubernetes workload, imitate a cluster of this size: sets the keys and the rate
+    #[arg(long, conflicts_with = "keys", value_parser = value_parser!(u32).range(1..=1_000_000))]
+    nodes: Option<u32>,
     /// Size of each value
     #[arg(long, default_value = "256", value_name = "BYTES", value_parser = parse_bytes)]
     value_size: u64,
@@ -79,6 +82,9 @@ impl Bench {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         if options.http3 {
             return Err(Error::new("bench uses HTTP/1.1 or gRPC; remove --http3"));
+        }
+        if self.nodes.is_some() && self.workload != Workload::Kubernetes {
+            return Err(Error::new("--nodes needs the kubernetes workload"));
         }
         let plan = self.plan();
         plan.validate()?;
@@ -125,8 +131,11 @@ impl Bench {
         plan.watchers = self.watchers;
         plan.window = self.window;
         plan.compacts = self.compact;
-        plan.rate = self.rate;
         plan.keys = self.keys;
+        if let Some(nodes) = self.nodes {
+            plan.set_nodes(nodes);
+        }
+        plan.rate = self.rate.or(plan.rate);
         plan.value_bytes = usize::try_from(self.value_size).unwrap_or(usize::MAX);
         plan.limit = self.limit;
         plan.serializable = self.local;

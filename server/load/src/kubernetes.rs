@@ -1,9 +1,8 @@
 //! A workload that imitates the requests of three Kubernetes API servers.
 //!
-//! Each update compares the object's revision. Of every eight objects, five are pods or other
-//! objects of 1 to 8 KiB, one is an event with a lease, and two are node leases of 500 bytes. Each
-//! API server watches every resource with `prev_kv`, and one resource per second is listed in
-//! pages.
+//! Each update compares the object's revision. Node leases have 500 bytes, events have 1 KiB and a
+//! lease, and other objects have 1 to 8 KiB. Each API server watches every resource with `prev_kv`,
+//! and one resource per second is listed in pages.
 
 use std::cell::{Cell, RefCell};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -28,10 +27,11 @@ use crate::v3::Session;
 
 const API_SERVERS: usize = 3;
 const RESOURCES: [&str; 5] = ["pods", "nodes", "endpoints", "events", "leases"];
+const PODS: usize = 0;
 const EVENTS: usize = 3;
 const LEASES: usize = 4;
-/// The resource of each object, by its number.
-const MIX: [usize; 8] = [0, LEASES, 0, 1, 0, LEASES, 2, EVENTS];
+/// In a large cluster, one of this many updates is a pod's, and the others are node leases'.
+const UPDATES_PER_POD_UPDATE: u64 = 14;
 const NODE_LEASE_BYTES: usize = 500;
 const OBJECT_BYTES_MIN: usize = 1 << 10;
 const OBJECT_BYTES_MAX: usize = 8 << 10;
@@ -42,7 +42,56 @@ const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
 /// A prime, so that consecutive updates are spread over the objects.
 const STRIDE: u64 = 104_729;
 
+/// Which resource each object belongs to, and which objects are updated.
+#[derive(Clone, Copy)]
+enum Mix {
+    /// All objects are updated equally often.
+    Uniform,
+    /// Each node has a lease, six pods and three other objects. Only leases and pods are updated.
+    LargeCluster,
+}
+
+impl Mix {
+    const fn of(plan: &Plan) -> Self {
+        if plan.is_large_cluster {
+            Self::LargeCluster
+        } else {
+            Self::Uniform
+        }
+    }
+
+    /// The resources of consecutive objects. The pattern repeats.
+    const fn pattern(self) -> &'static [usize] {
+        match self {
+            Self::Uniform => &[PODS, LEASES, PODS, 1, PODS, LEASES, 2, EVENTS],
+            Self::LargeCluster => &[LEASES, PODS, PODS, PODS, PODS, PODS, PODS, 1, 2, EVENTS],
+        }
+    }
+
+    fn resource(self, object: u64) -> usize {
+        let pattern = self.pattern();
+        pattern[usize::try_from(object % pattern.len() as u64).unwrap_or_default()]
+    }
+
+    /// The object that the update with this `number` changes.
+    fn target(self, number: u64, objects: u64) -> u64 {
+        let spread = |number: u64, end: u64| number.wrapping_mul(STRIDE) % end;
+        let per_node = self.pattern().len() as u64;
+        let nodes = (objects / per_node).max(1);
+        let pod_updates = number / UPDATES_PER_POD_UPDATE;
+        match self {
+            Self::Uniform => spread(number, objects),
+            Self::LargeCluster if number % UPDATES_PER_POD_UPDATE == UPDATES_PER_POD_UPDATE - 1 => {
+                let pod = spread(pod_updates, 6 * nodes);
+                (pod / 6 * per_node + 1 + pod % 6) % objects
+            }
+            Self::LargeCluster => spread(number - pod_updates, nodes) * per_node,
+        }
+    }
+}
+
 pub(super) struct ControlPlane {
+    mix: Mix,
     /// The last known revision of each object.
     revisions: RefCell<Vec<i64>>,
     lease: i64,
@@ -72,9 +121,10 @@ pub(super) async fn fill(target: &Target, plan: &Plan, interrupted: &AtomicBool)
     granted.map_err(Failure::from)?;
     let objects = (0..plan.keys).take_while(|_| !interrupted.load(Ordering::Relaxed));
     let create = |object| {
+        let resource = Mix::of(plan).resource(object);
         let request = pb::PutRequest {
-            key: key(&session, object),
-            value: value(&noise, object, 0),
+            key: key(&session, resource, object),
+            value: value(&noise, resource, object, 0),
             ..Default::default()
         };
         within(target.timeout, session.client.put(request))
@@ -109,6 +159,7 @@ impl ControlPlane {
         let session = Rc::clone(dialer.session(0).await?.v3()?);
         let objects = usize::try_from(plan.keys).map_err(io::Error::other)?;
         let this = Rc::new(Self {
+            mix: Mix::of(plan),
             revisions: RefCell::new(vec![0; objects]),
             lease: lease_id(&session),
             noise: noise(),
@@ -155,12 +206,14 @@ impl ControlPlane {
         number: u64,
         due: Instant,
     ) -> Result<(), Failure> {
-        let object = number.wrapping_mul(STRIDE) % self.revisions.borrow().len() as u64;
+        let objects = self.revisions.borrow().len() as u64;
+        let object = self.mix.target(number, objects);
+        let resource = self.mix.resource(object);
         let due = u64::try_from((due - self.epoch).as_nanos()).unwrap_or_default();
         let put = pb::PutRequest {
-            key: key(session, object),
-            value: value(&self.noise, object, due),
-            lease: self.lease * i64::from(resource(object) == EVENTS),
+            key: key(session, resource, object),
+            value: value(&self.noise, resource, object, due),
+            lease: self.lease * i64::from(resource == EVENTS),
             ..Default::default()
         };
         let slot = usize::try_from(object).unwrap_or_default();
@@ -291,12 +344,8 @@ fn compare_and_put(put: pb::PutRequest, known: i64) -> pb::TxnRequest {
     }
 }
 
-fn resource(object: u64) -> usize {
-    MIX[usize::try_from(object % MIX.len() as u64).unwrap_or_default()]
-}
-
-fn key(session: &Session, object: u64) -> Bytes {
-    let resource = RESOURCES[resource(object)];
+fn key(session: &Session, resource: usize, object: u64) -> Bytes {
+    let resource = RESOURCES[resource];
     format!("{}/{resource}/default/{object}", session.prefix).into()
 }
 
@@ -324,13 +373,31 @@ fn noise() -> Vec<u8> {
 }
 
 /// Builds an object's value. Its size is fixed for each object, and its content depends on `due`.
-fn value(noise: &[u8], object: u64, due: u64) -> Bytes {
+fn value(noise: &[u8], resource: usize, object: u64, due: u64) -> Bytes {
     let below = |number: u64, end: usize| usize::try_from(number % end as u64).unwrap_or_default();
-    let length = match resource(object) {
+    let length = match resource {
         LEASES => NODE_LEASE_BYTES,
         EVENTS => OBJECT_BYTES_MIN,
         _ => OBJECT_BYTES_MIN + below(object * STRIDE, OBJECT_BYTES_MAX - OBJECT_BYTES_MIN),
     };
     let content = &noise[below(due ^ object, noise.len() - length)..][..length - 8];
     [&due.to_le_bytes(), content].concat().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_large_cluster_updates_every_lease_and_pod_at_13_to_1() {
+        let mix = Mix::LargeCluster;
+        let targets = Vec::from_iter((0..8400).map(|number| mix.target(number, 1000)));
+        for (resource, updates, objects) in [(LEASES, 7800, 100), (PODS, 600, 600)] {
+            let own = targets.iter().filter(|&&it| mix.resource(it) == resource);
+            assert_eq!(own.clone().count(), updates);
+            assert_eq!(BTreeSet::from_iter(own).len(), objects);
+        }
+    }
 }

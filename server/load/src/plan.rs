@@ -115,6 +115,8 @@ pub struct Plan {
     pub window: u32,
     /// Whether [`Workload::Kubernetes`] compacts the history, which concerns every key.
     pub compacts: bool,
+    /// Whether [`Workload::Kubernetes`] mostly updates node leases. See [`Plan::set_nodes`].
+    pub(crate) is_large_cluster: bool,
     /// The most requests.
     pub requests: u64,
     /// The time after which no more requests are sent.
@@ -156,6 +158,7 @@ impl Plan {
             // etcd's v2 API drops a watcher that is 100 events behind.
             window: 20,
             compacts: false,
+            is_large_cluster: false,
             requests: u64::MAX,
             duration: Duration::from_secs(10),
             rate: None,
@@ -169,6 +172,14 @@ impl Plan {
             limit: 500,
             revision: 0,
         }
+    }
+
+    /// Makes [`Workload::Kubernetes`] imitate a large cluster. Each node has ten objects, and
+    /// causes 0.13 lease updates and 0.01 pod updates a second.
+    pub fn set_nodes(&mut self, nodes: u32) {
+        self.is_large_cluster = true;
+        self.keys = 10 * u64::from(nodes);
+        self.rate = Some(0.14 * f64::from(nodes));
     }
 
     /// Checks that every setting is in range.

@@ -73,6 +73,9 @@ async fn the_kubernetes_workload_resolves_conflicts_and_compacts_only_on_request
         let leases = client.lease_leases(LeaseLeasesRequest {}).await;
         assert_eq!(leases.expect("a list").leases, []);
     }
+    let report = ctl.ok("--json bench kubernetes --nodes=300 --requests=28");
+    let report: Value = serde_json::from_str(&report.await).expect("JSON");
+    assert_eq!(report["succeeded"], 28, "{report}");
     ctl.fails("bench kubernetes --api=v2", 4, "needs the v3 API")
         .await;
 }
