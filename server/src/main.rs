@@ -2,9 +2,12 @@
 
 #![forbid(unsafe_code)]
 
+use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io::{self, Write as _};
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, ExitCode};
 
 use quorate::config::{self, Invocation, Options};
 use quorate::gateway::{self, Gateway, GatewayError};
@@ -17,8 +20,22 @@ use tracing::{info, warn};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// The names of this program in the container image.
+const SERVERS: [&str; 2] = ["quorate", "etcd"];
+
+/// The other programs in the container image.
+const TOOLS: [&str; 3] = ["quoratectl", "etcdctl", "etcdutl"];
+
 fn main() -> ExitCode {
-    let options = match config::parse(std::env::args_os().skip(1), std::env::vars_os()) {
+    // etcd's image has no entry point, so commands written for it start with a program. This
+    // server is the entry point of quorate's image, and receives that program as an argument.
+    let mut args = std::env::args_os().skip(1).peekable();
+    if let Some(tool) = args.next_if(|first| is_program(first, &TOOLS)) {
+        let error = Command::new(&tool).args(args).exec();
+        return fail(&format_args!("cannot run {}: {error}", tool.display()));
+    }
+    args.next_if(|first| is_program(first, &SERVERS));
+    let options = match config::parse(args, std::env::vars_os()) {
         Ok(Invocation::Serve(options)) => *options,
         Ok(Invocation::Gateway(options)) => {
             return match run_gateway(*options) {
@@ -37,6 +54,12 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
+}
+
+/// Whether `arg` is one of `names` or a path to one, and not a flag like `--data-dir=/srv/etcd`.
+fn is_program(arg: &OsStr, names: &[&str]) -> bool {
+    let is_flag = arg.as_encoded_bytes().starts_with(b"-");
+    !is_flag && names.iter().any(|name| Path::new(arg).ends_with(name))
 }
 
 /// Prints the error as one plain line, regardless of the log format.

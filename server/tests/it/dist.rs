@@ -1,8 +1,10 @@
-//! Tests that the files in `dist/` refer only to metrics and labels that exist.
+//! Tests of what `dist/` relies on: the image's entry point, and the metrics and their labels.
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
@@ -10,6 +12,7 @@ use crate::support::authority::Authority;
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
+use crate::support::harness::Scratch;
 use crate::v3::post;
 
 /// Labels that Prometheus adds to every series.
@@ -72,6 +75,38 @@ fn metrics(expression: &str) -> Vec<(String, BTreeSet<String>)> {
         found.push((word.to_owned(), labels));
     }
     found
+}
+
+#[test]
+fn the_entry_point_runs_the_program_that_its_first_argument_names() {
+    let scratch = Scratch::new();
+    let bin = scratch.join("bin");
+    fs::create_dir(&bin).expect("a directory");
+    for name in ["etcdctl", "quoratectl"] {
+        symlink(env!("CARGO_BIN_EXE_quoratectl"), bin.join(name)).expect("a link");
+    }
+    let server = "--listen-client-urls";
+    for (line, status, expected) in [
+        ("etcd --help", 0, server),
+        ("quorate --help", 0, server),
+        ("/usr/local/bin/etcd --help", 0, server),
+        ("--data-dir=/srv/etcdctl --help", 0, server),
+        ("--name etcdctl --help", 0, server),
+        ("etcd gateway --help", 0, "--endpoints"),
+        ("etcdctl --help", 0, "Usage: etcdctl"),
+        ("../bin/etcdctl --help", 0, "Usage: etcdctl"),
+        ("quoratectl --help", 0, "Usage: quoratectl"),
+        ("etcdutl version", 1, "cannot run etcdutl"),
+        ("etcd etcdctl", 1, "unexpected argument"),
+        ("not-etcd", 1, "unexpected argument"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+        command.env_clear().env("PATH", &bin).current_dir(&bin);
+        let output = command.args(line.split(' ')).output().expect("it runs");
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
+        assert_eq!(output.status.code(), Some(status), "{line}: {printed}");
+        assert!(printed.contains(expected), "{line}: {printed}");
+    }
 }
 
 #[test]
