@@ -144,6 +144,15 @@ pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
             .unwrap_or("default");
         add(format!("{name}.etcd").into(), default(), "data-dir");
     }
+    // etcd would have resolved the relative ones against its own working directory.
+    let mut relocated = Vec::new();
+    if let Some(working_dir) = flags.path("etcd-working-dir") {
+        let relative = found.iter().filter(|it| it.path.is_relative());
+        relocated.extend(relative.map(|it| Bypassed {
+            path: working_dir.join(&it.path),
+            ..it.clone()
+        }));
+    }
     let working_dir = working_dir(flags);
     let candidates = working_dir.iter().map(|it| it.join(etcd_path(flags)));
     let candidates = candidates
@@ -155,6 +164,7 @@ pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
         reason: "where etcd keeps it".to_owned(),
         is_deliberate: false,
     }));
+    found.extend(relocated);
     found
 }
 

@@ -52,10 +52,16 @@ fn try_start(
 #[test]
 fn an_empty_store_is_not_served_in_place_of_etcds_data() {
     let systemd_env = [("ETCD_DATA_DIR", "new")];
+    let in_image = [
+        systemd_env[0],
+        ("QUORATE_DEFAULT_ETCD_WORKING_DIR", "volume"),
+    ];
     for (file, variables, data) in [
         ("data-dir: old", &systemd_env[..], "old"),
         ("name: a", &systemd_env, "a.etcd"),
         ("name: a", &[("ETCD_NAME", "b")], "a.etcd"),
+        ("data-dir: old", &in_image, "volume/old"),
+        ("name: a", &in_image, "volume/a.etcd"),
         ("", &[], "default.etcd"),
         ("", &[("ETCD_NAME", "b")], "b.etcd"),
         (
