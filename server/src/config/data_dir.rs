@@ -69,10 +69,15 @@ impl EtcdData {
                 used.display(),
                 etcd_dir.display()
             ));
-        } else {
-            data.wal_dir = data.wal_dir.map(|path| working_dir.join(path));
-            data.default_dir = Some(etcd_dir);
+            // A member with its own data only checks `default_dir` for a restore that it would
+            // ignore, so the volume can take that place if it is free.
+            let has_own_data = own_dir.as_deref().is_some_and(is_formatted);
+            if !has_own_data || data.default_dir.as_deref().is_some_and(holds_etcd_data) {
+                return data;
+            }
         }
+        data.wal_dir = data.wal_dir.map(|path| working_dir.join(path));
+        data.default_dir = Some(etcd_dir);
         data
     }
 }

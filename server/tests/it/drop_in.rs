@@ -125,6 +125,29 @@ fn an_image_finds_the_data_in_the_working_directory_of_etcd() {
 }
 
 #[test]
+fn an_image_with_its_own_data_refuses_to_ignore_a_restore_in_the_volume() {
+    let scratch = Scratch::new();
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf")
+        .arg(testdata("data-dirs/b0e18c17-etcd.tar.gz"));
+    let status = tar.current_dir(scratch.join(".")).status();
+    assert!(status.expect("tar runs").success());
+    let image = [
+        ("QUORATE_DEFAULT_DATA_DIR", "data"),
+        ("QUORATE_DEFAULT_ETCD_WORKING_DIR", "volume"),
+    ];
+    for (flag, name) in [("", "default.etcd"), ("--data-dir=relative", "relative")] {
+        assert_eq!(try_start(&scratch, &[flag], &image), Ok(()));
+        let restored = copy(&scratch.join("monday"), scratch.join("volume").join(name));
+        let error = try_start(&scratch, &[flag], &image).expect_err(name);
+        let expected = format!("volume/{name}/member was restored");
+        assert!(error.contains(&expected), "{error}");
+        fs::remove_dir_all(restored).expect("removed");
+        assert_eq!(try_start(&scratch, &[flag], &image), Ok(()));
+    }
+}
+
+#[test]
 fn a_data_directory_that_exists_or_was_chosen_explicitly_is_used() {
     let scratch = Scratch::new();
     fs::create_dir_all(scratch.join("default.etcd/member")).expect("created");
