@@ -6,13 +6,15 @@ COPY . .
 RUN ["cargo", "build", "--profile=release-lto", "--locked", "--package", "quorate"]
 # The final image has no tools, so create the data directory here.
 RUN ["install", "--directory", "--mode=0700", "/data"]
+WORKDIR /programs
+RUN cp /quorate/target/release-lto/quorate /quorate/target/release-lto/quoratectl . \
+    && ln quorate etcd && ln quoratectl etcdctl && ln quoratectl etcdutl
 
 FROM busybox:1.37-musl AS tools
 
 # Provides libc and CA certificates, but no shell.
 FROM gcr.io/distroless/cc-debian12:nonroot
-COPY --from=build /quorate/target/release-lto/quorate /usr/local/bin/quorate
-COPY --from=build /quorate/target/release-lto/quoratectl /usr/local/bin/quoratectl
+COPY --from=build /programs /usr/local/bin
 COPY --from=build --chown=nonroot:nonroot /data /data
 COPY --from=tools /bin/wget /usr/local/bin/wget
 

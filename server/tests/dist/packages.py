@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the tarball in a minimal root file system, and the Debian package in a throwaway one."""
+"""Runs the image, the tarball in a minimal root, and the Debian package in a throwaway one."""
 
 import argparse
 import functools
@@ -9,7 +9,7 @@ import shutil
 import signal
 from pathlib import Path
 
-from sandbox import Container, Host, artifact, start_dns  # isort: skip
+from sandbox import ETCD_NAMES, Container, Host, Image, artifact, start_dns  # isort: skip
 
 from launcher import (
     Process,
@@ -39,6 +39,46 @@ def checksums_cover_all_artifacts(artifacts):
 def artifacts_are_small(artifacts):
     for path in Path(artifacts).iterdir():
         assert path.stat().st_size < BYTES_MAX, f"{path} has {path.stat().st_size} bytes"
+
+
+def check_etcd_names(command, data, programs, links):
+    """Backs up and restores in the directory `data`. `command` builds each command line."""
+    for name, program in ETCD_NAMES.items():
+        assert os.path.samestat((links / name).lstat(), (programs / program).stat()), name
+
+    def output(*words):
+        return run(*command(*words), succeeds=None).stdout
+
+    snapshot = f"{data}/snapshot"
+    with Process(*command("etcd", f"--data-dir={data}/first")) as server:
+        equal(server.until("a write", lambda: output("etcdctl", "put", "key", "value")), "OK\n")
+        run(*command("etcdctl", "snapshot", "save", snapshot))
+    status = output("etcdutl", "snapshot", "status", snapshot)
+    assert re.match(r"[0-9a-f]+, \d+, ", status), status
+    run(*command("etcdutl", "snapshot", "restore", snapshot, f"--data-dir={data}/second"))
+    with Process(*command("etcd", f"--data-dir={data}/second")) as server:
+        # In v2, `get` would print only the value.
+        equal(server.until("a read", lambda: output("etcdctl", "get", "key")), "key\nvalue\n")
+
+
+def packages_have_etcds_programs(artifacts):
+    tarball, package = new_directory(), new_directory()
+    run("tar", "-xf", artifact(artifacts, "*.tar.gz"), "--strip-components=1", "-C", tarball)
+    run("dpkg-deb", "--extract", artifact(artifacts, "*.deb"), package)
+    for prefix in tarball, package / "usr":
+        links = prefix / "lib/quorate/bin"
+
+        def command(*words, links=links):
+            return "env", "-i", f"PATH={links}", *words
+
+        check_etcd_names(command, new_directory(), prefix / "bin", links)
+
+
+def image_runs_the_named_program(artifacts):
+    image = Image(artifacts)
+    container = Container(Host(), image.rootfs, image.environment, {"/data": new_directory()})
+    command = functools.partial(container.command, *image.entrypoint)
+    check_etcd_names(command, "/data", image.server.parent, image.server.parent)
 
 
 def tarball_needs_only_glibc(artifacts):
@@ -210,6 +250,8 @@ def main():
     arguments = parser.parse_args()
     cases = [
         checksums_cover_all_artifacts,
+        packages_have_etcds_programs,
+        image_runs_the_named_program,
         tarball_needs_only_glibc,
         debian_package_keeps_data,
         service_finds_the_memory_size,

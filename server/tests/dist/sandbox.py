@@ -20,6 +20,7 @@ DIST = Path(__file__).resolve().parents[2] / "dist"
 sys.path += [str(DIST.parent / "tests"), str(DIST.parent / "tests/v3")]
 from launcher import Process, new_directory, run  # noqa: E402
 
+ETCD_NAMES = {"etcd": "quorate", "etcdctl": "quoratectl", "etcdutl": "quoratectl"}
 GATEWAY = "10.244.0.1"
 _numbers = itertools.count(2)
 
@@ -115,8 +116,11 @@ class Image:
         other = copy.copy(self)
         other.name, other.rootfs = f"{self.name.split(':')[0]}:{tag}", new_directory() / "rootfs"
         run("cp", "--archive", "--link", self.rootfs, other.rootfs)
+        programs = other.rootfs / "usr/local/bin"
         for program in "quorate", "quoratectl":
-            run("install", Path(directory, program), other.rootfs / "usr/local/bin")
+            run("install", Path(directory, program), programs)
+        for name, program in ETCD_NAMES.items():
+            run("ln", "--force", programs / program, programs / name)
         return other
 
 
