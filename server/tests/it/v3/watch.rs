@@ -75,6 +75,26 @@ async fn a_stalled_reader_misses_nothing_and_progress_follows_its_events() {
 }
 
 #[tokio::test]
+async fn headers_have_the_stores_revision_until_a_watch_has_caught_up() {
+    let server = TestServer::start(&[]).await;
+    let client = connect(server.address);
+    for _ in 2..=9 {
+        put(&client, "a", &"x".repeat(200 << 10)).await;
+    }
+    put(&client, "other", "").await;
+    let mut watches = Watches::open(&client, watch_request("a", "", 2)).await;
+    let mut events = 0;
+    while events < 8 {
+        let response = watches.next().await.unwrap();
+        assert_eq!(response.header.unwrap().revision, 10);
+        events += response.events.len();
+    }
+    put(&client, "a", "").await;
+    put(&client, "other", "").await;
+    assert_eq!(watches.next().await.unwrap().header.unwrap().revision, 11);
+}
+
+#[tokio::test]
 async fn only_watches_that_ask_get_periodic_progress() {
     let server = TestServer::start(&["--watch-progress-notify-interval=100ms"]).await;
     let mut watches = Watches::open(&connect(server.address), watch_request("a", "", 0)).await;
