@@ -46,14 +46,9 @@ pub(super) fn apply(store: &mut V3Store, entry: &[u8]) -> Result<(), Box<dyn Err
     match command {
         V3Command::Put(put) => write(store, Op::RequestPut(put))?,
         V3Command::Delete(delete) => write(store, Op::RequestDeleteRange(delete))?,
-        V3Command::Txn(mut txn) => {
-            // When no client waits, as after a restart, etcd skips the outermost reads. One at a
-            // compacted revision then no longer fails the transaction.
-            for branch in [&mut txn.success, &mut txn.failure] {
-                branch.retain(|op| !matches!(op.request, Some(Op::RequestRange(_))));
-            }
-            write(store, Op::RequestTxn(txn))?;
-        }
+        // A read at an unavailable revision fails the transaction, as the client was told. etcd 3.6
+        // and earlier skip that check when they replay their log, and apply the refused writes.
+        V3Command::Txn(txn) => write(store, Op::RequestTxn(txn))?,
         V3Command::Compact(pb::CompactionRequest { revision, .. }) => {
             if revision <= store.revision {
                 store.compacted = store.compacted.max(revision);
@@ -211,4 +206,52 @@ fn put(store: &mut V3Store, request: &pb::PutRequest) -> Result<(), String> {
 fn remove_all(store: &mut V3Store, names: Vec<Value>) -> bool {
     names.iter().for_each(|name| store.remove(name));
     !names.is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn txn(ops: impl IntoIterator<Item = Op>) -> pb::TxnRequest {
+        let ops = ops
+            .into_iter()
+            .map(|op| pb::RequestOp { request: Some(op) });
+        pb::TxnRequest {
+            success: ops.collect(),
+            ..pb::TxnRequest::default()
+        }
+    }
+
+    fn put() -> Op {
+        Op::RequestPut(pb::PutRequest {
+            key: "a".into(),
+            ..pb::PutRequest::default()
+        })
+    }
+
+    fn replay(store: &mut V3Store, txn: pb::TxnRequest) {
+        let request = V3Request {
+            command: Some(V3Command::Txn(txn)),
+            ..V3Request::default()
+        };
+        apply(store, &request.encode_to_vec()).unwrap();
+    }
+
+    #[test]
+    fn a_read_at_an_unavailable_revision_fails_the_transaction() {
+        for (revision, writes) in [(0, 1), (4, 0), (5, 1), (9, 1), (10, 0)] {
+            let read = Op::RequestRange(pb::RangeRequest {
+                key: "a".into(),
+                revision,
+                ..pb::RangeRequest::default()
+            });
+            for read in [read.clone(), Op::RequestTxn(txn([read]))] {
+                let mut store = V3Store::default();
+                (store.compacted, store.revision) = (5, 9);
+                replay(&mut store, txn([put(), read]));
+                assert_eq!(store.revision, 9 + writes, "{revision}");
+                assert_eq!(store.keys.is_empty(), writes == 0, "{revision}");
+            }
+        }
+    }
 }
