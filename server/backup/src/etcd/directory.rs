@@ -20,7 +20,7 @@ use super::schema;
 use super::snapshot::Snapshot;
 use super::store::Store;
 use super::v2_records::{self, Import};
-use super::v3_store::V3Store;
+use super::v3_store::{V3Store, VERSION_ADVICE};
 use super::wal::Log;
 use crate::bolt::read::Database;
 use crate::format::Contents;
@@ -30,7 +30,7 @@ pub const CONVERTED: &str = "quorate";
 
 const MINUTE_NANOS: i64 = 60_000_000_000;
 const DATABASE_ADVICE: &str =
-    "import another member's directory, or only the v2 store with --only v2";
+    "use another member's directory, or read only the v2 store with `quoratectl import --only v2`";
 
 /// Which of etcd's stores to read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -311,8 +311,13 @@ fn load_v3(directory: &Path, snapshot_index: u64) -> Result<V3Store, String> {
         if !path.try_exists().map_err(|error| with_path(path, error))? {
             return Ok(V3Store::default());
         }
-        V3Store::load(open_unlocked(path)?)
-            .map_err(|error| with_path(path, format!("{error}; {DATABASE_ADVICE}")))
+        V3Store::load(open_unlocked(path)?).map_err(|error| {
+            // The other members have the same version.
+            if error.ends_with(VERSION_ADVICE) {
+                return with_path(path, error);
+            }
+            with_path(path, format!("{error}; {DATABASE_ADVICE}"))
+        })
     };
     let path = directory.join("db");
     let store = load(&path)?;

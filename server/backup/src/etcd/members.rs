@@ -36,8 +36,8 @@ impl Member {
     }
 }
 
-/// Applies a change, unless etcd rejected it. `allows_learners` is true for etcd 3.6, the only
-/// version that accepts more than one learner.
+/// Applies a change, unless etcd rejected it. `allows_learners` is true from etcd 3.6 on,
+/// which can accept more than one learner.
 pub(super) fn apply(
     store: &mut Store,
     change: &MemberChange,

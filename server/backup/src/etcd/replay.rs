@@ -76,7 +76,7 @@ pub(super) fn run(
     let metadata = log.metadata.ok_or("the WAL is empty")?;
     let (applied, is_versioned) = v3
         .as_ref()
-        .map_or((0, false), |it| (it.applied, it.is_versioned));
+        .map_or((0, false), |it| (it.applied, it.minor_version.is_some()));
     let (mut names, mut clock, mut uncommitted) = (BTreeMap::new(), None, 0);
     let (start, start_term) = (last.index, last.term);
     let mut started = BTreeSet::new();
@@ -238,7 +238,7 @@ mod tests {
             });
         }
         let mut v3 = V3Store::default();
-        v3.is_versioned = true;
+        v3.minor_version = Some(6);
         let members = run(Snapshot::default(), log, true, Some(&mut v3))
             .unwrap()
             .members;

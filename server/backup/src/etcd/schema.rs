@@ -1,4 +1,4 @@
-//! The buckets, keys and messages in etcd's v3 database, which are the same from 3.4 to 3.6.
+//! The buckets, keys and messages in etcd's v3 database, which are the same from 3.4 to 3.7.
 
 use prost::Message;
 use quorate_proto as pb;

@@ -49,7 +49,8 @@ impl SnapshotFile {
         if trailer == 0 && needs_checksum {
             return Err(
                 "the snapshot has no checksum, so it may be truncated; if it is a copy of \
-                        etcd's member/snap/db, pass --skip-hash-check"
+                        etcd's member/snap/db, `snapshot restore` and `convert` take it with \
+                        --skip-hash-check"
                     .to_owned(),
             );
         }

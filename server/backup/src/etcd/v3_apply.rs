@@ -35,7 +35,7 @@ pub(super) fn apply(store: &mut V3Store, entry: &[u8]) -> Result<(), Box<dyn Err
         auth,
     } = V3Request::decode(entry)?;
     if let Some(change) = auth {
-        return v3_auth::change(&mut store.accounts, &header, change);
+        return v3_auth::change(store, &header, change);
     }
     let Some(command) = command else {
         return Ok(());
@@ -80,14 +80,22 @@ pub(super) fn apply(store: &mut V3Store, entry: &[u8]) -> Result<(), Box<dyn Err
 /// Whether an active alarm refuses the command.
 fn is_blocked(store: &V3Store, command: &V3Command) -> bool {
     let adds_data = match command {
-        // etcd does not look into nested transactions for this.
-        V3Command::Txn(txn) => (txn.success.iter().chain(&txn.failure))
-            .any(|op| matches!(op.request, Some(Op::RequestPut(_)))),
+        // Earlier releases do not look into nested transactions for this.
+        V3Command::Txn(txn) => has_put(txn, store.is_3_7()),
         V3Command::Put(_) | V3Command::Grant(_) => true,
         V3Command::Delete(_) | V3Command::Compact(_) | V3Command::Revoke(_) => false,
         V3Command::Alarm(_) => return false,
     };
     store.has_alarm(pb::AlarmType::Corrupt) || adds_data && store.has_alarm(pb::AlarmType::Nospace)
+}
+
+fn has_put(txn: &pb::TxnRequest, searches_nested: bool) -> bool {
+    let mut ops = txn.success.iter().chain(&txn.failure);
+    ops.any(|op| match &op.request {
+        Some(Op::RequestPut(_)) => true,
+        Some(Op::RequestTxn(nested)) => searches_nested && has_put(nested, searches_nested),
+        Some(Op::RequestRange(_) | Op::RequestDeleteRange(_)) | None => false,
+    })
 }
 
 /// Applies an operation as one revision, or not at all.
@@ -235,6 +243,17 @@ mod tests {
             ..V3Request::default()
         };
         apply(store, &request.encode_to_vec()).unwrap();
+    }
+
+    #[test]
+    fn etcd_3_7_refuses_a_nested_put_when_it_has_no_space() {
+        for (minor_version, is_refused) in [(None, false), (Some(7), true)] {
+            let mut store = V3Store::default();
+            store.minor_version = minor_version;
+            store.alarms.insert((pb::AlarmType::Nospace.into(), 1));
+            replay(&mut store, txn([Op::RequestTxn(txn([put()]))]));
+            assert_eq!(store.keys.is_empty(), is_refused);
+        }
     }
 
     #[test]

@@ -13,8 +13,8 @@ use super::proto::{AuthCommand, RequestHeader, V3Command};
 use super::schema::{Role, User};
 use super::v3_store::V3Store;
 
-/// The error for a request whose result depends on etcd's patch release. The files do not record
-/// that release, so such an entry cannot be replayed.
+/// The error for a request whose result depends on the patch release of etcd 3.6 or earlier. The
+/// files do not record that release, so such an entry cannot be replayed.
 const AMBIGUOUS: &str = "some versions of etcd accept this request and others refuse it; start \
                          etcd, write any key, and stop it cleanly";
 
@@ -39,13 +39,15 @@ pub(super) fn permits(
         V3Command::Put(put) => check.put(put),
         V3Command::Delete(delete) => check.delete(delete),
         V3Command::Txn(txn) => match (check.txn(txn, true), check.txn(txn, false)) {
-            (false, true) => return Err(AMBIGUOUS),
+            (false, true) if !store.is_3_7() => return Err(AMBIGUOUS),
             (is_allowed, _) => is_allowed,
         },
         // The leader revokes an expired lease as root.
         V3Command::Revoke(revoke) => match check.lease(revoke.id) {
             // The lease has keys and the auth revision is stale, which recent versions allow root.
-            false if user.is_some_and(is_root) => return Err(AMBIGUOUS),
+            false if user.is_some_and(is_root) => {
+                store.is_3_7().then_some(true).ok_or(AMBIGUOUS)?
+            }
             is_allowed => is_allowed,
         },
         V3Command::Compact(_) | V3Command::Grant(_) | V3Command::Alarm(_) => true,
@@ -102,10 +104,11 @@ impl Check<'_> {
 
 /// Applies a change to users or roles, unless etcd refused it.
 pub(super) fn change(
-    accounts: &mut Accounts,
+    store: &mut V3Store,
     header: &RequestHeader,
     command: AuthCommand,
 ) -> Result<(), Box<dyn Error>> {
+    let (checks_ranges, accounts) = (store.is_3_7(), &mut store.accounts);
     if accounts.is_enabled && !accounts.users.get(&header.user).is_some_and(is_root) {
         return Ok(());
     }
@@ -173,6 +176,7 @@ pub(super) fn change(
             true
         }
         AuthCommand::GrantPermission(grant) => (roles.get_mut(&grant.name).zip(grant.perm))
+            .filter(|(_, permission)| !(checks_ranges && is_empty_range(permission)))
             .map(|(role, permission)| grant_permission(role, permission))
             .transpose()?
             .is_some(),
@@ -202,8 +206,13 @@ fn set_password(user: &mut User, plain: &str, hashed: &str) -> Result<(), Box<dy
     Ok(())
 }
 
+fn is_empty_range(permission: &pb::Permission) -> bool {
+    let (key, end) = (&permission.key, &permission.range_end);
+    key.is_empty() || !matches!(**end, [] | [0]) && end <= key
+}
+
 fn grant_permission(role: &mut Role, new: pb::Permission) -> Result<(), &'static str> {
-    if new.key.is_empty() || !matches!(*new.range_end, [] | [0]) && new.range_end <= new.key {
+    if is_empty_range(&new) {
         return Err(AMBIGUOUS);
     }
     // etcd compares only the first permission that starts at this key.

@@ -14,6 +14,10 @@ use super::accounts::Accounts;
 use super::schema::{self, KeyMeta, Lease, Role, User};
 use crate::bolt::read::{Database, Item};
 
+/// Ends the error for an unknown storage version. It must suit every route of a migration, because
+/// all of them read a database.
+pub(super) const VERSION_ADVICE: &str = "use a newer quorate, or downgrade etcd first";
+
 /// A database file.
 pub trait Storage: Read + Seek + Send {}
 
@@ -103,8 +107,8 @@ pub(super) struct V3Store {
     pub(super) alarms: BTreeSet<(i32, u64)>,
     /// The last log entry that the database contains.
     pub(super) applied: u64,
-    /// Whether etcd 3.6 wrote the database.
-    pub(super) is_versioned: bool,
+    /// The minor part of the storage version, which etcd records from 3.6 on.
+    pub(super) minor_version: Option<u8>,
     /// The values of quorate's own bucket, joined.
     pub(super) extras: Vec<u8>,
     pub(super) totals: Totals,
@@ -125,7 +129,7 @@ impl Default for V3Store {
             },
             alarms: BTreeSet::new(),
             applied: 0,
-            is_versioned: false,
+            minor_version: None,
             extras: Vec::new(),
             totals: Totals::default(),
         }
@@ -198,15 +202,15 @@ impl V3Store {
                 self.compacted = self.compacted.max(revision);
             }
             (schema::META, schema::STORAGE_VERSION) => {
-                if !matches!(value, [b'3', b'.', b'4'..=b'6', b'.', ..]) {
+                let [b'3', b'.', minor @ b'4'..=b'7', b'.', ..] = value else {
                     let version = value.escape_ascii().to_string();
                     return Err(format!(
-                        "quorate reads the formats of etcd 3.4 to 3.6, not {version:.20}; copy \
-                         the keys with `quoratectl import --from-v3`"
+                        "quorate reads the formats of etcd 3.4 to 3.7, not {version:.20}; \
+                         {VERSION_ADVICE}"
                     )
                     .into());
-                }
-                self.is_versioned = true;
+                };
+                self.minor_version = Some(minor - b'0');
             }
             (schema::EXTRAS, _) => self.extras.extend_from_slice(value),
             _ => {}
@@ -285,6 +289,11 @@ impl V3Store {
             && self.accounts.is_empty()
     }
 
+    /// Whether etcd 3.7 wrote the log. It refuses some requests that earlier releases accept.
+    pub(super) fn is_3_7(&self) -> bool {
+        self.minor_version == Some(7)
+    }
+
     pub(super) fn has_alarm(&self, kind: pb::AlarmType) -> bool {
         self.alarms.iter().any(|&(active, _)| active == kind as i32)
     }
@@ -330,12 +339,16 @@ mod tests {
     }
 
     #[test]
-    fn the_format_of_etcd_3_6_is_read_and_later_ones_are_refused() {
-        let mut store = load("3.6.0").unwrap();
-        assert_eq!((store.revision, store.applied), (7, 9));
-        assert_eq!(store.values.read(&store.keys[&b"a"[..]]), Ok("b".into()));
-        for version in ["3.7.0", "3.60.0", "4.0.0"] {
-            assert!(load(version).is_err_and(|error| error.contains(version)));
+    fn the_format_of_etcd_3_7_is_read_and_later_ones_are_refused() {
+        for (version, is_3_7) in [("3.6.0", false), ("3.7.0", true)] {
+            let mut store = load(version).unwrap();
+            assert_eq!((store.revision, store.applied), (7, 9));
+            assert_eq!(store.values.read(&store.keys[&b"a"[..]]), Ok("b".into()));
+            assert_eq!(store.is_3_7(), is_3_7);
+        }
+        for version in ["3.8.0", "3.70.0", "4.0.0"] {
+            let error = load(version).err().unwrap();
+            assert!(error.contains(version) && error.ends_with(VERSION_ADVICE));
         }
     }
 }

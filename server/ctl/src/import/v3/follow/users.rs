@@ -199,7 +199,8 @@ impl<'a> Users<'a> {
         }
         file.rewind().map_err(unwritable)?;
         let read = spawn_blocking(move || {
-            let input = Input::from_file(file, Path::new("the source's snapshot"), true)?;
+            let input = Input::from_file(file, Path::new("the source's snapshot"), true)
+                .map_err(|error| Error::new(format!("{error}, {SKIP}")))?;
             let mut edits = Vec::new();
             for record in input.into_contents().records {
                 edits.extend(record.map_err(Error::new)?.to_auth_edit());
