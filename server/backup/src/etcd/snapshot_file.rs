@@ -20,6 +20,8 @@ pub struct SnapshotFile {
     pub contents: Contents,
     /// The SHA-256 of its database, in hex.
     pub checksum: String,
+    /// Whether the file ends in that checksum, which a copy of `member/snap/db` does not.
+    pub has_checksum: bool,
     /// The size of the file.
     pub bytes: u64,
     /// The figures that etcd's tools report.
@@ -74,6 +76,7 @@ impl SnapshotFile {
             totals: store.totals,
             contents: merge(header, Vec::new(), store)?,
             checksum: hex(&computed),
+            has_checksum: trailer != 0,
             bytes,
         })
     }

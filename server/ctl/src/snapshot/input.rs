@@ -34,6 +34,19 @@ impl InputFile {
     pub(super) fn open(&self) -> Result<Input> {
         Input::open(&self.file, !self.skip_hash_check)
     }
+
+    /// Like [`Self::open`], but a missing checksum only gets a warning.
+    pub(super) fn inspect(&self) -> Result<Input> {
+        let input = Input::open(&self.file, false)?;
+        if !self.skip_hash_check && matches!(&input, Input::Etcd(it) if !it.has_checksum) {
+            errln!(
+                "Warning: {} has no checksum, like a copy of etcd's member/snap/db, so it may be \
+                 damaged or lack the last writes; restoring it needs --skip-hash-check",
+                self.file.display()
+            );
+        }
+        Ok(input)
+    }
 }
 
 impl Input {

@@ -48,7 +48,7 @@ impl Summary {
     }
 
     pub(crate) fn of_input(input: &InputFile) -> Result<Self> {
-        Self::of(input.open()?).map_err(in_file(&input.file))
+        Self::of(input.inspect()?).map_err(in_file(&input.file))
     }
 
     fn of(input: Input) -> std::result::Result<Self, String> {

@@ -113,6 +113,11 @@ async fn snapshots_and_killed_directories_serve_what_etcd_served() {
         // The rest is only in the WAL.
         let database = ctl.json("snapshot status etcd/member/snap/db --skip-hash-check");
         assert!(database["revision"].as_i64() < served["revision"].as_i64());
+        for api in ["", "--api=v3 "] {
+            let (_, warning) = ctl.run(&format!("{api}snapshot status etcd/member/snap/db"));
+            assert!(warning.contains("no checksum"), "{warning}");
+        }
+        ctl.fails("snapshot restore etcd/member/snap/db", "--skip-hash-check");
         for (file, directory) in [("etcd.backup", "a"), ("etcd/snapshot", "b")] {
             ctl.run(&format!("snapshot restore {file} --data-dir={directory}"));
             assert_serves(&ctl.serve(directory), &served).await;
@@ -191,7 +196,7 @@ fn truncated_altered_and_cyclic_files_are_refused_with_nothing_changed() {
     }
     for (file, reason) in [
         (good[..good.len() - 1].to_vec(), "truncated"),
-        (good[..8192].to_vec(), "no checksum"),
+        (good[..8192].to_vec(), "truncated"),
         (altered, "checksum mismatch"),
         (with_checksum(&database[..16_384]), "truncated"),
         (with_checksum(&cyclic), "referenced twice"),
