@@ -19,7 +19,7 @@ pub(super) struct Conversion {
     #[arg(long, value_name = "FILE", default_value = "etcd.backup")]
     to_file: PathBuf,
     /// etcd's --wal-dir, if it had one
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::options::path_or_empty())]
     wal_dir: Option<PathBuf>,
     /// Also apply the last log entries, which a killed member had not recorded as committed
     #[arg(long)]
@@ -38,7 +38,7 @@ impl Conversion {
             ));
         }
         let mut reading = ReadOptions::default();
-        reading.wal_dir.clone_from(&self.wal_dir);
+        reading.wal_dir = self.wal_dir.clone().filter(|it| !it.as_os_str().is_empty());
         reading.include_uncommitted = self.include_uncommitted;
         reading.stores = match self.only.as_deref() {
             None => Stores::Both,

@@ -18,7 +18,7 @@ use super::stdin;
 use super::summary::Summary;
 use crate::archive_flags::ReadOptions;
 use crate::error::{Error, Result};
-use crate::options::Options;
+use crate::options::{Options, path_or_empty};
 use crate::output::{self, errln, outln};
 
 #[derive(Args)]
@@ -41,7 +41,7 @@ pub(crate) struct Restore {
     #[command(flatten)]
     read: ReadOptions,
     /// The directory to create; it must be empty or missing [default: NAME.quorate]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = path_or_empty())]
     data_dir: Option<PathBuf>,
     /// This member's name
     #[arg(long, default_value = "default")]
@@ -62,14 +62,18 @@ pub(crate) struct Restore {
     #[arg(long)]
     mark_compacted: bool,
     /// Accepted for compatibility; the WAL is always in the data directory
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = path_or_empty())]
     wal_dir: Option<PathBuf>,
     #[arg(long = "initial-memory-map-size", hide = true)]
     _map_size: Option<u64>,
 }
 
 impl Restore {
-    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+    pub(crate) async fn run(mut self, options: &Options) -> Result<()> {
+        // Scripts pass unset variables, which etcd takes as the default.
+        for path in [&mut self.data_dir, &mut self.wal_dir] {
+            path.take_if(|path| path.as_os_str().is_empty());
+        }
         let mut restore = RestoreOptions::default();
         restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
         restore.token = self.initial_cluster_token.clone();
@@ -157,11 +161,12 @@ impl Restore {
     /// The initial members, if the flags name them, validated by the server's rules.
     fn members(&self) -> Result<Option<BTreeMap<String, Vec<String>>>> {
         let Some(cluster) = &self.initial_cluster else {
-            return match self.initial_advertise_peer_urls {
+            return match self.initial_advertise_peer_urls.as_deref() {
+                // These agree with etcd's default for `--initial-cluster`.
+                None | Some("http://localhost:2380" | "http://127.0.0.1:2380") => Ok(None),
                 Some(_) => Err(Error::new(
                     "--initial-advertise-peer-urls needs --initial-cluster",
                 )),
-                None => Ok(None),
             };
         };
         let mut flags = vec![

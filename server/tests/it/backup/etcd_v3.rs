@@ -103,7 +103,7 @@ async fn snapshots_and_killed_directories_serve_what_etcd_served() {
     for version in VERSIONS {
         let ctl = Ctl::new();
         let (_, served) = fixture(&ctl, version);
-        let imported = ctl.json("import --from-data-dir=etcd");
+        let imported = ctl.json("import --from-data-dir=etcd --wal-dir=");
         let status = ctl.json("snapshot status etcd/snapshot");
         assert_eq!(
             [&imported["revision"], &status["revision"]],

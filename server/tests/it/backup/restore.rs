@@ -243,11 +243,27 @@ fn bad_files_flags_and_targets_are_refused_with_nothing_changed() {
         ("--data-dir=empty", "not empty"),
         ("--data-dir=.", "not empty"),
         ("--initial-cluster=a=http://a:1", "does not list"),
+        (
+            "--initial-advertise-peer-urls=http://a:1",
+            "needs --initial-cluster",
+        ),
         ("--bump-revision=18446744073709551615", "is above"),
     ] {
         ctl.fails(&format!("snapshot restore backup {flags}"), reason);
     }
     assert!(files(&ctl.path("")) == before);
+}
+
+#[test]
+fn a_restore_takes_etcds_defaults_when_they_are_spelled_out() {
+    let ctl = Ctl::new();
+    fs::write(ctl.path("backup"), encode(sample())).expect("written");
+    let (_, warnings) = ctl.run(
+        "snapshot restore backup --data-dir= --wal-dir= \
+         --initial-advertise-peer-urls=http://localhost:2380",
+    );
+    assert!(!warnings.contains("--wal-dir"), "{warnings}");
+    assert!(ctl.path("default.quorate").is_dir());
 }
 
 #[test]
