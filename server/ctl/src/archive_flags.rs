@@ -8,6 +8,7 @@ use quorate_backup::archive::{self, Location, Point};
 
 use crate::error::{Error, Result};
 use crate::history::neighbors;
+use crate::history::resolve::advice_for_unix_time;
 use crate::output::{errln, printable};
 
 #[derive(Args)]
@@ -51,7 +52,14 @@ impl ReadOptions {
     /// Writes the state at `point` to `output` as a backup file, and reports which state that is.
     pub(crate) async fn extract(&self, url: &str, point: Point, output: File) -> Result<()> {
         let location = self.location(url);
-        let restored = archive::state_at(&location, self.timeline.clone(), point, output).await?;
+        let restored = archive::state_at(&location, self.timeline.clone(), point, output).await;
+        if let (Err(archive::Error::Unreachable(reason)), Point::Revision(revision)) =
+            (&restored, point)
+            && let Some(advice) = advice_for_unix_time(revision)
+        {
+            return Err(Error::new(format!("{}; {advice}", printable(reason))));
+        }
+        let restored = restored?;
         for warning in &restored.warnings {
             errln!("Warning: {warning}");
         }

@@ -145,14 +145,17 @@ async fn leader_time(client: &Client) -> Result<Option<i64>> {
 
 /// What to add to a message about a revision that does not exist yet.
 pub(crate) fn advice_for_revision(revision: i64) -> String {
+    let general = "`quoratectl history` lists revisions, which differ from v2 indexes";
+    advice_for_unix_time(revision).unwrap_or_else(|| general.to_owned())
+}
+
+/// How to write `revision` as a time, if it looks like a Unix time.
+pub(crate) fn advice_for_unix_time(revision: i64) -> Option<String> {
     // The Unix times from 2001 to 2286, in seconds or in milliseconds.
     let time = match revision {
         1_000_000_000..10_000_000_000 => format_time(revision * 1000),
         1_000_000_000_000..10_000_000_000_000 => format_time(revision),
         _ => None,
     };
-    match time {
-        Some(time) => format!("if it is a Unix time, write {time}"),
-        None => "`quoratectl history` lists revisions, which differ from v2 indexes".to_owned(),
-    }
+    time.map(|time| format!("if it is a Unix time, write {time}"))
 }

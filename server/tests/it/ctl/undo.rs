@@ -467,6 +467,8 @@ async fn a_continuous_backup_restores_a_revision_or_a_time() {
 
     let undo = format!("undo /app/ -y --from {}", cluster.path("archive").display());
     ctl.fails(&undo, 1, "needs --to").await;
+    let unix_time = format!("{undo} --to 1772374800");
+    ctl.fails(&unix_time, 1, "write 2026-03-01T14:20:00").await;
     for (point, expected) in [(first.to_string(), "1"), (time, "2")] {
         ctl.ok(&format!("{undo} --to {point}")).await;
         assert_eq!(value(&client, "/app/a").await, Some(expected.into()));
