@@ -72,9 +72,11 @@ impl PendingRecord {
         let is_logged = self.call.api.security_log.audits_writes() && outcome != Outcome::Denied;
         let [_, name, _] = METHODS[self.call.method].labels();
         match name {
-            "Range" | "Watch" | "LeaseKeepAlive" | "LeaseTimeToLive" | "LeaseLeases"
-            | "MemberList" | "Status" | "Hash" | "HashKV" | "AuthStatus" | "UserGet"
-            | "UserList" | "RoleGet" | "RoleList" | "Leader" | "Observe" | "Check" => Kind::Read,
+            "Range" | "RangeStream" | "Watch" | "LeaseKeepAlive" | "LeaseTimeToLive"
+            | "LeaseLeases" | "MemberList" | "Status" | "Hash" | "HashKV" | "AuthStatus"
+            | "UserGet" | "UserList" | "RoleGet" | "RoleList" | "Leader" | "Observe" | "Check" => {
+                Kind::Read
+            }
             "Txn" if is_logged && !has_write(&request()) => Kind::Read,
             "Put" | "DeleteRange" | "Txn" | "LeaseGrant" | "LeaseRevoke" | "Lock" | "Unlock"
             | "Campaign" | "Proclaim" | "Resign" | "Import" => Kind::Write,

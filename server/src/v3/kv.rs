@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use quorate_core::store::v3::{Error, KeyValue, Op, OpResult, Reply, Request};
 use quorate_proto as pb;
 use quorate_proto::response_op::Response;
+use quorate_runtime::FairPermit;
 use tonic::Status;
 
 use super::call::{Call, Encoded, Format, INLINE_BYTES_MAX, Unary};
@@ -21,14 +22,39 @@ const PAGE_KEYS_MAX: i64 = 1000;
 /// The memory that encoding a key as JSON takes, besides its bytes.
 const TRANSCODED_KEY_BYTES: usize = 512;
 
+/// The result of an operation, before it is encoded.
+pub(super) struct Evaluated {
+    pub(super) result: OpResult,
+    pub(super) header: Option<pb::ResponseHeader>,
+    is_write: bool,
+    /// Covers the result's memory until that is charged to the client.
+    _reservation: Option<FairPermit>,
+}
+
 /// Range, Put, DeleteRange and Txn.
 pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result<Unary, Status> {
+    let Evaluated {
+        result,
+        header,
+        is_write,
+        _reservation,
+    } = evaluate(call, request).await?;
+    if subtract_size(INLINE_BYTES_MAX, &result).is_some() {
+        return encode(call.format, result, header).map(Unary::Encoded);
+    }
+    Box::pin(respond_large(call, result, header, is_write)).await
+}
+
+pub(super) async fn evaluate(
+    call: &Call,
+    request: pb::request_op::Request,
+) -> Result<Evaluated, Status> {
     let mut op = convert::op(request)?;
     if call.app().local_reads == LocalReads::Never {
         make_linearizable(&mut op);
     }
     // Reserve before reading, so that many large reads at once cannot exhaust memory.
-    let _reservation = if is_unbounded(&op) {
+    let reservation = if is_unbounded(&op) {
         Some(call.api.reserve_scan(call.owner()).await)
     } else {
         None
@@ -46,11 +72,12 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
         OpResult::Range { .. } | OpResult::Put { .. } | OpResult::Delete { .. } => None,
     };
     let _ = call.kv_result.set((response.header.revision, branch));
-    let header = call.header(response.header);
-    if subtract_size(INLINE_BYTES_MAX, &result).is_some() {
-        return encode(call.format, result, header).map(Unary::Encoded);
-    }
-    Box::pin(respond_large(call, result, header, is_write)).await
+    Ok(Evaluated {
+        result,
+        header: call.header(response.header),
+        is_write,
+        _reservation: reservation,
+    })
 }
 
 /// Encodes a large result on another thread, so that it does not delay other requests.

@@ -22,13 +22,13 @@ use super::{convert, grpc};
 use crate::http::budget::Charge;
 
 /// The size of a chunk. Larger values are sent without a copy.
-const CHUNK_BYTES: usize = 32 << 10;
+pub(super) const CHUNK_BYTES: usize = 32 << 10;
 
 /// The memory for the chunks that one response has in its connection.
 const BUFFER_BYTES: usize = 5 * CHUNK_BYTES;
 
 /// More pieces or keys than this are freed on another thread.
-const INLINE_FREES_MAX: usize = 4096;
+pub(super) const INLINE_FREES_MAX: usize = 4096;
 
 /// The time between updates of the charge for outdated values.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ pub(super) struct LargeResponse {
     charge: SharedCharge,
 }
 
-type SharedCharge = Arc<Mutex<Option<Charge>>>;
+pub(super) type SharedCharge = Arc<Mutex<Option<Charge>>>;
 
 #[derive(Debug)]
 enum Piece {
@@ -85,23 +85,10 @@ impl LargeResponse {
         BUFFER_BYTES.min(self.length) + self.keys * size_of::<KeyValue>() + pieces
     }
 
-    /// Keeps `charge` until the response is sent. Values that the store has dropped meanwhile may
-    /// live only in the response, so the charge grows with them.
+    /// Keeps `charge` until the response is sent.
     pub(super) fn keep_charged(&self, charge: Charge, node: Node) {
         *self.charge.lock().unwrap_or_else(PoisonError::into_inner) = Some(charge);
-        let (own_bytes, length) = (self.own_bytes(), self.length);
-        let (charge, start) = (Arc::downgrade(&self.charge), node.displaced_bytes());
-        tokio::spawn(async move {
-            sleep(UPDATE_INTERVAL).await;
-            while let Some(shared) = charge.upgrade() {
-                let outdated = usize::try_from(node.displaced_bytes() - start).unwrap_or(length);
-                if let Some(charge) = &mut *shared.lock().unwrap_or_else(PoisonError::into_inner) {
-                    charge.resize(own_bytes + outdated.min(length));
-                }
-                drop(shared);
-                sleep(UPDATE_INTERVAL).await;
-            }
-        });
+        charge_outdated(&self.charge, self.own_bytes(), self.length, node);
     }
 
     /// Appends a message. Returns its tag in a `ResponseOp`, and its length.
@@ -206,6 +193,23 @@ impl AsRef<[u8]> for Chunk {
     }
 }
 
+/// Keeps `charge` up to date until it is dropped. Values that the store drops meanwhile may live
+/// only in the response, so the charge grows from `own_bytes` by up to the response's `length`.
+pub(super) fn charge_outdated(charge: &SharedCharge, own_bytes: usize, length: usize, node: Node) {
+    let (charge, start) = (Arc::downgrade(charge), node.displaced_bytes());
+    tokio::spawn(async move {
+        sleep(UPDATE_INTERVAL).await;
+        while let Some(shared) = charge.upgrade() {
+            let outdated = usize::try_from(node.displaced_bytes() - start).unwrap_or(length);
+            if let Some(charge) = &mut *shared.lock().unwrap_or_else(PoisonError::into_inner) {
+                charge.resize(own_bytes + outdated.min(length));
+            }
+            drop(shared);
+            sleep(UPDATE_INTERVAL).await;
+        }
+    });
+}
+
 /// The length of a length-delimited field with a tag below 16.
 fn field_length(content: usize) -> usize {
     1 + length_delimiter_len(content) + content
@@ -226,7 +230,7 @@ fn numbers(kv: &KeyValue) -> pb::KeyValue {
     }
 }
 
-fn kv_length(kv: &KeyValue) -> usize {
+pub(super) fn kv_length(kv: &KeyValue) -> usize {
     let value = if kv.value.is_empty() {
         0
     } else {

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::auth::{self, roles, users};
 use super::call::{Call, Encoded, Messages, Unary};
-use super::{cluster, election, health, import, kv, lease, lock, maintenance, watch};
+use super::{cluster, election, health, import, kv, lease, lock, maintenance, range_stream, watch};
 
 /// One method of a service.
 pub(super) struct Method {
@@ -89,6 +89,7 @@ pub(super) static METHODS: &[Method] = &[
     kv_op!("/etcdserverpb.KV/Txn", ["kv/txn"], Request::RequestTxn),
     kv_op!("/etcdserverpb.KV/DeleteRange", ["kv/deleterange"], Request::RequestDeleteRange),
     unary!("/etcdserverpb.KV/Compact", ["kv/compaction"], kv::compact),
+    server_stream!("/etcdserverpb.KV/RangeStream", [], range_stream::range_stream),
 
     bidi_stream!("/etcdserverpb.Watch/Watch", ["watch"], watch::watch),
 

@@ -31,6 +31,7 @@ mod lock;
 mod maintenance;
 mod methods;
 mod metrics;
+mod range_stream;
 mod request_summary;
 mod requests;
 mod response;

@@ -46,6 +46,62 @@ async fn pages_stay_at_their_revision_until_it_is_compacted() {
 }
 
 #[tokio::test]
+async fn a_streamed_range_adds_up_to_the_range_at_its_start() {
+    let server = TestServer::start(&[]).await;
+    let client = connect(server.address);
+    let open = |request: pb::RangeRequest| {
+        let requests = stream::iter([request]);
+        client.streaming::<_, pb::RangeStreamResponse>("/etcdserverpb.KV/RangeStream", requests)
+    };
+    for key in 0..20 {
+        put(&client, &format!("k{key}"), &"x".repeat(200 << 10)).await;
+    }
+    for (key, limit, count_only, messages) in [
+        ("k", 0, false, 20),
+        ("k", 3, false, 3),
+        ("k", 0, true, 1),
+        ("kz", 0, false, 1),
+    ] {
+        let request = pb::RangeRequest {
+            limit,
+            count_only,
+            ..range_request(key, "l")
+        };
+        let expected = client.range(request.clone()).await.unwrap();
+        let responses = open(request).await.unwrap();
+        let revision = put(&client, "k9", &"y".repeat(200 << 10)).await;
+        let compaction = pb::CompactionRequest {
+            revision,
+            physical: true,
+        };
+        client.compact(compaction).await.unwrap();
+
+        let responses: Vec<_> = responses.try_collect().await.unwrap();
+        assert_eq!(responses.len(), messages);
+        let mut merged = pb::RangeResponse::default();
+        for response in responses {
+            assert_eq!((merged.header, merged.more, merged.count), (None, false, 0));
+            let mut part = response.range_response.unwrap();
+            merged.kvs.append(&mut part.kvs);
+            merged = pb::RangeResponse {
+                kvs: merged.kvs,
+                ..part
+            };
+        }
+        assert!(merged == expected, "{key} {limit} {count_only}");
+    }
+    let compacted = pb::RangeRequest {
+        revision: 2,
+        ..range_request("k", "l")
+    };
+    assert_fails(
+        open(compacted).await,
+        11,
+        "mvcc: required revision has been compacted",
+    );
+}
+
+#[tokio::test]
 async fn invalid_requests_get_etcds_errors_and_change_nothing() {
     let server = TestServer::start(&["--max-txn-ops=2", "--max-request-bytes=4096"]).await;
     let client = connect(server.address);

@@ -25,10 +25,7 @@ async fn health_unknown_methods_and_metrics() {
         1
     );
     assert_eq!(
-        call("/etcdserverpb.KV/RangeStream")
-            .await
-            .unwrap_err()
-            .code(),
+        call("/etcdserverpb.KV/Unknown").await.unwrap_err().code(),
         Code::Unimplemented
     );
     assert_fails(call("/etcdserverpb.KV/Put").await, 3, "key is not provided");

@@ -1,0 +1,94 @@
+//! RangeStream: a range whose keys are sent in small messages, as the client reads.
+//!
+//! The range is read once, so neither a write nor a compaction affects a stream that has started.
+//! Its keys and values stay shared with the store, and are charged as in a large unary response.
+
+use std::sync::{Arc, Mutex};
+
+use futures_util::{StreamExt as _, stream};
+use quorate_core::store::v3::{KeyValue, OpResult};
+use quorate_proto as pb;
+use quorate_proto::request_op::Request;
+use tokio::runtime::Handle;
+use tonic::Status;
+
+use super::call::{Call, Messages};
+use super::large_response::{
+    CHUNK_BYTES, INLINE_FREES_MAX, SharedCharge, charge_outdated, kv_length,
+};
+use super::{convert, error, kv};
+
+pub(super) async fn range_stream(
+    call: Arc<Call>,
+    request: pb::RangeRequest,
+) -> Result<Messages<pb::RangeStreamResponse>, Status> {
+    let evaluated = kv::evaluate(&call, Request::RequestRange(request)).await?;
+    let OpResult::Range {
+        kvs, more, count, ..
+    } = evaluated.result
+    else {
+        return Err(error::unexpected_reply());
+    };
+    let own_bytes = kvs.capacity() * size_of::<KeyValue>();
+    let mut parts = Parts {
+        kvs: kvs.into_iter(),
+        last: Some(pb::RangeResponse {
+            header: evaluated.header,
+            kvs: Vec::new(),
+            more,
+            count,
+        }),
+        charge: SharedCharge::default(),
+    };
+    parts.charge = Arc::new(Mutex::new(Some(call.account.try_charge(own_bytes)?)));
+    let (is_small, node) = (parts.kvs.len() <= INLINE_FREES_MAX, call.node().clone());
+    let start = move || {
+        let length = parts.kvs.as_slice().iter().map(kv_length).sum();
+        charge_outdated(&parts.charge, own_bytes, length, node);
+        Ok(stream::iter(parts.map(Ok)).boxed())
+    };
+    if is_small {
+        start()
+    } else {
+        call.offload(start).await
+    }
+}
+
+/// The messages of one stream.
+struct Parts {
+    kvs: std::vec::IntoIter<KeyValue>,
+    /// The last message without its keys; `None` once it has been sent.
+    last: Option<pb::RangeResponse>,
+    charge: SharedCharge,
+}
+
+impl Iterator for Parts {
+    type Item = pb::RangeStreamResponse;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (mut kvs, mut bytes) = (Vec::new(), 0);
+        while bytes < CHUNK_BYTES
+            && let Some(kv) = self.kvs.next()
+        {
+            bytes += kv_length(&kv);
+            kvs.push(convert::key_value(kv));
+        }
+        let others = match self.kvs.len() {
+            0 => self.last.take()?,
+            _ => pb::RangeResponse::default(),
+        };
+        let range_response = Some(pb::RangeResponse { kvs, ..others });
+        Some(pb::RangeStreamResponse { range_response })
+    }
+}
+
+impl Drop for Parts {
+    fn drop(&mut self) {
+        if self.kvs.len() > INLINE_FREES_MAX
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let kvs = std::mem::take(&mut self.kvs);
+            runtime.spawn_blocking(move || drop(kvs));
+        }
+    }
+}
