@@ -13,6 +13,9 @@ use crate::config::ETCD_VERSION;
 use crate::http::reply::{self, Reply};
 use crate::state::App;
 
+/// The version of the cluster and of its storage, once v3 is active.
+pub(crate) const CLUSTER_VERSION: &str = "3.5.0";
+
 /// Whether the cluster has activated the format that includes the v3 API.
 pub(crate) fn is_v3_active(node: &Node) -> bool {
     node.v3_header().revision > 0
@@ -36,7 +39,7 @@ pub(crate) fn serve_for(method: &Method, has_v3: bool) -> Reply {
 /// The versions of the server and of the cluster.
 const fn versions(has_v3: bool) -> (&'static str, &'static str) {
     if has_v3 {
-        (ETCD_VERSION, "3.5.0")
+        (ETCD_VERSION, CLUSTER_VERSION)
     } else {
         ("3.4.23", "3.4.0")
     }

@@ -21,6 +21,7 @@ use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::config::ETCD_VERSION;
 use crate::state::is_out_of_space;
+use crate::version::CLUSTER_VERSION;
 
 pub(super) async fn status(
     call: &Call,
@@ -40,6 +41,7 @@ pub(super) async fn status(
     }
     // Tools compare the size with the quota, and defragment if the size in use is smaller.
     let size = i64::try_from(node.live_bytes()).unwrap_or(i64::MAX);
+    let quota = node.quota_bytes().unwrap_or(0);
     Ok(pb::StatusResponse {
         header: call.local_header(),
         version: ETCD_VERSION.to_owned(),
@@ -51,6 +53,9 @@ pub(super) async fn status(
         raft_applied_index: raft.applied.index.0,
         errors,
         is_learner: diagnostics.membership.is_learner(raft.id),
+        storage_version: CLUSTER_VERSION.to_owned(),
+        db_size_quota: i64::try_from(quota).unwrap_or(i64::MAX),
+        downgrade_info: Some(pb::DowngradeInfo::default()),
     })
 }
 
@@ -147,6 +152,10 @@ pub(super) async fn hash_kv(
         header: call.header(response.header),
         hash,
         compact_revision,
+        hash_revision: match request.revision {
+            ..=0 => response.header.revision,
+            revision => revision,
+        },
     })
 }
 

@@ -84,6 +84,12 @@ async fn a_learner_joins_without_v2_is_promoted_and_takes_over() {
     };
     assert_eq!(hash(&old, 2).await, hash(&new, 2).await);
     assert_ne!(hash(&old, 2).await, hash(&new, 3).await);
+    for (revision, hashed) in [(0, "3"), (2, "2")] {
+        let response = new
+            .ok("maintenance/hashkv", json!({"revision": revision}))
+            .await;
+        assert_eq!(response["hash_revision"], hashed);
+    }
 
     let transfer = "maintenance/transfer-leadership";
     old.fails(transfer, &target, "bad leader transferee").await;

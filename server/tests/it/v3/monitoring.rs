@@ -70,6 +70,10 @@ async fn the_quota_alert_and_the_health_check_follow_the_quota() {
         }
     };
     assert_fails(refusal, 8, "mvcc: database space exceeded");
+    let (_, status) = post(server.address, "maintenance/status", &[], json!({})).await;
+    assert_eq!(status["dbSizeQuota"], "1000000");
+    assert_eq!(status["storageVersion"], "3.5.0");
+    assert_eq!(status["downgradeInfo"], json!({}));
     let metrics = metrics(&server).await;
     let size = metrics.values("etcd_mvcc_db_total_size_in_bytes", &[]);
     assert!((950_000.0..=1_000_000.0).contains(&size[0]), "{size:?}");
