@@ -25,6 +25,9 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 const STARTING: &str = "starting, or waiting for the other initial members";
 
+/// etcd's `reason` in `/health`.
+const NO_LEADER: &str = "RAFT NO LEADER";
+
 /// etcd's names for the checks, and the checks that they stand for.
 const ALIASES: [(&str, &str); 5] = [
     ("serializable_read", "member"),
@@ -81,23 +84,27 @@ async fn check_health(node: &Node, query: &str) -> Reply {
         && let Ok(Ok(diagnostics)) = tokio::time::timeout(CHECK_TIMEOUT, node.diagnostics()).await
         && is_out_of_space(node, &diagnostics)
     {
-        let document = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n";
-        return reply::full(StatusCode::SERVICE_UNAVAILABLE, reply::TEXT, document);
+        return unhealthy("ALARM NOSPACE");
     }
     // A restart repairs nothing, so the liveness form disregards this alarm.
     if !is_serializable(query)
         && !has_parameter(query, "exclude", "CORRUPT")
         && corruption(node).is_some()
     {
-        let document = "{\"health\":\"false\",\"reason\":\"ALARM CORRUPT\"}\n";
-        return reply::full(StatusCode::SERVICE_UNAVAILABLE, reply::TEXT, document);
+        return unhealthy("ALARM CORRUPT");
     }
-    let is_healthy = if is_serializable(query) {
-        !is_stuck(node).await
+    let failure = if is_serializable(query) {
+        is_stuck(node).await.then(|| "not responding".to_owned())
     } else {
-        read(node).await.is_ok()
+        read(node).await.err()
     };
-    if is_healthy { healthy() } else { unhealthy() }
+    match failure {
+        None => healthy(),
+        Some(_) if !is_serializable(query) && node.leader_changes().borrow().is_none() => {
+            unhealthy(NO_LEADER)
+        }
+        Some(cause) => unhealthy(&format!("RANGE ERROR:{cause}")),
+    }
 }
 
 /// Why this member's state cannot be trusted. A member that agrees with the majority stays healthy.
@@ -211,7 +218,11 @@ pub fn early(head: &Parts) -> Option<Reply> {
     if path == "/health" {
         // The serializable form is a liveness probe.
         let is_alive = is_serializable(head.uri.query().unwrap_or_default());
-        return Some(if is_alive { healthy() } else { unhealthy() });
+        return Some(if is_alive {
+            healthy()
+        } else {
+            unhealthy(NO_LEADER)
+        });
     }
     let (probe, which) = match path.get(1..)?.split_once('/') {
         Some((probe, _)) => (probe, &path.as_bytes()[1 + probe.len()..]),
@@ -273,11 +284,16 @@ fn is_excluded(check: &str, head: &Parts) -> bool {
 }
 
 fn healthy() -> Reply {
-    reply::full(StatusCode::OK, reply::TEXT, r#"{"health":"true"}"#)
+    reply::full(
+        StatusCode::OK,
+        reply::TEXT,
+        r#"{"health":"true","reason":""}"#,
+    )
 }
 
-fn unhealthy() -> Reply {
-    let document = "{\"health\":\"false\"}\n";
+fn unhealthy(reason: &str) -> Reply {
+    let reason = serde_json::Value::from(reason);
+    let document = format!("{{\"health\":\"false\",\"reason\":{reason}}}\n");
     reply::full(StatusCode::SERVICE_UNAVAILABLE, reply::TEXT, document)
 }
 

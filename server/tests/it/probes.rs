@@ -167,7 +167,7 @@ async fn the_metrics_port_serves_only_metrics_and_probes() {
     let health = client.ask("GET", "/health", "").await;
     assert_eq!(
         (health.status, &*health.body),
-        (200, "{\"health\":\"true\"}")
+        (200, r#"{"health":"true","reason":""}"#)
     );
     for probe in ["/livez", "/readyz", "/readyz/leader"] {
         assert_eq!(client.ask("GET", probe, "").await.status, 200, "{probe}");

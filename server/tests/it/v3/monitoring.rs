@@ -55,6 +55,8 @@ async fn liveness_probes_pass_without_a_majority_and_after_a_restart() {
             let response = cluster.ask(0, "GET", probe, "").await;
             assert_eq!(response.status, status, "{probe}: {}", response.body);
         }
+        let health = cluster.ask(0, "GET", "/health", "").await.body;
+        assert!(health.contains(r#""reason":"RAFT NO LEADER""#), "{health}");
     }
 }
 
