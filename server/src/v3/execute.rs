@@ -15,6 +15,7 @@ pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response,
     request
         .validate(call.api.options.txn_ops_max)
         .map_err(error::rejected)?;
+    let mut timer = call.api.metrics.time(&request);
     let changes = write_window::changes(&request);
     let submit = |permit: Permit| {
         let (attempt, admitted) = permit.into_call(request.clone());
@@ -36,9 +37,10 @@ pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response,
         Either::Right(Box::pin(window.run(call.owner(), changes, refusal, write)))
     };
     let need = Need::Call(&request);
-    driver::run(call.node(), &call.caller, need, submit, completion)
-        .await?
-        .map_err(error::from_v3)
+    let result = driver::run(call.node(), &call.caller, need, submit, completion).await?;
+    timer.succeeded = result.is_ok();
+    drop(timer);
+    result.map_err(error::from_v3)
 }
 
 const fn completion(result: &Result<V3Response, V3Error>) -> Completion<'_> {

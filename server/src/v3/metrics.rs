@@ -9,6 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry};
+use quorate_core::store::v3::{Op, Request};
 use tonic::Code;
 
 use super::error::code_name;
@@ -29,6 +30,8 @@ pub(super) struct Metrics {
     /// In the order of the method table.
     methods: Vec<Arc<MethodMetrics>>,
     client_requests: Family<[(&'static str, &'static str); 2], Counter>,
+    request_durations: Family<[(&'static str, &'static str); 2], Histogram>,
+    range_durations: Family<[(&'static str, &'static str); 1], Histogram>,
     pub(super) ranges: Counter,
     pub(super) puts: Counter,
     pub(super) deletes: Counter,
@@ -63,6 +66,16 @@ pub(super) struct CallMetrics {
     pub(super) method: Arc<MethodMetrics>,
     pub(super) started: Instant,
     pub(super) code: Code,
+}
+
+/// A request to the store, whose duration is recorded when this is dropped.
+#[derive(Debug)]
+pub(super) struct RequestTimer<'a> {
+    metrics: &'a Metrics,
+    /// etcd's label `type`; `None` for a request that etcd does not time.
+    kind: Option<&'static str>,
+    started: Instant,
+    pub(super) succeeded: bool,
 }
 
 fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
@@ -107,6 +120,20 @@ impl Metrics {
             "Duration of v3 calls",
             durations.clone(),
         );
+        let request_durations: Family<_, Histogram> =
+            Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.001, 2.0, 14)));
+        registry.register(
+            "etcd_server_request_duration_seconds",
+            "Duration of v3 KV requests, lease grants and revocations",
+            request_durations.clone(),
+        );
+        let range_durations: Family<_, Histogram> =
+            Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.0001, 2.0, 20)));
+        registry.register(
+            "etcd_server_range_duration_seconds",
+            "Duration of v3 ranges, including the wait for the leader",
+            range_durations.clone(),
+        );
         let help = "v3 ranges that took longer than 500 ms, including the wait for the leader";
         let slow_reads: Counter = register(registry, "etcd_server_slow_read_indexes", help);
         let ranges: Counter = register(registry, "etcd_mvcc_range", "v3 ranges served");
@@ -140,6 +167,8 @@ impl Metrics {
                 "etcd_server_client_requests",
                 "v3 calls, by type and the client's API version",
             ),
+            request_durations,
+            range_durations,
             ranges,
             puts: register(registry, "etcd_mvcc_put", "v3 puts served"),
             deletes: register(registry, "etcd_mvcc_delete", "v3 deletes served"),
@@ -155,6 +184,36 @@ impl Metrics {
                 "etcd_debugging_mvcc_watcher_total",
                 "Open v3 watches",
             ),
+        }
+    }
+
+    /// Starts to time a request, which counts as failed until it is marked otherwise.
+    pub(super) fn time(&self, request: &Request) -> RequestTimer<'_> {
+        let kind = match request {
+            Request::Kv(op) => Some(match op {
+                Op::Range(_) => "Range",
+                Op::Put(_) => "Put",
+                Op::Delete(_) => "DeleteRange",
+                Op::Txn(_) if request.is_write() => "Txn",
+                Op::Txn(_) => "ReadonlyTxn",
+            }),
+            Request::Compact(_) => Some("Compaction"),
+            Request::Grant { .. } => Some("LeaseGrant"),
+            Request::Revoke(_) => Some("LeaseRevoke"),
+            Request::KeepAlive(_)
+            | Request::Renew(_)
+            | Request::TimeToLive { .. }
+            | Request::Leases
+            | Request::HashKv(_)
+            | Request::Import { .. }
+            | Request::Purge(_)
+            | _ => None,
+        };
+        RequestTimer {
+            metrics: self,
+            kind,
+            started: Instant::now(),
+            succeeded: false,
         }
     }
 
@@ -209,5 +268,24 @@ impl Drop for CallMetrics {
             .duration
             .get_or_init(create)
             .observe(elapsed.as_secs_f64());
+    }
+}
+
+impl Drop for RequestTimer<'_> {
+    fn drop(&mut self) {
+        let Some(kind) = self.kind else { return };
+        let (metrics, seconds) = (self.metrics, self.started.elapsed().as_secs_f64());
+        let success = ("success", if self.succeeded { "true" } else { "false" });
+        let labels = [success, ("type", kind)];
+        metrics
+            .request_durations
+            .get_or_create(&labels)
+            .observe(seconds);
+        if kind == "Range" {
+            metrics
+                .range_durations
+                .get_or_create(&[success])
+                .observe(seconds);
+        }
     }
 }

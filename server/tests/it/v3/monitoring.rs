@@ -122,6 +122,7 @@ async fn leases_clients_and_versions_are_counted_under_etcds_names() {
 
     let metrics = metrics(&server).await;
     let calls = "etcd_server_client_requests_total";
+    let timed = "etcd_server_request_duration_seconds_count";
     for (name, labels, expected) in [
         ("etcd_debugging_lease_granted_total", &[][..], 3.0),
         ("etcd_debugging_lease_renewed_total", &[], 1.0),
@@ -137,6 +138,13 @@ async fn leases_clients_and_versions_are_counted_under_etcds_names() {
             5.0,
         ),
         (calls, &[("type", "stream")], 2.0),
+        (timed, &[("success", "true"), ("type", "LeaseGrant")], 3.0),
+        (timed, &[("success", "true"), ("type", "Range")], 2.0),
+        (
+            "etcd_server_range_duration_seconds_count",
+            &[("success", "true")],
+            2.0,
+        ),
         ("etcd_server_version", &[("server_version", "3.5.33")], 1.0),
         ("etcd_cluster_version", &[("cluster_version", "3.5")], 1.0),
     ] {
