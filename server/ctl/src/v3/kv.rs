@@ -81,6 +81,9 @@ pub(super) struct Get {
     /// Leave out the keys
     #[arg(long)]
     print_value_only: bool,
+    /// Receive the keys in several messages, with etcd 3.7's RangeStream
+    #[arg(long)]
+    stream: bool,
 }
 
 #[derive(Args)]
@@ -138,7 +141,12 @@ impl Command {
                     let message = "print-value-only is only for `--write-out=simple`";
                     return Err(Error::bad_arguments(message));
                 }
-                let response = context.connect().await?.call(request).await?;
+                let client = context.connect().await?;
+                let response = if get.stream {
+                    client.range_stream(request).await?
+                } else {
+                    client.call(request).await?
+                };
                 match get.print_value_only {
                     true => {
                         printer.text(|it| response.kvs.iter().for_each(|kv| it.data(&kv.value)))

@@ -144,6 +144,33 @@ impl Client {
         self.unary(Kind::Repeatable, request).await
     }
 
+    /// Reads a range through RangeStream, and joins its messages. A retry starts over.
+    pub(crate) async fn range_stream(
+        &self,
+        request: pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Status> {
+        self.retry(request.kind(), |grpc| {
+            let requests = futures_util::stream::iter([request.clone()]);
+            async move {
+                let mut parts: Streaming<pb::RangeStreamResponse> = grpc
+                    .streaming("/etcdserverpb.KV/RangeStream", requests)
+                    .await?;
+                let mut joined = pb::RangeResponse::default();
+                while let Some(part) = parts.message().await? {
+                    let mut part = part.range_response.unwrap_or_default();
+                    joined.kvs.append(&mut part.kvs);
+                    // Only the last message has the other fields.
+                    joined = pb::RangeResponse {
+                        kvs: joined.kvs,
+                        ..part
+                    };
+                }
+                Ok(joined)
+            }
+        })
+        .await
+    }
+
     /// Starts the download of a snapshot.
     pub(crate) async fn snapshot(&self) -> Result<Streaming<pb::SnapshotResponse>, Status> {
         self.retry(Kind::Local, |grpc| async move {

@@ -64,6 +64,8 @@ async fn a_tree_shows_every_key() {
     let last = json!({ "keyBase64": "YXBwL/4=", "value": "3" });
     assert_eq!(ctl.json("tree app/").await, last);
     ctl.fails("tree missing", 4, "no keys").await;
+    let get = "--api v3 get --prefix app/ --limit 1 -w json";
+    assert_eq!(ctl.ok(&format!("{get} --stream")).await, ctl.ok(get).await);
 
     let server = start_with_keys(&[]).await;
     let ctl = Ctl::new(&[server.address]);
