@@ -5,7 +5,7 @@ pub(super) mod users;
 
 use std::sync::Arc;
 
-use quorate_core::session::{Identity, Need, Permit};
+use quorate_core::session::{Credentials as _, Identity, Need, Permit};
 use quorate_core::store::{Auth, AuthEdit};
 use quorate_proto as pb;
 use tonic::{Code, Status};
@@ -54,11 +54,19 @@ pub(super) async fn disable(
     Ok(pb::AuthDisableResponse { header })
 }
 
+/// As in etcd 3.7, any client may ask, so that it can find out whether it must log in.
 pub(super) async fn status(
     call: &Call,
     _: pb::AuthStatusRequest,
 ) -> Result<pb::AuthStatusResponse, Status> {
-    let auth = read(call, |_, _| false).await?;
+    let node = call.node();
+    let is_anonymous = matches!(call.caller.identify(&node.auth()), Identity::Anonymous);
+    let auth = if is_anonymous {
+        try_catch_up(node).await;
+        node.recovered_auth().unwrap_or_else(|| node.auth())
+    } else {
+        read(call, |_, _| true).await?
+    };
     Ok(pb::AuthStatusResponse {
         header: call.local_header(),
         enabled: auth.is_enabled(),
