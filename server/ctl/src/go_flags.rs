@@ -1,4 +1,5 @@
-//! Rewrites Go-style flags (`-ttl 5`, `--sort=true`) into the form that clap parses.
+//! Rewrites Go-style command lines (`-ttl 5`, `--sort=true`, shortened commands, a command's flag
+//! before the command) into the form that clap parses.
 
 use std::ffi::OsString;
 
@@ -50,6 +51,47 @@ pub(crate) fn normalize(
     result
 }
 
+/// Spells out the names of the commands, and moves them in front of all flags.
+///
+/// Like etcdctl v3, this assumes that a flag which is unknown so far takes a value.
+pub(crate) fn commands_first(mut root: Command, arguments: &[OsString]) -> Vec<OsString> {
+    root.build();
+    let mut command = &root;
+    let mut arguments = arguments.iter().cloned();
+    let (mut names, mut others) = (Vec::from_iter(arguments.next()), Vec::new());
+    while let Some(argument) = arguments.next() {
+        let text = argument.to_string_lossy().into_owned();
+        if let Some(subcommand) = find_command(command, &text) {
+            command = subcommand;
+            names.push(command.get_name().into());
+            continue;
+        }
+        others.push(argument);
+        if text == "--" || !text.starts_with('-') {
+            break;
+        }
+        let takes_next = match find_flag(command, &text) {
+            Some((flag, _)) => flag.get_action().takes_values() && !flag.is_require_equals_set(),
+            None => !text.contains('=') && (text.starts_with("--") || text.len() == 2),
+        };
+        if takes_next {
+            others.extend(arguments.next());
+        }
+    }
+    names.into_iter().chain(others).chain(arguments).collect()
+}
+
+/// Finds a subcommand by its name, or by a prefix that no other has.
+fn find_command<'a>(parent: &'a Command, word: &str) -> Option<&'a Command> {
+    // clap adds `help` on every level, which would make `endpoint he` ambiguous.
+    let mut matches = parent
+        .get_subcommands()
+        .filter(|it| !word.is_empty() && it.get_name().starts_with(word))
+        .filter(|it| it.get_name() != "help");
+    let only = matches.next().filter(|_| matches.next().is_none());
+    parent.find_subcommand(word).or(only)
+}
+
 /// Finds a flag and its long name. Go does not distinguish one dash from two.
 fn find_flag<'a>(command: &'a Command, word: &str) -> Option<(&'a Arg, &'a str)> {
     let name = word.strip_prefix("--").or_else(|| word.strip_prefix('-'))?;
@@ -70,6 +112,29 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
+
+    #[test]
+    fn commands_are_completed_and_moved_before_their_flags() {
+        for (given, expected) in [
+            ("c compact 2", "c compaction 2"),
+            ("c u grant u r", "c user grant-role u r"),
+            ("c end --cluster he", "c endpoint health --cluster"),
+            ("c lease l", "c lease list"),
+            ("c de a", "c de a"),
+            ("c --user put -wjson g put", "c get --user put -wjson put"),
+            ("c --prefix=true --hex get a", "c get --prefix=true --hex a"),
+            ("c --insecure-transport get", "c get --insecure-transport"),
+            (
+                "c --data-dir d snap --name status restore f",
+                "c snapshot restore --data-dir d --name status f",
+            ),
+            ("c -- get", "c -- get"),
+        ] {
+            let words: Vec<_> = given.split(' ').map(OsString::from).collect();
+            let expected: Vec<_> = expected.split(' ').collect();
+            assert_eq!(commands_first(crate::v3::Cli::command(), &words), expected);
+        }
+    }
 
     #[test]
     fn only_known_flags_are_rewritten() {

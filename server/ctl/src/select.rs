@@ -40,7 +40,7 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
     };
     let (mut v2, v3) = (
         try_parse::<Cli>(&arguments),
-        try_parse::<v3::Cli>(&arguments),
+        try_parse_v3::<v3::Cli>(&arguments),
     );
     if let (Some(api), Ok(Some(Command::Bench(_)))) = (flag, v2.as_ref().map(|it| &it.command)) {
         // `bench` has a flag of that name.
@@ -82,6 +82,17 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
 
 fn try_parse<T: Parser>(arguments: &[OsString]) -> std::result::Result<T, clap::Error> {
     T::try_parse_from(go_flags::normalize(T::command(), arguments.iter().cloned()))
+}
+
+/// Also accepts shortened commands, and a command's flags before it. A line that parses as it is
+/// stays unchanged, because moving a repeated `--endpoints` would join its values.
+fn try_parse_v3<T: Parser>(arguments: &[OsString]) -> std::result::Result<T, clap::Error> {
+    try_parse(arguments).or_else(|error| {
+        if is_help(&error) {
+            return Err(error);
+        }
+        try_parse(&go_flags::commands_first(T::command(), arguments))
+    })
 }
 
 /// Removes every `--api v2` and `--api v3`, and returns the last value.

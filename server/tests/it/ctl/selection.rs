@@ -17,6 +17,8 @@ async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
     assert_eq!(ctl.ok("get /a").await, "1\n");
     assert_eq!(ctl.ok("get --prefix /a").await, "/a\n1\n");
     assert_eq!(ctl.ok("get /a --api v3").await, "/a\n1\n");
+    assert_eq!(ctl.ok("--limit 1 g /a").await, "/a\n1\n");
+    assert_eq!(ctl.ok("compact 2").await, "compacted revision 2\n");
     assert_eq!(ctl.ok("set /b --hex").await, "--hex\n");
     assert_eq!(ctl.ok("set /b --api=v2").await, "--api=v2\n");
     assert!(ctl.ok("member list").await.contains("isLeader=true"));
