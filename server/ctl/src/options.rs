@@ -378,6 +378,12 @@ fn endpoint_url(text: &str) -> Result<String> {
     } else {
         format!("http://{text}")
     };
+    // A port alone means this machine. A certificate is checked for `localhost`, as Go's gRPC does.
+    let url = match url.split_once("://:") {
+        Some(("https", port)) => format!("https://localhost:{port}"),
+        Some((scheme, port)) => format!("{scheme}://127.0.0.1:{port}"),
+        None => url,
+    };
     let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
         matches!(uri.scheme_str(), Some("http" | "https")) && !url.contains(['?', '#', '@'])
     });
@@ -405,6 +411,13 @@ mod tests {
             endpoint_url(" https://[::1]:1/").expect("valid"),
             "https://[::1]:1"
         );
+        for (port, url) in [
+            (":1", "http://127.0.0.1:1"),
+            ("http://:1", "http://127.0.0.1:1"),
+            ("https://:1", "https://localhost:1"),
+        ] {
+            assert_eq!(endpoint_url(port).expect("valid"), url);
+        }
         for invalid in ["", "ftp://a", "http://a b", "http://user:password@a"] {
             assert!(endpoint_url(invalid).is_err(), "{invalid}");
         }
