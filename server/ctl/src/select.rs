@@ -50,7 +50,10 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
     let invocation = |v2, v3| Ok(Invocation { selection, v2, v3 });
     let (error, is_v3) = match (v2, v3) {
         (Ok(v2), _) if selection == Selection::V2 => return invocation(Some(v2), None),
-        (Ok(v2), Ok(v3)) => return invocation(keeps_v2(&v2, selection).then_some(v2), Some(v3)),
+        (Ok(v2), Ok(v3)) => {
+            let v2 = keeps_v2(&v2, selection, &arguments).then_some(v2);
+            return invocation(v2, Some(v3));
+        }
         (Ok(v2), Err(error)) if is_v3_mistake(&v2, &error, selection) => (error, true),
         (Ok(v2), Err(_)) => return invocation(Some(v2), None),
         (Err(error), Ok(_)) if selection == Selection::V2 => {
@@ -118,15 +121,16 @@ fn take_api_flag(arguments: &mut Vec<OsString>) -> Option<&'static str> {
 }
 
 /// Whether a line that is valid in both sets goes to v2 first.
-fn keeps_v2(v2: &Cli, selection: Selection) -> bool {
+fn keeps_v2(v2: &Cli, selection: Selection, arguments: &[OsString]) -> bool {
     match selection {
         Selection::None | Selection::V2 => true,
-        // Existing backup jobs set `ETCDCTL_API=3` and must keep quorate's snapshot format. A line
-        // with `--json` was not written for etcdctl.
+        // Backup jobs that run `quoratectl` with `ETCDCTL_API=3` must keep quorate's snapshot
+        // format. A line with `--json`, or `-` for standard output, was not written for etcdctl.
         Selection::V3ByVariable => {
             let is_snapshot = matches!(v2.command, Some(Command::Snapshot(_)));
             let replaces_etcdctl = program_name() == "etcdctl"
-                && variable("SNAPSHOT_FORMAT").is_some_and(|it| it == "etcd");
+                && variable("SNAPSHOT_FORMAT").is_none_or(|it| it == "etcd")
+                && !arguments.iter().any(|it| it == "-");
             is_snapshot && !replaces_etcdctl || v2.options.json
         }
         Selection::V3ByFlag => false,

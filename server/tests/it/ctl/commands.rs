@@ -44,6 +44,7 @@ async fn backup_scripts_for_etcdctl_v3_work() {
         Running::start(command.env("ETCDCTL_USER", "root:secret"))
     };
     etcdctl(&save).exits(0).await;
+    assert!(ctl.ok(&status).await.contains(r#""format":"etcd""#));
     etcdctl("get /a").exits(0).await;
     etcdctl("ls").exits(1).await;
 }
