@@ -1,8 +1,5 @@
 //! Defines the command line of the v2 commands and of quorate's own commands.
 
-use std::env;
-use std::path::Path;
-
 use clap::{Parser, Subcommand};
 
 use crate::options::Options;
@@ -112,15 +109,5 @@ impl Command {
                 | Self::Role(_)
                 | Self::Auth(_)
         )
-    }
-}
-
-/// `etcdctl` when started through a link of that name.
-pub(crate) fn program_name() -> &'static str {
-    let path = env::args_os().next().unwrap_or_default();
-    if Path::new(&path).ends_with("etcdctl") {
-        "etcdctl"
-    } else {
-        "quoratectl"
     }
 }

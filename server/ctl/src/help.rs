@@ -51,7 +51,12 @@ mod tests {
 
     #[test]
     fn the_trees_are_consistent() {
-        for tree in [Cli::command(), v3::Cli::command(), command()] {
+        for tree in [
+            Cli::command(),
+            v3::Cli::command(),
+            v3::Etcdutl::command(),
+            command(),
+        ] {
             tree.debug_assert();
         }
     }

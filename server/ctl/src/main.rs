@@ -37,6 +37,7 @@ mod member;
 mod options;
 mod output;
 mod policy;
+mod program;
 mod purge;
 mod request;
 mod role_ranges;
@@ -57,10 +58,11 @@ mod watcher;
 use std::env;
 use std::process::ExitCode;
 
-use cli::{Command, program_name};
+use cli::Command;
 use error::{Error, Result};
 use options::{Options, V3Fallback};
 use output::outln;
+use program::{api_version, program_name};
 use select::Invocation;
 
 impl Command {
@@ -131,7 +133,11 @@ async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
             outln!("{name} version: {}", env!("CARGO_PKG_VERSION"));
             outln!(
                 "API version: {}",
-                if selection.is_v3() { "3.5" } else { "2" }
+                if selection.is_v3() {
+                    api_version()
+                } else {
+                    "2"
+                }
             );
             return Ok(());
         }

@@ -9,10 +9,11 @@ use std::ffi::OsString;
 use clap::Parser;
 use clap::error::{ContextKind, ErrorKind};
 
-use crate::cli::{Cli, Command, program_name};
+use crate::cli::{Cli, Command};
 use crate::error::{Error, Result, exit};
 use crate::options::{Selection, variable};
 use crate::output::outln;
+use crate::program::{is_drop_in, program_name};
 use crate::{go_flags, help, v3};
 
 /// A command line as parsed by one or both sets. With both, v2 runs if the server serves it.
@@ -24,6 +25,9 @@ pub(crate) struct Invocation {
 
 /// Parses the arguments. Prints help or a usage error, in which case there is nothing to run.
 pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
+    if program_name() == "etcdutl" {
+        return parse_etcdutl(&arguments);
+    }
     // A line that already parses as v2 is left alone: in `set /args --api=v2`, the last word is a
     // value, not the flag.
     let is_valid_v2_line = try_parse::<Cli>(&arguments)
@@ -36,6 +40,7 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
         (Some("v3"), _) => Selection::V3ByFlag,
         (Some(_), _) | (None, Some("2" | "v2")) => Selection::V2,
         (None, Some("3" | "v3")) => Selection::V3ByVariable,
+        (None, _) if is_drop_in() => Selection::V3ByVariable,
         (None, _) => Selection::None,
     };
     let (mut v2, v3) = (
@@ -81,6 +86,25 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
     let help = combined.flatten().filter(is_help).unwrap_or(error);
     outln!("{}", help.to_string().trim_end());
     invocation(None, None)
+}
+
+fn parse_etcdutl(arguments: &[OsString]) -> Result<Invocation> {
+    let v3 = match try_parse_v3::<v3::Etcdutl>(arguments) {
+        Ok(etcdutl) => Some(etcdutl.into_cli().map_err(Error::in_v3_form)?),
+        Err(help) if is_help(&help) => {
+            outln!("{}", help.to_string().trim_end());
+            None
+        }
+        Err(error) => {
+            error.print()?;
+            return Err(Error::silent(exit_code(&error, true)));
+        }
+    };
+    Ok(Invocation {
+        selection: Selection::V3ByFlag,
+        v2: None,
+        v3,
+    })
 }
 
 fn try_parse<T: Parser>(arguments: &[OsString]) -> std::result::Result<T, clap::Error> {

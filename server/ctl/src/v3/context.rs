@@ -38,7 +38,7 @@ pub(super) struct Globals {
     insecure_discovery: Option<bool>,
     /// Output format of v3 commands: simple, json, fields, table or protobuf
     #[arg(long, short, global = true, value_name = "FORMAT")]
-    write_out: Option<String>,
+    pub(super) write_out: Option<String>,
     #[arg(long, global = true, hide = true)]
     json: bool,
     /// Print v3 keys and values in hexadecimal

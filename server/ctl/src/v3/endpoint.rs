@@ -5,8 +5,10 @@ use std::time::Instant;
 
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
+use quorate_backup::etcd::CONVERTED;
 use quorate_proto as pb;
 use quorate_proto::alarm_request::AlarmAction;
+use quorate_runtime::is_formatted;
 use serde::Serialize;
 use tonic::Code;
 
@@ -57,9 +59,9 @@ enum Query {
 pub(super) struct Defrag {
     /// Use the client URLs of all members instead of --endpoints
     #[arg(long)]
-    cluster: bool,
+    pub(super) cluster: bool,
     #[arg(long, hide = true)]
-    data_dir: Option<PathBuf>,
+    pub(super) data_dir: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -280,11 +282,15 @@ async fn health(printer: Printer, targets: &[Target]) -> Result<()> {
 
 impl Defrag {
     pub(super) async fn run(self, context: &Context) -> Result<()> {
-        if self.data_dir.is_some() {
-            return Err(unsupported(
-                "--data-dir is not supported: quorate's data needs no defragmentation, and \
-                 `etcdutl defrag` does it for etcd's",
-            ));
+        if let Some(directory) = self.data_dir {
+            let name = directory.display();
+            if !is_formatted(&directory) && !is_formatted(&directory.join(CONVERTED)) {
+                return Err(unsupported(format!(
+                    "{name} is not a quorate data directory; for etcd's data, use etcd's etcdutl"
+                )));
+            }
+            errln!("Note: {name} holds quorate's data, which needs no defragmentation");
+            return Ok(());
         }
         let mut outcome = Ok(());
         // One at a time, because etcd stops serving meanwhile.

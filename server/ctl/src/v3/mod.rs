@@ -3,6 +3,7 @@
 mod auth;
 mod context;
 mod endpoint;
+mod etcdutl;
 mod input;
 mod kv;
 mod lease;
@@ -14,12 +15,14 @@ mod snapshot;
 mod txn;
 mod watch;
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::outln;
+use crate::program::api_version;
 use context::{Context, Globals};
+pub(crate) use etcdutl::Etcdutl;
 
 /// Command-line client for quorate and the etcd v3 API
 #[derive(Parser)]
@@ -78,10 +81,14 @@ enum Command {
     /// Print the version
     Version,
     #[command(hide = true)]
-    Check {
-        #[arg(allow_hyphen_values = true)]
-        _arguments: Vec<String>,
-    },
+    Check(Ignored),
+}
+
+#[derive(Args)]
+struct Ignored {
+    // The arguments of an unsupported command, whose error names the alternative.
+    #[arg(allow_hyphen_values = true)]
+    _arguments: Vec<String>,
 }
 
 impl Cli {
@@ -133,10 +140,10 @@ impl Command {
             Self::MakeMirror(command) => command.run(context).await,
             Self::Version => {
                 outln!("{program} version: {}", env!("CARGO_PKG_VERSION"));
-                outln!("API version: 3.5");
+                outln!("API version: {}", api_version());
                 Ok(())
             }
-            Self::Check { .. } => Err(print::unsupported(
+            Self::Check(_) => Err(print::unsupported(
                 "`check` is not supported; `quoratectl bench --api v3` measures throughput and \
                  latency, and `quoratectl doctor` looks for problems",
             )),

@@ -27,6 +27,12 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) enum Command {
     /// Save a snapshot of the first endpoint that responds
     Save { file: PathBuf },
+    #[command(flatten)]
+    File(FileCommand),
+}
+
+#[derive(Subcommand)]
+pub(super) enum FileCommand {
     /// Verify a snapshot, and show its hash, revision, number of keys and size
     Status(InputFile),
     /// Create the data directory of one member of a new quorate cluster
@@ -46,11 +52,11 @@ impl Command {
                 saved.map_err(|error| error.with_exit(exit::v3::INTERRUPTED))?;
                 outln!("Snapshot saved at {}", file.display());
             }
-            Self::Status(input) => {
+            Self::File(FileCommand::Status(input)) => {
                 context.printer.require(&[Format::Fields, Format::Table])?;
                 print(context.printer, &Summary::of_input(&input)?);
             }
-            Self::Restore(restore) => restore.run(&context.options).await?,
+            Self::File(FileCommand::Restore(restore)) => restore.run(&context.options).await?,
         }
         Ok(())
     }

@@ -1,13 +1,15 @@
 //! Tests of how quoratectl chooses between v2 and v3, and how each API shows the other's data.
 
 use std::ffi::OsStr;
+use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::symlink;
 
 use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running};
 use crate::support::cluster::Cluster;
-use crate::support::harness::TestServer;
+use crate::support::harness::{Scratch, TestServer};
 
 #[tokio::test]
 async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
@@ -43,6 +45,60 @@ async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
     assert_eq!(ctl.json(&status).await["format"], "quorate");
     ctl.ok(&format!("--api v3 snapshot save {file}")).await;
     assert_eq!(ctl.json(&status).await["format"], "etcd");
+}
+
+#[tokio::test]
+async fn etcdctl_beside_etcdutl_needs_no_variable() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    ctl.ok("put /a 1").await;
+    let scratch = Scratch::new();
+    for (link, target) in [
+        ("pair/etcdctl", PROGRAM),
+        ("pair/etcdutl", PROGRAM),
+        ("lone/etcdctl", PROGRAM),
+        ("foreign/etcdctl", PROGRAM),
+        ("foreign/etcdutl", "/bin/sh"),
+        ("linked/etcdctl", "../pair/etcdctl"),
+    ] {
+        let link = scratch.join(link);
+        fs::create_dir_all(link.parent().expect("a directory")).expect("created");
+        symlink(target, link).expect("linked");
+    }
+    let run = async |line: &str, code| {
+        let mut shell = Command::new("/bin/sh");
+        shell.env_clear().env("ETCDCTL_ENDPOINTS", &ctl.0);
+        shell.current_dir(scratch.join(".")).args(["-c", line]);
+        Running::start(&mut shell).exits(code).await.stdout
+    };
+    for (program, expected) in [
+        ("pair/etcdctl", "/a\n1\n"),
+        ("PATH=$PWD/pair:$PWD/lone etcdctl", "/a\n1\n"),
+        ("linked/etcdctl", "/a\n1\n"),
+        ("ETCDCTL_API=2 pair/etcdctl", "1\n"),
+        ("PATH=$PWD/lone:$PWD/pair etcdctl", "1\n"),
+        ("foreign/etcdctl", "1\n"),
+    ] {
+        let output = run(&format!("{program} get /a"), 0).await;
+        assert_eq!(output, expected, "{program}");
+    }
+
+    run("pair/etcdctl snapshot save db", 0).await;
+    let status = format!("snapshot status {}", scratch.join("db").display());
+    assert_eq!(ctl.json(&status).await["format"], "etcd");
+    for (arguments, code, expected) in [
+        ("snapshot status db", 0, ", 2, "),
+        ("-w json snap stat db", 0, r#""revision":2,"#),
+        ("--data-dir restored snapshot restore db", 0, "restored"),
+        ("defrag --data-dir restored", 0, ""),
+        ("defrag --data-dir pair", 4, ""),
+        ("migrate --data-dir restored", 4, ""),
+        ("version", 0, "etcdutl version: "),
+        ("get /a", 1, ""),
+    ] {
+        let output = run(&format!("pair/etcdutl {arguments}"), code).await;
+        assert!(output.contains(expected), "{arguments}: {output}");
+    }
 }
 
 #[tokio::test]

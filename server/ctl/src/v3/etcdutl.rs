@@ -1,0 +1,74 @@
+//! The command line under the name `etcdutl`: the v3 commands that need no server.
+
+use std::path::PathBuf;
+
+use clap::{Parser, Subcommand};
+
+use super::context::Globals;
+use super::endpoint::Defrag;
+use super::print::unsupported;
+use super::{Cli, Command, Ignored, snapshot};
+use crate::error::Result;
+
+/// Inspects and restores snapshots for quorate, with the command line of etcdutl
+#[derive(Parser)]
+#[command(name = "etcdutl", args_override_self = true)]
+pub(crate) struct Etcdutl {
+    #[command(subcommand)]
+    tool: Tool,
+    /// Output format: simple, json, fields or table
+    #[arg(long, short, global = true, value_name = "FORMAT")]
+    #[arg(default_value = "simple")]
+    write_out: String,
+    // The wait for the lock on etcd's database, which no command here takes.
+    #[arg(id = "timeout", long = "timeout", global = true, hide = true)]
+    _timeout: Option<String>,
+}
+
+#[derive(Subcommand)]
+enum Tool {
+    /// Inspect and restore snapshots
+    #[command(subcommand)]
+    Snapshot(snapshot::FileCommand),
+    /// Check that a directory is quorate's, which needs no defragmentation
+    Defrag {
+        /// The data directory
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+    },
+    /// Print the version
+    Version,
+    #[command(hide = true)]
+    Hashkv(Ignored),
+    #[command(hide = true)]
+    Migrate(Ignored),
+}
+
+impl Etcdutl {
+    /// The equivalent command line of etcdctl.
+    pub(crate) fn into_cli(self) -> Result<Cli> {
+        let command = match self.tool {
+            Tool::Snapshot(command) => Command::Snapshot(snapshot::Command::File(command)),
+            Tool::Defrag { data_dir } => Command::Defrag(Defrag {
+                cluster: false,
+                data_dir: Some(data_dir),
+            }),
+            Tool::Version => Command::Version,
+            Tool::Hashkv(_) => {
+                return Err(unsupported(
+                    "`hashkv` is not supported; `etcdctl endpoint hashkv` compares running \
+                     members, and `snapshot status` verifies a file",
+                ));
+            }
+            Tool::Migrate(_) => {
+                return Err(unsupported(
+                    "`migrate` is not supported; quorate opens the data of its earlier releases, \
+                     and converts etcd's with --import-etcd-data",
+                ));
+            }
+        };
+        let mut globals = Globals::default();
+        globals.write_out = Some(self.write_out);
+        Ok(Cli { command, globals })
+    }
+}
