@@ -26,7 +26,12 @@ class Help:
     sections: dict[str, list[tuple[str, str]]] = field(default_factory=dict)
 
     def commands(self) -> list[str]:
-        return [term for term, _ in self.sections.get("Commands", []) if term != "help"]
+        groups = (entries for heading, entries in self.sections.items() if lists_commands(heading))
+        return [term for entries in groups for term, _ in entries if term != "help"]
+
+
+def lists_commands(heading: str) -> bool:
+    return heading.lower().endswith("commands")
 
 
 def read_help(binaries: Path, command: list[str]) -> Help:
@@ -88,7 +93,7 @@ def render_page(binaries: Path, name: str, version: str) -> Iterator[str]:
     if page.paragraphs[1:]:
         yield from (".SH DESCRIPTION", "\n.PP\n".join(map(escape, page.paragraphs[1:])))
     for heading, entries in page.sections.items():
-        if heading != "Commands":
+        if not lists_commands(heading):
             yield from (f".SH {heading.upper()}", *render_entries(entries))
     if page.commands():
         yield from (".SH COMMANDS", *render_commands(binaries, PAGES[name], page))

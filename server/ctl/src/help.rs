@@ -5,9 +5,46 @@ use clap::{Arg, Command, CommandFactory as _};
 use crate::cli::Cli;
 use crate::v3;
 
+/// The headings in the top-level help, and their commands. The man pages rely on the last word.
+const GROUPS: [(&str, &str); 7] = [
+    ("Common commands", "put get del watch txn lease lock elect"),
+    (
+        "Cluster commands",
+        "status doctor endpoint member move-leader alarm compaction defrag",
+    ),
+    ("Access control commands", "user role auth"),
+    (
+        "Backup and migration commands",
+        "snapshot backup import export make-mirror",
+    ),
+    ("Browsing and history commands", "tree history undo purge"),
+    (
+        "v2 commands",
+        "set mk update rm ls mkdir setdir updatedir rmdir exec-watch cluster-health",
+    ),
+    ("Other commands", "bench dev completion version"),
+];
+
+/// Makes the help of `root` list its commands in groups, which clap cannot do by itself.
+pub(crate) fn grouped(root: Command) -> Command {
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
+    for (heading, names) in GROUPS {
+        let line = |name: &str| {
+            let about = root.find_subcommand(name)?.get_about()?;
+            Some(format!("  {name:16}{about}\n"))
+        };
+        let lines: String = names.split(' ').filter_map(line).collect();
+        if !lines.is_empty() {
+            template += &format!("{heading}:\n{lines}\n");
+        }
+    }
+    root.help_template(template + "Options:\n{options}{after-help}")
+}
+
 /// Describes every command. It is not for parsing: a shared command has the flags of both APIs.
 pub(crate) fn command() -> Command {
-    merge(Cli::command(), &v3::Cli::command(), "quoratectl --api v3")
+    let v3 = v3::Cli::command();
+    grouped(merge(Cli::command(), &v3, "quoratectl --api v3"))
 }
 
 /// Adds the flags and subcommands that only `v3` has. `path` is the command line that names it.
@@ -48,6 +85,15 @@ fn merged_order(command: &Command) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_help_lists_every_command_once() {
+        let help = command().render_help().to_string();
+        for command in command().get_subcommands().filter(|it| !it.is_hide_set()) {
+            let start = format!("\n  {} ", command.get_name());
+            assert_eq!(help.matches(&start).count(), 1, "{start}");
+        }
+    }
 
     #[test]
     fn the_trees_are_consistent() {

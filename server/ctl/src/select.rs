@@ -108,7 +108,9 @@ fn parse_etcdutl(arguments: &[OsString]) -> Result<Invocation> {
 }
 
 fn try_parse<T: Parser>(arguments: &[OsString]) -> std::result::Result<T, clap::Error> {
-    T::try_parse_from(go_flags::normalize(T::command(), arguments.iter().cloned()))
+    let arguments = go_flags::normalize(T::command(), arguments.iter().cloned());
+    let mut matches = help::grouped(T::command()).try_get_matches_from(arguments)?;
+    T::from_arg_matches_mut(&mut matches)
 }
 
 /// Also accepts shortened commands, and a command's flags before it. A line that parses as it is

@@ -203,6 +203,7 @@ async fn a_v2_role_shows_its_v3_ranges() {
 async fn help_and_completion_cover_both_apis() {
     for (arguments, expected) in [
         ("--help", ["updatedir", "compaction"]),
+        ("-h", ["Common commands:\n  put ", "--endpoints"]),
         ("get --help", ["--quorum", "--from-key"]),
         ("--api v3 get --help", ["RANGE_END", "--cacert"]),
         (
