@@ -9,6 +9,7 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::config::mask_secrets;
 use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
@@ -18,9 +19,7 @@ pub async fn variables(app: &App, method: &Method) -> Reply {
     if *method != Method::GET {
         return reply::not_allowed("GET");
     }
-    let arguments: Vec<_> = std::env::args_os()
-        .map(|argument| argument.to_string_lossy().into_owned())
-        .collect();
+    let arguments = mask_secrets(std::env::args_os());
     let uptime = SystemTime::now().duration_since(app.started);
     let raft = app.node.view().await.ok().map(|view| {
         let status = view.status;

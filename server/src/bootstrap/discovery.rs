@@ -1,4 +1,4 @@
-//! Client for etcd's discovery protocol, which uses a directory in another cluster.
+//! Client for etcd's v2 and v3 discovery protocols, which use a key prefix in another cluster.
 //!
 //! The operator stores the cluster size N there. Each member registers its name and peer URLs and
 //! waits. The first N to register become the initial members.
@@ -7,15 +7,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
+use quorate_proto::RangeResponse;
 use serde_json::Value;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use url::Url;
 
-use crate::config::parse_members;
+use super::BootstrapError;
+use super::v3::V3Service;
+use crate::config::{Cluster, parse_members};
 use crate::http::client::{Answer, ApiClient};
 
-/// The timeout for a request to the discovery service.
+/// The timeout for a request to a v2 discovery service.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to watch for new registrations before listing them again, in case an event is missed.
@@ -30,13 +33,31 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Redirects followed per request, as in etcd's client.
 const REDIRECTS_MAX: usize = 10;
 
+const NEW_TOKEN_HINT: &str = ", or create a token with GET /new?size=3 on a quorate server";
+
 /// etcd's v2 error codes.
 const KEY_NOT_FOUND: u64 = 100;
 const KEY_EXISTS: u64 = 105;
 
-/// A client for one discovery token URL.
+/// A client for one discovery token.
 #[derive(Debug)]
 pub(super) struct Discovery {
+    service: Service,
+    /// The token URL or, with v3 discovery, the token's key prefix.
+    url: String,
+    /// The cluster token that the members derive from it.
+    pub(super) token: String,
+}
+
+#[derive(Debug)]
+enum Service {
+    V2(Box<V2Service>),
+    V3(Box<V3Service>),
+}
+
+/// A client for the directory at a token URL.
+#[derive(Debug)]
+struct V2Service {
     client: ApiClient,
     url: String,
 }
@@ -57,7 +78,7 @@ struct Registrations {
     size: usize,
     /// The registrations, oldest first.
     entries: Vec<Entry>,
-    /// The service's index when the directory was read.
+    /// The service's index or revision when the directory was read.
     index: u64,
 }
 
@@ -73,12 +94,16 @@ struct Entry {
 pub enum DiscoveryError {
     /// The token has no cluster size.
     #[error(
-        "--discovery: {0}/_config/size does not exist; set it to the cluster size, or create a \
-         token with GET /new?size=3 on a quorate server"
+        "{flag}: {0}/_config/size does not exist; set it to the cluster size{hint}",
+        flag = flag_of(.0),
+        hint = if is_v3(.0) { "" } else { NEW_TOKEN_HINT }
     )]
     NoSize(String),
     /// The token's cluster size is not a positive number.
-    #[error("--discovery: {url}/_config/size is {found:?}; expected a positive number of members")]
+    #[error(
+        "{flag}: {url}/_config/size is {found:?}; expected a positive number of members",
+        flag = flag_of(.url)
+    )]
     BadSize {
         /// The token URL.
         url: String,
@@ -87,8 +112,9 @@ pub enum DiscoveryError {
     },
     /// The cluster is full without this member.
     #[error(
-        "--discovery: {url}: the cluster is full, with {size} members; to start a new cluster, \
-         use a new token"
+        "{flag}: {url}: the cluster is full, with {size} members; to start a new cluster, use a \
+         new token",
+        flag = flag_of(.url)
     )]
     Full {
         /// The token URL.
@@ -98,9 +124,10 @@ pub enum DiscoveryError {
     },
     /// Another registration has the same name or peer URL.
     #[error(
-        "--discovery: {url}: duplicate: {what} is already registered, by another member or by \
+        "{flag}: {url}: duplicate: {what} is already registered, by another member or by \
          this one before its data directory was emptied; change --name and \
-         --initial-advertise-peer-urls, or use a new token"
+         --initial-advertise-peer-urls, or use a new token",
+        flag = flag_of(.url)
     )]
     Duplicate {
         /// The token URL.
@@ -109,7 +136,7 @@ pub enum DiscoveryError {
         what: String,
     },
     /// The URL does not behave like a discovery token.
-    #[error("--discovery: {url} is not a discovery token: {what}")]
+    #[error("{flag}: {url} is not a discovery token: {what}", flag = flag_of(.url))]
     Foreign {
         /// The URL.
         url: String,
@@ -121,65 +148,60 @@ pub enum DiscoveryError {
     Tls(String),
 }
 
+/// Whether `url` is the key prefix of a v3 token.
+fn is_v3(url: &str) -> bool {
+    url.starts_with('/')
+}
+
+/// The flag that names the token at `url`.
+pub(super) fn flag_of(url: &str) -> &'static str {
+    if is_v3(url) {
+        "--discovery-token"
+    } else {
+        "--discovery"
+    }
+}
+
 impl Discovery {
-    pub(super) fn new(url: &str) -> Result<Self, DiscoveryError> {
-        // An http service may redirect to https, but must also work on a system without CAs.
-        let client =
-            ApiClient::new(true, None).or_else(|_| ApiClient::new(url.starts_with("https:"), None));
-        let client = client.map_err(DiscoveryError::Tls)?;
-        let url = url.trim_end_matches('/').to_owned();
-        Ok(Self { client, url })
+    pub(super) fn new(url: &str, cluster: &Cluster) -> Result<Self, BootstrapError> {
+        let url = url.trim_end_matches('/');
+        let (service, token) = match cluster.v3_discovery.as_ref().filter(|_| is_v3(url)) {
+            Some(v3) => (Service::V3(Box::new(V3Service::new(v3)?)), &*v3.token),
+            // Use only the last segment, because members may know the service by different names.
+            None => (
+                Service::V2(Box::new(V2Service::new(url)?)),
+                url.rsplit('/').next().unwrap_or_default(),
+            ),
+        };
+        Ok(Self {
+            service,
+            url: url.to_owned(),
+            token: token.to_owned(),
+        })
     }
 
     /// Fails if the cluster is already full.
-    pub(super) async fn check_not_full(&self) -> Result<(), DiscoveryError> {
+    pub(super) async fn check_not_full(&mut self) -> Result<(), BootstrapError> {
         let registrations = self.read().await?;
         if registrations.initial_members().len() < registrations.size {
             return Ok(());
         }
-        Err(self.full_error(&registrations))
+        Err(self.full_error(&registrations).into())
     }
 
     /// The peer URLs of the initial members registered so far.
-    pub(super) async fn peer_urls(&self) -> Result<Vec<String>, DiscoveryError> {
+    pub(super) async fn peer_urls(&mut self) -> Result<Vec<String>, BootstrapError> {
         let registrations = self.read().await?;
         let initial_members = registrations.initial_members().into_iter();
         let urls = initial_members.flat_map(|entry| entry.members.values().flatten());
         Ok(urls.cloned().collect())
     }
 
-    /// Reads the cluster size and the registrations, retrying until the service responds.
-    async fn read(&self) -> Result<Registrations, DiscoveryError> {
-        let size = self.request(Method::GET, "/_config/size", "").await?;
-        if size.error() == Some(KEY_NOT_FOUND) {
-            return Err(DiscoveryError::NoSize(self.url.clone()));
-        }
-        let found = self.node(&size)?["value"].as_str().unwrap_or_default();
-        let number = found.trim().parse().ok().filter(|&size| size > 0);
-        let size = number.ok_or_else(|| DiscoveryError::BadSize {
-            url: self.url.clone(),
-            found: found.to_owned(),
-        })?;
-        let listing = self.request(Method::GET, "", "").await?;
-        let empty = Vec::new();
-        let nodes = self.node(&listing)?["nodes"].as_array().unwrap_or(&empty);
-        let mut entries: Vec<_> = nodes
-            .iter()
-            .map(|node| self.entry(node))
-            .collect::<Result<_, _>>()?;
-        entries.sort_by_key(|entry| entry.created);
-        Ok(Registrations {
-            size,
-            entries,
-            index: listing.index,
-        })
-    }
-
     /// Registers `candidate` and waits until the cluster is full. Returns the initial members.
     pub(super) async fn join(
-        &self,
+        &mut self,
         candidate: &Candidate,
-    ) -> Result<BTreeMap<String, Vec<String>>, DiscoveryError> {
+    ) -> Result<BTreeMap<String, Vec<String>>, BootstrapError> {
         let mut registrations = self.read().await?;
         self.check(&registrations, candidate)?;
         let known = registrations.members_of(&candidate.id);
@@ -187,7 +209,7 @@ impl Discovery {
             if let Some(known) = known {
                 if let Some(what) = registrations.conflict_with_any(candidate) {
                     let url = self.url.clone();
-                    return Err(DiscoveryError::Duplicate { url, what });
+                    return Err(DiscoveryError::Duplicate { url, what }.into());
                 }
                 warn!(
                     url = self.url,
@@ -203,10 +225,8 @@ impl Discovery {
         loop {
             if let Err(error) = self.check(&registrations, candidate) {
                 // Another member registered first. Withdraw, so that this entry blocks no others.
-                let _ = self
-                    .request(Method::DELETE, &format!("/{}", candidate.id), "")
-                    .await;
-                return Err(error);
+                self.withdraw(&candidate.id).await;
+                return Err(error.into());
             }
             let initial_members = registrations.initial_members();
             if initial_members.len() == registrations.size {
@@ -253,8 +273,35 @@ impl Discovery {
         }
     }
 
+    /// Reads the cluster size and the registrations, retrying until the service responds.
+    async fn read(&mut self) -> Result<Registrations, BootstrapError> {
+        let found = match &mut self.service {
+            Service::V2(service) => service.size().await?,
+            Service::V3(service) => service.size().await?,
+        };
+        let found = found.ok_or_else(|| DiscoveryError::NoSize(self.url.clone()))?;
+        let Some(size) = found.trim().parse::<usize>().ok().filter(|&size| size > 0) else {
+            let url = self.url.clone();
+            return Err(DiscoveryError::BadSize { url, found }.into());
+        };
+        let (mut entries, index) = match &mut self.service {
+            Service::V2(service) => service.entries().await?,
+            Service::V3(service) => v3_entries(&self.url, &service.members().await?)?,
+        };
+        entries.sort_by_key(|entry| entry.created);
+        Ok(Registrations {
+            size,
+            entries,
+            index,
+        })
+    }
+
     /// Creates the registration, or updates it in place, which keeps its position.
-    async fn write(&self, candidate: &Candidate, is_update: bool) -> Result<(), DiscoveryError> {
+    async fn write(
+        &mut self,
+        candidate: &Candidate,
+        is_update: bool,
+    ) -> Result<(), BootstrapError> {
         let Candidate {
             id,
             name,
@@ -264,8 +311,88 @@ impl Discovery {
             .iter()
             .map(|url| format!("{name}={url}"))
             .collect();
+        match &mut self.service {
+            Service::V2(service) => service.write(id, &members.join(","), is_update).await?,
+            Service::V3(service) => service.write(id, members.join(",")).await?,
+        }
+        Ok(())
+    }
+
+    /// Deletes a registration, if the service allows it.
+    async fn withdraw(&mut self, id: &str) {
+        match &mut self.service {
+            Service::V2(service) => {
+                let _ = service.request(Method::DELETE, &format!("/{id}"), "").await;
+            }
+            Service::V3(service) => {
+                let _ = service.delete(id).await;
+            }
+        }
+    }
+
+    /// Waits for a change after `index`. May also return without one.
+    async fn wait_for_change(&self, index: u64) {
+        let has_changed = match &self.service {
+            Service::V2(service) => service.watch(index).await,
+            Service::V3(service) => {
+                timeout(WATCH_TIMEOUT, service.watch(index)).await == Ok(Some(()))
+            }
+        };
+        if !has_changed {
+            sleep(BACKOFF_INITIAL).await;
+        }
+    }
+}
+
+/// The registrations in a v3 response, and its revision.
+fn v3_entries(url: &str, found: &RangeResponse) -> Result<(Vec<Entry>, u64), DiscoveryError> {
+    let mut entries = Vec::new();
+    for kv in &found.kvs {
+        let key = String::from_utf8_lossy(&kv.key);
+        let value = String::from_utf8_lossy(&kv.value);
+        if value.contains('=') {
+            let created = kv.create_revision.cast_unsigned();
+            entries.push(Entry::parse(url, &key, &value, created)?);
+        } else {
+            // etcd's members skip it too.
+            warn!(%key, %value, "ignoring a discovery registration that is not NAME=URL");
+        }
+    }
+    let revision = found.header.as_ref().map_or(0, |header| header.revision);
+    Ok((entries, revision.cast_unsigned()))
+}
+
+impl V2Service {
+    fn new(url: &str) -> Result<Self, DiscoveryError> {
+        // An http service may redirect to https, but must also work on a system without CAs.
+        let client =
+            ApiClient::new(true, None).or_else(|_| ApiClient::new(url.starts_with("https:"), None));
+        let client = client.map_err(DiscoveryError::Tls)?;
+        let url = url.to_owned();
+        Ok(Self { client, url })
+    }
+
+    /// The stored cluster size, if there is one.
+    async fn size(&self) -> Result<Option<String>, DiscoveryError> {
+        let size = self.request(Method::GET, "/_config/size", "").await?;
+        if size.error() == Some(KEY_NOT_FOUND) {
+            return Ok(None);
+        }
+        let found = self.node(&size)?["value"].as_str().unwrap_or_default();
+        Ok(Some(found.to_owned()))
+    }
+
+    /// The registrations, and the service's index.
+    async fn entries(&self) -> Result<(Vec<Entry>, u64), DiscoveryError> {
+        let listing = self.request(Method::GET, "", "").await?;
+        let nodes = self.node(&listing)?["nodes"].as_array();
+        let entries = nodes.into_iter().flatten().map(|node| self.entry(node));
+        Ok((entries.collect::<Result<_, _>>()?, listing.index))
+    }
+
+    async fn write(&self, id: &str, value: &str, is_update: bool) -> Result<(), DiscoveryError> {
         let form = form_urlencoded::Serializer::new(String::new())
-            .append_pair("value", &members.join(","))
+            .append_pair("value", value)
             .finish();
         let path = format!("/{id}?prevExist={is_update}");
         let written = self.request(Method::PUT, &path, &form).await?;
@@ -276,17 +403,15 @@ impl Discovery {
         self.node(&written).map(drop)
     }
 
-    /// Waits for a change after `index`. May also return without one.
-    async fn wait_for_change(&self, index: u64) {
+    /// Waits for a change after `index`, and returns whether there was one.
+    async fn watch(&self, index: u64) -> bool {
         let wait = format!(
             "{}?wait=true&recursive=true&waitIndex={}",
             self.url,
-            index + 1
+            index.saturating_add(1)
         );
         let response = self.request_with_redirects(Method::GET, &wait, "", WATCH_TIMEOUT);
-        if !matches!(response.await, Ok(answer) if answer.status == StatusCode::OK) {
-            sleep(BACKOFF_INITIAL).await;
-        }
+        matches!(response.await, Ok(answer) if answer.status == StatusCode::OK)
     }
 
     /// Sends a request, retrying with backoff on network errors and 5xx responses.
@@ -357,16 +482,8 @@ impl Discovery {
                 "it contains an entry that is not a member registration".to_owned(),
             ));
         };
-        let members = parse_members(value)
-            .ok()
-            .filter(|members| !members.is_empty());
-        Ok(Entry {
-            id: key.rsplit('/').next().unwrap_or_default().to_owned(),
-            created: node["createdIndex"].as_u64().unwrap_or(0),
-            members: members.ok_or_else(|| {
-                self.not_a_token_error(format!("{key} is {value:?}; expected NAME=URL"))
-            })?,
-        })
+        let created = node["createdIndex"].as_u64().unwrap_or(0);
+        Entry::parse(&self.url, key, value, created)
     }
 
     fn not_a_token_error(&self, what: String) -> DiscoveryError {
@@ -436,6 +553,21 @@ impl Registrations {
 }
 
 impl Entry {
+    /// Parses a registration under the token at `url`.
+    fn parse(url: &str, key: &str, value: &str, created: u64) -> Result<Self, DiscoveryError> {
+        let members = parse_members(value)
+            .ok()
+            .filter(|members| !members.is_empty());
+        Ok(Self {
+            id: key.rsplit('/').next().unwrap_or_default().to_owned(),
+            created,
+            members: members.ok_or_else(|| DiscoveryError::Foreign {
+                url: url.to_owned(),
+                what: format!("{key} is {value:?}; expected NAME=URL"),
+            })?,
+        })
+    }
+
     /// A name or URL that both registrations have.
     fn conflict(&self, other: &Self) -> Option<String> {
         let same_name = other

@@ -3,6 +3,7 @@
 
 mod discovery;
 mod srv;
+mod v3;
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ pub enum BootstrapError {
     /// The discovery protocol failed.
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
-    /// The members found are inconsistent, or do not include this one.
+    /// The members found are inconsistent or do not include this one, or the credentials for the
+    /// discovery service are unusable.
     #[error(transparent)]
     Usage(#[from] UsageError),
     /// The data directory cannot be used.
@@ -67,7 +69,7 @@ pub async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
     match &cluster.way {
         BootstrapMethod::Listed => Ok(cluster.members.values().flatten().cloned().collect()),
         BootstrapMethod::Discovery { url, .. } => {
-            let discovery = Discovery::new(url).map_err(|error| error.to_string())?;
+            let mut discovery = Discovery::new(url, cluster).map_err(|error| error.to_string())?;
             discovery
                 .peer_urls()
                 .await
@@ -77,15 +79,15 @@ pub async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
     }
 }
 
-/// Checks that a new proxy's `--discovery` URL is a valid token. Passes if the service does not
+/// Checks that a new proxy's discovery token is valid. Passes if the service does not
 /// respond in time.
 ///
 /// # Errors
 ///
-/// The URL is not a valid token.
+/// The token is not valid, or the service refuses the credentials.
 pub async fn check_token(cluster: &Cluster) -> Result<(), BootstrapError> {
     if let BootstrapMethod::Discovery { url, .. } = &cluster.way {
-        let discovery = Discovery::new(url)?;
+        let mut discovery = Discovery::new(url, cluster)?;
         // An unresponsive service is not an error here, because the proxy keeps retrying later.
         if let Ok(result) = timeout(TOKEN_TIMEOUT, discovery.peer_urls()).await {
             result?;
@@ -100,7 +102,7 @@ async fn discover_members(
     cluster: &Cluster,
     member: &quorate_runtime::Options,
 ) -> Result<Cluster, BootstrapError> {
-    let discovery = Discovery::new(url)?;
+    let mut discovery = Discovery::new(url, cluster)?;
     info!(
         url,
         "querying the discovery service for the initial members"
@@ -115,12 +117,9 @@ async fn discover_members(
         peer_urls: cluster.peer_urls.clone(),
     };
     let members = discovery.join(&candidate).await?;
-    // Use only the last path segment, because members may reach the service under different names.
-    let token = url.trim_end_matches('/').rsplit('/').next();
-    let token = token.unwrap_or_default().to_owned();
-    let listed_in = format!("--discovery {url}");
+    let listed_in = format!("{} {url}", discovery::flag_of(url));
     let mut found = cluster.founded_by(members, cluster.name.clone(), listed_in)?;
-    found.token = token;
+    found.token = discovery.token;
     Ok(found)
 }
 

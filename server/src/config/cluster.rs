@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use quorate_runtime::PeerTls;
 
 use super::UsageError;
+use super::discovery::{DiscoveryOptions, METHOD_FLAGS};
 use super::extended::Extended;
 use super::flags::{Flags, Origins};
 use super::proxy;
@@ -46,6 +47,8 @@ pub struct Cluster {
     origins: Origins,
     pub(super) extended: Extended,
     pub(crate) statefulset: Option<StatefulSet>,
+    /// The service for [`BootstrapMethod::Discovery`], if it uses the v3 API.
+    pub(crate) v3_discovery: Option<DiscoveryOptions>,
 }
 
 /// How the initial members of a new cluster are found.
@@ -53,9 +56,9 @@ pub struct Cluster {
 pub enum BootstrapMethod {
     /// From `--initial-cluster`, or this member alone.
     Listed,
-    /// `--discovery`.
+    /// `--discovery`, or `--discovery-endpoints`.
     Discovery {
-        /// The token URL.
+        /// The token URL or, with `--discovery-endpoints`, the token's key prefix.
         url: String,
         /// `--discovery-fallback`: exit instead of becoming a proxy if the cluster is full.
         or_exit: bool,
@@ -78,7 +81,8 @@ impl Cluster {
         let advertised = flags.text("initial-advertise-peer-urls");
         let advertised_urls = member_urls("initial-advertise-peer-urls", advertised)?;
         let listen_urls = member_urls("listen-peer-urls", flags.text("listen-peer-urls"))?;
-        let way = bootstrap_method(flags)?;
+        let v3_discovery = DiscoveryOptions::check(flags, warnings)?;
+        let way = bootstrap_method(flags, v3_discovery.as_ref())?;
         let members = if way != BootstrapMethod::Listed {
             BTreeMap::new()
         } else if flags.is_given("initial-cluster") {
@@ -95,6 +99,7 @@ impl Cluster {
             token: flags.text("initial-cluster-token").to_owned(),
             may_format: flags.one_of("initial-cluster-state", [true, false]),
             way,
+            v3_discovery,
             members,
             listed_in: "--initial-cluster".to_owned(),
             tls,
@@ -257,8 +262,10 @@ fn resolve(url: &str) -> ResolvedUrl {
 }
 
 /// Selects the bootstrap method from the flags.
-fn bootstrap_method(flags: &Flags) -> Result<BootstrapMethod, UsageError> {
-    const METHOD_FLAGS: [&str; 3] = ["initial-cluster", "discovery", "discovery-srv"];
+fn bootstrap_method(
+    flags: &Flags,
+    v3_discovery: Option<&DiscoveryOptions>,
+) -> Result<BootstrapMethod, UsageError> {
     let given: Vec<_> = METHOD_FLAGS
         .into_iter()
         .filter(|flag| flags.is_given(flag))
@@ -267,6 +274,14 @@ fn bootstrap_method(flags: &Flags) -> Result<BootstrapMethod, UsageError> {
         return Err(UsageError::new(format!(
             "--{one} and --{other} are mutually exclusive; choose one bootstrap method"
         )));
+    }
+    if let Some(options) = v3_discovery {
+        return Ok(BootstrapMethod::Discovery {
+            url: options.prefix(),
+            // Every etcd that has v3 discovery exits by default.
+            or_exit: !flags.is_given("discovery-fallback")
+                || flags.one_of("discovery-fallback", [true, false]),
+        });
     }
     match given.first() {
         Some(&"discovery") => Ok(BootstrapMethod::Discovery {

@@ -46,6 +46,25 @@ pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setti
     Ok(given)
 }
 
+/// A command line with `***` in place of passwords.
+pub(crate) fn mask_secrets(args: impl IntoIterator<Item = OsString>) -> Vec<String> {
+    let mut masked = Vec::new();
+    let mut args = args.into_iter();
+    while let Some(arg) = args.next() {
+        let text = arg.to_string_lossy().into_owned();
+        let flag = split(&arg).and_then(|(name, _)| table::find(&name));
+        if !flag.is_some_and(table::Flag::is_secret) {
+            masked.push(text);
+        } else if let Some((name, _)) = text.split_once('=') {
+            masked.push(format!("{name}=***"));
+        } else {
+            masked.push(text);
+            masked.extend(args.next().map(|_| "***".to_owned()));
+        }
+    }
+    masked
+}
+
 /// Splits a flag into its name and the value after `=`. `None` if `arg` has no leading dash.
 fn split(arg: &OsStr) -> Option<(String, Option<&OsStr>)> {
     let bytes = arg.as_bytes().strip_prefix(b"-")?;

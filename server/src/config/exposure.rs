@@ -18,7 +18,7 @@ use super::{UsageError, values};
 type Relaxes = fn(&str, &str) -> bool;
 
 /// The flags that limit access, apart from the listen URLs.
-const LIMITS: [(&str, Relaxes); 25] = [
+const LIMITS: [(&str, Relaxes); 29] = [
     ("client-cert-auth", turns_off),
     ("peer-client-cert-auth", turns_off),
     ("trusted-ca-file", is_other_file),
@@ -44,6 +44,10 @@ const LIMITS: [(&str, Relaxes); 25] = [
     ("initial-advertise-peer-urls", drops_tls),
     ("initial-cluster", drops_tls),
     ("discovery", drops_tls),
+    ("discovery-endpoints", weakens_scheme),
+    ("discovery-insecure-transport", turns_on),
+    ("discovery-insecure-skip-tls-verify", turns_on),
+    ("discovery-cacert", is_other_file),
 ];
 
 /// # Errors
@@ -229,6 +233,17 @@ fn adds_host(file: &str, used: &str) -> bool {
         (Hosts::Listed(_), Hosts::Any) => true,
         (Hosts::Listed(file), Hosts::Listed(used)) => !used.is_subset(&file),
     }
+}
+
+/// Like [`drops_tls`], for endpoints that may lack a scheme and leave TLS to other flags.
+fn weakens_scheme(file: &str, used: &str) -> bool {
+    let strength = |endpoint: &str| match clean(endpoint).split_once("://") {
+        Some(("https", _)) => 2,
+        None => 1,
+        Some(_) => 0,
+    };
+    let weakest = |list: &str| items(list).into_iter().map(strength).min();
+    weakest(used) < weakest(file)
 }
 
 fn drops_tls(file: &str, used: &str) -> bool {

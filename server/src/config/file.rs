@@ -1,5 +1,5 @@
-//! Reads `--config-file`: YAML or TOML with flag names as keys, and etcd's sections for TLS and
-//! sockets.
+//! Reads `--config-file`: YAML or TOML with flag names as keys, and etcd's sections for TLS,
+//! sockets and discovery.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -38,6 +38,27 @@ const SECTIONS: [Section; 3] = [
     },
 ];
 
+/// etcd's nested section for v3 discovery.
+const DISCOVERY_SECTION: &str = "discovery-config";
+
+/// The path of each key in that section, and its flag.
+#[rustfmt::skip]
+const DISCOVERY_KEYS: [(&str, &str); 13] = [
+    (".token", "discovery-token"),
+    (".client.endpoints", "discovery-endpoints"),
+    (".client.dial-timeout", "discovery-dial-timeout"),
+    (".client.request-timeout", "discovery-request-timeout"),
+    (".client.keepalive-time", "discovery-keepalive-time"),
+    (".client.keepalive-timeout", "discovery-keepalive-timeout"),
+    (".client.secure.cert", "discovery-cert"),
+    (".client.secure.key", "discovery-key"),
+    (".client.secure.cacert", "discovery-cacert"),
+    (".client.secure.insecure-transport", "discovery-insecure-transport"),
+    (".client.secure.insecure-skip-tls-verify", "discovery-insecure-skip-tls-verify"),
+    (".client.auth.username", "discovery-user"),
+    (".client.auth.password", "discovery-password"),
+];
+
 /// An unknown key with one of these words may be meant to restrict access.
 const SECURITY_KEYWORDS: [&str; 8] = [
     "allowed", "auth", "ca", "cert", "cipher", "cors", "crl", "tls",
@@ -52,6 +73,10 @@ pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Vec<Settin
     let root = file.parse()?;
     let mut settings = Vec::new();
     for (key, value) in file.keys(&root, "expected lines like `name: value`")? {
+        if key == DISCOVERY_SECTION {
+            settings.extend(file.discovery_settings("", value)?);
+            continue;
+        }
         let Some(section) = SECTIONS.iter().find(|section| section.name == key) else {
             settings.extend(file.setting(&key, None, value)?);
             continue;
@@ -113,6 +138,27 @@ impl File<'_> {
             }
         }
         Ok(keys)
+    }
+
+    /// The settings at and below `path` in the discovery section.
+    fn discovery_settings(&mut self, path: &str, node: &Node) -> Result<Vec<Setting>, UsageError> {
+        let key = format!("{DISCOVERY_SECTION}{path}");
+        let mut settings = Vec::new();
+        match path {
+            "" | ".client" | ".client.secure" | ".client.auth" => {
+                for (name, value) in self.keys(node, &format!("{key}: expected keys below it"))? {
+                    settings.extend(self.discovery_settings(&format!("{path}.{name}"), value)?);
+                }
+            }
+            // No message of the protocol comes near any useful size limit.
+            ".client.max-request-bytes" | ".client.max-recv-bytes" => {}
+            _ => {
+                let known = DISCOVERY_KEYS.iter().find(|(known, _)| *known == path);
+                let name = known.map_or(key.as_str(), |(_, flag)| *flag);
+                settings.extend(self.setting(name, None, node)?);
+            }
+        }
+        Ok(settings)
     }
 
     /// Converts a key and its value to a setting. `None` if the value is empty or the key is

@@ -1,7 +1,7 @@
 //! Merges flag values from all sources by precedence, and provides typed access to them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
@@ -23,6 +23,15 @@ impl Setting {
     /// The variable or command-line flag that sets it.
     pub(super) fn source(&self) -> String {
         self.layer.spell(self.flag)
+    }
+
+    /// The value, for a message.
+    fn shown(&self) -> &OsStr {
+        if self.flag.is_secret() {
+            OsStr::new("***")
+        } else {
+            &self.value
+        }
     }
 }
 
@@ -65,7 +74,13 @@ impl Layer {
 }
 
 /// Flags for which an empty value also cancels the value of a lower layer.
-const CLEARABLE: [&str; 3] = ["discovery", "discovery-srv", "discovery-srv-name"];
+const CLEARABLE: [&str; 5] = [
+    "discovery",
+    "discovery-endpoints",
+    "discovery-token",
+    "discovery-srv",
+    "discovery-srv-name",
+];
 
 /// The values of all flags, with defaults for those that are not set.
 ///
@@ -157,7 +172,7 @@ impl Flags {
             let source = used.source();
             warnings.push(format!(
 "{source}={:?} overrides the configuration file ({}: {:?}); etcd would use the file's value",
-used.value, in_file.origin, in_file.value));
+used.shown(), in_file.origin, in_file.shown()));
         }
         if !self.empty.is_empty() {
             let names: Vec<_> = self.empty.iter().copied().collect();
@@ -347,7 +362,7 @@ fn refuse(given: &Setting) -> Result<(), UsageError> {
 fn check(name: &str, given: &Setting) -> Result<(), UsageError> {
     let flag = table_entry(name);
     let invalid = |why: &str| {
-        let value = given.value.to_string_lossy();
+        let value = given.shown().to_string_lossy();
         Err(UsageError::new(format!("--{name}={value}: {why}")))
     };
     if given.value.is_empty() {
@@ -360,7 +375,10 @@ fn check(name: &str, given: &Setting) -> Result<(), UsageError> {
             invalid("invalid UTF-8")
         };
     };
-    if let Some(why) = hints::quoting_mistake(value, flag.is_path()) {
+    // A password may contain quotes and dollar signs.
+    if !flag.is_secret()
+        && let Some(why) = hints::quoting_mistake(value, flag.is_path())
+    {
         return invalid(&why);
     }
     if flag.is_switch()

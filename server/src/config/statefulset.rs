@@ -3,6 +3,7 @@
 use quorate_runtime::PeerTls;
 
 use super::UsageError;
+use super::discovery::METHOD_FLAGS;
 use super::flags::Flags;
 use super::urls::is_https;
 
@@ -25,8 +26,7 @@ impl StatefulSet {
         if !flags.is_on("statefulset") {
             return Ok(None);
         }
-        let methods = ["initial-cluster", "discovery", "discovery-srv"];
-        let conflict = methods.into_iter().find(|flag| flags.is_given(flag));
+        let conflict = METHOD_FLAGS.into_iter().find(|flag| flags.is_given(flag));
         let conflict = conflict
             .or((flags.text("proxy") != "off").then_some("proxy"))
             .or(flags

@@ -63,6 +63,11 @@ impl Flag {
         matches!(self.takes, "FILE" | "DIR")
     }
 
+    /// Whether its value may contain a password, which no message may show.
+    pub(super) fn is_secret(&self) -> bool {
+        matches!(self.name, "discovery-user" | "discovery-password")
+    }
+
     /// The allowed values of an enumerated flag.
     pub(super) fn words(&self) -> Option<impl Iterator<Item = &'static str> + use<>> {
         self.takes.contains('|').then(|| self.takes.split('|'))
@@ -111,6 +116,7 @@ const fn old(name: &'static str, takes: &'static str, state: State) -> Flag {
 pub(super) const GROUPS: &[(&str, &[Flag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),
+    ("v3 discovery", DISCOVERY),
     ("APIs", APIS),
     ("Security", SECURITY),
     ("Storage", STORAGE),
@@ -180,7 +186,8 @@ const CLUSTERING: &[Flag] = &[
         "Suffix of the SRV service name, for domains with several clusters."),
     ignored("discovery-proxy", "URL"),
     flag(Supported, "discovery-fallback", "exit|proxy", "proxy",
-        "What to do if the cluster is already full when this member registers."),
+        "What to do if the cluster is already full when this member registers; with \
+         --discovery-endpoints, the default is exit."),
     flag(Supported, "force-new-cluster", "", "false",
         "Recover from a lost majority: keep this member's data and make it the only member of a \
          new cluster. Remove the flag afterwards."),
@@ -204,6 +211,33 @@ const CLUSTERING: &[Flag] = &[
          one keeps a rollback to an earlier release possible."),
     ignored("strict-reconfig-check", ""),
     ignored("pre-vote", ""),
+];
+
+#[rustfmt::skip]
+const DISCOVERY: &[Flag] = &[
+    flag(Supported, "discovery-endpoints", "ENDPOINTS", "",
+        "Comma-separated client URLs or HOST:PORT pairs of a v3 discovery service."),
+    flag(Supported, "discovery-token", "TOKEN", "",
+        "Token under which the members register there."),
+    flag(Supported, "discovery-dial-timeout", "TIME", "2s",
+        "Timeout for connecting to an endpoint."),
+    flag(Supported, "discovery-request-timeout", "TIME", "5s",
+        "Timeout for a request, in addition to that."),
+    flag(Supported, "discovery-keepalive-time", "TIME", "2s",
+        "Silence after which the member pings the service; less than 10s means 10s."),
+    flag(Supported, "discovery-keepalive-timeout", "TIME", "6s",
+        "Time to wait for the response to a ping."),
+    flag(Supported, "discovery-insecure-transport", "", "true",
+        "Connect to HOST:PORT endpoints without TLS, unless another flag here configures TLS."),
+    flag(Supported, "discovery-insecure-skip-tls-verify", "", "false",
+        "Accept any certificate from the service."),
+    flag(Supported, "discovery-cert", "FILE", "", "Client certificate for the service (PEM)."),
+    flag(Supported, "discovery-key", "FILE", "", "Private key of that certificate (PEM)."),
+    flag(Supported, "discovery-cacert", "FILE", "",
+        "CA certificates for verifying the service (PEM) [the system's CAs]."),
+    flag(Supported, "discovery-user", "NAME", "",
+        "User for logging in to the service, or NAME:PASSWORD."),
+    flag(Supported, "discovery-password", "PASSWORD", "", "Password of that user."),
 ];
 
 #[rustfmt::skip]
@@ -412,8 +446,6 @@ const OTHERS: &[Flag] = &[
     old("experimental-compact-hash-check-time", "TIME", Renamed("compact-hash-check-time")),
     flag(Refused, "peers", "ADDRESSES", "", "use --initial-cluster, with each member as NAME=URL"),
     flag(Refused, "peers-file", "FILE", "", "use --initial-cluster, with each member as NAME=URL"),
-    flag(Refused, "discovery-endpoints", "URLS", "",
-        "v3 discovery is not supported; use --discovery, --discovery-srv or --initial-cluster"),
     flag(Refused, "config", "FILE", "", "use --config-file, which takes YAML or TOML"),
     flag(Refused, "force", "", "false", "to start from scratch, empty the data directory"),
     ignored("cluster-active-size", "COUNT"),

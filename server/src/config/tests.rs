@@ -8,6 +8,7 @@ use quorate_runtime::PeerTls;
 use super::table::State;
 use super::*;
 
+mod discovery;
 mod exposure;
 mod files;
 mod mistakes;

@@ -1,11 +1,18 @@
 //! Tests of bootstrap through a discovery service.
 
-use quorate_harness::Signal;
+use std::fs;
+use std::net::SocketAddr;
 
+use quorate::proto as pb;
+use quorate_harness::Signal;
+use serde_json::json;
+
+use crate::support::authority::Authority;
 use crate::support::client::Client;
-use crate::support::cluster::{Cluster, wait_for_value, write};
+use crate::support::cluster::{Cluster, free_port, wait_for_value, write};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::{Process, check_refused, command};
+use crate::v3::{b64, bytes, connect, post};
 
 /// Creates a token on `service` for `size` members.
 async fn token(service: &TestServer, size: usize) -> String {
@@ -170,4 +177,183 @@ fn only_one_bootstrap_method_is_accepted() {
         stderr.contains("--discovery and --discovery-srv are mutually exclusive"),
         "{stderr}"
     );
+}
+
+const V3_TOKEN: &str = "--discovery-token=t";
+const WAITING: &str = "waiting for other members to register";
+
+/// Writes the key `/_etcd/registry/t{suffix}` through v3.
+async fn put_v3(service: SocketAddr, suffix: &str, value: &str) {
+    let request = pb::PutRequest {
+        key: bytes(&format!("/_etcd/registry/t{suffix}")),
+        value: bytes(value),
+        ..Default::default()
+    };
+    connect(service).put(request).await.expect("a write");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_find_each_other_by_v3_discovery() {
+    let service = TestServer::start(&[]).await;
+    // In v2, these keys could not also be directories, and `_` would hide the others.
+    for (suffix, value) in [
+        ("", "x"),
+        ("/members", "x"),
+        ("/members/junk", "x"),
+        ("/_config/size", "3"),
+    ] {
+        put_v3(service.address, suffix, value).await;
+    }
+    let endpoints = format!("--discovery-endpoints={},{}", free_port(), service.address);
+    // A login is harmless while the service has no authentication.
+    let flags = [V3_TOKEN, "--discovery-user=u:p"];
+    let mut cluster = Cluster::new(3, &flags).with_bootstrap_flag(endpoints.clone());
+    cluster.run(0);
+    cluster.wait_for_log(0, WAITING).await;
+    let scratch = Scratch::new();
+    let twin = [V3_TOKEN, &*endpoints, "--name=m0"];
+    let expected = ["--discovery-token", "duplicate", "the name \"m0\""];
+    check_refused(&scratch.join("twin"), &twin, &expected);
+
+    cluster.kill(0);
+    for member in 0..3 {
+        cluster.run(member);
+    }
+    write(&cluster, "together").await;
+    for member in 0..3 {
+        wait_for_value(&cluster, member, "together").await;
+    }
+
+    let late = [V3_TOKEN, &*endpoints, "--name=late"];
+    check_refused(&scratch.join("late"), &late, &["/_etcd/registry/t", "full"]);
+    let fallback = [V3_TOKEN, &*endpoints, "--discovery-fallback=proxy"];
+    let proxy = Process::start(&scratch.join("proxy"), &fallback);
+    let mut client = Client::connect(proxy.address).await;
+    let read = client.ask("GET", "/v2/keys/k", "").await;
+    assert!(read.body.contains("\"together\""), "{}", read.body);
+
+    service.stop().await;
+    cluster.kill(1);
+    cluster.run(1);
+    wait_for_value(&cluster, 1, "together").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_invalid_v3_token_stops_the_member_at_once() {
+    let service = TestServer::start(&[]).await;
+    let scratch = Scratch::new();
+    let endpoints = format!("--discovery-endpoints=http://{}", service.address);
+    let refused = |text| check_refused(&scratch.join("data"), &[V3_TOKEN, &endpoints], &[text]);
+    refused("--discovery-token: /_etcd/registry/t/_config/size does not exist");
+    for size in ["three", "0", "-1", ""] {
+        put_v3(service.address, "/_config/size", size).await;
+        refused("expected a positive number");
+    }
+    put_v3(service.address, "/_config/size", "2").await;
+    put_v3(service.address, "/members/1", "a=nonsense").await;
+    refused("expected NAME=URL");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_wait_for_a_v3_service_that_restarts() {
+    let scratch = Scratch::new();
+    let (data, address) = (scratch.join("service"), free_port());
+    let listen = format!("--listen-client-urls=http://{address}");
+    let service = Process::start(&data, &[&listen]);
+    put_v3(address, "/_config/size", "2").await;
+    let endpoints = format!("--discovery-endpoints={address}");
+    let mut cluster = Cluster::new(2, &[V3_TOKEN]).with_bootstrap_flag(endpoints);
+    cluster.run(0);
+    cluster.wait_for_log(0, WAITING).await;
+    drop(service);
+    cluster.run(1);
+    for member in 0..2 {
+        cluster
+            .wait_for_log(member, "discovery request failed")
+            .await;
+    }
+    let status = cluster.stop(1).await;
+    assert_eq!(status, Some(0), "the member can be stopped while it waits");
+    cluster.run(1);
+    let _service = Process::start(&data, &[&listen]);
+    cluster.leader().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn v3_discovery_uses_tls_and_a_login() {
+    let (scratch, authority) = (Scratch::new(), Authority::new("CA"));
+    let save = |name: &str, pem: String| {
+        fs::write(scratch.join(name), pem).expect("a file");
+        scratch.join(name).display().to_string()
+    };
+    let (cert, key) = authority.sign("service", |_| {});
+    let (cert, key) = (save("cert", cert), save("key", key));
+    let ca = save("ca", authority.pem());
+    let service = TestServer::start(&[
+        "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
+        &format!("--trusted-ca-file={ca}"),
+        &format!("--cert-file={cert}"),
+        &format!("--key-file={key}"),
+    ])
+    .await;
+    put_v3(service.address, "/_config/size", "2").await;
+    let (start, end) = (b64("/_etcd/registry/t/"), b64("/_etcd/registry/t0"));
+    let range = json!({"permType": "READWRITE", "key": start, "range_end": end});
+    for (path, request) in [
+        ("user/add", json!({"name": "root", "password": "secret"})),
+        ("user/grant", json!({"user": "root", "role": "root"})),
+        ("role/add", json!({"name": "t"})),
+        ("role/grant", json!({"name": "t", "perm": range})),
+        ("user/add", json!({"name": "u", "password": "secret"})),
+        ("user/grant", json!({"user": "u", "role": "t"})),
+        ("enable", json!({})),
+    ] {
+        let response = post(service.address, &format!("auth/{path}"), &[], request).await;
+        assert_eq!(response.0, 200, "{path}: {response:?}");
+    }
+    let plain = format!("--discovery-endpoints={}", service.address);
+    for (token, user, expected) in [
+        (V3_TOKEN, "--discovery-user=", "user name is empty"),
+        (V3_TOKEN, "--discovery-user=u:bad", "authentication failed"),
+        (
+            "--discovery-token=other",
+            "--discovery-user=u:secret",
+            "permission denied",
+        ),
+    ] {
+        check_refused(&scratch.join("data"), &[&plain, token, user], &[expected]);
+    }
+
+    let tls = service.addresses.last().expect("an address");
+    let (cert, key) = (
+        format!("--discovery-cert={cert}"),
+        format!("--discovery-key={key}"),
+    );
+    let flags = [
+        V3_TOKEN,
+        &*cert,
+        &*key,
+        "--discovery-user=u",
+        "--discovery-password=secret",
+    ];
+    let endpoints = format!("--discovery-endpoints={tls}");
+    let mut cluster = Cluster::new(2, &flags).with_bootstrap_flag(endpoints);
+    let other_ca = save("other-ca", Authority::new("other").pem());
+    cluster.set_flags(0, vec![format!("--discovery-cacert={other_ca}")]);
+    cluster.run(0);
+    cluster.wait_for_log(0, "certificate").await;
+    assert!(!cluster.log(0).contains(WAITING));
+    cluster.kill(0);
+    cluster.set_flags(0, vec![format!("--discovery-cacert={ca}")]);
+    cluster.run(0);
+    cluster.wait_for_log(0, WAITING).await;
+    cluster.set_flags(1, vec!["--discovery-insecure-skip-tls-verify".to_owned()]);
+    cluster.run(1);
+    cluster.leader().await;
+    let variables = cluster.ask(0, "GET", "/debug/vars", "").await.body;
+    assert!(
+        variables.contains("--discovery-password=***"),
+        "{variables}"
+    );
+    assert!(!cluster.log(0).contains("secret"));
 }

@@ -9,7 +9,7 @@ const PEERS: &str = "peer-cert-file: c\npeer-key-file: k\nlisten-peer-urls: http
 
 /// Lines of a file, a flag, the value in the file, one that exposes more, and one that does not.
 #[rustfmt::skip]
-const CASES: [[&str; 5]; 27] = [
+const CASES: [[&str; 5]; 32] = [
     [TLS, "listen-client-urls", "https://127.0.0.1:1", "http://0.0.0.0:1", "https://[::1]:2"],
     [TLS, "listen-client-urls", "https://127.0.0.1:1", "http://127.0.0.1:1", "unixs://a"],
     [TLS, "listen-client-urls", "https://localhost:1", "https://[::]:1", "https://localhost:2"],
@@ -37,6 +37,11 @@ const CASES: [[&str; 5]; 27] = [
     ["", "enable-v2", "false", "true", "0"],
     ["", "auth-token-ttl", "60", "300", "30"],
     ["", "proxy", "readonly", "on", "readonly"],
+    ["discovery-token: t\n", "discovery-endpoints", "https://a:1", "a:1", "https://b:1"],
+    ["discovery-token: t\n", "discovery-endpoints", "a:1", "b:1,http://a:1", "b:1"],
+    ["", "discovery-insecure-transport", "false", "true", "0"],
+    ["", "discovery-insecure-skip-tls-verify", "false", "true", "0"],
+    ["", "discovery-cacert", "a", "b", "a"],
 ];
 
 #[test]

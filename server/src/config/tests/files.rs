@@ -310,7 +310,10 @@ peer-transport-security:
     assert!(given.warnings.concat().contains("--socket-reuse-port"));
     for (flag, reason) in [
         ("--listen-client-http-urls=http://0.0.0.0:1", "same address"),
-        ("--discovery-endpoints=http://a:1", "v3 discovery"),
+        (
+            "--discovery-endpoints=http://a:1",
+            "needs --discovery-token",
+        ),
         ("--client-cert-allowed-hostname=a,b", "only one host"),
     ] {
         let error = parse_args(&[&file.flag(), flag], &[]).expect_err(flag);

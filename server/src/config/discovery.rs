@@ -1,0 +1,174 @@
+//! Validates the flags of v3 discovery.
+
+use std::fmt;
+use std::time::Duration;
+
+use quorate_client::Trust;
+
+use super::UsageError;
+use super::flags::Flags;
+use super::urls::member_urls;
+use super::v3::interval;
+
+/// The flags that select a bootstrap method.
+pub(super) const METHOD_FLAGS: [&str; 4] = [
+    "initial-cluster",
+    "discovery",
+    "discovery-endpoints",
+    "discovery-srv",
+];
+
+/// The key prefix below which etcd's members look for their token.
+const REGISTRY: &str = "/_etcd/registry";
+
+/// How to reach a v3 discovery service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DiscoveryOptions {
+    pub(crate) token: String,
+    /// `http` or `https` URLs. There is at least one.
+    pub(crate) endpoints: Vec<String>,
+    pub(crate) dial_timeout: Duration,
+    pub(crate) request_timeout: Duration,
+    pub(crate) keepalive_time: Duration,
+    pub(crate) keepalive_timeout: Duration,
+    pub(crate) trust: Trust,
+    pub(crate) skips_verification: bool,
+    pub(crate) login: Option<Login>,
+}
+
+/// A user of the discovery service.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Login {
+    pub(crate) user: String,
+    pub(crate) password: String,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut login = f.debug_struct("Login");
+        login.field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+impl DiscoveryOptions {
+    /// Returns `None` unless the flags select v3 discovery.
+    pub(super) fn check(
+        flags: &Flags,
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<Self>, UsageError> {
+        if !flags.is_given("discovery-endpoints") {
+            return check_unused_token(flags, warnings).map(|()| None);
+        }
+        // etcd cleans the token as a path, and its members must find the same keys.
+        let mut segments = Vec::new();
+        for segment in flags.text("discovery-token").split('/') {
+            match segment {
+                "" | "." => {}
+                ".." => return Err(UsageError::new("--discovery-token must not contain \"..\"")),
+                _ => segments.push(segment),
+            }
+        }
+        if segments.is_empty() {
+            return Err(UsageError::new(
+                "--discovery-endpoints needs --discovery-token",
+            ));
+        }
+        let pair = match (flags.path("discovery-cert"), flags.path("discovery-key")) {
+            (Some(cert), Some(key)) => Some((cert, key)),
+            (None, None) => None,
+            (Some(_), None) | (None, Some(_)) => {
+                return Err(UsageError::new(
+                    "--discovery-cert and --discovery-key must be set together",
+                ));
+            }
+        };
+        let trusted_ca = flags.path("discovery-cacert");
+        let trust = Trust { pair, trusted_ca };
+        let skips_verification = flags.is_on("discovery-insecure-skip-tls-verify");
+        let wants_tls = trust != Trust::default()
+            || skips_verification
+            || !flags.is_on("discovery-insecure-transport");
+        Ok(Some(Self {
+            token: segments.join("/"),
+            endpoints: endpoints(flags, wants_tls, warnings)?,
+            dial_timeout: flags.read_nonzero("discovery-dial-timeout", interval)?,
+            request_timeout: flags.read_nonzero("discovery-request-timeout", interval)?,
+            keepalive_time: flags.read_nonzero("discovery-keepalive-time", interval)?,
+            keepalive_timeout: flags.read_nonzero("discovery-keepalive-timeout", interval)?,
+            trust,
+            skips_verification,
+            login: login(flags, warnings),
+        }))
+    }
+
+    /// The prefix of the token's keys, without a trailing slash.
+    pub(crate) fn prefix(&self) -> String {
+        format!("{REGISTRY}/{}", self.token)
+    }
+}
+
+/// Refuses a token without endpoints, because each member would start a cluster of its own. Beside
+/// another bootstrap method it is harmless. As a variable it may be a script's own, which earlier
+/// releases ignored.
+fn check_unused_token(flags: &Flags, warnings: &mut Vec<String>) -> Result<(), UsageError> {
+    if !flags.is_given("discovery-token") {
+        return Ok(());
+    }
+    let has_method =
+        flags.is_on("statefulset") || METHOD_FLAGS.iter().any(|flag| flags.is_given(flag));
+    if !has_method && flags.set_by_variable("discovery-token").is_none() {
+        return Err(UsageError::new(
+            "--discovery-token needs --discovery-endpoints",
+        ));
+    }
+    warnings.push("ignoring --discovery-token because --discovery-endpoints is not set".to_owned());
+    Ok(())
+}
+
+/// The endpoints as URLs. As in etcd, a scheme takes precedence over the TLS flags.
+fn endpoints(
+    flags: &Flags,
+    wants_tls: bool,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<String>, UsageError> {
+    let scheme = if wants_tls { "https" } else { "http" };
+    let mut urls = Vec::new();
+    for endpoint in flags.text("discovery-endpoints").split(',').map(str::trim) {
+        let url = if endpoint.is_empty() {
+            return Err(UsageError::new(
+                "--discovery-endpoints has an empty entry; remove the extra comma",
+            ));
+        } else if endpoint.contains("://") {
+            endpoint.to_owned()
+        } else {
+            format!("{scheme}://{endpoint}")
+        };
+        urls.extend(member_urls("discovery-endpoints", &url)?);
+    }
+    if wants_tls && let Some(url) = urls.iter().find(|url| url.starts_with("http:")) {
+        warnings.push(format!(
+            "the TLS flags for discovery do not apply to {url}; use https in --discovery-endpoints"
+        ));
+    }
+    Ok(urls)
+}
+
+/// Like etcd, logs in only with both a name and a password.
+fn login(flags: &Flags, warnings: &mut Vec<String>) -> Option<Login> {
+    let (user, password) = match (
+        flags.text("discovery-user"),
+        flags.text("discovery-password"),
+    ) {
+        (user, "") => user.split_once(':').unwrap_or((user, "")),
+        both => both,
+    };
+    if user.is_empty() != password.is_empty() {
+        let text = "not logging in for discovery: set both --discovery-user and \
+                    --discovery-password";
+        warnings.push(text.to_owned());
+    }
+    (!user.is_empty() && !password.is_empty()).then(|| Login {
+        user: user.to_owned(),
+        password: password.to_owned(),
+    })
+}
