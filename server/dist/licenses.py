@@ -1,8 +1,9 @@
-"""Prints the licenses of the crates that are linked into the binaries."""
+"""Prints the licenses of the crates that are linked into the binaries: licenses.py TARGET."""
 
 import json
 import re
 import subprocess
+import sys
 from collections import defaultdict
 from pathlib import Path
 
@@ -14,15 +15,16 @@ def output(*command: str) -> str:
 
 
 def main() -> None:
-    host = output("rustc", "--print", "host-tuple").strip()
+    [target] = sys.argv[1:]
     metadata = output(
-        "cargo", "metadata", "--locked", "--format-version=1", "--filter-platform", host
+        "cargo", "metadata", "--locked", "--format-version=1", "--filter-platform", target
     )
     tree = output(
         "cargo",
         "tree",
         "--locked",
         "--package=quorate",
+        f"--target={target}",
         "--edges=normal,no-proc-macro",
         "--prefix=none",
     )
