@@ -137,6 +137,9 @@ pub(crate) struct Options {
     /// The password typed for `username`, so that a second connection does not prompt again.
     #[arg(skip)]
     pub(crate) prompted: Arc<OnceLock<String>>,
+    /// A v3 token that replaces the login.
+    #[arg(skip)]
+    pub(crate) token: Option<String>,
     #[arg(skip)]
     pub(crate) selection: Selection,
     #[arg(skip)]
@@ -199,6 +202,7 @@ impl Options {
     pub(crate) fn anonymous(&self) -> Self {
         Self {
             username: None,
+            token: None,
             ..self.clone()
         }
     }

@@ -70,6 +70,19 @@ pub(super) struct Globals {
     /// The password of --user
     #[arg(long, global = true)]
     pub(super) password: Option<String>,
+    /// A token to use in v3 instead of --user
+    #[arg(long, global = true, value_name = "TOKEN")]
+    auth_jwt_token: Option<String>,
+    // Scripts raise these limits of etcdctl, which quoratectl does not have.
+    #[arg(
+        id = "max_request",
+        long = "max-request-bytes",
+        global = true,
+        hide = true
+    )]
+    _max_request: Option<u64>,
+    #[arg(id = "max_recv", long = "max-recv-bytes", global = true, hide = true)]
+    _max_recv: Option<u64>,
     /// Time to wait for a connection to one member [default: 2s]
     #[arg(long = "dial-timeout", alias = "timeout", global = true, value_parser = parse_timeout)]
     timeout: Option<Duration>,
@@ -131,6 +144,7 @@ impl Globals {
             )?,
             username: text(self.username, &["USER", "USERNAME"]),
             password: text(self.password, &["PASSWORD"]),
+            auth_jwt_token: text(self.auth_jwt_token, &["AUTH_JWT_TOKEN"]),
             timeout: parsed(self.timeout, "DIAL_TIMEOUT", parse_timeout)?,
             total_timeout: parsed(self.total_timeout, "COMMAND_TIMEOUT", parse_timeout)?,
             keepalive_time: parsed(self.keepalive_time, "KEEPALIVE_TIME", parse_timeout)?,
@@ -141,6 +155,11 @@ impl Globals {
     }
 
     pub(super) fn into_context(self) -> Result<Context> {
+        if self.auth_jwt_token.is_some() && self.username.is_some() {
+            return Err(Error::bad_arguments(
+                "--auth-jwt-token and --user cannot be set at the same time, choose one",
+            ));
+        }
         let list = self
             .endpoints
             .first()
@@ -167,6 +186,7 @@ impl Globals {
             key_file: self.key_file,
             username: self.username,
             password: self.password,
+            token: self.auth_jwt_token,
             timeout: self.timeout.unwrap_or(Duration::from_secs(2)),
             total_timeout: self.total_timeout.unwrap_or(Duration::from_secs(5)),
             debug: self.debug,

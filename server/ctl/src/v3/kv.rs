@@ -72,6 +72,18 @@ pub(super) struct Get {
     /// Read at this revision; 0 means the current one
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     rev: i64,
+    /// Only keys created at or after this revision
+    #[arg(long, value_name = "REVISION")]
+    min_create_rev: Option<i64>,
+    /// Only keys created at or before this revision
+    #[arg(long, value_name = "REVISION")]
+    max_create_rev: Option<i64>,
+    /// Only keys last changed at or after this revision
+    #[arg(long, value_name = "REVISION")]
+    min_mod_rev: Option<i64>,
+    /// Only keys last changed at or before this revision
+    #[arg(long, value_name = "REVISION")]
+    max_mod_rev: Option<i64>,
     /// Leave out the values
     #[arg(long)]
     keys_only: bool,
@@ -195,11 +207,7 @@ impl Get {
                 "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
             ));
         }
-        let serializable = match &*self.consistency {
-            "l" => false,
-            "s" => true,
-            other => return Err(unsupported(format!("unknown consistency flag {other:?}"))),
-        };
+        let serializable = is_serializable(&self.consistency)?;
         let order = self.order.as_deref().unwrap_or_default();
         let target = self.sort_by.as_deref().unwrap_or_default();
         let sort_target = match &*target.to_ascii_uppercase() {
@@ -227,6 +235,10 @@ impl Get {
             serializable,
             keys_only: self.keys_only,
             count_only: self.count_only,
+            min_create_revision: self.min_create_rev.unwrap_or(0),
+            max_create_revision: self.max_create_rev.unwrap_or(0),
+            min_mod_revision: self.min_mod_rev.unwrap_or(0),
+            max_mod_revision: self.max_mod_rev.unwrap_or(0),
             ..range.request()
         })
     }
@@ -259,6 +271,15 @@ impl Compaction {
         context.connect().await?.call(request).await?;
         outln!("compacted revision {revision}");
         Ok(())
+    }
+}
+
+/// Reads the value of `--consistency`.
+pub(super) fn is_serializable(consistency: &str) -> Result<bool> {
+    match consistency {
+        "l" => Ok(false),
+        "s" => Ok(true),
+        other => Err(unsupported(format!("unknown consistency flag {other:?}"))),
     }
 }
 

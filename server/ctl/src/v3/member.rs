@@ -5,6 +5,7 @@ use quorate_proto as pb;
 
 use super::context::Context;
 use super::input::number_error;
+use super::kv::is_serializable;
 use super::print::{Format, Printer, Response, Text};
 use crate::error::{Error, Result};
 use crate::member::{check_name, find, peer_urls};
@@ -23,7 +24,11 @@ const HEADINGS: [&str; 6] = [
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// List the members
-    List,
+    List {
+        /// `l` for a list that a quorum confirms, or `s` for one member's, which may be stale
+        #[arg(long, value_name = "l|s", default_value = "l")]
+        consistency: String,
+    },
     /// Add a member and print the settings to start it with
     Add {
         name: String,
@@ -63,12 +68,15 @@ pub(super) struct MoveLeader {
 impl Command {
     pub(super) async fn run(self, context: &Context) -> Result<()> {
         let printer = context.printer;
-        if !matches!(self, Self::List) {
+        if !matches!(self, Self::List { .. }) {
             printer.require(&[Format::Protobuf])?;
         }
         let client = context.connect().await?;
         match self {
-            Self::List => return list(&client, printer).await,
+            Self::List { consistency } if is_serializable(&consistency)? => {
+                print_list(printer, &known_members(&client).await?);
+            }
+            Self::List { .. } => return list(&client, printer).await,
             Self::Add {
                 name,
                 urls,

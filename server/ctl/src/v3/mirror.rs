@@ -31,6 +31,12 @@ pub(super) struct MakeMirror {
     /// Remove --prefix from the keys in the destination
     #[arg(long)]
     no_dest_prefix: bool,
+    /// Copy only the changes from this revision on, instead of the current keys first
+    #[arg(long, value_name = "REVISION", default_value_t = 0)]
+    rev: i64,
+    // Each change is written by itself, so no transaction exceeds this.
+    #[arg(id = "max_txn_ops", long = "max-txn-ops", hide = true)]
+    _max_txn_ops: Option<u64>,
     /// CA bundle for verifying the destination
     #[arg(long, value_name = "FILE")]
     dest_cacert: Option<PathBuf>,
@@ -89,14 +95,16 @@ impl MakeMirror {
         };
 
         let range = KeyRange::prefix(source_prefix);
-        let mut scan = Scan::new(&source, vec![range.clone()]);
-        while let Some(kv) = scan.next().await? {
-            destination.apply(EventType::Put, kv).await?;
+        let mut start = self.rev;
+        // Revision 1 is the empty store, so a copy of the keys replaces the changes since then.
+        if start <= 1 {
+            let mut scan = Scan::new(&source, vec![range.clone()]);
+            while let Some(kv) = scan.next().await? {
+                destination.apply(EventType::Put, kv).await?;
+            }
+            start = scan.revision.saturating_add(1);
         }
-        let mut watch = Watch::new(
-            &source,
-            range.watch_request(scan.revision.saturating_add(1)),
-        );
+        let mut watch = Watch::new(&source, range.watch_request(start));
         loop {
             let response = watch.next().await?;
             if response.canceled {

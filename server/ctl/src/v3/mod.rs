@@ -82,6 +82,8 @@ enum Command {
     Version,
     #[command(hide = true)]
     Check(Ignored),
+    #[command(hide = true)]
+    Downgrade(Ignored),
 }
 
 #[derive(Args)]
@@ -143,6 +145,10 @@ impl Command {
                 outln!("API version: {}", api_version());
                 Ok(())
             }
+            Self::Downgrade(_) => Err(print::unsupported(
+                "`downgrade` is not supported; `quoratectl status` shows the cluster format, and \
+                 a member can return to any release that offers it",
+            )),
             Self::Check(_) => Err(print::unsupported(
                 "`check` is not supported; `quoratectl bench --api v3` measures throughput and \
                  latency, and `quoratectl doctor` looks for problems",

@@ -50,6 +50,7 @@ pub(crate) struct Client {
     trust: Trust,
     settings: GrpcSettings,
     credentials: Option<(String, String)>,
+    token: Option<String>,
     /// The limit for a call with its retries.
     total_timeout: Duration,
     /// The limit for one attempt of a call that may be repeated.
@@ -88,6 +89,7 @@ impl Client {
             trust: options.trust()?,
             settings,
             credentials: options.credentials()?,
+            token: options.token.clone(),
             total_timeout: options.total_timeout,
             attempt_timeout: options.total_timeout,
             retries: true,
@@ -267,6 +269,9 @@ impl Client {
         let (endpoint, mut grpc) = self.dial(state.preferred).await?;
         // Whenever this session ends, even during the login, the next endpoint is tried first.
         state.preferred = endpoint + 1;
+        if let Some(token) = &self.token {
+            grpc = grpc.with_metadata("token", token)?;
+        }
         if let Some((name, password)) = self.credentials.clone() {
             let request = pb::AuthenticateRequest { name, password };
             let login: Result<pb::AuthenticateResponse, _> = for_kind(&grpc, kind)?

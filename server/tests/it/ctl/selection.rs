@@ -5,6 +5,8 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::symlink;
 
+use quorate_client::{GrpcClient, Trust};
+use quorate_proto as pb;
 use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running};
@@ -45,6 +47,51 @@ async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
     assert_eq!(ctl.json(&status).await["format"], "quorate");
     ctl.ok(&format!("--api v3 snapshot save {file}")).await;
     assert_eq!(ctl.json(&status).await["format"], "etcd");
+}
+
+#[tokio::test]
+async fn the_flags_that_etcdctl_gained_after_3_5_work() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    for key in ["k/a", "k/b", "k/a"] {
+        ctl.ok(&format!("put {key} 1")).await;
+    }
+    for (filter, key) in [
+        ("--min-create-rev 3", "k/b"),
+        ("--max-create-rev 2", "k/a"),
+        ("--min-mod-rev 4", "k/a"),
+        ("--max-mod-rev 3 --max-recv-bytes 99999999", "k/b"),
+    ] {
+        let keys = ctl.ok(&format!("get --prefix k/ {filter}")).await;
+        assert_eq!(keys, format!("{key}\n1\n"), "{filter}");
+    }
+    let members = ctl.ok("member list --consistency s").await;
+    assert!(members.contains(", started, "), "{members}");
+
+    let mirror = format!(
+        "make-mirror --prefix k/ --dest-prefix to/ --rev 4 {}",
+        ctl.0
+    );
+    let mirror = ctl.spawn(&mirror);
+    let mut copies = ctl.spawn("watch --prefix to/ --rev 1");
+    assert_eq!([copies.line().await, copies.line().await], ["PUT", "to/a"]);
+    assert_eq!(ctl.ok("--api v3 get to/b").await, "");
+    drop((mirror, copies));
+
+    ctl.ok("user add root:pw").await;
+    ctl.ok("--api v3 auth enable").await;
+    let url = format!("http://{}", server.address);
+    let client = GrpcClient::new(&url, &Trust::default()).expect("a URL");
+    let login = pb::AuthenticateRequest {
+        name: "root".to_owned(),
+        password: "pw".to_owned(),
+    };
+    let login = client.unary("/etcdserverpb.Auth/Authenticate", login).await;
+    let pb::AuthenticateResponse { token, .. } = login.expect("a token");
+    let put = format!("--auth-jwt-token {token} put a 1");
+    ctl.ok(&put).await;
+    ctl.fails(&format!("{put} --user root:pw"), 128, "choose one")
+        .await;
 }
 
 #[tokio::test]
