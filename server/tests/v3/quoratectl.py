@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Compares quoratectl with etcdctl 3.5 on ../etcdctl/v3-cases.txt, against quorate and etcd.
 
-quoratectl must be next to the server binary, and runs through a link named etcdctl. etcd and
-etcdctl come from PATH.
+quoratectl must be next to the server binary, and runs through a link named etcdctl. etcd,
+etcdctl and etcdutl come from PATH. quoratectl must also know every command and flag in their help.
 """
 
 import os
@@ -31,6 +31,12 @@ first() {
     wait "$pid"
 }
 """
+
+# The commands that the manual lists as missing.
+MISSING = {
+    "etcdctl": {"check", "downgrade"},
+    "etcdutl": {"backup", "check", "completion", "hashkv", "migrate"},
+}
 
 # What differs between two servers or two runs.
 MASKS = [
@@ -125,6 +131,43 @@ def compare(server, theirs, ours, cases, closed):
     return differences
 
 
+def documented_lines(tool, path, seen):
+    """Yields every command of etcd's `tool`, alone and with each new flag in its help."""
+
+    def output(*words):
+        return subprocess.run([tool, *words], capture_output=True, text=True, check=False).stdout
+
+    yield path
+    # etcdctl 3.7 lists its global flags only under `options`.
+    text = output(*path, "--help") + (output("options") if not path else "")
+    for entry in re.finditer(r"(?m)^ +(?:(-\w), )?(--[\w-]+).*", text):
+        # Inherited flags have the same text everywhere.
+        if (words := tuple(entry[0].split())) not in seen and entry[2] != "--help":
+            seen.add(words)
+            yield from ([*path, f"{flag}=1"] for flag in entry.groups() if flag)
+    # cobra's completion names the subcommands, each with a tab and its description.
+    for name in re.findall(r"(?m)^(\w[\w-]*)\t", output("__complete", *path, "")):
+        if name not in ("help", "options") and path != ["completion"]:
+            yield from documented_lines(tool, [*path, name], seen)
+
+
+def compare_help(quoratectl):
+    """Returns the commands and flags of etcdctl and etcdutl that quoratectl does not know."""
+    links, unknown = new_directory(), []
+    for name in MISSING:
+        (links / name).symlink_to(quoratectl)
+    for name, missing in MISSING.items():
+        tool = shutil.which(name) or sys.exit(f"{name} is not installed")
+        lines = list(documented_lines(tool, [], set()))
+        assert ["snapshot"] in lines and any("-w=1" in line for line in lines), lines
+        for line in (it for it in lines if not missing.intersection(it[:1])):
+            command = [links / name, *line, "--help"]
+            done = subprocess.run(command, env={}, capture_output=True, text=True, check=False)
+            if re.search("unexpected argument|unrecognized subcommand", done.stderr):
+                unknown.append(f"{name} {' '.join(line)}\n  {done.stderr.splitlines()[0]}")
+    return unknown
+
+
 def main():
     quorate = Path(argument_parser(__doc__).parse_args().server).resolve()
     etcdctl = shutil.which("etcdctl") or sys.exit("etcdctl is not installed")
@@ -132,7 +175,7 @@ def main():
     cases = [line for line in lines if line and not line.startswith("#")]
     closed = f"127.0.0.1:{free_port()}"
     with ThreadPoolExecutor() as pool:
-        runs = []
+        runs = [pool.submit(compare_help, quorate.with_name("quoratectl"))]
         for server in (quorate, "etcd"):
             theirs = Side(etcdctl, server, is_quoratectl=False)
             ours = Side(quorate.with_name("quoratectl"), server, is_quoratectl=True)
