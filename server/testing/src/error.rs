@@ -16,6 +16,8 @@ pub(crate) enum Cause {
     Flags(UsageError),
     #[error("a test server cannot run with {0}")]
     Unsupported(&'static str),
+    #[error("cannot start the test server: {0}")]
+    Start(ServeError),
     #[error(transparent)]
     Server(ServeError),
     #[error("cannot {0} for the test server: {1}")]

@@ -19,8 +19,9 @@
 //! # }
 //! ```
 //!
-//! - Each server has a temporary directory, and ports that the kernel assigns, so any number of
-//!   tests can run at once.
+//! - Each server has a temporary directory, and ports that the kernel assigns, so tests can run
+//!   in parallel. It needs about 20 file descriptors, so `ulimit -n 1024` allows about 40 servers.
+//! - Rust never drops a `static`, so a server in one leaves its directory behind.
 //! - The server has its own threads. It works with any async runtime, and keeps serving while the
 //!   test blocks its thread or pauses tokio's clock.
 //! - It installs no logger or signal handler, and reads no `ETCD_*` or `QUORATE_*` variable. Its

@@ -39,24 +39,38 @@ impl Member {
     ///
     /// A flag is invalid, or the member fails to start.
     pub async fn start(flags: Vec<OsString>) -> Result<Self, Error> {
-        let directory = TempDir::with_prefix("quorate-test-")
-            .map_err(|error| Cause::System("create a temporary directory", error))?;
-        let options = options(directory.path(), flags)?;
-        let listener = (options.listen.iter())
-            .find(|listener| listener.socket_path().is_none())
-            .ok_or(Cause::Unsupported(
-                "only Unix sockets; add http://127.0.0.1:0 to --listen-client-urls",
-            ))?;
-        let scheme = if listener.is_https() { "https" } else { "http" };
-        let server = Server::start(&options, LogLevel::fixed())
-            .await
-            .map_err(Cause::Server)?;
+        let directory = temporary_directory()?;
+        let (server, endpoint) = start_in(directory.path(), flags).await?;
         Ok(Self {
-            endpoint: format!("{scheme}://{}", server.addresses()[0]),
             server,
             directory,
+            endpoint,
         })
     }
+}
+
+pub(crate) fn temporary_directory() -> Result<TempDir, Cause> {
+    TempDir::with_prefix("quorate-test-")
+        .map_err(|error| Cause::System("create a temporary directory", error))
+}
+
+/// Returns the server, and the URL of its first TCP listener for clients.
+pub(crate) async fn start_in(
+    data_dir: &Path,
+    flags: Vec<OsString>,
+) -> Result<(Server, String), Error> {
+    let options = options(data_dir, flags)?;
+    let listener = (options.listen.iter())
+        .find(|listener| listener.socket_path().is_none())
+        .ok_or(Cause::Unsupported(
+            "only Unix sockets; add http://127.0.0.1:0 to --listen-client-urls",
+        ))?;
+    let scheme = if listener.is_https() { "https" } else { "http" };
+    let server = Server::start(&options, LogLevel::fixed())
+        .await
+        .map_err(Cause::Start)?;
+    let endpoint = format!("{scheme}://{}", server.addresses()[0]);
+    Ok((server, endpoint))
 }
 
 fn options(data_dir: &Path, flags: Vec<OsString>) -> Result<Options, Cause> {
@@ -68,7 +82,7 @@ fn options(data_dir: &Path, flags: Vec<OsString>) -> Result<Options, Cause> {
     };
     if options.data_dir != data_dir {
         return Err(Cause::Unsupported(
-            "--data-dir or --config-file, because it has a temporary directory; remove the flag",
+            "--data-dir, because it has a temporary directory; remove the flag",
         ));
     }
     // Clients that discover their endpoints need the port that the kernel assigns.

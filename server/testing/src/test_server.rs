@@ -11,7 +11,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
 use crate::error::{Cause, Error};
-use crate::member::Member;
+use crate::member::{start_in, temporary_directory};
 
 /// How long a stop waits for work that may still write to the data directory: an unfinished
 /// startup, or a blocking task.
@@ -47,7 +47,7 @@ impl TestServer {
     ///
     /// # Errors
     ///
-    /// The system cannot provide a temporary directory, a port or a thread.
+    /// The system cannot provide a temporary directory, a port, a thread or a file descriptor.
     pub async fn start() -> Result<Self, Error> {
         Self::spawn(Vec::new()).await
     }
@@ -139,22 +139,26 @@ fn serve(
     mut stop: watch::Receiver<()>,
 ) -> Result<(), Error> {
     let clients = runtime()?;
+    let directory = temporary_directory()?;
     let mut startup_stop = stop.clone();
     let abandoned = async {
         let _ = startup_stop.changed().await;
         sleep(STOP_TIMEOUT).await;
     };
-    let Some(member) = run_until(&clients, Member::start(flags), abandoned) else {
-        return Ok(());
+    let startup = run_until(&clients, start_in(directory.path(), flags), abandoned);
+    let Some(Ok((server, endpoint))) = startup else {
+        // Removing the directory needs file descriptors, and startup may have failed for lack of
+        // them. Ending the runtime first frees some.
+        clients.shutdown_timeout(STOP_TIMEOUT);
+        return startup.transpose().map(drop);
     };
-    let member = member?;
     let _ = started.send(Location {
-        endpoints: vec![member.endpoint],
-        data_dir: member.directory.path().to_owned(),
+        endpoints: vec![endpoint],
+        data_dir: directory.path().to_owned(),
     });
 
     let (shut_down, shutdown) = oneshot::channel::<()>();
-    let mut running = pin!(member.server.run(async { drop(shutdown.await) }));
+    let mut running = pin!(server.run(async { drop(shutdown.await) }));
     let ended = run_until(&clients, &mut running, stop.changed());
     // A graceful shutdown would wait for clients, whose thread may be the one that waits in `drop`.
     // Ending their runtime first closes the connections.
@@ -165,7 +169,7 @@ fn serve(
         None => runtime()?.block_on(running),
     }
     .map_err(Cause::Server)?;
-    let removed = member.directory.close();
+    let removed = directory.close();
     Ok(removed.map_err(|error| Cause::System("remove the temporary directory", error))?)
 }
 

@@ -118,6 +118,55 @@ fn a_canceled_start_leaves_nothing_running() {
     assert!(!socket.exists());
 }
 
+/// Runs itself again in a process with a low open file limit and its own temporary directory.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_start_without_enough_file_descriptors_leaves_no_directory() {
+    const NAME: &str = "a_start_without_enough_file_descriptors_leaves_no_directory";
+    const IS_CHILD: &str = "HAS_LOW_FILE_LIMIT";
+
+    if std::env::var_os(IS_CHILD).is_none() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let output = std::process::Command::new("sh")
+            .args(["-c", r#"ulimit -n 128 && exec "$0" --exact "$1""#])
+            .args([std::env::current_exe().unwrap(), NAME.into()])
+            .env("TMPDIR", temp_dir.path())
+            .env(IS_CHILD, "1")
+            .output()
+            .unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.contains("ok. 1 passed"), "{stdout}");
+        return;
+    }
+
+    let open = || std::fs::File::open("/dev/null").ok();
+    let mut files = Vec::from_iter(std::iter::from_fn(open));
+    let server = loop {
+        match TestServer::start().await {
+            Ok(server) => break server,
+            Err(error) => assert!(error.to_string().starts_with("cannot "), "{error}"),
+        }
+        drop(files.pop().expect("the server needs fewer descriptors"));
+    };
+    drop(files);
+    drop(server);
+    let left = Vec::from_iter(std::env::temp_dir().read_dir().unwrap());
+    assert!(left.is_empty(), "{left:?}");
+}
+
+#[tokio::test]
+async fn a_config_file_applies_but_cannot_move_the_data_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let [file, data_dir] = ["config.yml", "data"].map(|name| directory.path().join(name));
+    let config = format!("name: configured\ndata-dir: {}\n", data_dir.display());
+    std::fs::write(&file, config).unwrap();
+    let server = TestServer::start_with(["--config-file".into(), file]);
+    let server = server.await.unwrap();
+    let list = connect(&server).await.member_list().await.unwrap();
+    assert_eq!(list.members()[0].name(), "configured");
+    assert!(!data_dir.exists());
+}
+
 #[tokio::test]
 async fn an_error_names_the_flag() {
     for (flag, expected) in [
