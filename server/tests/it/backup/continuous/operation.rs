@@ -173,6 +173,18 @@ async fn a_backup_needs_root_and_holds_no_secret_of_the_cluster() {
 }
 
 #[tokio::test]
+async fn an_idle_time_before_a_clean_stop_can_be_restored() {
+    let cluster = Cluster::start(1, &[]).await;
+    put(&cluster.addresses(), "key", "last");
+    let runner = Runner::start(&cluster, "--to archive");
+    runner.catch_up();
+    let time = time_text(now_ms());
+    assert_eq!(runner.stop(), Some(0));
+    let found = extract(&cluster, &format!("--from archive --at {time}"));
+    assert_eq!(found["key"], "last");
+}
+
+#[tokio::test]
 async fn two_processes_share_a_destination_while_old_objects_are_deleted() {
     let cluster = Cluster::start(1, &[]).await;
     let flags = "--to archive --full-interval=300ms --retention=700ms";

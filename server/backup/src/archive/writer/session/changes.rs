@@ -189,7 +189,13 @@ impl Session {
         let is_current = self.changes.member_time_ms.is_some() && !page.has_more;
         let complete_as_of = is_current.then_some(started);
         let idle = Duration::from_millis(page.mark.time_ms.saturating_sub(cursor.mark().time_ms));
-        if page.frames.is_empty() && idle < context.settings.interval * IDLE_INTERVALS {
+        // The last round also records a shorter idle time, so that a restore can name any time up
+        // to the stop.
+        let is_last_round =
+            !context.settings.is_once && context.stop_at > self.confirmed.map(|it| it.elapsed);
+        let records_idle =
+            idle >= context.settings.interval * IDLE_INTERVALS || is_last_round && !idle.is_zero();
+        if page.frames.is_empty() && !records_idle {
             return self.complete_changes(context, complete_as_of);
         }
         // A write that fails may still have reached the store.
