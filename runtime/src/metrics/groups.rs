@@ -236,15 +236,15 @@ impl StoreMetrics {
             "Open watches",
             all.watchers.clone(),
         );
-        // v2 and v3 share one store, so its values are exported under etcd's v3 names too.
+        // v2 and v3 share one store, so its keys are counted under etcd's v3 name.
         registry.register(
             "etcd_debugging_mvcc_keys_total",
             "Keys in the store",
             all.keys.clone(),
         );
         registry.register(
-            "etcd_debugging_mvcc_current_revision",
-            "Current store revision (the v2 index)",
+            "quorate_v2_index",
+            "Current v2 index, which differs from the v3 revision",
             all.revision.clone(),
         );
         all

@@ -60,6 +60,11 @@ impl SpaceMetrics {
                 &all.v3_revision,
             ),
             (
+                "etcd_debugging_mvcc_current_revision",
+                "The same as quorate_v3_revision",
+                &all.v3_revision,
+            ),
+            (
                 "etcd_debugging_mvcc_compact_revision",
                 "Oldest v3 revision that this member can serve",
                 &all.v3_floor,

@@ -195,7 +195,7 @@ async fn the_view_and_the_metrics_name_the_leader() {
     for line in [
         "etcd_server_has_leader 1",
         "etcd_server_is_leader 1",
-        "etcd_debugging_mvcc_current_revision 3",
+        "quorate_v2_index 3",
     ] {
         assert!(
             text.lines().any(|found| found == line),

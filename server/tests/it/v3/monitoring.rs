@@ -126,6 +126,7 @@ async fn leases_clients_and_versions_are_counted_under_etcds_names() {
     for (name, labels, expected) in [
         ("etcd_debugging_lease_granted_total", &[][..], 3.0),
         ("etcd_debugging_lease_renewed_total", &[], 1.0),
+        ("etcd_debugging_mvcc_current_revision", &[], 1.0),
         ("etcd_debugging_lease_revoked_total", &[], 2.0),
         (
             calls,
