@@ -56,7 +56,7 @@ pub enum MembershipChange {
         /// The new URLs. The caller validates their syntax.
         peer_urls: Vec<String>,
     },
-    /// Activates a format above [`ClusterFormat::LATEST`], if every started member supports it.
+    /// Activates [`ClusterFormat::V4`] or a higher format, if every started member supports it.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     RaiseFormat {
         /// The format.

@@ -46,10 +46,22 @@ impl ClusterFormat {
     /// Adds purges. Only [`MembershipChange::RaiseFormat`] activates it, so that a cluster which
     /// never purges can still run a release without it.
     pub const V4: Self = Self(4);
+    /// Includes purges. Followers may commit entries, and members may store large values in
+    /// separate files.
+    pub const V5: Self = Self(5);
     /// The highest format that a cluster activates by itself.
-    pub const LATEST: Self = Self::V3;
+    pub const LATEST: Self = Self::V5;
     /// The highest format that this version supports.
-    pub const MAX: Self = Self::V4;
+    pub const MAX: Self = Self::V5;
+
+    /// The format that a cluster activates by itself if all its members support this one.
+    #[must_use]
+    pub const fn automatic(self) -> Self {
+        match self {
+            Self::V4 => Self::V3,
+            format => format,
+        }
+    }
 }
 
 impl Default for ClusterFormat {

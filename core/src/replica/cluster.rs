@@ -20,9 +20,6 @@ const CONNECTED_PEERS_MAX: usize = 4096;
 pub(super) struct ClusterView {
     pub(super) bootstrap: BootstrapRecord,
     pub(super) options: ClusterOptions,
-    /// The highest cluster format that this member accepts. `options.format_max` is the highest
-    /// that it activates without an operator's request.
-    offered: ClusterFormat,
     /// The applied membership, or that of the join ticket while it is newer.
     committed: Arc<Membership>,
     directory: Arc<PeerDirectory>,
@@ -40,13 +37,11 @@ impl ClusterView {
         applied: Arc<Membership>,
         next_query: Instant,
     ) -> Self {
-        let offered = options.format_max.min(ClusterFormat::MAX);
-        options.format_max = options.format_max.min(ClusterFormat::LATEST);
+        options.format_max = options.format_max.min(ClusterFormat::MAX);
         let ticket = options.ticket.take();
         Self {
             bootstrap,
             options,
-            offered,
             committed: ticket.map_or(applied, |ticket| ticket.membership),
             directory: Arc::default(),
             formats: BTreeMap::new(),
@@ -124,7 +119,7 @@ impl Replica {
     /// Whether `member` is this member or has connected to it, and accepts `format`.
     pub(super) fn supports_format(&self, member: NodeId, format: ClusterFormat) -> bool {
         match member == self.raft.id() {
-            true => self.cluster.offered >= format,
+            true => self.cluster.options.format_max >= format,
             false => self.peer_format(member).is_some_and(|max| max >= format),
         }
     }

@@ -102,7 +102,7 @@ impl Replica {
         let (latest, options) = (self.raft.membership(), &self.cluster.options);
         // Data restored from another cluster keeps its format, but has no membership entry yet.
         let lacks_entry = latest.format() >= ClusterFormat::V2 && latest.version() == 0;
-        let may_rise = latest.format() < options.format_max;
+        let may_rise = latest.format() < options.format_max.automatic();
         if !(may_rise || lacks_entry) || !self.raft.is_leader() || latest.configuration().is_joint()
         {
             return;
@@ -117,7 +117,7 @@ impl Replica {
         };
         let peers = latest.identities().map(|(id, _)| id);
         let formats = peers.filter(|&id| id != self.raft.id()).map(supported);
-        let format = formats.fold(options.format_max, Ord::min);
+        let format = formats.fold(options.format_max, Ord::min).automatic();
         if format > latest.format() || lacks_entry {
             self.propose_membership(now, latest.activated(format, options.secret));
         }

@@ -363,7 +363,12 @@ async fn directories_keep_their_format_until_every_member_offers_a_higher_one() 
         assert_eq!(host.directory_format(), [3]);
     }
     // After activation the limit has no effect.
-    for (limit, active, directory) in [(Some(2), 2, 4), (None, 3, 5), (Some(1), 3, 5)] {
+    for (limit, active, directory) in [
+        (Some(2), 2, 4),
+        (Some(4), 3, 5),
+        (None, 5, 7),
+        (Some(1), 5, 7),
+    ] {
         b.kill().await;
         b.extended.cluster_format = limit.map(ClusterFormat);
         b.start().await;

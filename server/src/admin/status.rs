@@ -4,7 +4,6 @@
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::RequestError;
-use quorate_core::membership::ClusterFormat;
 use quorate_runtime::Node;
 use serde::{Deserialize, Serialize};
 
@@ -117,8 +116,7 @@ async fn collect(node: &Node, serves_v2: bool) -> Result<MemberStatus, RequestEr
         error: peer.error.as_ref().map(|error| error.message.clone()),
     });
     let hashes = diagnostics.recent_hashes.iter();
-    // Otherwise a cluster that has never purged would appear to be in the middle of an upgrade.
-    let expected_format = diagnostics.membership.format().max(ClusterFormat::LATEST);
+    let format = diagnostics.membership.format();
     Ok(MemberStatus {
         id: raft.id.to_string(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -126,8 +124,8 @@ async fn collect(node: &Node, serves_v2: bool) -> Result<MemberStatus, RequestEr
         term: raft.term.0,
         applied: raft.applied.index.0,
         repairing: raft.repairing.is_some(),
-        format: diagnostics.membership.format().0,
-        format_max: diagnostics.format_max.min(expected_format).0,
+        format: format.0,
+        format_max: diagnostics.format_max.automatic().max(format).0,
         keys: view.counts.0,
         data_bytes: disk.wal_bytes + disk.table_bytes + disk.history_bytes,
         disk_free_bytes: disk.available_bytes,

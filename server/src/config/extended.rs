@@ -60,7 +60,7 @@ pub struct Extended {
 
 impl Extended {
     pub(super) fn check(flags: &Flags, warnings: &mut Vec<String>) -> Result<Self, UsageError> {
-        let formats = [1, 2, 3, 4].map(ClusterFormat);
+        let formats = [1, 2, 3, 4, 5].map(ClusterFormat);
         let cluster_format = flags.one_of("cluster-format", formats);
         if cluster_format < ClusterFormat::V3 && !flags.is_on("enable-v2") {
             return Err(UsageError::new(

@@ -21,25 +21,25 @@ const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];
 
 #[tokio::test]
 async fn opens_a_cleanly_stopped_db3e498_directory() {
-    check("db3e498-stopped.tar.gz", "3").await;
+    check("db3e498-stopped.tar.gz").await;
 }
 
 #[tokio::test]
 async fn opens_a_killed_db3e498_directory() {
-    check("db3e498-killed.tar.gz", "3").await;
+    check("db3e498-killed.tar.gz").await;
 }
 
 #[tokio::test]
 async fn opens_a_cleanly_stopped_b0e18c17_directory_after_a_purge() {
-    check("b0e18c17-stopped.tar.gz", "4").await;
+    check("b0e18c17-stopped.tar.gz").await;
 }
 
 #[tokio::test]
 async fn opens_a_killed_b0e18c17_directory_after_a_purge() {
-    check("b0e18c17-killed.tar.gz", "4").await;
+    check("b0e18c17-killed.tar.gz").await;
 }
 
-async fn check(archive: &str, cluster_format: &str) {
+async fn check(archive: &str) {
     let scratch = Scratch::new();
     let archives = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/data-dirs");
     let mut tar = Command::new("tar");
@@ -69,10 +69,7 @@ async fn check(archive: &str, cluster_format: &str) {
         };
         eventually("a stored TTL expires", is_expired).await;
         let members = client.ask("GET", "/v2/members", "").await;
-        assert_eq!(
-            members.header("X-Quorate-Cluster-Format"),
-            Some(cluster_format)
-        );
+        assert_eq!(members.header("X-Quorate-Cluster-Format"), Some("5"));
         check_v3(server.address, &mut client, archive.starts_with("db3e498")).await;
         server.signal_and_wait(signal);
     }

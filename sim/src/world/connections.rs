@@ -119,7 +119,7 @@ impl Simulation {
         if link.is_none_or(|(admitted, _)| admitted != incarnation) && !self.admit(from, to)? {
             return Ok(false);
         }
-        let (peer, format_max) = (self.nodes[from].id, self.versions[from].offered());
+        let (peer, format_max) = (self.nodes[from].id, self.versions[from].running);
         let local = self.nodes[to].clock.read(self.now);
         let replica = self.nodes[to].process().map(|it| &it.replica);
         if trigger == Trigger::Message

@@ -1,8 +1,8 @@
 //! Simulates purges, with which members erase the old values that remain in their log and
 //! checkpoint tables.
 //!
-//! A purge needs cluster format 4, which this module activates. The simulated tables keep no
-//! overwritten rows, so they need no merge.
+//! A purge needs cluster format 4, which this module activates in a cluster of format 3. The
+//! simulated tables keep no overwritten rows, so they need no merge.
 
 use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::replica::{Input, PurgeStage};

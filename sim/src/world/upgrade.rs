@@ -2,7 +2,7 @@
 //!
 //! The *cluster format* is the version of the replicated data and protocol. The leader *activates*
 //! a higher one once all members support it. The old software version is simulated by the current
-//! replica, limited to format 1 or 2.
+//! replica, limited to format 1, 2 or 4.
 
 use std::time::Duration;
 
@@ -43,15 +43,6 @@ impl Version {
             running: format,
             installed: format,
             highest: format,
-        }
-    }
-
-    /// The highest format that the node offers in a handshake. The current version also offers the
-    /// formats that are activated only on request.
-    pub(super) fn offered(self) -> ClusterFormat {
-        match self.running {
-            ClusterFormat::LATEST => ClusterFormat::MAX,
-            old => old,
         }
     }
 
@@ -100,9 +91,9 @@ impl Simulation {
         let voters = self.voters();
         let supported = voters
             .iter()
-            .map(|&node_index| self.versions[node_index].running)
+            .map(|&node_index| self.versions[node_index].running.automatic())
             .min();
-        let active = self.roster.committed.format().min(ClusterFormat::LATEST);
+        let active = self.roster.committed.format().automatic();
         ensure(Some(active) == supported, "P9", &voters, || {
             format!("the cluster uses format {active}, but its members support {supported:?}")
         })
@@ -117,12 +108,10 @@ impl Simulation {
         let stored = Membership::recovered(&recovered.birth, &recovered.store, &recovered.entries);
         let version = &mut self.versions[node_index];
         // The old version cannot open a directory in the new format.
-        version.running = version
-            .installed
-            .max(stored.format().min(ClusterFormat::LATEST));
+        version.running = version.installed.max(stored.format());
         version.highest = version.highest.max(version.running);
         let mut options = ClusterOptions::new(ClusterSecret([recovered.seed.to_le_bytes()[0]; 32]));
-        options.format_max = version.offered();
+        options.format_max = version.running;
         options.ticket = self.roster.machines[node_index].ticket.clone();
         options
     }
@@ -137,7 +126,7 @@ impl Simulation {
         if !self.handshake(from, to, Trigger::Message)? {
             return Ok(false);
         }
-        let needed = format_of(body).min(ClusterFormat::LATEST);
+        let needed = format_of(body);
         if self.versions[to].running < needed {
             // A rollback can race with activation. That member must then be upgraded again.
             let was_upgraded = self.versions[to].highest >= needed;
@@ -159,7 +148,7 @@ impl Simulation {
     pub(super) fn allow_activation(&mut self, node_index: usize) {
         let local = self.nodes[node_index].clock.read(self.now);
         if let Some(process) = self.nodes[node_index].process_mut()
-            && process.replica.required_format() < self.versions[node_index].running
+            && process.replica.required_format() < self.versions[node_index].running.automatic()
         {
             process.replica.handle_input(local, Input::Deadline);
         }
@@ -169,7 +158,7 @@ impl Simulation {
 /// The format from which a run upgrades.
 fn old_format(options: &Options) -> ClusterFormat {
     let mut draw = Seed::new(options.run.number()).draw(Purpose::Options, u64::MAX, 0);
-    *draw.pick(&[ClusterFormat::V1, ClusterFormat::V2])
+    *draw.pick(&[ClusterFormat::V1, ClusterFormat::V2, ClusterFormat::V4])
 }
 
 /// The lowest format whose software understands `body`.

@@ -67,7 +67,7 @@ fn a_new_cluster_activates_the_latest_format_with_its_second_entry() {
         let cluster = Cluster::new(size);
         for id in cluster.running() {
             let store = cluster.replica(id).store();
-            assert_eq!(store.cluster_format(), ClusterFormat::V3);
+            assert_eq!(store.cluster_format(), ClusterFormat::V5);
             assert_eq!(store.v3_revision(), 1);
             assert_eq!(store.applied().index, Index(2));
         }
@@ -350,14 +350,14 @@ fn a_detached_store_starts_a_new_cluster_that_can_grow() {
     store.detach_from_cluster();
     assert_eq!(
         (store.membership(), store.cluster_format()),
-        (None, ClusterFormat::V3)
+        (None, ClusterFormat::LATEST)
     );
 
     let mut cluster = Cluster::with_setup(
         1,
         &Setup {
             store,
-            ..Setup::with_format(ClusterFormat::V3)
+            ..Setup::with_format(ClusterFormat::LATEST)
         },
     );
     let voters = [cluster.leader(), cluster.join(add_voter(9))];

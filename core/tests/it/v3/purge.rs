@@ -26,7 +26,7 @@ const RAISE_TO_FORMAT_4: MembershipChange = MembershipChange::RaiseFormat {
 
 impl TestStore {
     fn at_format_4() -> Self {
-        let mut cluster = Cluster::with_format(1, ClusterFormat::MAX);
+        let mut cluster = Cluster::with_format(1, ClusterFormat::V4);
         let [leader] = cluster.leader_first();
         cluster.change(leader, RAISE_TO_FORMAT_4).unwrap();
         let mut db = Self::from_store(Store::new());
@@ -54,7 +54,7 @@ impl TestStore {
 
 #[test]
 fn only_a_request_activates_format_4_and_only_if_all_members_offer_it() {
-    let mut cluster = Cluster::with_format(3, ClusterFormat::MAX);
+    let mut cluster = Cluster::with_format(3, ClusterFormat::V4);
     let [leader, follower, old] = cluster.leader_first();
     cluster.run_for(Duration::from_secs(5));
     assert_eq!(cluster.replica(leader).required_format(), ClusterFormat::V3);
@@ -72,7 +72,7 @@ fn only_a_request_activates_format_4_and_only_if_all_members_offer_it() {
     let refusal = MembershipError::FormatUnsupported { members: vec![old] };
     assert_eq!(cluster.change(follower, RAISE_TO_FORMAT_4), Err(refusal));
 
-    cluster.member(old).options.format_max = ClusterFormat::MAX;
+    cluster.member(old).options.format_max = ClusterFormat::V4;
     cluster.restart(old);
     cluster.stop(old);
     assert_eq!(cluster.change(follower, RAISE_TO_FORMAT_4), Ok(()));
@@ -80,8 +80,20 @@ fn only_a_request_activates_format_4_and_only_if_all_members_offer_it() {
 }
 
 #[test]
+fn one_member_without_format_5_keeps_the_cluster_in_format_3() {
+    let mut cluster = Cluster::with_format(3, ClusterFormat::V4);
+    let members: [_; 3] = cluster.leader_first();
+    for (id, active) in members.into_iter().zip([3, 3, 5]) {
+        cluster.member(id).options.format_max = ClusterFormat::V5;
+        cluster.restart(id);
+        cluster.run_for(Duration::from_secs(5));
+        assert_eq!(cluster.store(id).cluster_format(), ClusterFormat(active));
+    }
+}
+
+#[test]
 fn a_leader_without_format_4_never_receives_the_request() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = Cluster::with_format(3, ClusterFormat::V3);
     let [leader, follower, _] = cluster.leader_first();
     let sent = cluster.sent.len();
     let members = vec![leader];

@@ -281,7 +281,7 @@ async fn a_purge_needs_a_quorum_and_format_4_on_all_members() {
 
 #[tokio::test]
 async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
-    let cluster = Cluster::start(1, &[]).await;
+    let cluster = Cluster::start(1, &["--cluster-format=4"]).await;
     let ctl = Ctl::new(&cluster.addresses());
     set(&cluster, 0, "password", SECRET).await;
     set(&cluster, 0, "password", "new").await;

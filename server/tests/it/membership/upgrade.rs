@@ -32,7 +32,7 @@ fn old_binary() -> PathBuf {
     path.expect("QUORATE_OLD_BINARY is set").into()
 }
 
-/// The highest cluster format of the old binary. db3e498 has no flag for it.
+/// The cluster format that the old binary activates by itself. db3e498 has no flag for it.
 fn old_format() -> u8 {
     let help = Command::new(old_binary()).arg("--help").output();
     let help = String::from_utf8(help.expect("the old binary runs").stdout).expect("UTF-8");
@@ -118,15 +118,9 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
 
     cluster.kill(1);
     start(&mut cluster, 1, Version::Old);
-    if old_format() < ClusterFormat::LATEST.0 {
-        // After activation, the old binary refuses the directory and leaves it usable.
-        assert_eq!(cluster.wait_for_exit(1).await, Some(1));
-        assert!(cluster.log(1).lines().last().unwrap().contains("format"));
-    } else {
-        // Without a new format, a rollback stays possible.
-        cluster.wait_for_health(1).await;
-        cluster.kill(1);
-    }
+    // After activation, the old binary refuses the directory and leaves it usable.
+    assert_eq!(cluster.wait_for_exit(1).await, Some(1));
+    assert!(cluster.log(1).lines().last().unwrap().contains("format"));
     start(&mut cluster, 1, Version::New);
     cluster.wait_for_health(1).await;
 

@@ -125,9 +125,8 @@ impl Checks {
         activated.format = new.format;
         if new.format > old.format && activated == *new {
             self.check_activation(step, new.format)?;
-            // Formats up to `LATEST` are activated automatically. A higher one also needs a
-            // request.
-            if new.format <= ClusterFormat::LATEST {
+            // Format 4 also needs a request.
+            if new.format != ClusterFormat::V4 {
                 return Ok(());
             }
         }
@@ -234,7 +233,7 @@ impl Checks {
             let is_up = member.peers.get(id).last_response.is_some()
                 && member.peers.silence(member.changes.clock, id)
                     < 2 * self.config.election_timeout;
-            let is_requested = format > ClusterFormat::LATEST;
+            let is_requested = format == ClusterFormat::V4;
             let is_ready = announced >= Some(format) && (is_up || is_bootstrap || is_requested);
             ensure(is_ready, "G4", &[node_index, other], || {
                 format!(

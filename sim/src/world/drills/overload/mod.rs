@@ -10,7 +10,7 @@ mod workload;
 
 use std::collections::BTreeMap;
 
-use quorate_core::membership::{ClusterFormat, MembershipChange};
+use quorate_core::membership::MembershipChange;
 use quorate_core::replica::{Holdings, Input, Output, ReplyBody};
 use quorate_core::store::v3::{self, Call, Error, KeyRange, Op, Reply, Request, WatchUpdate};
 use quorate_core::store::{Command, HistoryLost};
@@ -186,8 +186,6 @@ impl<'a> Drill<'a> {
         if self.load.large.iter().any(|it| matches!(it, Large::Purge)) {
             self.load.slow = None;
         }
-        let format = ClusterFormat::V4;
-        self.change_membership(MembershipChange::RaiseFormat { format });
         let mut commands = workload::setup();
         for (id, large) in (10..).zip(self.load.large) {
             commands.extend(large.prepare(id, 4 + self.draw.index(5)));
