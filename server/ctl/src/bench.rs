@@ -52,6 +52,9 @@ pub(crate) struct Bench {
     /// Number of keys
     #[arg(long, default_value_t = 1000)]
     keys: u64,
+    /// Choose each key at random instead of in turn
+    #[arg(long)]
+    random: bool,
     /// In the kubernetes workload, imitate a cluster of this size: sets the keys and the rate
     #[arg(long, conflicts_with = "keys", value_parser = value_parser!(u32).range(1..=1_000_000))]
     nodes: Option<u32>,
@@ -76,6 +79,9 @@ pub(crate) struct Bench {
     /// Directory in which to create the temporary prefix
     #[arg(long, default_value = "/")]
     prefix: String,
+    /// Use the keys directly below --prefix, overwriting any that exist, and keep them afterwards
+    #[arg(long, requires = "prefix")]
+    keep: bool,
 }
 
 impl Bench {
@@ -94,7 +100,8 @@ impl Bench {
         let mut signals = Signals::new()?;
         let interrupted = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&interrupted);
-        let mut task = spawn_blocking(move || measure(target, &plan, flag));
+        let keep = self.keep;
+        let mut task = spawn_blocking(move || measure(target, &plan, keep, flag));
         let mut status = Ok(());
         let (report, cleanup) = loop {
             tokio::select! {
@@ -132,6 +139,7 @@ impl Bench {
         plan.window = self.window;
         plan.compacts = self.compact;
         plan.keys = self.keys;
+        plan.random = self.random.then(RandomState::new);
         if let Some(nodes) = self.nodes {
             plan.set_nodes(nodes);
         }
@@ -157,7 +165,11 @@ impl Bench {
             self.prefix.trim_end_matches('/'),
             RandomState::new().hash_one(0),
         );
-        let prefix = format!("{parent}/quorate-bench-{id:016x}");
+        let prefix = if self.keep {
+            parent.to_owned()
+        } else {
+            format!("{parent}/quorate-bench-{id:016x}")
+        };
         let api = match self.api {
             Some(api) => api,
             None if self.workload == Workload::Kubernetes => Api::V3,
@@ -224,12 +236,14 @@ impl Bench {
 fn measure(
     target: Target,
     plan: &Plan,
+    keep: bool,
     interrupted: Arc<AtomicBool>,
 ) -> Result<(io::Result<Report>, io::Result<()>)> {
     let mut generator = Generator::new(target)?;
     generator.interrupted = interrupted;
+    let clean_up = || if keep { Ok(()) } else { generator.clean_up() };
     // Deleting first proves that this user can remove the keys afterwards.
-    generator.clean_up().map_err(request_failed)?;
+    clean_up().map_err(request_failed)?;
     let mut setup = plan.clone();
     if matches!(plan.workload, Workload::Put | Workload::Watch) {
         // One write reveals an unsupported API or value size.
@@ -242,7 +256,7 @@ fn measure(
             false => generator.run(plan),
         }
     });
-    Ok((report, generator.clean_up()))
+    Ok((report, clean_up()))
 }
 
 /// Returns the run at the highest rate that meets the latency limit.

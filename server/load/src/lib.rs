@@ -85,6 +85,7 @@ impl Generator {
             rate: None,
             reconnects: false,
             stride: 1,
+            random: None,
             ..plan.clone()
         })?
         .check()

@@ -1,5 +1,6 @@
 //! Describes a load: the cluster it goes to, and the requests it consists of.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -131,6 +132,8 @@ pub struct Plan {
     pub first_key: u64,
     /// The distance between the keys of consecutive requests.
     pub stride: u64,
+    /// If set, it draws the key of each request at random, and the stride does not count.
+    pub random: Option<RandomState>,
     /// The size of each value.
     pub value_bytes: usize,
     /// Appended to the path of v2 reads, such as `?quorum=true`.
@@ -166,6 +169,7 @@ impl Plan {
             keys: 10_000,
             first_key: 0,
             stride: 1,
+            random: None,
             value_bytes: 256,
             query: "",
             serializable: false,
@@ -212,8 +216,12 @@ impl Plan {
     }
 
     /// The key that request `number` uses.
-    pub(super) const fn key(&self, number: u64) -> u64 {
-        self.first_key + number.wrapping_mul(self.stride) % self.keys
+    pub(super) fn key(&self, number: u64) -> u64 {
+        let position = match &self.random {
+            Some(random) => random.hash_one(number),
+            None => number.wrapping_mul(self.stride),
+        };
+        self.first_key + position % self.keys
     }
 
     /// What request `number` does.
