@@ -20,7 +20,7 @@ use super::schema;
 use super::snapshot::Snapshot;
 use super::store::Store;
 use super::v2_records::{self, Import};
-use super::v3_store::{V3Store, VERSION_ADVICE};
+use super::v3_store::{LoadError, V3Store};
 use super::wal::Log;
 use crate::bolt::read::Database;
 use crate::format::Contents;
@@ -311,12 +311,10 @@ fn load_v3(directory: &Path, snapshot_index: u64) -> Result<V3Store, String> {
         if !path.try_exists().map_err(|error| with_path(path, error))? {
             return Ok(V3Store::default());
         }
-        V3Store::load(open_unlocked(path)?).map_err(|error| {
+        V3Store::load(open_unlocked(path)?).map_err(|error| match error {
             // The other members have the same version.
-            if error.ends_with(VERSION_ADVICE) {
-                return with_path(path, error);
-            }
-            with_path(path, format!("{error}; {DATABASE_ADVICE}"))
+            LoadError::UnknownVersion(_) => with_path(path, error),
+            LoadError::Unreadable(_) => with_path(path, format!("{error}; {DATABASE_ADVICE}")),
         })
     };
     let path = directory.join("db");

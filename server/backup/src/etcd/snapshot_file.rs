@@ -65,7 +65,7 @@ impl SnapshotFile {
         if trailer != 0 && computed != stored {
             return Err("the snapshot is corrupt (checksum mismatch); use another copy".to_owned());
         }
-        let store = V3Store::load(file)?;
+        let store = V3Store::load(file).map_err(|it| it.to_string())?;
         let header = Header {
             cluster_id: 0,
             index: 0,

@@ -14,9 +14,24 @@ use super::accounts::Accounts;
 use super::schema::{self, KeyMeta, Lease, Role, User};
 use crate::bolt::read::{Database, Item};
 
-/// Ends the error for an unknown storage version. It must suit every route of a migration, because
-/// all of them read a database.
-pub(super) const VERSION_ADVICE: &str = "use a newer quorate, or downgrade etcd first";
+/// Why a database cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LoadError {
+    /// The advice must suit every route of a migration, because all of them read a database.
+    #[error(
+        "quorate reads the formats of etcd 3.4 to 3.7, not {0:.20}; use a newer quorate, or \
+         downgrade etcd first"
+    )]
+    UnknownVersion(String),
+    #[error("{0}")]
+    Unreadable(String),
+}
+
+impl From<String> for LoadError {
+    fn from(problem: String) -> Self {
+        Self::Unreadable(problem)
+    }
+}
 
 /// A database file.
 pub trait Storage: Read + Seek + Send {}
@@ -107,7 +122,8 @@ pub(super) struct V3Store {
     pub(super) alarms: BTreeSet<(i32, u64)>,
     /// The last log entry that the database contains.
     pub(super) applied: u64,
-    /// The minor part of the storage version, which etcd records from 3.6 on.
+    /// The storage version, which etcd records from 3.6 on, and its minor part.
+    storage_version: Option<Vec<u8>>,
     pub(super) minor_version: Option<u8>,
     /// The values of quorate's own bucket, joined.
     pub(super) extras: Vec<u8>,
@@ -129,6 +145,7 @@ impl Default for V3Store {
             },
             alarms: BTreeSet::new(),
             applied: 0,
+            storage_version: None,
             minor_version: None,
             extras: Vec::new(),
             totals: Totals::default(),
@@ -137,7 +154,7 @@ impl Default for V3Store {
 }
 
 impl V3Store {
-    pub(super) fn load(file: impl Storage + 'static) -> Result<Self, String> {
+    pub(super) fn load(file: impl Storage + 'static) -> Result<Self, LoadError> {
         let (mut database, mut store) = (Database::open(file)?, Self::default());
         let mut totals = Totals {
             bytes: database.size(),
@@ -146,7 +163,8 @@ impl V3Store {
         let buckets = database.buckets()?;
         // An etcd that was killed during its first start has created no bucket yet.
         if !buckets.is_empty() && !buckets.iter().any(|it| it.0 == schema::KEYS.as_bytes()) {
-            return Err("the database is not etcd's: it has no bucket of keys".to_owned());
+            let problem = "the database is not etcd's: it has no bucket of keys";
+            return Err(LoadError::Unreadable(problem.to_owned()));
         }
         for (name, bucket) in buckets {
             totals.hash = crc32c::crc32c_append(totals.hash, &name);
@@ -161,9 +179,14 @@ impl V3Store {
                 })
             })?;
         }
+        store.minor_version = match store.storage_version.as_deref() {
+            None => None,
+            Some([b'3', b'.', minor @ b'4'..=b'7', b'.', ..]) => Some(minor - b'0'),
+            Some(other) => return Err(LoadError::UnknownVersion(other.escape_ascii().to_string())),
+        };
         store.revision = store.revision.max(store.compacted);
         if store.revision.cast_unsigned() > INDEX_MAX / 2 {
-            return Err(format!("the revision {} is too high", store.revision));
+            return Err(format!("the revision {} is too high", store.revision).into());
         }
         store.totals = totals;
         store.values = Values(Box::new(database.into_file()));
@@ -201,17 +224,7 @@ impl V3Store {
                 let (revision, _) = schema::parse_revision(value).ok_or("not a revision")?;
                 self.compacted = self.compacted.max(revision);
             }
-            (schema::META, schema::STORAGE_VERSION) => {
-                let [b'3', b'.', minor @ b'4'..=b'7', b'.', ..] = value else {
-                    let version = value.escape_ascii().to_string();
-                    return Err(format!(
-                        "quorate reads the formats of etcd 3.4 to 3.7, not {version:.20}; \
-                         {VERSION_ADVICE}"
-                    )
-                    .into());
-                };
-                self.minor_version = Some(minor - b'0');
-            }
+            (schema::META, schema::STORAGE_VERSION) => self.storage_version = Some(value.to_vec()),
             (schema::EXTRAS, _) => self.extras.extend_from_slice(value),
             _ => {}
         }
@@ -305,7 +318,7 @@ mod tests {
     use crate::bolt::write::{self, Bucket};
 
     /// A database with the fields that etcd 3.6 adds.
-    fn load(storage_version: &str) -> Result<V3Store, String> {
+    fn load(storage_version: &str) -> Result<V3Store, LoadError> {
         let kv = pb::KeyValue {
             key: "a".into(),
             create_revision: 2,
@@ -348,7 +361,7 @@ mod tests {
         }
         for version in ["3.8.0", "3.70.0", "4.0.0"] {
             let error = load(version).err().unwrap();
-            assert!(error.contains(version) && error.ends_with(VERSION_ADVICE));
+            assert!(matches!(error, LoadError::UnknownVersion(it) if it == version));
         }
     }
 }
