@@ -62,7 +62,7 @@ use cli::Command;
 use error::{Error, Result};
 use options::{Options, V3Fallback};
 use output::outln;
-use program::{api_version, program_name};
+use program::{OutputVersion, program_name};
 use select::Invocation;
 
 impl Command {
@@ -134,7 +134,7 @@ async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
             outln!(
                 "API version: {}",
                 if selection.is_v3() {
-                    api_version()
+                    OutputVersion::current()?.name()
                 } else {
                     "2"
                 }

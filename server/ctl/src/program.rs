@@ -1,4 +1,4 @@
-//! Tells under which name the program was started.
+//! Tells which of etcd's tools the program stands in for.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
@@ -6,6 +6,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::{env, iter};
+
+use crate::error::{Error, Result};
+use crate::options::variable;
 
 /// `etcdctl` or `etcdutl` when started through a link of that name.
 pub(crate) fn program_name() -> &'static str {
@@ -67,9 +70,33 @@ fn is_same_program(first: &Path, second: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// The v3 API version that `version` prints.
-pub(crate) fn api_version() -> &'static str {
-    if is_drop_in() { "3.7" } else { "3.5" }
+/// The release of etcd's tools whose output the v3 commands print.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OutputVersion {
+    V3_5,
+    V3_7,
+}
+
+impl OutputVersion {
+    /// The container image sets the variable, because its released `etcdctl` printed as 3.5.
+    pub(crate) fn current() -> Result<Self> {
+        match variable("OUTPUT_VERSION").as_deref() {
+            Some("3.7") => Ok(Self::V3_7),
+            None if is_drop_in() => Ok(Self::V3_7),
+            Some("3.5") | None => Ok(Self::V3_5),
+            Some(other) => Err(Error::new(format!(
+                "invalid QUORATECTL_OUTPUT_VERSION {other:?}: use 3.5 or 3.7"
+            ))),
+        }
+    }
+
+    /// The API version that `version` prints.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::V3_5 => "3.5",
+            Self::V3_7 => "3.7",
+        }
+    }
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ def artifacts_are_small(artifacts):
         assert path.stat().st_size < BYTES_MAX, f"{path} has {path.stat().st_size} bytes"
 
 
-def check_etcd_names(command, data, programs, links):
+def check_etcd_names(command, data, programs, links, status_columns):
     """Backs up and restores in the directory `data`. `command` builds each command line."""
     for name, program in ETCD_NAMES.items():
         assert os.path.samestat((links / name).lstat(), (programs / program).stat()), name
@@ -53,6 +53,7 @@ def check_etcd_names(command, data, programs, links):
     with Process(*command("etcd", f"--data-dir={data}/first")) as server:
         equal(server.until("a write", lambda: output("etcdctl", "put", "key", "value")), "OK\n")
         run(*command("etcdctl", "snapshot", "save", snapshot))
+        equal(len(output("etcdctl", "endpoint", "status").split(",")), status_columns)
     status = output("etcdutl", "snapshot", "status", snapshot)
     assert re.match(r"[0-9a-f]+, \d+, ", status), status
     run(*command("etcdutl", "snapshot", "restore", snapshot, f"--data-dir={data}/second"))
@@ -71,14 +72,14 @@ def packages_have_etcds_programs(artifacts):
         def command(*words, links=links):
             return "env", "-i", f"PATH={links}", *words
 
-        check_etcd_names(command, new_directory(), prefix / "bin", links)
+        check_etcd_names(command, new_directory(), prefix / "bin", links, status_columns=16)
 
 
 def image_runs_the_named_program(artifacts):
     image = Image(artifacts)
     container = Container(Host(), image.rootfs, image.environment, {"/data": new_directory()})
     command = functools.partial(container.command, *image.entrypoint)
-    check_etcd_names(command, "/data", image.server.parent, image.server.parent)
+    check_etcd_names(command, "/data", image.server.parent, image.server.parent, status_columns=10)
 
 
 def tarball_needs_only_glibc(artifacts):

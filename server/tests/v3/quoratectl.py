@@ -46,6 +46,8 @@ MASKS = [
     (rb"[\d.]+(ms|\xc2\xb5s)|\d\.\d+s", b"TIME"),
     (rb'(remaining\(|"ttl":|"TTL" : )(5\d\d|600)', rb"\1SECONDS"),
     (rb'("raft_term":|"RaftTerm" : )[1-9]\d*', rb"\1TERM"),
+    # etcdctl takes this line from a field of the snapshot stream that quorate does not send.
+    (rb"Server version 3.7.0\n", b""),
     # A lock's key ends with its lease ID.
     (rb'"key":"bS[89][^"]+"', b'"key":LOCK'),
 ]
@@ -69,13 +71,15 @@ class Side:
             self.wrap(client)
 
     def wrap(self, etcdctl):
-        """Redraws tables before a case's own pipeline sees them."""
+        """Redraws 3.5's tables before a case's pipeline sees them. 3.7 reads files in etcdutl."""
         redraw = ";".join(f"s/{box}/{plain}/g" for box, plain in FRAMES.items())
         script = self.bin / "etcdctl"
+        pattern, command = "-w table", f"{etcdctl} \"$@\" | sed '{redraw}'"
+        if VERSION == "3.7":
+            pattern, command = "snapshot status", 'etcdutl "$@"'
         script.write_text(
             "#!/bin/bash\nset -o pipefail\n"
-            f'[[ $* == *"-w table"* ]] || exec {etcdctl} "$@"\n'
-            f"{etcdctl} \"$@\" | sed '{redraw}'\n"
+            f'[[ $* == *"{pattern}"* ]] || exec {etcdctl} "$@"\n{command}\n'
         )
         script.chmod(0o755)
 

@@ -58,14 +58,18 @@ pub(super) enum Location {
     Memory(Value),
 }
 
-/// What `etcdutl snapshot status` of etcd 3.5 reports.
+/// What `etcdutl snapshot status` reports.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Totals {
     /// The CRC-32C of all buckets.
     pub hash: u32,
-    /// The entries in all buckets, which include old revisions.
+    /// The entries in all buckets, including old revisions. etcdutl 3.5 counts these as keys.
     pub entries: u64,
+    /// The keys that are not deleted, which later releases count.
+    pub keys: u64,
+    /// The minor part of the storage version, which etcd records from 3.6 on.
+    pub minor_version: Option<u8>,
     /// The size of the database.
     pub bytes: u64,
 }
@@ -188,6 +192,8 @@ impl V3Store {
         if store.revision.cast_unsigned() > INDEX_MAX / 2 {
             return Err(format!("the revision {} is too high", store.revision).into());
         }
+        totals.keys = store.keys.len() as u64;
+        totals.minor_version = store.minor_version;
         store.totals = totals;
         store.values = Values(Box::new(database.into_file()));
         Ok(store)

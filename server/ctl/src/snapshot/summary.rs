@@ -37,6 +37,12 @@ pub(crate) struct Summary {
     pub(crate) hash: u32,
     pub(crate) total_key: u64,
     pub(crate) total_size: u64,
+    /// What etcdutl 3.7 reports instead of `total_key`.
+    #[serde(skip)]
+    pub(crate) live_keys: u64,
+    /// Empty unless etcd 3.6 or later wrote the file.
+    #[serde(skip)]
+    pub(crate) storage_version: String,
     /// Set by `save` if no quorum confirmed the state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) age_seconds: Option<u64>,
@@ -66,6 +72,9 @@ impl Summary {
             hash: snapshot.totals.hash,
             total_key: snapshot.totals.entries,
             total_size: snapshot.totals.bytes,
+            live_keys: snapshot.totals.keys,
+            storage_version: (snapshot.totals.minor_version)
+                .map_or_else(String::new, |minor| format!("3.{minor}.0")),
             ..Self::count(contents.header, contents.records, "Verifying")?
         })
     }
@@ -82,6 +91,7 @@ impl Summary {
             hash: u32::from_str_radix(&sha256[..8], 16).unwrap_or_default(),
             sha256,
             total_key: counts.keys,
+            live_keys: counts.keys,
             total_size: reader.size(),
             ..counts
         })

@@ -229,6 +229,9 @@ async fn show_role(client: &Client, printer: Printer, name: &str) -> Result<()> 
         text.line(format_args!("Role {name}"));
         for (heading, other) in [("KV Read:", Type::Write), ("KV Write:", Type::Read)] {
             text.line(heading);
+            if text.is_3_7 && name == "root" && role.perm.is_empty() {
+                text.line("\t[, <open ended>");
+            }
             for permission in role.perm.iter().filter(|it| it.perm_type() != other) {
                 let range = KeyRange::new(&permission.key, &permission.range_end);
                 text.raw_line(&[b"\t", &*range.describe()].concat());

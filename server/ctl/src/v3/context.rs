@@ -10,6 +10,7 @@ use quorate_client::parse_bool;
 use super::print::{Format, Printer};
 use crate::error::{Error, Result, exit};
 use crate::options::{Options, parse_timeout, path_or_empty, variable};
+use crate::program::OutputVersion;
 use crate::v3_client::Client;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
@@ -207,10 +208,14 @@ impl Globals {
             true => Format::Json,
             false => Format::parse(self.write_out.as_deref().unwrap_or("simple"))?,
         };
-        let hex = self.hex;
+        let printer = Printer {
+            format,
+            hex: self.hex,
+            version: OutputVersion::current()?,
+        };
         Ok(Context {
             options,
-            printer: Printer { format, hex },
+            printer,
             names,
         })
     }

@@ -19,17 +19,24 @@ use crate::error::{Error, Result, exit};
 use crate::output::{self, errln, outln, printable};
 use crate::v3_client::{Client, KeyRange, Rpc};
 
-const STATUS_HEADINGS: [&str; 10] = [
-    "ENDPOINT",
-    "ID",
-    "VERSION",
-    "DB SIZE",
-    "IS LEADER",
-    "IS LEARNER",
-    "RAFT TERM",
-    "RAFT INDEX",
-    "RAFT APPLIED INDEX",
-    "ERRORS",
+/// A heading and its cell, or a name and its value in the `fields` format.
+type Column = (&'static str, String);
+
+/// The columns and fields that etcdctl 3.5 lacks.
+const ADDED_AFTER_3_5: [&str; 13] = [
+    "STORAGE VERSION",
+    "IN USE",
+    "PERCENTAGE NOT IN USE",
+    "QUOTA",
+    "DOWNGRADE TARGET VERSION",
+    "DOWNGRADE ENABLED",
+    "HASH REVISION",
+    "StorageVersion",
+    "DBSizeInUse",
+    "DBSizeQuota",
+    "DowngradeTargetVersion",
+    "DowngradeEnabled",
+    "HashRevision",
 ];
 
 #[derive(Args)]
@@ -105,19 +112,13 @@ impl Endpoint {
             Query::Health => health(printer, &targets).await,
             Query::Status => {
                 let (results, outcome) = query(&targets, pb::StatusRequest {}, "status").await;
-                let layout = ("Status", &STATUS_HEADINGS[..]);
-                print(printer, &results, layout, status_row, status_fields);
+                print(printer, &results, "Status", status_row, status_fields);
                 outcome.map_err(|_| Error::silent(exit::FAILURE))
             }
             Query::Hashkv { rev } => {
                 let request = pb::HashKvRequest { revision: rev };
                 let (results, outcome) = query(&targets, request, "hash").await;
-                let row = |response: &pb::HashKvResponse| vec![response.hash.to_string()];
-                let layout = ("HashKV", &["ENDPOINT", "HASH"][..]);
-                print(printer, &results, layout, row, |text, name, response| {
-                    text.quoted_field("Endpoint", name);
-                    text.field("Hash", response.hash);
-                });
+                print(printer, &results, "HashKV", hash_row, hash_fields);
                 outcome
             }
         }
@@ -148,14 +149,19 @@ async fn query<'a, R: Rpc>(
 }
 
 /// `json_name` is the member of each JSON object that holds the response.
-fn print<R: Response>(
+fn print<R: Response + Default>(
     printer: Printer,
     results: &[(&str, R)],
-    (json_name, headings): (&str, &[&str]),
-    row: fn(&R) -> Vec<String>,
-    fields: fn(&mut Text, &str, &R),
+    json_name: &str,
+    row: fn(&str, &R) -> Vec<Column>,
+    fields: fn(&str, &R) -> Vec<Column>,
 ) {
+    let shown = |columns: Vec<Column>| {
+        let is_shown = move |it: &Column| printer.is_3_7() || !ADDED_AFTER_3_5.contains(&it.0);
+        columns.into_iter().filter(is_shown)
+    };
     match printer.format {
+        Format::Json if results.is_empty() && printer.is_3_7() => outln!("null"),
         Format::Json => {
             let objects = results.iter().map(|(name, response)| {
                 let (name, response) = (output::to_json(name), to_json(response));
@@ -166,47 +172,85 @@ fn print<R: Response>(
         Format::Fields => printer.text(|text| {
             for (name, response) in results {
                 text.header(response.header());
-                fields(text, name, response);
+                for (field, value) in shown(fields(name, response)) {
+                    text.field(field, value);
+                }
                 text.line("");
             }
         }),
         Format::Simple | Format::Table | Format::Protobuf => {
-            let rows = results
-                .iter()
-                .map(|(name, response)| [vec![(*name).to_owned()], row(response)].concat());
-            printer.rows(headings, &Vec::from_iter(rows));
+            let headings = Vec::from_iter(shown(row("", &R::default())).map(|it| it.0));
+            let rows = (results.iter())
+                .map(|(name, response)| Vec::from_iter(shown(row(name, response)).map(|it| it.1)));
+            printer.rows(&headings, &Vec::from_iter(rows));
         }
     }
 }
 
-fn status_row(status: &pb::StatusResponse) -> Vec<String> {
+fn status_row(name: &str, status: &pb::StatusResponse) -> Vec<Column> {
     let id = status.header.unwrap_or_default().member_id;
+    let size = |bytes: i64| go::size(bytes.unsigned_abs());
+    let used = (status.db_size_in_use.saturating_mul(100)).checked_div(status.db_size);
+    let unused = used.map_or(0, |used| 100_i64.saturating_sub(used));
+    let downgrade = status.downgrade_info.clone().unwrap_or_default();
     vec![
-        format!("{id:x}"),
-        status.version.clone(),
-        go::size(status.db_size.unsigned_abs()),
-        (status.leader == id).to_string(),
-        status.is_learner.to_string(),
-        status.raft_term.to_string(),
-        status.raft_index.to_string(),
-        status.raft_applied_index.to_string(),
-        status.errors.join(", "),
+        ("ENDPOINT", name.to_owned()),
+        ("ID", format!("{id:x}")),
+        ("VERSION", status.version.clone()),
+        ("STORAGE VERSION", status.storage_version.clone()),
+        ("DB SIZE", size(status.db_size)),
+        ("IN USE", size(status.db_size_in_use)),
+        ("PERCENTAGE NOT IN USE", format!("{unused}%")),
+        ("QUOTA", size(status.db_size_quota)),
+        ("IS LEADER", (status.leader == id).to_string()),
+        ("IS LEARNER", status.is_learner.to_string()),
+        ("RAFT TERM", status.raft_term.to_string()),
+        ("RAFT INDEX", status.raft_index.to_string()),
+        ("RAFT APPLIED INDEX", status.raft_applied_index.to_string()),
+        ("ERRORS", status.errors.join(", ")),
+        ("DOWNGRADE TARGET VERSION", downgrade.target_version),
+        ("DOWNGRADE ENABLED", downgrade.enabled.to_string()),
     ]
 }
 
-fn status_fields(text: &mut Text, name: &str, status: &pb::StatusResponse) {
-    text.quoted_field("Version", &status.version);
-    text.field("DBSize", status.db_size);
-    text.field("Leader", status.leader);
-    text.field("IsLearner", status.is_learner);
-    text.field("RaftIndex", status.raft_index);
-    text.field("RaftTerm", status.raft_term);
-    text.field("RaftAppliedIndex", status.raft_applied_index);
-    text.field(
-        "Errors",
-        printable(&format!("[{}]", status.errors.join(" "))),
-    );
-    text.quoted_field("Endpoint", name);
+fn status_fields(name: &str, status: &pb::StatusResponse) -> Vec<Column> {
+    let quote = |text: &str| go::quote(text.as_bytes());
+    let downgrade = status.downgrade_info.clone().unwrap_or_default();
+    vec![
+        ("Version", quote(&status.version)),
+        ("StorageVersion", quote(&status.storage_version)),
+        ("DBSize", status.db_size.to_string()),
+        ("DBSizeInUse", status.db_size_in_use.to_string()),
+        ("DBSizeQuota", status.db_size_quota.to_string()),
+        ("Leader", status.leader.to_string()),
+        ("IsLearner", status.is_learner.to_string()),
+        ("RaftIndex", status.raft_index.to_string()),
+        ("RaftTerm", status.raft_term.to_string()),
+        ("RaftAppliedIndex", status.raft_applied_index.to_string()),
+        (
+            "Errors",
+            printable(&format!("[{}]", status.errors.join(" "))),
+        ),
+        ("Endpoint", quote(name)),
+        ("DowngradeTargetVersion", quote(&downgrade.target_version)),
+        ("DowngradeEnabled", downgrade.enabled.to_string()),
+    ]
+}
+
+fn hash_row(name: &str, response: &pb::HashKvResponse) -> Vec<Column> {
+    vec![
+        ("ENDPOINT", name.to_owned()),
+        ("HASH", response.hash.to_string()),
+        ("HASH REVISION", response.hash_revision.to_string()),
+    ]
+}
+
+fn hash_fields(name: &str, response: &pb::HashKvResponse) -> Vec<Column> {
+    vec![
+        ("Endpoint", go::quote(name.as_bytes())),
+        ("Hash", response.hash.to_string()),
+        ("HashRevision", response.hash_revision.to_string()),
+    ]
 }
 
 #[derive(Serialize)]
@@ -295,11 +339,16 @@ impl Defrag {
         let mut outcome = Ok(());
         // One at a time, because etcd stops serving meanwhile.
         for (name, client) in targets(context, self.cluster).await? {
+            let started = Instant::now();
             match client
                 .call(pb::DefragmentRequest {})
                 .await
                 .map_err(Error::from)
             {
+                Ok(_) if context.printer.is_3_7() => {
+                    let took = started.elapsed();
+                    outln!("Finished defragmenting etcd member[{name}]. took {took:?}");
+                }
                 Ok(_) => outln!("Finished defragmenting etcd member[{name}]"),
                 Err(error) => {
                     errln!("Failed to defragment etcd member[{name}] ({error})");
@@ -334,7 +383,7 @@ impl Alarm {
         };
         context.printer.response(&response, simple, |text| {
             for alarm in &response.alarms {
-                text.field("MemberID", alarm.member_id);
+                text.id_field("MemberID", alarm.member_id);
                 text.field("AlarmType", alarm.alarm().as_str_name());
                 text.line("");
             }

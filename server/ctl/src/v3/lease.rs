@@ -101,7 +101,7 @@ fn print(
 }
 
 fn id_and_ttl(text: &mut Text, id: i64, ttl: i64) {
-    text.field("ID", id);
+    text.lease_field("ID", id);
     text.field("TTL", ttl);
 }
 
@@ -170,7 +170,7 @@ async fn list(context: &Context) -> Result<()> {
             text.line(format_args!("found {} leases", objects.len()));
             ids().for_each(|id| text.line(format_args!("{id:016x}")));
         },
-        |text| ids().for_each(|id| text.field("ID", id)),
+        |text| ids().for_each(|id| text.lease_field("ID", id)),
         &format!(r#""leases":[{}]"#, objects.join(",")),
     );
     Ok(())

@@ -159,7 +159,12 @@ fn print_added(printer: Printer, name: &str, response: &pb::MemberAddResponse) {
                 .iter()
                 .map(move |url| format!("{name}={url}"))
         });
-        text.line(changed(added.id, "added to", response));
+        let change = if added.is_learner && text.is_3_7 {
+            "added as learner to"
+        } else {
+            "added to"
+        };
+        text.line(changed(added.id, change, response));
         text.line("");
         for (variable, value) in [
             ("NAME", name),
@@ -210,7 +215,7 @@ fn print_list(printer: Printer, response: &pb::MemberListResponse) {
     };
     let fields = |text: &mut Text| {
         for member in &response.members {
-            text.field("ID", member.id);
+            text.id_field("ID", member.id);
             text.quoted_field("Name", &member.name);
             for (name, urls) in [
                 ("PeerURL", &member.peer_ur_ls),
@@ -226,6 +231,21 @@ fn print_list(printer: Printer, response: &pb::MemberListResponse) {
         Format::Simple | Format::Table => {
             printer.rows(&HEADINGS, &Vec::from_iter(response.members.iter().map(row)));
         }
+        Format::Json if printer.hex && printer.is_3_7() => {
+            let header = response.header.unwrap_or_default();
+            let own = [
+                ("cluster_id", header.cluster_id),
+                ("member_id", header.member_id),
+            ];
+            let ids = response.members.iter().map(|it| ("ID", it.id)).chain(own);
+            let to_hex = |json: String, (name, id): (&str, u64)| {
+                json.replace(
+                    &format!(r#""{name}":{id},"#),
+                    &format!(r#""{name}":"{id:x}","#),
+                )
+            };
+            outln!("{}", ids.fold(super::print::to_json(response), to_hex));
+        }
         Format::Json if printer.hex => outln!("{}", json_with_hex_ids(response)),
         Format::Json | Format::Fields | Format::Protobuf => {
             printer.response(response, |_| {}, fields);
@@ -233,7 +253,7 @@ fn print_list(printer: Printer, response: &pb::MemberListResponse) {
     }
 }
 
-/// etcdctl has a separate layout for this, with its own spelling of `clientURLs`.
+/// etcdctl 3.5 has a separate layout for this, with its own spelling of `clientURLs`.
 fn json_with_hex_ids(response: &pb::MemberListResponse) -> String {
     let member = |member: &pb::Member| {
         format!(

@@ -1,4 +1,4 @@
-//! The commands of etcdctl 3.5, with its flags, output and exit codes.
+//! The commands of etcdctl, with its flags, output and exit codes.
 
 mod auth;
 mod context;
@@ -20,7 +20,6 @@ use clap::{Args, Parser, Subcommand};
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::outln;
-use crate::program::api_version;
 use context::{Context, Globals};
 pub(crate) use etcdutl::Etcdutl;
 
@@ -142,7 +141,7 @@ impl Command {
             Self::MakeMirror(command) => command.run(context).await,
             Self::Version => {
                 outln!("{program} version: {}", env!("CARGO_PKG_VERSION"));
-                outln!("API version: {}", api_version());
+                outln!("API version: {}", context.printer.version.name());
                 Ok(())
             }
             Self::Downgrade(_) => Err(print::unsupported(

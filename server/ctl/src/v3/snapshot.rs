@@ -102,28 +102,38 @@ fn verify(path: &Path) -> io::Result<()> {
 
 fn print(printer: Printer, summary: &Summary) {
     let (hash, revision) = (summary.hash, summary.revision);
-    let (keys, size) = (summary.total_key, summary.total_size);
+    let size = summary.total_size;
+    let (keys, version) = if printer.is_3_7() {
+        (summary.live_keys, Some(&summary.storage_version))
+    } else {
+        (summary.total_key, None)
+    };
     match printer.format {
-        Format::Json => outln!(
-            r#"{{"hash":{hash},"revision":{revision},"totalKey":{keys},"totalSize":{size}}}"#
-        ),
+        Format::Json => {
+            let rest = version.map_or_else(String::new, |it| format!(r#","version":"{it}""#));
+            let totals = format!(r#""totalKey":{keys},"totalSize":{size}"#);
+            outln!(r#"{{"hash":{hash},"revision":{revision},{totals}{rest}}}"#);
+        }
         Format::Fields => printer.text(|text| {
             text.field("Hash", hash);
             text.field("Revision", revision);
             text.field("Keys", keys);
             text.field("Size", size);
+            if let Some(version) = version {
+                text.field("Version", version);
+            }
         }),
         Format::Simple | Format::Table | Format::Protobuf => {
-            let row = [
+            let mut headings = vec!["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"];
+            headings.extend(version.map(|_| "VERSION"));
+            let mut row = vec![
                 format!("{hash:x}"),
                 revision.to_string(),
                 keys.to_string(),
                 go::size(size),
             ];
-            printer.rows(
-                &["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"],
-                &[row.into()],
-            );
+            row.extend(version.cloned());
+            printer.rows(&headings, &[row]);
         }
     }
 }

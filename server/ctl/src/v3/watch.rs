@@ -264,11 +264,18 @@ fn write(text: &mut Text, format: Format, response: &pb::WatchResponse) {
         Format::Json => {
             let header = to_json(&response.header.unwrap_or_default());
             let events: Vec<_> = response.events.iter().map(to_json).collect();
-            let (events, compacted) = (events.join(","), response.compact_revision);
+            let (mut events, mut rest) = (format!("[{}]", events.join(",")), "");
+            if text.is_3_7 {
+                // A cancellation that has a reason is reported as an error instead.
+                rest = r#","CancelReason":"""#;
+                if response.events.is_empty() {
+                    "null".clone_into(&mut events);
+                }
+            }
             text.line(format_args!(
-                "{{\"Header\":{header},\"Events\":[{events}],\"CompactRevision\":{compacted},\
-                 \"Canceled\":{},\"Created\":false}}",
-                response.canceled
+                "{{\"Header\":{header},\"Events\":{events},\"CompactRevision\":{},\
+                 \"Canceled\":{},\"Created\":false{rest}}}",
+                response.compact_revision, response.canceled
             ));
         }
         Format::Protobuf => text.protobuf(response),

@@ -130,11 +130,29 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
         assert_eq!(output, expected, "{program}");
     }
 
+    for (program, is_3_7) in [
+        ("pair/etcdctl", true),
+        ("lone/etcdctl", false),
+        ("QUORATECTL_OUTPUT_VERSION=3.5 pair/etcdctl", false),
+        ("QUORATECTL_OUTPUT_VERSION=3.7 lone/etcdctl", true),
+    ] {
+        for (arguments, addition) in [
+            ("endpoint status -w table", "│ PERCENTAGE NOT IN USE │"),
+            ("endpoint status -w fields", "DBSizeQuota"),
+            ("endpoint hashkv", ", 2\n"),
+            ("version", "API version: 3.7"),
+        ] {
+            let output = run(&format!("{program} {arguments}"), 0).await;
+            assert_eq!(output.contains(addition), is_3_7, "{program}: {output}");
+        }
+    }
+    run("QUORATECTL_OUTPUT_VERSION=4 pair/etcdctl version", 1).await;
+
     run("pair/etcdctl snapshot save db", 0).await;
     let status = format!("snapshot status {}", scratch.join("db").display());
     assert_eq!(ctl.json(&status).await["format"], "etcd");
     for (arguments, code, expected) in [
-        ("snapshot status db", 0, ", 2, "),
+        ("snapshot status db", 0, ", 2, 1, "),
         ("-w json snap stat db", 0, r#""revision":2,"#),
         ("--data-dir restored snapshot restore db", 0, "restored"),
         ("defrag --data-dir restored", 0, ""),

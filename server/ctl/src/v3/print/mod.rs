@@ -14,6 +14,7 @@ pub(super) use json::{Response, header_members, to_json};
 
 use crate::error::{Error, Result, exit};
 use crate::output;
+use crate::program::OutputVersion;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
@@ -61,9 +62,14 @@ pub(super) fn unsupported(message: impl Display) -> Error {
 pub(super) struct Printer {
     pub(super) format: Format,
     pub(super) hex: bool,
+    pub(super) version: OutputVersion,
 }
 
 impl Printer {
+    pub(super) fn is_3_7(self) -> bool {
+        self.version == OutputVersion::V3_7
+    }
+
     /// Fails unless the format is `simple`, `json` or one of `others`. Commands call this first, so
     /// that a write is not applied without its result being shown.
     pub(super) fn require(self, others: &[Format]) -> Result<()> {
@@ -81,6 +87,7 @@ impl Printer {
         let mut text = Text {
             bytes: Vec::new(),
             hex: self.hex,
+            is_3_7: self.is_3_7(),
         };
         write(&mut text);
         output::raw(&text.bytes);
@@ -124,6 +131,7 @@ impl Printer {
 pub(super) struct Text {
     bytes: Vec<u8>,
     hex: bool,
+    pub(super) is_3_7: bool,
 }
 
 impl Text {
@@ -164,11 +172,28 @@ impl Text {
         self.field(name, go::quote(value.as_ref()));
     }
 
+    /// The ID of a member or a cluster.
+    pub(super) fn id_field(&mut self, name: &str, id: u64) {
+        if self.hex && self.is_3_7 {
+            return self.field(name, format_args!("{id:x}"));
+        }
+        self.field(name, id);
+    }
+
+    pub(super) fn lease_field(&mut self, name: &str, id: i64) {
+        if self.hex && self.is_3_7 {
+            return self.field(name, format_args!("{id:016x}"));
+        }
+        self.field(name, id);
+    }
+
     pub(super) fn header(&mut self, header: Option<pb::ResponseHeader>) {
         let header = header.unwrap_or_default();
-        self.field("ClusterID", header.cluster_id);
-        self.field("MemberID", header.member_id);
-        self.field("Revision", header.revision);
+        self.id_field("ClusterID", header.cluster_id);
+        self.id_field("MemberID", header.member_id);
+        if header.revision > 0 || !self.is_3_7 {
+            self.field("Revision", header.revision);
+        }
         self.field("RaftTerm", header.raft_term);
     }
 
@@ -179,6 +204,6 @@ impl Text {
         self.field(&name("ModRevision"), kv.mod_revision);
         self.field(&name("Version"), kv.version);
         self.quoted_field(&name("Value"), &kv.value);
-        self.field(&name("Lease"), kv.lease);
+        self.lease_field(&name("Lease"), kv.lease);
     }
 }

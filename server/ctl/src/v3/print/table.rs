@@ -1,4 +1,4 @@
-//! The `table` format: centered headings and right-aligned cells in an ASCII frame.
+//! The `table` format: centered headings and right-aligned cells in a frame.
 
 use super::Text;
 
@@ -9,18 +9,28 @@ pub(super) fn write(text: &mut Text, headings: &[&str], rows: &[Vec<String>]) {
         widths.fold(heading.len(), usize::max)
     };
     let widths: Vec<usize> = headings.iter().enumerate().map(width).collect();
-    let rule: String = widths.iter().map(|it| "-".repeat(it + 2) + "+").collect();
-    let line = |cells: Vec<String>| format!("| {} |", cells.join(" | "));
+    let (across, down, [top, middle, bottom]) = if text.is_3_7 {
+        (
+            "─",
+            '│',
+            [["┌", "┬", "┐"], ["├", "┼", "┤"], ["└", "┴", "┘"]],
+        )
+    } else {
+        ("-", '|', [["+"; 3]; 3])
+    };
+    let dashes: Vec<String> = widths.iter().map(|it| across.repeat(it + 2)).collect();
+    let rule = |[left, joint, right]: [&str; 3]| format!("{left}{}{right}", dashes.join(joint));
+    let line = |cells: Vec<String>| format!("{down} {} {down}", cells.join(&format!(" {down} ")));
 
-    text.line(format_args!("+{rule}"));
+    text.line(rule(top));
     let centered = headings.iter().zip(&widths);
     let centered = centered.map(|(heading, &width)| format!("{heading:^width$}"));
     text.line(line(centered.collect()));
-    text.line(format_args!("+{rule}"));
+    text.line(rule(middle));
     for row in rows {
         let cells = row.iter().zip(&widths);
         let cells = cells.map(|(cell, &width)| format!("{cell:>width$}"));
         text.line(line(cells.collect()));
     }
-    text.line(format_args!("+{rule}"));
+    text.line(rule(bottom));
 }
