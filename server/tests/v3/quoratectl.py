@@ -35,7 +35,7 @@ first() {
 # The commands that the manual lists as missing.
 MISSING = {
     "etcdctl": {"check", "downgrade"},
-    "etcdutl": {"backup", "check", "completion", "hashkv", "migrate"},
+    "etcdutl": {"backup", "check", "completion", "migrate"},
 }
 
 # What differs between two servers or two runs.

@@ -6,6 +6,7 @@
 //! | `wal`, `proto`, `replay` | Decode the log, and pass its entries to the stores |
 //! | `snapshot`, `store`, `members`, `v2_records` | The v2 store, which also lists the members |
 //! | `schema`, `v3_store`, `accounts`, `v3_apply`, `v3_auth` | The v3 store |
+//! | `kv_hash` | Hash the v3 keys as etcd does |
 //! | `merge` | Combine both stores into the records of a backup |
 //! | `encode`, `extras` | Write a snapshot, with a bucket for what etcd lacks |
 
@@ -13,6 +14,7 @@ mod accounts;
 mod directory;
 mod encode;
 mod extras;
+mod kv_hash;
 mod members;
 mod merge;
 mod proto;
@@ -33,6 +35,7 @@ pub use directory::{
     main_file, read, read_data_dir,
 };
 pub use encode::{encode, limitations};
+pub use kv_hash::KvHash;
 pub use members::Peer;
 pub use replay::{replay, replay_v3};
 pub use snapshot::Snapshot;

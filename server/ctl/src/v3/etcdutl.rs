@@ -6,6 +6,7 @@ use clap::{Parser, Subcommand};
 
 use super::context::Globals;
 use super::endpoint::Defrag;
+use super::file_hash::FileHash;
 use super::print::unsupported;
 use super::{Cli, Command, Ignored, snapshot};
 use crate::error::Result;
@@ -36,10 +37,10 @@ enum Tool {
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
     },
+    /// Print the hash of the keys in an etcd snapshot, and of their history
+    Hashkv(FileHash),
     /// Print the version
     Version,
-    #[command(hide = true)]
-    Hashkv(Ignored),
     #[command(hide = true)]
     Migrate(Ignored),
 }
@@ -54,12 +55,7 @@ impl Etcdutl {
                 data_dir: Some(data_dir),
             }),
             Tool::Version => Command::Version,
-            Tool::Hashkv(_) => {
-                return Err(unsupported(
-                    "`hashkv` is not supported; `etcdctl endpoint hashkv` compares running \
-                     members, and `snapshot status` verifies a file",
-                ));
-            }
+            Tool::Hashkv(command) => Command::FileHash(command),
             Tool::Migrate(_) => {
                 return Err(unsupported(
                     "`migrate` is not supported; quorate opens the data of its earlier releases, \

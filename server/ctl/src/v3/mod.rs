@@ -4,6 +4,7 @@ mod auth;
 mod context;
 mod endpoint;
 mod etcdutl;
+mod file_hash;
 mod input;
 mod kv;
 mod lease;
@@ -83,6 +84,9 @@ enum Command {
     Check(Ignored),
     #[command(hide = true)]
     Downgrade(Ignored),
+    // Only etcdutl has this command.
+    #[command(skip)]
+    FileHash(file_hash::FileHash),
 }
 
 #[derive(Args)]
@@ -139,6 +143,7 @@ impl Command {
             Self::Auth(command) => command.run(context).await,
             Self::Snapshot(command) => command.run(context).await,
             Self::MakeMirror(command) => command.run(context).await,
+            Self::FileHash(command) => command.run(context.printer),
             Self::Version => {
                 outln!("{program} version: {}", env!("CARGO_PKG_VERSION"));
                 outln!("API version: {}", context.printer.version.name());
