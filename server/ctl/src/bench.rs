@@ -95,37 +95,15 @@ impl Bench {
         let plan = self.plan();
         plan.validate()?;
         let target = self.target(options).await?;
-        let prefix = target.prefix.clone();
-        let _limit = quorate::server::raise_files();
-        let mut signals = Signals::new()?;
-        let interrupted = Arc::new(AtomicBool::new(false));
-        let flag = Arc::clone(&interrupted);
-        let keep = self.keep;
-        let mut task = spawn_blocking(move || measure(target, &plan, keep, flag));
-        let mut status = Ok(());
-        let (report, cleanup) = loop {
-            tokio::select! {
-                finished = &mut task => break finished.map_err(Error::new)??,
-                signal = signals.recv() => {
-                    status = Err(Error::silent(exit_code(signal.as_raw())));
-                    if interrupted.swap(true, Ordering::Relaxed) {
-                        errln!("keys may remain below {prefix}");
-                        return status;
-                    }
-                }
-            }
-        };
-        if cleanup.is_err() {
-            errln!("cleanup failed; keys may remain below {prefix}");
-        }
-        let report = report.map_err(request_failed)?;
+        let work = move |generator: &Generator| measure(generator, &plan);
+        let (report, ending) = with_generator(target, self.keep, work).await?;
         if options.is_json() {
             print_json(&report);
         } else {
             self.print(&report);
         }
-        report.check().and(cleanup).map_err(request_failed)?;
-        status
+        report.check().map_err(request_failed)?;
+        ending
     }
 
     fn plan(&self) -> Plan {
@@ -232,31 +210,60 @@ impl Bench {
     }
 }
 
-/// Returns the results of the run and of the cleanup, which follows a failed run too.
-fn measure(
+/// Runs `work` on another thread. Unless `keep` is set, it then deletes the target's keys, also
+/// after a failure or a signal. The second result is an error if the cleanup failed or a signal cut
+/// the work short.
+pub(crate) async fn with_generator<T: Send + 'static>(
     target: Target,
-    plan: &Plan,
     keep: bool,
-    interrupted: Arc<AtomicBool>,
-) -> Result<(io::Result<Report>, io::Result<()>)> {
-    let mut generator = Generator::new(target)?;
-    generator.interrupted = interrupted;
-    let clean_up = || if keep { Ok(()) } else { generator.clean_up() };
-    // Deleting first proves that this user can remove the keys afterwards.
-    clean_up().map_err(request_failed)?;
+    work: impl FnOnce(&Generator) -> io::Result<T> + Send + 'static,
+) -> Result<(T, Result<()>)> {
+    let prefix = target.prefix.clone();
+    let _limit = quorate::server::raise_files();
+    let mut signals = Signals::new()?;
+    let interrupted = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&interrupted);
+    let mut task = spawn_blocking(move || -> Result<_> {
+        let mut generator = Generator::new(target)?;
+        generator.interrupted = flag;
+        let clean_up = || if keep { Ok(()) } else { generator.clean_up() };
+        // Deleting first proves that this user can remove the keys afterwards.
+        clean_up().map_err(request_failed)?;
+        Ok((work(&generator), clean_up()))
+    });
+    let mut status = Ok(());
+    let (result, cleanup) = loop {
+        tokio::select! {
+            finished = &mut task => break finished.map_err(Error::new)??,
+            signal = signals.recv() => {
+                let stopped = Error::silent(exit_code(signal.as_raw()));
+                if interrupted.swap(true, Ordering::Relaxed) {
+                    errln!("keys may remain below {prefix}");
+                    return Err(stopped);
+                }
+                status = Err(stopped);
+            }
+        }
+    };
+    if cleanup.is_err() {
+        errln!("cleanup failed; keys may remain below {prefix}");
+    }
+    let ending = cleanup.map_err(request_failed).and(status);
+    Ok((result.map_err(request_failed)?, ending))
+}
+
+fn measure(generator: &Generator, plan: &Plan) -> io::Result<Report> {
     let mut setup = plan.clone();
     if matches!(plan.workload, Workload::Put | Workload::Watch) {
         // One write reveals an unsupported API or value size.
         setup.keys = 1;
     }
-    let report = generator.fill(&setup).and_then(|()| {
-        let is_open_ended = plan.rate.is_none() && plan.requests == u64::MAX;
-        match plan.workload == Workload::Kubernetes && is_open_ended {
-            true => search(&generator, plan.clone()),
-            false => generator.run(plan),
-        }
-    });
-    Ok((report, clean_up()))
+    generator.fill(&setup)?;
+    let is_open_ended = plan.rate.is_none() && plan.requests == u64::MAX;
+    if plan.workload == Workload::Kubernetes && is_open_ended {
+        return search(generator, plan.clone());
+    }
+    generator.run(plan)
 }
 
 /// Returns the run at the highest rate that meets the latency limit.

@@ -22,7 +22,7 @@ const GROUPS: [(&str, &str); 7] = [
         "v2 commands",
         "set mk update rm ls mkdir setdir updatedir rmdir exec-watch cluster-health",
     ),
-    ("Other commands", "bench dev completion version"),
+    ("Other commands", "bench check dev completion version"),
 ];
 
 /// Makes the help of `root` list its commands in groups, which clap cannot do by itself.

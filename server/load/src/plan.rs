@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use clap::ValueEnum;
-use quorate_client::Trust;
+use quorate_client::{GrpcSettings, Trust};
 
 /// The most clients, connections or watchers.
 const CLIENTS_MAX: usize = 50_000;
@@ -57,6 +57,10 @@ pub struct Target {
     pub trust: Trust,
     /// User name and password.
     pub credentials: Option<(String, String)>,
+    /// A v3 token to use instead of the credentials.
+    pub token: Option<String>,
+    /// The settings of v3 connections.
+    pub grpc: GrpcSettings,
     /// The time limit for a request or a connection attempt.
     pub timeout: Duration,
 }
@@ -71,13 +75,18 @@ impl Target {
             prefix: prefix.to_owned(),
             trust: Trust::default(),
             credentials: None,
+            token: None,
+            grpc: GrpcSettings::default(),
             timeout: Duration::from_secs(30),
         }
     }
 
     pub(super) fn validate(&self) -> io::Result<()> {
         require(!self.endpoints.is_empty(), "no endpoint was given")?;
-        // The prefix goes into URLs unescaped, and must name the same keys in both APIs.
+        if self.api == Api::V3 {
+            return require(!self.prefix.is_empty(), "the prefix must not be empty or /");
+        }
+        // The prefix goes into URLs unescaped.
         let is_plain = |name: &str| {
             !matches!(name, "" | "." | "..")
                 && name

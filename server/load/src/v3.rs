@@ -27,8 +27,11 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) async fn connect(url: &str, target: &Target) -> Result<Self, Failure> {
-        let mut client = GrpcClient::new(url, &target.trust).map_err(io::Error::other)?;
-        if let Some((user, password)) = &target.credentials {
+        let client = GrpcClient::with_settings(url, &target.trust, target.grpc);
+        let mut client = client.map_err(io::Error::other)?;
+        if let Some(token) = &target.token {
+            client = client.with_metadata("token", token)?;
+        } else if let Some((user, password)) = &target.credentials {
             client.authenticate(user, password).await?;
         }
         let session = Self {

@@ -34,7 +34,7 @@ first() {
 
 # The commands that the manual lists as missing.
 MISSING = {
-    "etcdctl": {"check", "downgrade"},
+    "etcdctl": {"downgrade"},
     "etcdutl": {"backup", "check", "completion", "migrate"},
 }
 

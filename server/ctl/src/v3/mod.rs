@@ -1,6 +1,7 @@
 //! The commands of etcdctl, with its flags, output and exit codes.
 
 mod auth;
+mod check;
 mod context;
 mod endpoint;
 mod etcdutl;
@@ -78,10 +79,11 @@ enum Command {
     Snapshot(snapshot::Command),
     /// Copy keys to another cluster, and keep copying their changes
     MakeMirror(mirror::MakeMirror),
+    /// Check the throughput or the memory usage under one of etcdctl's fixed loads
+    #[command(subcommand)]
+    Check(check::Command),
     /// Print the version
     Version,
-    #[command(hide = true)]
-    Check(Ignored),
     #[command(hide = true)]
     Downgrade(Ignored),
     // Only etcdutl has this command.
@@ -143,6 +145,7 @@ impl Command {
             Self::Auth(command) => command.run(context).await,
             Self::Snapshot(command) => command.run(context).await,
             Self::MakeMirror(command) => command.run(context).await,
+            Self::Check(command) => command.run(context).await,
             Self::FileHash(command) => command.run(context.printer),
             Self::Version => {
                 outln!("{program} version: {}", env!("CARGO_PKG_VERSION"));
@@ -152,10 +155,6 @@ impl Command {
             Self::Downgrade(_) => Err(print::unsupported(
                 "`downgrade` is not supported; `quoratectl status` shows the cluster format, and \
                  a member can return to any release that offers it",
-            )),
-            Self::Check(_) => Err(print::unsupported(
-                "`check` is not supported; `quoratectl bench --api v3` measures throughput and \
-                 latency, and `quoratectl doctor` looks for problems",
             )),
         }
     }

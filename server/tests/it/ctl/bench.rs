@@ -13,6 +13,44 @@ use super::{Ctl, TIMEOUT};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
 
+#[tokio::test]
+async fn check_gives_a_verdict_and_deletes_only_its_own_keys() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    ctl.ok("put app/mine 1").await;
+    ctl.fails("check perf --prefix app/", 3, "has keys").await;
+    ctl.fails("check perf --load huge", 4, "unknown load").await;
+
+    // The verdict depends on the machine, but the exit code must agree with it.
+    let perf = "check perf --prefix app/perf --duration 200ms --auto-compact --auto-defrag";
+    let perf = ctl.spawn(perf).finish().await;
+    let verdict = (perf.code, perf.stdout.lines().next_back());
+    assert!(
+        matches!(verdict, (Some(0), Some("PASS")) | (Some(1), Some("FAIL"))),
+        "{perf:?}"
+    );
+    assert!(!perf.stdout.contains("ERROR"), "{perf:?}");
+    ctl.fails("get app/mine --rev 2", 1, "compacted").await;
+
+    let mut datascale = ctl.spawn("check datascale --prefix app/scale/");
+    assert!(datascale.line().await.starts_with("Start data scale check"));
+    datascale.signal(Signal::INT);
+    assert!(!datascale.exits(130).await.stdout.contains("PASS"));
+    assert_eq!(ctl.ok("get --prefix app/").await, "app/mine\n1\n");
+}
+
+#[tokio::test]
+async fn keep_deletes_no_key_before_or_after_the_run() {
+    let server = TestServer::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    ctl.ok("put /app/mine 1").await;
+    ctl.ok("bench put --api v3 --keep --prefix /app --keys 3 --requests 3")
+        .await;
+    let keys = ctl.ok("get --prefix /app/ --keys-only").await;
+    assert_eq!(keys.split_whitespace().count(), 4, "{keys}");
+    assert!(keys.contains("/app/mine"), "{keys}");
+}
+
 async fn check_workloads(api: &str) {
     let server = TestServer::start(&[]).await;
     let ctl = Ctl::new(&[server.address]);

@@ -31,7 +31,8 @@ async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
     ctl.fails("--api v3 ls", 1, "unrecognized subcommand").await;
     ctl.fails("frob", 3, "unrecognized subcommand").await;
     ctl.fails("put", 128, "<KEY>").await;
-    ctl.fails("check perf", 4, "quoratectl bench").await;
+    ctl.fails("downgrade enable 3.6", 4, "quoratectl status")
+        .await;
     ctl.ok("--api v3 status").await;
 
     let with_variable = async |arguments: &str| {

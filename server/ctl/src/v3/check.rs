@@ -1,0 +1,290 @@
+//! `check perf` and `check datascale`: etcdctl's fixed loads and verdicts, on the load generator.
+
+use std::io;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use quorate_client::parse_duration;
+use quorate_load::{Api, Generator, Plan, Report, Target, Workload};
+use quorate_proto as pb;
+use tokio::runtime::Handle;
+
+use super::context::Context;
+use super::print::unsupported;
+use crate::bench::with_generator;
+use crate::client::{self, Request};
+use crate::error::{Error, Result, exit};
+use crate::output::{errln, outln, printable};
+use crate::v3_client::{Client, KeyRange};
+
+// etcdctl's limits for `perf`.
+const RATE_SHARE_MIN: f64 = 0.9;
+const SLOWEST_SECONDS_MAX: f64 = 0.5;
+const DEVIATION_SECONDS_MAX: f64 = 0.1;
+
+// The size of etcdctl's key and value together. The generator's keys are short.
+const PERF_PAIR_BYTES: usize = 1280;
+const DATASCALE_PAIR_BYTES: usize = 1024;
+
+#[derive(Subcommand)]
+pub(super) enum Command {
+    /// Write at a fixed rate for a minute, and check throughput and latency
+    Perf {
+        /// The prefix of the temporary keys, which must have none yet
+        #[arg(long, default_value = "/etcdctl-check-perf/")]
+        prefix: String,
+        /// How long to write
+        #[arg(long, default_value = "1m", value_parser = parse_duration)]
+        duration: Duration,
+        #[command(flatten)]
+        flags: Flags,
+    },
+    /// Write many keys, and show how much the first endpoint's memory grows
+    Datascale {
+        /// The prefix of the temporary keys, which must have none yet
+        #[arg(long, default_value = "/etcdctl-check-datascale/")]
+        prefix: String,
+        #[command(flatten)]
+        flags: Flags,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct Flags {
+    /// The size of the load: s, m, l or xl
+    #[arg(long, default_value = "s")]
+    load: String,
+    /// Compact afterwards. This discards the history of all keys
+    #[arg(long)]
+    auto_compact: bool,
+    /// Defragment each endpoint afterwards; quorate does not need it
+    #[arg(long)]
+    auto_defrag: bool,
+}
+
+struct Load {
+    clients: usize,
+    /// The writes per second of `perf`.
+    rate: f64,
+    /// The keys of `datascale`.
+    keys: u64,
+}
+
+impl Command {
+    pub(super) async fn run(self, context: &Context) -> Result<()> {
+        match self {
+            Self::Perf {
+                prefix,
+                duration,
+                flags,
+            } => perf(context, &prefix, duration, &flags).await,
+            Self::Datascale { prefix, flags } => datascale(context, &prefix, &flags).await,
+        }
+    }
+}
+
+async fn perf(context: &Context, prefix: &str, duration: Duration, flags: &Flags) -> Result<()> {
+    let Load { clients, rate, .. } = flags.load()?;
+    let mut plan = new_keys(clients, PERF_PAIR_BYTES);
+    (plan.rate, plan.duration) = (Some(rate), duration);
+    plan.validate()?;
+    let work = move |generator: &Generator| {
+        errln!("Writing {rate} keys per second for {duration:?}");
+        generator.run(&plan)
+    };
+    let report = flags.run(context, prefix, work).await?;
+
+    let mut has_passed = print_errors(&report);
+    for (is_met, line) in verdicts(&report, rate) {
+        outln!("{line}");
+        has_passed &= is_met;
+    }
+    if !has_passed {
+        outln!("FAIL");
+        return Err(Error::silent(exit::FAILURE));
+    }
+    outln!("PASS");
+    Ok(())
+}
+
+/// Whether each limit is met, and etcdctl's line for it.
+fn verdicts(report: &Report, rate: f64) -> [(bool, String); 3] {
+    let verdict = |is_met: bool, pass: &str, fail: &str, figure: String| {
+        let text = if is_met { pass } else { fail };
+        (is_met, format!("{text} {figure}"))
+    };
+    let slowest = report.service_time.max() as f64 / 1e9;
+    let deviation = report.service_time.stdev() / 1e9;
+    [
+        verdict(
+            report.rate() > rate * RATE_SHARE_MIN,
+            "PASS: Throughput is",
+            "FAIL: Throughput too low:",
+            format!("{:.0} writes/s", report.rate()),
+        ),
+        verdict(
+            slowest <= SLOWEST_SECONDS_MAX,
+            "PASS: Slowest request took",
+            "Slowest request took too long:",
+            format!("{slowest:.6}s"),
+        ),
+        verdict(
+            deviation <= DEVIATION_SECONDS_MAX,
+            "PASS: Stddev is",
+            "Stddev too high:",
+            format!("{deviation:.6}s"),
+        ),
+    ]
+}
+
+async fn datascale(context: &Context, prefix: &str, flags: &Flags) -> Result<()> {
+    let Load { clients, keys, .. } = flags.load()?;
+    let mut plan = new_keys(clients, DATASCALE_PAIR_BYTES);
+    (plan.requests, plan.duration) = (keys, Plan::DURATION_MAX);
+    // Without a limit in time, a dead member would cost every remaining key a timeout.
+    plan.reconnects = false;
+    let (http, runtime) = (
+        client::Client::new(&context.options).await?,
+        Handle::current(),
+    );
+    let work = move |generator: &Generator| -> io::Result<(Report, f64)> {
+        let memory = || {
+            runtime.block_on(resident_bytes(&http)).map_err(|error| {
+                io::Error::other(format!("cannot read the member's memory usage: {error}"))
+            })
+        };
+        let before = memory()?;
+        outln!(
+            "Start data scale check for work load [{keys} key-value pairs, \
+             {DATASCALE_PAIR_BYTES} bytes per key-value, {clients} concurrent clients]."
+        );
+        let report = generator.run(&plan)?;
+        Ok((report, memory()? - before))
+    };
+    let (report, growth) = flags.run(context, prefix, work).await?;
+    if !print_errors(&report) {
+        return Err(Error::silent(exit::FAILURE));
+    }
+    let megabytes = growth / f64::from(1_u32 << 20);
+    outln!("PASS: Approximate system memory used : {megabytes:.2} MB.");
+    Ok(())
+}
+
+async fn resident_bytes(http: &client::Client) -> Result<f64> {
+    const NAME: &str = "process_resident_memory_bytes";
+    let url = http.seeds().first().map_or("", String::as_str);
+    let response = http.send_to(url, Request::get("/metrics")).await?;
+    let body = response.success()?.body;
+    let value = |line: &str| line.strip_prefix(NAME)?.trim().parse::<f64>().ok();
+    let found = String::from_utf8_lossy(&body).lines().find_map(value);
+    found.ok_or_else(|| Error::new(format!("{url}/metrics has no {NAME}")))
+}
+
+/// A plan in which every request creates a key.
+const fn new_keys(clients: usize, value_bytes: usize) -> Plan {
+    let mut plan = Plan::new(Workload::Put, clients);
+    plan.keys = u64::MAX;
+    plan.value_bytes = value_bytes;
+    plan
+}
+
+/// Returns whether every request succeeded.
+fn print_errors(report: &Report) -> bool {
+    let Some(first) = &report.first_error else {
+        return true;
+    };
+    let count = report.refused + report.failed;
+    outln!("FAIL: too many errors");
+    outln!("FAIL: ERROR({}) -> {count}", printable(first));
+    false
+}
+
+impl Flags {
+    fn load(&self) -> Result<Load> {
+        let (clients, rate, keys) = match self.load.as_str() {
+            "s" | "small" => (50, 150.0, 10_000),
+            "m" | "medium" => (200, 1_000.0, 100_000),
+            "l" | "large" => (500, 8_000.0, 1_000_000),
+            "xl" | "xLarge" => (1_000, 15_000.0, 3_000_000),
+            other => {
+                let message = format!("unknown load option {other}; use s, m, l or xl");
+                return Err(unsupported(message));
+            }
+        };
+        Ok(Load {
+            clients,
+            rate,
+            keys,
+        })
+    }
+
+    /// Runs `work` below `prefix` and cleans up. An interrupted run has no result.
+    async fn run<T: Send + 'static>(
+        &self,
+        context: &Context,
+        prefix: &str,
+        work: impl FnOnce(&Generator) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (client, options) = (context.connect().await?, &context.options);
+        // The cleanup deletes every key below the prefix, so none may be the user's.
+        let mut first_key = KeyRange::prefix(prefix.as_bytes()).request();
+        (first_key.limit, first_key.keys_only) = (1, true);
+        if !client.call(first_key.clone()).await?.kvs.is_empty() {
+            let message = format!("prefix {prefix:?} has keys; choose another --prefix");
+            return Err(Error::new(message).with_exit(exit::v3::INVALID_INPUT));
+        }
+        let parent = prefix.strip_suffix('/').unwrap_or(prefix);
+        let mut target = Target::new(client.urls().to_vec(), Api::V3, parent);
+        target.trust = options.trust()?;
+        target.credentials = options.credentials()?;
+        target.token.clone_from(&options.token);
+        target.grpc.skips_verification = options.grpc.skips_verification;
+        let finished = with_generator(target, false, work).await;
+        let (result, ending) = finished.map_err(|error| error.with_exit(exit::FAILURE))?;
+        ending?;
+        if self.auto_compact {
+            let header = client.call(first_key).await?.header;
+            compact(&client, header.unwrap_or_default().revision).await?;
+        }
+        if self.auto_defrag {
+            for url in client.urls() {
+                outln!("Defragmenting {url:?}");
+                client.at(url).call(pb::DefragmentRequest {}).await?;
+                outln!("Defragmented {url:?}");
+            }
+        }
+        Ok(result)
+    }
+}
+
+async fn compact(client: &Client, revision: i64) -> Result<()> {
+    outln!("Compacting with revision {revision}");
+    let physical = true;
+    client
+        .call(pb::CompactionRequest { revision, physical })
+        .await?;
+    outln!("Compacted with revision {revision}");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_limit_has_its_own_verdict() {
+        for (milliseconds, rate, expected) in [
+            ([5_u64, 5], 2.0, [true, true, true]),
+            ([5, 5], 3.0, [false, true, true]),
+            ([600, 600], 2.0, [true, false, true]),
+            ([5, 400], 2.0, [true, true, false]),
+        ] {
+            let mut report = Report::default();
+            (report.succeeded, report.elapsed) = (2, Duration::from_secs(1));
+            for time in milliseconds {
+                report.service_time.record(time * 1_000_000).unwrap();
+            }
+            assert_eq!(verdicts(&report, rate).map(|it| it.0), expected);
+        }
+    }
+}
