@@ -18,6 +18,7 @@ mod bench;
 mod cli;
 mod client;
 mod cluster_pin;
+mod completion;
 mod dev;
 mod doctor;
 mod error;
@@ -96,9 +97,7 @@ impl Command {
             Self::Dev(command) => command.run(options).await,
             Self::Rollout(command) => command.run().await,
             Self::Completion { shell } => {
-                let mut script = Vec::new();
-                clap_complete::generate(shell, &mut help::command(), program_name(), &mut script);
-                outln!("{}", String::from_utf8_lossy(&script).trim_end());
+                completion::print(shell, help::command());
                 Ok(())
             }
             Self::Backup(command) => command.run(options).await,

@@ -90,7 +90,7 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
 
 fn parse_etcdutl(arguments: &[OsString]) -> Result<Invocation> {
     let v3 = match try_parse_v3::<v3::Etcdutl>(arguments) {
-        Ok(etcdutl) => Some(etcdutl.into_cli().map_err(Error::in_v3_form)?),
+        Ok(etcdutl) => etcdutl.into_cli().map_err(Error::in_v3_form)?,
         Err(help) if is_help(&help) => {
             outln!("{}", help.to_string().trim_end());
             None

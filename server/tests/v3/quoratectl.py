@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares quoratectl with etcdctl 3.5 on ../etcdctl/v3-cases.txt, against quorate and etcd.
+"""Compares quoratectl with etcdctl 3.5 or 3.7 on ../etcdctl/v3-cases.txt, against quorate and etcd.
 
 quoratectl must be next to the server binary, and runs through a link named etcdctl. etcd,
 etcdctl and etcdutl come from PATH. quoratectl must also know every command and flag in their help.
@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
-from launcher import Cluster, argument_parser, free_port, new_directory
+from launcher import Cluster, argument_parser, free_port, new_directory, run
 
 HERE = Path(__file__).resolve().parent
 
@@ -32,11 +32,8 @@ first() {
 }
 """
 
-# The commands that the manual lists as missing.
-MISSING = {
-    "etcdctl": {"downgrade"},
-    "etcdutl": {"backup", "check", "completion", "migrate"},
-}
+TOOLS = ["etcdctl", "etcdutl"]
+VERSION = run("etcdctl", "version").stdout.split()[-1]
 
 # What differs between two servers or two runs.
 MASKS = [
@@ -88,6 +85,7 @@ class Side:
         environment = {
             "PATH": f"{self.bin}:{os.environ['PATH']}",
             "ETCDCTL_API": "3",
+            "QUORATECTL_OUTPUT_VERSION": VERSION,
             "ETCDCTL_ENDPOINTS": at.cluster.endpoints.removeprefix("http://"),
             # The defaults are too short for a busy machine.
             "ETCDCTL_COMMAND_TIMEOUT": "30s",
@@ -151,20 +149,20 @@ def documented_lines(tool, path, seen):
             yield from ([*path, f"{flag}=1"] for flag in entry.groups() if flag)
     # cobra's completion names the subcommands, each with a tab and its description.
     for name in re.findall(r"(?m)^(\w[\w-]*)\t", output("__complete", *path, "")):
-        if name not in ("help", "options") and path != ["completion"]:
+        if name != "help" and path != ["completion"]:
             yield from documented_lines(tool, [*path, name], seen)
 
 
 def compare_help(quoratectl):
     """Returns the commands and flags of etcdctl and etcdutl that quoratectl does not know."""
     links, unknown = new_directory(), []
-    for name in MISSING:
+    for name in TOOLS:
         (links / name).symlink_to(quoratectl)
-    for name, missing in MISSING.items():
+    for name in TOOLS:
         tool = shutil.which(name) or sys.exit(f"{name} is not installed")
         lines = list(documented_lines(tool, [], set()))
         assert ["snapshot"] in lines and any("-w=1" in line for line in lines), lines
-        for line in (it for it in lines if not missing.intersection(it[:1])):
+        for line in lines:
             command = [links / name, *line, "--help"]
             done = subprocess.run(command, env={}, capture_output=True, text=True, check=False)
             if re.search("unexpected argument|unrecognized subcommand", done.stderr):

@@ -2,13 +2,15 @@
 
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
+use clap_complete::Shell;
 
 use super::context::Globals;
 use super::endpoint::Defrag;
 use super::file_hash::FileHash;
 use super::print::unsupported;
 use super::{Cli, Command, Ignored, snapshot};
+use crate::completion;
 use crate::error::Result;
 
 /// Inspects and restores snapshots for quorate, with the command line of etcdutl
@@ -41,13 +43,19 @@ enum Tool {
     Hashkv(FileHash),
     /// Print the version
     Version,
+    /// Print a shell completion script
+    Completion { shell: Shell },
     #[command(hide = true)]
     Migrate(Ignored),
+    #[command(hide = true)]
+    Backup(Ignored),
+    #[command(hide = true)]
+    Check(Ignored),
 }
 
 impl Etcdutl {
-    /// The equivalent command line of etcdctl.
-    pub(crate) fn into_cli(self) -> Result<Cli> {
+    /// The equivalent command line of etcdctl, unless there is nothing left to run.
+    pub(crate) fn into_cli(self) -> Result<Option<Cli>> {
         let command = match self.tool {
             Tool::Snapshot(command) => Command::Snapshot(snapshot::Command::File(command)),
             Tool::Defrag { data_dir } => Command::Defrag(Defrag {
@@ -56,15 +64,32 @@ impl Etcdutl {
             }),
             Tool::Version => Command::Version,
             Tool::Hashkv(command) => Command::FileHash(command),
+            Tool::Completion { shell } => {
+                completion::print(shell, Self::command());
+                return Ok(None);
+            }
             Tool::Migrate(_) => {
                 return Err(unsupported(
                     "`migrate` is not supported; quorate opens the data of its earlier releases, \
-                     and converts etcd's with --import-etcd-data",
+                     and converts etcd's with --import-etcd-data. To move to etcd 3.5, 3.6 or \
+                     3.7, run `etcdctl snapshot save`, and restore with that release's etcdutl",
+                ));
+            }
+            Tool::Backup(_) => {
+                return Err(unsupported(
+                    "`backup` is not supported; `etcdctl snapshot save` backs up a running \
+                     member, with its v2 keys",
+                ));
+            }
+            Tool::Check(_) => {
+                return Err(unsupported(
+                    "`check v2store` is not supported; quorate keeps etcd's v2 keys when it \
+                     converts a directory, and `quoratectl ls --recursive` lists them",
                 ));
             }
         };
         let mut globals = Globals::default();
         globals.write_out = Some(self.write_out);
-        Ok(Cli { command, globals })
+        Ok(Some(Cli { command, globals }))
     }
 }

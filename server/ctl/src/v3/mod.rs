@@ -17,7 +17,7 @@ mod snapshot;
 mod txn;
 mod watch;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
 
 use crate::error::{Error, Result};
 use crate::options::Options;
@@ -84,6 +84,9 @@ enum Command {
     Check(check::Command),
     /// Print the version
     Version,
+    // etcdctl 3.7 lists its global flags only here.
+    #[command(hide = true)]
+    Options,
     #[command(hide = true)]
     Downgrade(Ignored),
     // Only etcdutl has this command.
@@ -152,9 +155,11 @@ impl Command {
                 outln!("API version: {}", context.printer.version.name());
                 Ok(())
             }
+            Self::Options => Ok(Cli::command().print_help()?),
             Self::Downgrade(_) => Err(print::unsupported(
                 "`downgrade` is not supported; `quoratectl status` shows the cluster format, and \
-                 a member can return to any release that offers it",
+                 a member can return to any release that offers it. To move to etcd, restore \
+                 the file of `etcdctl snapshot save` with etcd's etcdutl",
             )),
         }
     }

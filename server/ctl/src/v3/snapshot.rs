@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
+use quorate_proto as pb;
 use ring::digest::{self, SHA256, SHA256_OUTPUT_LEN};
 use tokio::time::timeout;
 
@@ -51,6 +52,15 @@ impl Command {
                 };
                 saved.map_err(|error| error.with_exit(exit::v3::INTERRUPTED))?;
                 outln!("Snapshot saved at {}", file.display());
+                if context.printer.is_3_7()
+                    && let Ok(status) = client.call(pb::StatusRequest {}).await
+                    && !status.storage_version.is_empty()
+                {
+                    outln!(
+                        "Server version {}",
+                        output::printable(&status.storage_version)
+                    );
+                }
             }
             Self::File(FileCommand::Status(input)) => {
                 context.printer.require(&[Format::Fields, Format::Table])?;

@@ -162,6 +162,9 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
         ("hashkv --rev 3 db", 1, ""),
         ("hashkv restored", 4, ""),
         ("migrate --data-dir restored", 4, ""),
+        ("backup --data-dir restored --backup-dir copy", 4, ""),
+        ("check v2store --data-dir restored", 4, ""),
+        ("completion bash", 0, "hashkv"),
         ("version", 0, "etcdutl version: "),
         ("get /a", 1, ""),
     ] {
