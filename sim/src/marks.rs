@@ -78,6 +78,7 @@ marks! {
     Purged "purged" "a member finishes a purge",
     PurgeResumed "purge-resumed" "a member starts with an unfinished purge in its tables",
     JointRead "joint-read" "both halves of a joint configuration confirm a read",
+    FollowerCommitted "follower-committed" "a follower commits an entry before its leader does",
     LongGrace "long-grace" "a key expires five election timeouts late, after an outage",
 }
 

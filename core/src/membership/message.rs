@@ -1,11 +1,12 @@
-//! Messages that forward membership requests, announce removals and reveal rollbacks.
+//! Messages that forward membership requests, announce removals, reveal rollbacks and let
+//! followers count a majority.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::{MembershipChange, MembershipError};
-use crate::ids::{LogId, Term};
+use crate::ids::{Index, LogId, Term};
 
 /// A message about membership, sent only to peers that support cluster format 2. The term of
 /// its envelope never changes the receiver's. Variants are only ever appended.
@@ -40,6 +41,13 @@ pub enum MembershipMessage {
     // Skipped so that the saved fuzz corpora keep their meaning.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     Reminder(Reminder),
+    /// The leader has synced its log, so a follower that forms a majority with it may commit what
+    /// it has synced too. Needs cluster format 5.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Synced {
+        /// The last durable index.
+        through: Index,
+    },
 }
 
 /// What one member remembers of another's disk, so that the other can detect a rollback.
@@ -62,6 +70,7 @@ impl fmt::Display for MembershipMessage {
             Self::Query => f.write_str("removed?"),
             Self::Removed => f.write_str("removed"),
             Self::Reminder(it) => write!(f, "you had term {} and {}", it.term, it.acknowledged),
+            Self::Synced { through } => write!(f, "synced {through}"),
         }
     }
 }

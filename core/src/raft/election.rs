@@ -322,6 +322,7 @@ impl Raft {
         self.role = RoleState::Leader(Leadership {
             progress: BTreeMap::new(),
             reads: Reads::default(),
+            announced: Index::ZERO,
             transfer: None,
             last_transfer_target: self.id,
             quorum_full: false,

@@ -46,8 +46,8 @@ impl Raft {
         let mut peers = leadership.progress.iter();
         let (&to, progress) =
             peers.find(|(_, peer)| peer.is_heartbeat_due(round, quorum_full, trimmed))?;
-        let drain = match quorum_full && self.can_drain(progress) {
-            true => self.log.last().index,
+        let drain = match quorum_full {
+            true => self.drain_target(progress),
             false => Index::ZERO,
         };
         self.progress_mut(to)?
@@ -60,6 +60,25 @@ impl Raft {
             trimmed,
         };
         Some((to, body))
+    }
+
+    /// How far a peer should write its log while no quorum has space.
+    fn drain_target(&self, progress: &Progress) -> Index {
+        if self.can_drain(progress) {
+            return self.log.last().index;
+        }
+        // Reads wait for the entries that followers were allowed to commit.
+        let (needed, bytes_max) = (
+            self.committed_anywhere(),
+            self.thresholds.leftover_bytes_max,
+        );
+        let fits = self
+            .log
+            .fits_in_bytes(progress.matched(), needed, bytes_max);
+        match needed > self.committed && fits {
+            true => needed,
+            false => Index::ZERO,
+        }
     }
 
     /// Whether the entries that a peer lacks are few enough for it to *drain* them: to write them

@@ -3,6 +3,7 @@
 //! [`Raft`] is a state machine without I/O: it takes inputs and computes outputs when polled.
 //! `election` elects the leader, `replication` appends and commits entries, `read` confirms
 //! linearizable reads, and `durability` delays messages until their writes are synced.
+//! `follower_commit` saves a round trip in a cluster of three.
 //!
 //! Three terms go beyond the paper:
 //!
@@ -14,6 +15,7 @@
 mod clock;
 mod durability;
 mod election;
+mod follower_commit;
 mod health;
 mod heartbeat;
 mod log;
@@ -368,7 +370,8 @@ impl Raft {
                 self.on_own_vote_persisted(now);
             }
             RoleState::Leader(_) => self.maybe_commit(now),
-            RoleState::Candidate(_) | RoleState::Follower(_) | RoleState::PreCandidate(_) => {}
+            RoleState::Follower(_) => self.maybe_commit_as_follower(),
+            RoleState::Candidate(_) | RoleState::PreCandidate(_) => {}
         }
         self.check_invariants();
     }
@@ -537,6 +540,7 @@ impl Raft {
     /// The next message that is ready to send.
     fn poll_message(&mut self, now: Instant) -> Option<(NodeId, Message)> {
         self.maybe_begin_round();
+        self.maybe_announce_synced();
         if let Some((to, term, body)) = self.durability.pop_ready_message(self.hard_state) {
             return Some((to, self.message(to, term, body)));
         }

@@ -27,7 +27,7 @@ pub enum RaftOutput {
     ReadReady {
         /// The read's ID.
         request: RequestId,
-        /// The commit index when its read round began.
+        /// The highest index that any member may have committed when its read round began.
         index: Index,
     },
     /// A read failed because this member lost leadership. It can be retried.

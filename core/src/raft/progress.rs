@@ -338,6 +338,12 @@ impl Progress {
         }
     }
 
+    /// The last index sent to the peer, if it can be expected to store and acknowledge it.
+    pub(super) fn sent(&self) -> Option<Index> {
+        let is_ready = self.state == State::Replicate && !self.repairing && !self.health.disk_full;
+        is_ready.then(|| Index(self.next.0 - 1))
+    }
+
     pub(super) fn matched(&self) -> Index {
         self.matched
     }

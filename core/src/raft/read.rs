@@ -1,5 +1,6 @@
 //! ReadIndex (thesis §6.4): a read is served at the commit index from when it arrived, once the
-//! leader has confirmed its leadership.
+//! leader has confirmed its leadership. That includes what followers may have committed; see
+//! `follower_commit`.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -124,9 +125,10 @@ impl Raft {
             return;
         }
         let (may_begin, depth) = (self.has_committed_in_term(), self.read_window().depth);
+        let index = self.committed_anywhere();
         if let RoleState::Leader(leadership) = &mut self.role
             && may_begin
-            && leadership.reads.maybe_begin(self.committed, depth)
+            && leadership.reads.maybe_begin(index, depth)
         {
             self.maybe_finish_round();
         }
@@ -188,7 +190,7 @@ impl Raft {
             && !self.stopping
         {
             if confirms_leadership {
-                let (term, index) = (self.hard_state.term, self.committed);
+                let (term, index) = (self.hard_state.term, self.committed_anywhere());
                 self.send_when_durable(from, term, MessageBody::ReadIndexReply { nonce, index });
             } else {
                 leadership.reads.push(ReadOrigin::Peer(from, nonce));

@@ -82,6 +82,7 @@ impl Raft {
         if self.disk_full {
             self.report_disk_space();
         }
+        self.maybe_commit_as_follower();
     }
 
     /// Replies to the leader of an older term, only to inform it of the current one (Raft §5.1).

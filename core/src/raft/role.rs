@@ -30,6 +30,8 @@ pub(super) struct Following {
     pub(super) last_contact: Instant,
     /// The highest commit index that the leader has reported.
     pub(super) committed: Index,
+    /// The leader has synced its log through this index.
+    pub(super) announced: Index,
     /// The log is known to match the leader's through this index, so it is never truncated below
     /// that in this term.
     pub(super) matched: Index,
@@ -79,6 +81,8 @@ pub(super) struct Leadership {
     pub(super) progress: BTreeMap<NodeId, Progress>,
     /// The reads that wait for a read round.
     pub(super) reads: Reads,
+    /// Followers may commit through this index by themselves.
+    pub(super) announced: Index,
     /// The transfer under way (thesis §3.10).
     pub(super) transfer: Option<Transfer>,
     /// The target of the last transfer; initially this member.
@@ -114,6 +118,7 @@ impl Following {
             leader,
             last_contact: now,
             committed,
+            announced: Index::ZERO,
             matched: committed,
             acknowledged: persisted,
             round: 0,

@@ -204,6 +204,7 @@ impl Replica {
                 MembershipMessage::Refused { token, error } => {
                     self.on_change_refused(now, token, error);
                 }
+                MembershipMessage::Synced { through } => self.raft.on_leader_synced(from, through),
                 MembershipMessage::Query
                 | MembershipMessage::Removed
                 | MembershipMessage::Reminder(_) => {}

@@ -122,6 +122,12 @@ impl Replica {
         let Some(leader) = self.leader_for_requests() else {
             return false;
         };
+        if self.rounds.enter_term(leader.0) {
+            // The last leader's read index may lie beyond the end of this one's log.
+            for (request, read) in self.requests.take_reads_after(self.raft.committed()) {
+                self.rounds.add(request, read);
+            }
+        }
         let Some(nonce) = self.rounds.next(now, leader, || self.raft.read_window()) else {
             return false;
         };

@@ -24,6 +24,8 @@ pub(super) struct Rounds {
     nonce: u64,
     /// The term and leader that the latest request was last sent to.
     sent_to: Option<(Term, NodeId)>,
+    /// The term of the latest known leader.
+    term: Term,
     /// When to resend the latest request.
     due: Instant,
     pace: Pace,
@@ -44,6 +46,7 @@ impl Rounds {
             in_flight: VecDeque::new(),
             nonce,
             sent_to: None,
+            term: Term(0),
             due: Instant::default(),
             pace: Pace::default(),
             timeout,
@@ -53,6 +56,11 @@ impl Rounds {
     pub(super) fn add(&mut self, request: RequestId, read: Read) {
         let before = self.waiting.insert(request, read);
         assert_eq!(before, None, "duplicate request {request}");
+    }
+
+    /// Records the leader's term, and returns whether it has changed.
+    pub(super) fn enter_term(&mut self, term: Term) -> bool {
+        mem::replace(&mut self.term, term) != term
     }
 
     /// Returns the nonce of the request to send to `leader` now, if any.

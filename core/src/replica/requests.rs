@@ -113,6 +113,18 @@ impl Requests {
         self.awaited.insert(request, ReadCondition::Index(at));
     }
 
+    /// Removes and returns the reads that wait for a log index after `index`.
+    pub(super) fn take_reads_after(&mut self, index: Index) -> Vec<(RequestId, Read)> {
+        let mut taken = self.indexes.split_off(&(index.next(), RequestId(0)));
+        let mut parked = taken.split_off(&(PARKED, RequestId(0)));
+        self.indexes.append(&mut parked);
+        let reads = taken.into_iter().map(|((_, request), read)| {
+            self.awaited.remove(&request);
+            (request, read)
+        });
+        reads.collect()
+    }
+
     /// Holds a read until [`unpark`](Self::unpark) returns it.
     pub(super) fn park(&mut self, request: RequestId, read: Read) {
         self.wait_for_index(PARKED, request, read);

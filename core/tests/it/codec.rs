@@ -111,7 +111,7 @@ fn format_1_bodies() -> Vec<(&'static str, MessageBody)> {
     ]
 }
 
-/// The messages and the entry that cluster format 2 adds.
+/// The messages and the entry that cluster format 2 and later ones add.
 fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
     let (id, token, round) = (NodeId(9), 300, 4);
     let request = |change| {
@@ -181,6 +181,10 @@ fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
         (
             "Membership Removed",
             MessageBody::Membership(MembershipMessage::Removed),
+        ),
+        (
+            "Membership Synced",
+            MessageBody::Membership(MembershipMessage::Synced { through: Index(9) }),
         ),
         (
             "Append Membership",

@@ -14,6 +14,7 @@ use super::rule::{Apply, Commit, Idle, Step, enforce};
 use super::state::{Origin, RetainedHistory};
 use super::{Checks, Verdict, ttl};
 use crate::env::clock::Time;
+use crate::marks::CoverageMark;
 
 /// The number of entries between two full comparisons of a store with the model.
 const AUDIT_INTERVAL: u64 = 64;
@@ -95,8 +96,12 @@ impl Checks {
         }
         let last = self.ledger.iter().next_back().expect("just committed").id;
         let is_quorum = |node_indexes: &[usize]| self.is_quorum(raft.configuration(), node_indexes);
+        // A follower that is the first to commit an entry is bound by its leader's rule.
+        let term = raft.leader().map(|_| raft.hard_state().term);
         self.durability
-            .check_commit_with(node_index, last, step.leader_term, &is_quorum)?;
+            .check_commit_with(node_index, last, term, &is_quorum)?;
+        let is_follower = term.is_some() && !raft.is_leader();
+        (self.model.marks).add_if(is_follower, CoverageMark::FollowerCommitted);
         for index in (previously_committed.0 + 1..=last.index.0).map(Index) {
             let entry = self.ledger.get(index).expect("the ledger has no gaps");
             let is_renewal = matches!(entry.payload, Payload::Renew { .. });

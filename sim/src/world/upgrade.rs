@@ -174,6 +174,9 @@ fn format_of(body: &MessageBody) -> ClusterFormat {
         });
         return formats.max().unwrap_or(ClusterFormat::V1);
     }
+    if let MessageBody::Membership(MembershipMessage::Synced { .. }) = body {
+        return ClusterFormat::V5;
+    }
     let is_new = matches!(
         body,
         MessageBody::Heartbeat { .. }

@@ -5,6 +5,7 @@ mod checkpoints;
 mod compat;
 mod elections;
 mod expiry;
+mod follower_commit;
 mod forwarding;
 mod membership;
 mod outages;

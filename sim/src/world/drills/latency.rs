@@ -1,7 +1,6 @@
 //! V12: on a healthy network, a request does not wait for the round trips of earlier requests.
 //!
-//! A write at the leader and a linearizable read at any of three members take one round trip. A
-//! write at a follower takes one more, to reach the leader and to learn of the commit.
+//! A write or a linearizable read at any of three members takes one round trip.
 
 use std::collections::BTreeMap;
 
@@ -27,21 +26,20 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
 
 fn measure(mut cluster: Cluster, round_trip: Duration, draw: &mut Draw) -> Verdict {
     cluster.start()?;
-    // For each request: its member, its arrival, and the round trips that it needs.
+    // For each request: its member and its arrival.
     let mut pending = BTreeMap::new();
     for request in (1..=REQUESTS).map(RequestId) {
         let (member, is_write) = (draw.index(MEMBERS), draw.percent(60));
         let offset = u32::try_from(draw.below(300)).unwrap_or_default();
         let arrival = cluster.now + round_trip * offset / 100;
-        let is_forwarded = is_write && !cluster.members[member].replica.raft().is_leader();
-        pending.insert(request, (member, arrival, 1 + u32::from(is_forwarded)));
+        pending.insert(request, (member, arrival));
         cluster.deliver(member, arrival, call(request, is_write));
     }
     while !pending.is_empty() {
         let (_, outputs) = cluster.step()?;
-        for (request, &(member, arrival, trips)) in &pending {
+        for (request, &(member, arrival)) in &pending {
             // The allowance covers the syncs, the steps and the spacing of messages.
-            let (waited, limit) = (cluster.now.since(arrival), round_trip * trips * 5 / 4);
+            let (waited, limit) = (cluster.now.since(arrival), round_trip * 5 / 4);
             ensure(waited <= limit, "V12", &[member], || {
                 format!("request {request} takes over {limit:?} at a round trip of {round_trip:?}")
             })?;
