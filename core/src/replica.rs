@@ -764,6 +764,7 @@ impl Replica {
 
     /// Runs timers and periodic work.
     fn tick(&mut self, now: Instant) {
+        self.raft.set_store_bytes(self.retention_base_bytes());
         self.raft.tick(now);
         self.assess_fitness(now);
         self.update_throttle();

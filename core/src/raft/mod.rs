@@ -12,6 +12,7 @@
 //! - A *seal* is an empty write to an idle log, which proves that the previous write was synced.
 //! - *Cluster time* is the replicated clock for TTLs; see `clock`.
 
+mod catch_up;
 mod clock;
 mod durability;
 mod election;
@@ -116,6 +117,7 @@ pub struct Raft {
     /// Committed entries are withheld, because the caller is not ready to apply the next one.
     delivery_paused: bool,
     pub(crate) throttle: Throttle,
+    write_slots: catch_up::WriteSlots,
     applied: LogId,
     /// The repair target: the highest index that the log held before entries were lost. The member
     /// is under repair while this is set. Cleared when the log is durable through it again.

@@ -8,6 +8,9 @@ use crate::raft::health::Health;
 use crate::raft::pipeline::{Pace, Window};
 use crate::time::Instant;
 
+/// The size that a probe's batch counts as while it is in flight, which fills any window.
+const PROBE_BYTES: usize = usize::MAX / 2;
+
 /// The leader's view of one peer.
 ///
 /// Invariants: `matched < next`, except while the peer is under repair or needs a snapshot; the
@@ -25,6 +28,8 @@ pub(super) struct Progress {
     pace: Pace,
     /// The last index of a delivered snapshot, until all later entries have been sent.
     catching_up: Option<Index>,
+    /// The bytes of log that the peer has acknowledged since its last snapshot began.
+    replayed_bytes: usize,
     /// The peer lost synced entries, and does not count toward a quorum until it is repaired.
     repairing: bool,
     /// When it last responded in this term.
@@ -98,6 +103,7 @@ impl Progress {
             in_flight: VecDeque::new(),
             pace: Pace::default(),
             catching_up: None,
+            replayed_bytes: 0,
             repairing: false,
             last_contact,
             round: 0,
@@ -225,6 +231,7 @@ impl Progress {
     pub(super) fn on_snapshot_started(&mut self, last: Index) {
         if matches!(self.state, State::Snapshot(_)) {
             self.state = State::Snapshot(Sending::Through(last));
+            self.replayed_bytes = 0;
         }
     }
 
@@ -352,6 +359,15 @@ impl Progress {
         self.next
     }
 
+    pub(super) fn replayed_bytes(&self) -> usize {
+        self.replayed_bytes
+    }
+
+    /// Whether the peer is connected, and its log is known to match.
+    pub(super) fn is_replicating(&self) -> bool {
+        self.state == State::Replicate
+    }
+
     pub(super) fn is_repairing(&self) -> bool {
         self.repairing
     }
@@ -376,7 +392,9 @@ impl Progress {
         }
         self.next = self.next.max(through.next());
         let acknowledged = self.in_flight.partition_point(|it| it.through <= through);
-        self.in_flight.drain(..acknowledged);
+        let sizes = self.in_flight.drain(..acknowledged).map(|it| it.bytes);
+        let bytes: usize = sizes.filter(|&bytes| bytes != PROBE_BYTES).sum();
+        self.replayed_bytes = self.replayed_bytes.saturating_add(bytes);
         // The probe's batch may still be in transit, or on its way to the peer's disk. An empty
         // append behind it finds out whether it was lost. Until then it counts as filling the
         // window.
@@ -384,7 +402,7 @@ impl Progress {
             self.in_flight.push_back(InFlight {
                 previous: Index(self.next.0 - 1),
                 through: self.probed,
-                bytes: usize::MAX / 2,
+                bytes: PROBE_BYTES,
             });
             self.next = self.probed.next();
             self.append_due = true;

@@ -194,7 +194,8 @@ impl Raft {
     pub(super) fn on_propose(&mut self, now: Instant, from: NodeId, requests: Vec<Forwarded>) {
         let mut tickets = Vec::new();
         for Forwarded { ticket, command } in requests {
-            if self.propose(now, Payload::Command(command)).is_err() {
+            let payload = Payload::Command(command);
+            if !self.admit_forwarded(now, &payload) || self.propose(now, payload).is_err() {
                 tickets.push(ticket);
             }
         }

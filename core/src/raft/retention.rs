@@ -5,6 +5,9 @@ use crate::raft::Raft;
 use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 
+/// A snapshot of a smaller store costs too little to keep more log in its place.
+const LARGE_STORE_BYTES: usize = 16 << 20;
+
 /// The state of incremental log trimming.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trimming {
@@ -14,6 +17,8 @@ pub(super) struct Trimming {
     purged_below: Index,
     /// The size of the state in the latest snapshot that was sent.
     snapshot_bytes: usize,
+    /// The current size of the state, or zero while disk space is short.
+    store_bytes: usize,
     /// The last log index at the previous trimming step.
     last: Index,
     /// Whether more entries remain to be trimmed.
@@ -49,6 +54,17 @@ impl Raft {
         self.trimming.snapshot_bytes = bytes;
     }
 
+    /// Lets the log grow to half of the store's size for a connected peer.
+    pub(crate) const fn set_store_bytes(&mut self, bytes: usize) {
+        self.trimming.store_bytes = bytes;
+    }
+
+    /// The size of the log while a peer receives a snapshot or catches up from one.
+    pub(super) fn snapshot_log_bytes_max(&self) -> usize {
+        let usual = self.config.log_bytes_max;
+        usual.saturating_add(usual.max(self.trimming.snapshot_bytes))
+    }
+
     /// Trims the entries that the leader no longer keeps for any peer.
     pub(super) fn on_leader_trimmed(&mut self, leader: NodeId, through: Index) {
         if let RoleState::Follower(Some(following)) = &mut self.role
@@ -78,13 +94,12 @@ impl Raft {
             .min(unwritten);
         let wanted = self.first_needed_by_peers().max(self.trimming.purged_below);
         // A snapshot transfer is wasted if the entries after it are trimmed before the peer has
-        // them. With the limit raised by the snapshot's size, that happens only if writes outrun
-        // the transfer.
-        let usual = self.config.log_bytes_max;
+        // them. `catch_up` slows down writes before they exceed the raised limit.
         let bytes_max = match self.is_sending_snapshot() {
-            true => usual.saturating_add(usual.max(self.trimming.snapshot_bytes)),
-            false => usual,
+            true => self.snapshot_log_bytes_max(),
+            false => self.config.log_bytes_max,
         };
+        let connected = self.first_needed_by_connected_peers();
         // Trim faster than entries are appended, so that trimming finishes.
         let last = self.log.last().index;
         let appended = match self.trimming.is_under_way {
@@ -95,7 +110,9 @@ impl Raft {
         self.trimming.is_under_way = true;
         for _ in 0..self.thresholds.trim_step.saturating_add(2 * appended) {
             let first = self.log.first();
-            if first >= own || first >= wanted && self.log.bytes() <= bytes_max {
+            let is_needed = self.log.bytes() <= bytes_max
+                || first >= connected && self.log.bytes() <= self.trimming.store_bytes / 2;
+            if first >= own || first >= wanted && is_needed {
                 self.trimming.is_under_way = false;
                 break;
             }
@@ -117,6 +134,22 @@ impl Raft {
             }
             RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => false,
         }
+    }
+
+    /// The first entry that a connected peer of a large store needs. Under heavy writes, a stall of
+    /// seconds exceeds the usual limit, and a snapshot would then hold far more log for minutes.
+    fn first_needed_by_connected_peers(&self) -> Index {
+        let mut lowest = None;
+        if let RoleState::Leader(leadership) = &self.role
+            && self.trimming.store_bytes >= LARGE_STORE_BYTES
+        {
+            let peers = leadership.progress.values();
+            let matched = peers
+                .filter(|it| it.is_replicating())
+                .map(Progress::matched);
+            lowest = matched.filter(|&it| it >= self.log.start().index).min();
+        }
+        lowest.map_or(Index(u64::MAX), Index::next)
     }
 
     /// The first entry that some peer may need. An unreachable peer counts, because the log is

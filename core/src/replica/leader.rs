@@ -45,6 +45,10 @@ impl Replica {
             return self.forward(request, command);
         }
         let is_new_data = payload.is_refused_when_full();
+        if is_new_data && let Some(due) = self.raft.delay_write(now, &command) {
+            self.forward(request, command);
+            return self.forwards.refused(request, due);
+        }
         match self.raft.propose(now, payload) {
             Ok(at) => self.requests.proposed(at, request, command),
             Err(RequestError::NotLeader { .. }) => self.forward(request, command),

@@ -161,6 +161,7 @@ impl Replica {
         if is_short {
             self.raft.set_snapshot_bytes(0);
         }
+        self.raft.set_store_bytes(self.retention_base_bytes());
         self.raft
             .set_log_bytes_max(self.config.log_bytes_max / divisor);
     }

@@ -13,11 +13,17 @@ use crate::time::Instant;
 
 impl Replica {
     pub(super) fn on_snapshot_started(&mut self, to: NodeId, last: LogId) {
-        if !self.schedule.is_under_pressure() {
-            let bytes = usize::try_from(self.store.row_bytes()).unwrap_or(usize::MAX);
-            self.raft.set_snapshot_bytes(bytes);
-        }
+        self.raft.set_snapshot_bytes(self.retention_base_bytes());
         self.raft.snapshot_started(to, last);
+    }
+
+    /// The size that the log for lagging peers grows with: that of a snapshot's rows, unless disk
+    /// space is short.
+    pub(super) fn retention_base_bytes(&self) -> usize {
+        if self.schedule.is_under_pressure() {
+            return 0;
+        }
+        usize::try_from(self.store.row_bytes()).unwrap_or(usize::MAX)
     }
 
     /// Keeps a snapshot until it can be installed, replacing any that is already waiting.

@@ -11,7 +11,8 @@ pub struct TransferLimits {
     pub frame_bytes: usize,
     /// The sending rate, limited so that a lagging follower does not slow the leader's clients.
     pub bytes_per_second: u64,
-    /// How long the sender waits for a reply, which includes loading and verifying the snapshot.
+    /// How long the sender waits for a reply, besides the time to verify a large snapshot: see
+    /// [`Sender::reply_timeout`](super::Sender::reply_timeout).
     pub reply_timeout: Duration,
     /// How long the sender waits for the stream to accept a frame.
     pub write_timeout: Duration,
@@ -32,7 +33,7 @@ impl Default for TransferLimits {
     fn default() -> Self {
         Self {
             frame_bytes: SnapshotFrame::BYTES,
-            bytes_per_second: 48 << 20,
+            bytes_per_second: 96 << 20,
             reply_timeout: Duration::from_secs(120),
             write_timeout: Duration::from_secs(20),
             read_timeout: Duration::from_secs(30),

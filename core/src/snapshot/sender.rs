@@ -2,8 +2,11 @@
 
 use core::mem;
 
-use super::{Cursor, Framer, SnapshotRefusal, SnapshotReply, TransferLimits};
+use super::{Cursor, Framer, SnapshotHeader, SnapshotRefusal, SnapshotReply, TransferLimits};
 use crate::time::{Duration, Instant};
+
+/// The lowest rate, in bytes per second, at which a receiver is expected to load and verify.
+const VERIFY_RATE_MIN: u64 = 16 << 20;
 
 /// What the driver of a [`Sender`] does next.
 #[derive(Clone, Debug)]
@@ -38,6 +41,7 @@ pub struct Sender {
     has_advanced: bool,
     stalled_streams: u32,
     next_frame_at: Instant,
+    sent_bytes: u64,
 }
 
 impl Sender {
@@ -51,6 +55,7 @@ impl Sender {
             has_advanced: false,
             stalled_streams: 0,
             next_frame_at: Instant(0),
+            sent_bytes: 0,
         }
     }
 
@@ -90,9 +95,20 @@ impl Sender {
         }
     }
 
+    /// How long to wait for a reply. It grows with the data that the receiver must verify,
+    /// including the slices that it already had, because giving up wastes the whole transfer.
+    #[must_use]
+    pub fn reply_timeout(&self, header: &SnapshotHeader) -> Duration {
+        let slices = header.slices.iter().filter_map(|slice| slice.bytes);
+        let bytes = slices.fold(self.sent_bytes, u64::saturating_add);
+        let verifying = Duration::from_secs(bytes / VERIFY_RATE_MIN);
+        self.limits.reply_timeout.saturating_add(verifying)
+    }
+
     /// Returns when a frame of `bytes` that is ready at `now` may be sent. Idle time earns no
     /// credit, so a slow disk is not followed by a burst.
     pub fn schedule_frame(&mut self, now: Instant, bytes: usize) -> Instant {
+        self.sent_bytes = self.sent_bytes.saturating_add(bytes as u64);
         let at = self.next_frame_at.max(now);
         let nanos = (bytes as u64).saturating_mul(1_000_000_000);
         self.next_frame_at = at + Duration::from_nanos(nanos / self.limits.bytes_per_second.max(1));

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
 use quorate_core::codec;
@@ -17,7 +18,6 @@ use tracing::{info, warn};
 use super::frames::read_reply;
 use crate::storage::snapshot_source::SnapshotSource;
 use crate::transport::SnapshotStreams;
-use crate::util::background;
 use crate::util::clock::Clock;
 
 /// Frames read ahead of the stream.
@@ -168,7 +168,8 @@ impl Transfer<'_> {
         &self,
         reply: impl Future<Output = Result<SnapshotReply, String>>,
     ) -> Result<SnapshotReply, String> {
-        let reply = timeout(self.limits.reply_timeout, reply).await;
+        let limit = self.sender.reply_timeout(self.source.header());
+        let reply = timeout(limit, reply).await;
         reply.map_err(|_| "timed out waiting for the receiver".to_owned())?
     }
 
@@ -190,7 +191,9 @@ fn read_ahead(
 ) -> mpsc::Receiver<Result<Vec<u8>, String>> {
     let (sender, receiver) = mpsc::channel(FRAMES_AHEAD);
     let error_sender = sender.clone();
-    let reading = background::spawn("quorate-read", move || {
+    // At normal priority: the transfer's rate is limited, and a busy leader must still reach it.
+    let builder = thread::Builder::new().name("quorate-read".to_owned());
+    let reading = builder.spawn(move || {
         for frame in source.frames(framer) {
             let frame = frame.map(|frame| codec::encode_snapshot(&frame));
             // The attempt has ended.

@@ -3,6 +3,8 @@
 //! `deliver(from, term, body)` passes a peer's message to member 1 and polls it. `id(index, term)`
 //! and `entry(index, term)` name log entries.
 
+use std::time::Duration;
+
 use quorate_core::raft::{AppendOutcome, MessageBody};
 use quorate_core::replica::Input;
 use quorate_core::store::{Operation, Settings, Store};
@@ -464,6 +466,79 @@ fn the_log_retained_for_a_snapshot_grows_with_the_store_until_space_is_short() {
             overwrite(&mut leader, 4 * KEYS);
         }
         assert!(leader.replica.status().first > last.index.next());
+    }
+}
+
+/// The follower receives its snapshot for 4 s, and then stores a quarter of what clients would
+/// write if nothing slowed them down.
+#[test]
+fn writes_slow_down_until_a_follower_has_caught_up_from_one_snapshot() {
+    const VALUE_BYTES: usize = 16 << 10;
+    const CLIENTS: usize = 16;
+    const STEP: Duration = Duration::from_millis(20);
+    let log_bytes_max = 16 << 20;
+    let mut leader = configured_leader_with_lagging_follower(Config {
+        log_bytes_max,
+        checkpoint_bytes: 1 << 20,
+        batch_entries_max: CLIENTS / 4,
+        ..Config::default()
+    });
+    let (write, lagging) = (set_sized("/a", VALUE_BYTES), leader.node_id(LAGGING));
+    start_transfer(&mut leader);
+    let mut sent = CHECKPOINT.index;
+    for step in 0..3000 {
+        leader.outputs.clear();
+        leader.advance_clock(STEP);
+        leader.input(Input::Deadline);
+        match step {
+            ..200 => report_lag(&mut leader),
+            200 => complete_transfer(&mut leader),
+            _ => leader.deliver(LAGGING, 2, matched(sent.0)),
+        }
+        for _ in leader.pending_requests()..CLIENTS {
+            leader.propose(write.clone());
+        }
+        leader.poll();
+        leader.acknowledge_all(CURRENT);
+
+        assert_eq!(snapshots_requested(&leader), 0, "one snapshot is enough");
+        assert!(leader.outputs.results().iter().all(|(_, it)| it.is_ok()));
+        assert!(leader.replica.raft().log_bytes() <= 2 * log_bytes_max + (2 << 20));
+        for message in leader.outputs.messages.iter().filter(|it| it.to == lagging) {
+            if let MessageBody::Append { entries, .. } = &message.message.body {
+                sent = entries.last().map_or(sent, |entry| entry.id.index);
+            }
+        }
+        if sent.0 + CLIENTS as u64 >= leader.replica.status().last.index.0 && step > 200 {
+            return;
+        }
+    }
+    panic!("the follower is still at {sent}");
+}
+
+#[test]
+fn a_connected_follower_of_a_large_store_may_lag_by_half_of_its_size() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let mut leader = configured_leader_with_lagging_follower(Config {
+        log_bytes_max: VALUE_BYTES,
+        checkpoint_bytes: VALUE_BYTES,
+        ..Config::default()
+    });
+    complete_transfer(&mut leader);
+    leader.poll();
+    let write = |leader: &mut Member, key: usize| {
+        leader.propose(set_sized(&format!("/{key}"), VALUE_BYTES));
+        leader.poll();
+        leader.acknowledge_all(CURRENT);
+    };
+    for key in 0..20 {
+        write(&mut leader, key);
+        leader.acknowledge_all(LAGGING);
+    }
+    let needed = leader.replica.status().last.index.next();
+    for (writes, is_retained) in [(8, true), (10, false)] {
+        (0..writes).for_each(|key| write(&mut leader, key));
+        assert_eq!(leader.replica.status().first <= needed, is_retained);
     }
 }
 
