@@ -16,7 +16,7 @@ use super::keyspace::{DirectoryRow, KeyRow, Keyspace};
 use super::lease::{LeaseRow, Leases};
 use super::request::{RequestKey, Requests};
 use super::reserved;
-use super::row::{FORMAT, Head, Row, RowKey};
+use super::row::{FORMAT, Head, Row, RowKey, hash_and_size_with};
 use super::tombstones::Tombstones;
 use super::tracker::ChangeTracker;
 use super::v3::{Purge, Revisions, SharedLease, SharedLeases, TTL_MAX};
@@ -106,11 +106,92 @@ impl Store {
     pub fn load<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         rows: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Self, LoadError> {
-        let mut saved = LoadedRows::default();
+        let (mut loader, mut scratch) = (Loader::default(), Vec::new());
         for (key, row) in rows {
-            saved.read(key.as_ref(), row.as_ref())?;
+            loader.add(DecodedRow::new(key.as_ref(), row.as_ref(), &mut scratch)?)?;
         }
-        saved.into_store()
+        loader.finish()
+    }
+}
+
+/// A saved row, ready for a [`Loader`]. Decoding is most of the work of loading a store, and can be
+/// spread over threads.
+#[derive(Debug)]
+pub struct DecodedRow(Decoded);
+
+#[derive(Debug)]
+enum Decoded {
+    Key {
+        name: Value,
+        key: Key,
+        hash: u128,
+        bytes: u64,
+    },
+    Other(RowKey, Row),
+}
+
+impl DecodedRow {
+    /// Decodes a row. `scratch` is a reusable buffer whose contents are ignored.
+    ///
+    /// # Errors
+    /// The key or the row is malformed.
+    pub fn new(key: &[u8], row: &[u8], scratch: &mut Vec<u8>) -> Result<Self, LoadError> {
+        let escaped = || key.escape_ascii().to_string();
+        let row_key = RowKey::decode(key).ok_or_else(|| LoadError::Key { key: escaped() })?;
+        if let RowKey::Key(name) = &row_key
+            && let Some(name) = reserved::unescape(name)
+        {
+            let key = Key::decode(row).ok_or_else(|| LoadError::Row { key: escaped() })?;
+            let (hash, bytes) = hash_and_size_with(&row_key, scratch, |it| key.encode_into(it));
+            return Ok(Self(Decoded::Key {
+                name,
+                key,
+                hash,
+                bytes,
+            }));
+        }
+        let row = Row::decode(&row_key, row).ok_or_else(|| LoadError::Row { key: escaped() })?;
+        Ok(Self(Decoded::Other(row_key, row)))
+    }
+}
+
+/// Does what [`Store::load`] does, one row at a time. It is fastest with keys in order.
+#[derive(Default)]
+pub struct Loader(LoadedRows);
+
+impl Loader {
+    /// Adds a row.
+    ///
+    /// # Errors
+    /// The row is malformed, or was added before.
+    pub fn add(&mut self, row: DecodedRow) -> Result<(), LoadError> {
+        match row.0 {
+            Decoded::Key {
+                name,
+                key,
+                hash,
+                bytes,
+            } => {
+                self.0.tracker.add_hashed(hash, bytes);
+                self.0.keys.push((name, key));
+                Ok(())
+            }
+            Decoded::Other(key, row) => self.0.read(key, row),
+        }
+    }
+
+    /// Builds and verifies the store.
+    ///
+    /// # Errors
+    /// The first problem found.
+    pub fn finish(self) -> Result<Store, LoadError> {
+        self.0.into_store()
+    }
+}
+
+impl fmt::Debug for Loader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Loader({} keys)", self.0.keys.len())
     }
 }
 
@@ -138,25 +219,15 @@ struct LoadedRows {
 }
 
 impl LoadedRows {
-    fn read(&mut self, key: &[u8], row: &[u8]) -> Result<(), LoadError> {
-        let escaped = || key.escape_ascii().to_string();
-        let row_key = RowKey::decode(key).ok_or_else(|| LoadError::Key { key: escaped() })?;
-        if let RowKey::Key(name) = &row_key
-            && let Some(name) = reserved::unescape(name)
-        {
-            let key = Key::decode(row).ok_or_else(|| LoadError::Row { key: escaped() })?;
-            self.tracker.add_key(&row_key, &key);
-            self.keys.push((name, key));
-            return Ok(());
-        }
-        let row = Row::decode(&row_key, row).ok_or_else(|| LoadError::Row { key: escaped() })?;
+    fn read(&mut self, row_key: RowKey, row: Row) -> Result<(), LoadError> {
+        let escaped = || row_key.encode().escape_ascii().to_string();
         let is_hashed_elsewhere = matches!(row_key, RowKey::Head | RowKey::Event(_))
             || matches!(&row_key, RowKey::Key(name) if **name == *SystemTable::Revisions.prefix());
         let bytes = match is_hashed_elsewhere {
             true => 0,
             false => self.tracker.hash_add(&row_key, &row),
         };
-        let is_valid = match (row_key, row) {
+        let is_valid = match (row_key.clone(), row) {
             (_, Row::Head(head)) => self.head.replace(head).is_none(),
             (_, Row::Settings(settings)) => {
                 self.settings = settings;

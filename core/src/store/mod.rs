@@ -63,7 +63,7 @@ pub use history::{Change, HistoryLost, SliceEvents, SliceId, SliceInfo, SliceSum
 pub use keyspace::{Changed, DirectoryRow, KeyRow};
 pub use lease::LeaseRow;
 pub use listing::{Listed, Listing};
-pub use load::LoadError;
+pub use load::{DecodedRow, LoadError, Loader};
 pub use query::{Body, Consistency, Query, Response, Tree};
 pub use request::{CachedResponse, RequestKey, Session};
 pub use reserved::SystemTable;

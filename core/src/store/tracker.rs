@@ -45,6 +45,12 @@ impl ChangeTracker {
         self.bytes += length;
     }
 
+    /// Adds a row of `bytes` whose hash is already known, without queuing it.
+    pub(super) fn add_hashed(&mut self, hash: u128, bytes: u64) {
+        self.add(hash);
+        self.bytes += bytes;
+    }
+
     /// Takes a key out of the hash only.
     pub(super) fn subtract_key(&mut self, name: &RowKey, key: &Key) {
         let (hash, length) =
