@@ -3,18 +3,21 @@
 //! As a disk fills up, the [`Reclaimer`] first evicts history, then reports pressure and has the
 //! tables rewritten. If an allocation fails all the same, [`FullDisk`] releases the reserve, a
 //! preallocated file, and the member refuses new data. [`QuotaAlarm`] reports on the limit for live
-//! data. While space is plentiful, [`MergePolicy`] uses some of it to write less.
+//! data. While space is plentiful, [`MergePolicy`] and [`CollectionPolicy`] use some of it to write
+//! less.
 
 mod alarm;
 mod full_disk;
 mod merge;
 mod reclaim;
+mod values;
 
 pub use alarm::QuotaAlarm;
 pub use full_disk::FullDisk;
 pub use merge::MergePolicy;
 pub(crate) use merge::scaled_checkpoint_bytes;
 pub use reclaim::{Eviction, Reclaimer, Usage};
+pub use values::{Collection, CollectionPolicy, ValueFile, ValueUsage};
 
 use crate::config::Config;
 use crate::wal::WalLimits;

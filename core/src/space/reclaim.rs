@@ -24,6 +24,8 @@ pub struct Usage {
     pub table_bytes: u64,
     /// See [`FullDisk::is_full`](super::FullDisk::is_full).
     pub is_full: bool,
+    /// Space that is about to be freed, so that no history need be evicted for it.
+    pub garbage_bytes: u64,
 }
 
 /// History to delete. The driver first reports `HistoryEvicted`, or the replica would mistake a
@@ -61,6 +63,7 @@ pub struct Reclaimer {
     is_under_pressure: bool,
     /// A background compaction fits besides the headroom.
     can_compact: bool,
+    is_short: bool,
     /// Space has been short since a rewrite was last considered.
     was_short: bool,
     /// The tables were rewritten since the last checkpoint, so they hold no dead rows.
@@ -76,6 +79,7 @@ impl Reclaimer {
             evicted: V2Index::ZERO,
             is_under_pressure: false,
             can_compact: true,
+            is_short: false,
             was_short: false,
             is_rewritten: false,
         }
@@ -121,12 +125,12 @@ impl Reclaimer {
         let needed = reserve.saturating_add(headroom + pending);
         let wanted = needed.saturating_add(usage.table_bytes.min(limits.compaction_bytes_max));
         let sizes = candidates.clone().map(|slice| slice.bytes);
-        let count = slices_to_evict(sizes.clone(), usage.available_bytes, wanted);
-        let free = sizes
-            .take(count)
-            .fold(usage.available_bytes, u64::saturating_add);
+        let available = usage.available_bytes.saturating_add(usage.garbage_bytes);
+        let count = slices_to_evict(sizes.clone(), available, wanted);
+        let free = sizes.take(count).fold(available, u64::saturating_add);
         let eviction = Eviction::of(candidates.take(count).cloned().collect());
 
+        self.is_short = usage.is_full || usage.available_bytes < wanted;
         self.was_short |= usage.available_bytes < wanted;
         self.can_compact = free >= wanted;
         self.is_under_pressure = usage.is_full || free < needed;
@@ -147,6 +151,12 @@ impl Reclaimer {
             }
         }
         bytes as u64 + changes.len() as u64 * self.limits.row_overhead_bytes
+    }
+
+    /// Whether space was short before the last eviction, if any.
+    #[must_use]
+    pub const fn is_short(&self) -> bool {
+        self.is_short
     }
 
     /// Whether space is short even without history. The driver reports changes as `DiskPressure`.

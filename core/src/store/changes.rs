@@ -11,8 +11,10 @@ use super::Store;
 use super::cluster::ClusterRow;
 use super::event::Event;
 use super::history::{SliceEvents, SliceInfo};
+use super::reserved;
 use super::row::{self, Head, Row, RowKey};
 use crate::ids::LogId;
+use crate::protocol::Value;
 
 /// Everything that changed since the last checkpoint. The driver first writes the files of the
 /// closed slices, then applies the rows to the tables atomically.
@@ -135,6 +137,16 @@ impl Store {
             "a checkpoint of {applied} from the future"
         );
         self.history.checkpointed(applied, hot_bytes as u64);
+    }
+
+    /// The current value of the key whose row has the encoded key `row_key`, if there is one.
+    #[must_use]
+    pub fn value_of_row(&self, row_key: &[u8]) -> Option<Value> {
+        let RowKey::Key(name) = RowKey::decode(row_key)? else {
+            return None;
+        };
+        let key = self.keyspace.all().get(&reserved::unescape(&name)?)?;
+        Some(key.value.clone())
     }
 
     /// The hash of the state: equal on all replicas at one applied index, unless there is a

@@ -97,8 +97,15 @@ pub fn encode(
 /// # Errors
 /// `Missing`, `Damaged` or `Version` if the slice is unusable, and `File` on a read error.
 pub fn read<F: Files>(files: &F, id: ChangeId) -> Result<SliceRecords, WalError> {
+    parse(id, metadata_file::read(files, &file_name(id), BYTES_MAX)?)
+}
+
+/// Verifies `bytes`, the file of slice `id`.
+///
+/// # Errors
+/// `Damaged` or `Version` if the slice is unusable.
+pub fn parse(id: ChangeId, bytes: Vec<u8>) -> Result<SliceRecords, WalError> {
     let name = file_name(id);
-    let bytes = metadata_file::read(files, &name, BYTES_MAX)?;
     let damaged = |at: usize, description| WalError::damaged(&name, at as u64, description);
     let frame_at =
         |at| frame::parse(&bytes, owner(id), at).ok_or_else(|| damaged(at, "checksum mismatch"));
@@ -121,6 +128,20 @@ pub fn read<F: Files>(files: &F, id: ChangeId) -> Result<SliceRecords, WalError>
         return Err(damaged(footer.end, "trailing bytes"));
     }
     Ok(SliceRecords { bytes, spans })
+}
+
+/// The first record of slice `id`, if it is intact and within `start`, the start of the file.
+#[must_use]
+pub fn first_record(id: ChangeId, start: &[u8]) -> Option<&[u8]> {
+    let header = frame::parse(start, owner(id), 0)?;
+    Some(frame::parse(start, owner(id), header.end)?.body)
+}
+
+/// The length of the file for records of these lengths.
+pub fn file_bytes(records: impl Iterator<Item = usize>) -> u64 {
+    let bodies = records.chain([HEADER_BYTES, size_of::<u128>()]);
+    let frames = bodies.map(|body| frame::HEADER_BYTES + body.next_multiple_of(frame::ALIGNMENT));
+    frames.map(|bytes| bytes as u64).sum()
 }
 
 /// The records of a slice, in the order written.
@@ -184,7 +205,11 @@ mod tests {
 
     #[test]
     fn written_data_is_read_back() {
-        let read = read(&files_with_slice(), ID).expect("the data is intact");
+        let files = files_with_slice();
+        let bytes = files.bytes(&file_name(ID));
+        assert_eq!(file_bytes([3, 0, 100].into_iter()), bytes.len() as u64);
+        assert_eq!(first_record(ID, &bytes[..64]), Some(b"one".as_slice()));
+        let read = read(&files, ID).expect("the data is intact");
         let records: Vec<&[u8]> = read.iter().collect();
         assert_eq!(records, [b"one".as_slice(), b"", &[7; 100]]);
     }

@@ -1,0 +1,227 @@
+//! Decides when to collect the garbage in a member's value files, and which files to rewrite.
+//!
+//! A large value is stored once, in a *value file*, and table rows and history refer to it. It is
+//! garbage once neither does. A *collection* finds the live values and copies them out of the files
+//! that have the fewest. The more garbage may accumulate, the fewer values are still live by then.
+
+use alloc::vec::Vec;
+
+/// A collection is not worth its scan of the tables for less garbage than this.
+const GARBAGE_BYTES_MIN: u64 = 64 << 20;
+/// An idle member's checkpoints write smaller files than this, which collections combine.
+const SMALL_FILE_BYTES: u64 = 1 << 20;
+const SMALL_FILES_MAX: usize = 256;
+
+/// The sizes that the policy depends on, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ValueUsage {
+    /// All values in the files.
+    pub stored_bytes: u64,
+    /// The number of files for which [`ValueFile::is_small`] holds.
+    pub small_files: usize,
+    /// The store's rows, including their values.
+    pub row_bytes: u64,
+    /// The history on this member's disk, including its values.
+    pub history_bytes: u64,
+    /// The free disk space.
+    pub available_bytes: u64,
+    /// Whether history is being evicted for lack of space, or would be if there were any.
+    pub is_short: bool,
+}
+
+impl ValueUsage {
+    /// A lower bound on the garbage, since each live value counts in the rows or in history.
+    const fn garbage_bytes_min(&self) -> u64 {
+        let live_max = self.row_bytes.saturating_add(self.history_bytes);
+        self.stored_bytes.saturating_sub(live_max)
+    }
+
+    /// A lower bound on the space that a [thorough](Collection::Thorough) collection frees.
+    #[must_use]
+    pub const fn collectable_bytes(&self) -> u64 {
+        self.garbage_bytes_min()
+            .saturating_sub(self.stored_bytes / 5)
+    }
+}
+
+/// A value file, as a collection has found it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ValueFile {
+    /// Identifies the file.
+    pub number: u32,
+    /// The size of all its values.
+    pub bytes: u64,
+    /// The size of its live values.
+    pub live_bytes: u64,
+}
+
+impl ValueFile {
+    /// Describes a file.
+    #[must_use]
+    pub const fn new(number: u32, bytes: u64, live_bytes: u64) -> Self {
+        Self {
+            number,
+            bytes,
+            live_bytes,
+        }
+    }
+
+    /// Whether a file of `bytes` should be combined with others.
+    #[must_use]
+    pub const fn is_small(bytes: u64) -> bool {
+        bytes < SMALL_FILE_BYTES
+    }
+
+    const fn garbage_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.live_bytes)
+    }
+}
+
+/// How much garbage a collection removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Collection {
+    /// Enough to shrink the files to `target_bytes`.
+    Routine {
+        /// The size of all values afterwards.
+        target_bytes: u64,
+    },
+    /// That of each file with at least a fifth of garbage.
+    Thorough,
+    /// All of it, for a purge.
+    Complete,
+}
+
+impl Collection {
+    /// Selects the files to rewrite or delete, those with the smallest live share first.
+    #[must_use]
+    pub fn select(self, mut files: Vec<ValueFile>) -> Vec<ValueFile> {
+        let mut stored: u64 = files.iter().map(|file| file.bytes).sum();
+        let small = files.iter().filter(|file| ValueFile::is_small(file.bytes));
+        let combines = small.count() > SMALL_FILES_MAX / 2;
+        files.sort_by_key(|file| file.live_bytes.saturating_mul(1024) / file.bytes.max(1));
+        files.retain(|file| {
+            let garbage = file.garbage_bytes();
+            let is_worthwhile = match self {
+                Self::Routine { target_bytes } => garbage > 0 && stored > target_bytes,
+                Self::Thorough => garbage > file.bytes / 5,
+                Self::Complete => garbage > 0,
+            };
+            let is_selected = is_worthwhile
+                || file.live_bytes == 0
+                || combines && ValueFile::is_small(file.bytes);
+            if is_selected {
+                stored -= garbage;
+            }
+            is_selected
+        });
+        files
+    }
+}
+
+/// Schedules the collections of one member.
+#[derive(Clone, Debug, Default)]
+pub struct CollectionPolicy {
+    /// No checkpoint or eviction has happened since the last thorough collection began.
+    is_clean: bool,
+}
+
+impl CollectionPolicy {
+    /// Reports a checkpoint or an eviction of history, which may have left garbage.
+    pub const fn on_change(&mut self) {
+        self.is_clean = false;
+    }
+
+    /// Returns the collection to start now, if any.
+    ///
+    /// Garbage may grow as large as the rows, and is then halved. Under uniformly random
+    /// overwrites, that copies about a third of the values. It may not exceed half of the free
+    /// space, so it is collected before history has to be evicted.
+    pub fn poll(&mut self, usage: ValueUsage) -> Option<Collection> {
+        if usage.is_short {
+            let is_due = usage.stored_bytes > 0 && !self.is_clean;
+            self.is_clean = true;
+            return is_due.then_some(Collection::Thorough);
+        }
+        let wanted = usage.row_bytes.saturating_add(usage.history_bytes / 4);
+        let allowed = wanted.max(GARBAGE_BYTES_MIN).min(usage.available_bytes / 2);
+        let garbage = usage.garbage_bytes_min();
+        let target_bytes = usage.stored_bytes - garbage.saturating_sub(allowed / 2);
+        (garbage > allowed || usage.small_files > SMALL_FILES_MAX)
+            .then_some(Collection::Routine { target_bytes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn usage(stored: u64, rows: u64, history: u64, available: u64) -> ValueUsage {
+        ValueUsage {
+            stored_bytes: stored * MIB,
+            row_bytes: rows * MIB,
+            history_bytes: history * MIB,
+            available_bytes: available * MIB,
+            ..ValueUsage::default()
+        }
+    }
+
+    #[test]
+    fn garbage_is_limited_by_the_rows_and_by_free_space() {
+        for (usage, target) in [
+            (usage(2500, 1000, 400, 9000), None),
+            (usage(2501, 1000, 400, 9000), Some(1950)),
+            (usage(1901, 1000, 400, 1000), Some(1650)),
+            (usage(64, 0, 0, 9000), None),
+            (usage(65, 0, 0, 9000), Some(32)),
+        ] {
+            let expected = target.map(|target| Collection::Routine {
+                target_bytes: target * MIB,
+            });
+            assert_eq!(CollectionPolicy::default().poll(usage), expected);
+        }
+    }
+
+    #[test]
+    fn a_short_disk_is_collected_once_per_change() {
+        let mut policy = CollectionPolicy::default();
+        let mut short = usage(10, 10, 0, 1);
+        short.is_short = true;
+        assert_eq!(policy.poll(short), Some(Collection::Thorough));
+        assert_eq!(policy.poll(short), None);
+        policy.on_change();
+        assert_eq!(policy.poll(short), Some(Collection::Thorough));
+    }
+
+    #[test]
+    fn files_with_the_fewest_live_values_go_first() {
+        let files = (0..).zip([90, 0, 100, 50, 20]);
+        let files = Vec::from_iter(files.map(|(n, live)| ValueFile::new(n, 100 * MIB, live * MIB)));
+        let routine = |target| Collection::Routine {
+            target_bytes: target * MIB,
+        };
+        for (collection, expected) in [
+            (routine(500), &[1][..]),
+            (routine(320), &[1, 4]),
+            (Collection::Thorough, &[1, 4, 3]),
+            (Collection::Complete, &[1, 4, 3, 0]),
+        ] {
+            let selected = collection.select(files.clone());
+            let numbers = Vec::from_iter(selected.iter().map(|file| file.number));
+            assert_eq!(numbers, expected, "{collection:?}");
+        }
+    }
+
+    #[test]
+    fn many_small_files_are_combined() {
+        let mut usage = usage(1, 1, 0, 9000);
+        usage.small_files = SMALL_FILES_MAX + 1;
+        let collection = CollectionPolicy::default().poll(usage).expect("it is due");
+        let files = Vec::from_iter((0..257).map(|number| ValueFile::new(number, 9, 9)));
+        assert_eq!(collection.select(files.clone()), files);
+    }
+}
