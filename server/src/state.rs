@@ -10,6 +10,7 @@ use quorate_core::store::{Access, NodeKinds};
 use quorate_runtime::{Diagnostics, Node};
 
 use crate::auth::authorize::{Authorizer, Denied, Permit};
+use crate::auth::jwt::JwtVerifier;
 use crate::auth::passwords::Passwords;
 use crate::auth::token::TokenLifetimes;
 use crate::calendar::Calendar;
@@ -81,9 +82,10 @@ impl App {
             slow: SlowRequests::new(options.slow_requests),
             started: SystemTime::now(),
             log_level,
-            passwords: Passwords::new(TokenLifetimes::new(
-                v3.extends_tokens.then_some(v3.token_ttl),
-            )),
+            passwords: Passwords::new(
+                TokenLifetimes::new(v3.extends_tokens.then_some(v3.token_ttl)),
+                v3.jwt_key.clone().map(JwtVerifier::new),
+            ),
         }
     }
 

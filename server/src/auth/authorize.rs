@@ -107,7 +107,8 @@ impl Authorizer<'_> {
     }
 
     fn caller(&self) -> Caller {
-        Caller::new(self.head, self.node, self.passwords)
+        let address = Account::of(self.head).map(Account::address);
+        Caller::new(self.head, address, self.node, self.passwords)
     }
 }
 
@@ -211,7 +212,8 @@ pub(crate) fn claimed_by_any_credential(head: &Parts) -> Option<String> {
 
 /// Whether a request has a password that was verified, a valid token or a user's certificate.
 pub(crate) fn has_valid_credentials(node: &Node, passwords: &Passwords, head: &Parts) -> bool {
-    let (claim, caller) = (Claim::of(head), Caller::new(head, node, passwords));
+    let claim = Claim::of(head);
+    let caller = Caller::new(head, claim.address, node, passwords);
     let identity = claim.verify_cached(&node.auth(), passwords);
     identity.is_some_and(|it| session::Permit::new(node.auth(), it, Need::User).is_ok())
         || caller.check(node.auth(), Need::User).is_ok()

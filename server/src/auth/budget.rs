@@ -1,6 +1,8 @@
 //! Finds the [`Payer`] of a request: the client whose memory budget it is charged to, and the
 //! reserve that it may use. This never waits for a password check.
 
+use std::net::IpAddr;
+
 use http::request::Parts;
 use quorate_core::session::{Class, Need, Permit};
 use quorate_runtime::Node;
@@ -40,7 +42,12 @@ pub(crate) fn of_caller(node: &Node, caller: &Caller, is_keepalive: bool) -> Pay
 }
 
 /// The payer of any other request.
-pub(crate) fn of_request(node: &Node, passwords: &Passwords, head: &Parts) -> Payer {
+pub(crate) fn of_request(
+    node: &Node,
+    passwords: &Passwords,
+    head: &Parts,
+    address: Option<IpAddr>,
+) -> Payer {
     let auth = node.auth();
     if !auth.is_enabled() {
         return UNCHECKED;
@@ -53,7 +60,7 @@ pub(crate) fn of_request(node: &Node, passwords: &Passwords, head: &Parts) -> Pa
     match Permit::new(auth, identity, Need::User) {
         Ok(permit) => of_permit(&permit),
         // Administration also accepts a v3 token.
-        Err(_) => of_caller(node, &Caller::new(head, node, passwords), false),
+        Err(_) => of_caller(node, &Caller::new(head, address, node, passwords), false),
     }
 }
 

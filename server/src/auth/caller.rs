@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::ready;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::header;
@@ -12,6 +13,7 @@ use quorate_runtime::Node;
 use tonic::{Code, Status};
 
 use super::driver::{Verifier, admit};
+use super::jwt::{Claims, UnverifiedJwt};
 use super::passwords::Passwords;
 use super::token::Token;
 use crate::tls::CommonName;
@@ -23,7 +25,10 @@ pub(crate) struct Caller(Result<Credential, AuthError>);
 #[derive(Clone)]
 enum Credential {
     Token(Token),
-    ExpiredToken(Token),
+    /// A JWT with a valid signature.
+    Jwt(Claims),
+    /// The user that an expired token or an invalid JWT names.
+    Refused(String),
     /// The common name, which may be empty.
     Certificate(String),
 }
@@ -45,15 +50,15 @@ impl Caller {
     /// Reads the credentials of a new request, which counts as a use of its token.
     ///
     /// The checks below disregard the token's expiry, so that an open watch outlives it.
-    pub(crate) fn new(head: &Parts, node: &Node, passwords: &Passwords) -> Self {
+    pub(crate) fn new(
+        head: &Parts,
+        address: Option<IpAddr>,
+        node: &Node,
+        passwords: &Passwords,
+    ) -> Self {
         Self(match token_header(head) {
-            Some(token) => match Token::parse(token) {
-                Some(token) if passwords.tokens().touch(&token, node) => {
-                    Ok(Credential::Token(token))
-                }
-                Some(token) => Ok(Credential::ExpiredToken(token)),
-                None => Err(AuthError::InvalidToken),
-            },
+            Some(token) => Credential::from_token(token, address, node, passwords)
+                .ok_or(AuthError::InvalidToken),
             None => certificate_name(head)
                 .map(Credential::Certificate)
                 .ok_or(AuthError::Anonymous),
@@ -62,22 +67,23 @@ impl Caller {
 
     /// Counts a further request on an open stream as a use of the token, unless it has expired.
     pub(crate) fn renew(&self, node: &Node, passwords: &Passwords) -> Result<(), AuthError> {
-        match &self.0 {
-            Ok(Credential::Token(token))
-                if !passwords.tokens().touch(token, node) && node.auth().is_enabled() =>
-            {
-                Err(AuthError::InvalidToken)
-            }
-            _ => Ok(()),
+        let has_expired = match &self.0 {
+            Ok(Credential::Token(token)) => !passwords.tokens().touch(token, node),
+            Ok(Credential::Jwt(claims)) => !claims.is_current(),
+            _ => false,
+        };
+        if has_expired && node.auth().is_enabled() {
+            return Err(AuthError::InvalidToken);
         }
+        Ok(())
     }
 
     /// The name in the credentials, for logs. A token that nothing checks may name anyone.
     pub(crate) fn claimed_user(&self, is_checked: bool) -> Option<String> {
         match self.0.as_ref().ok()? {
-            Credential::Token(token) | Credential::ExpiredToken(token) => {
-                is_checked.then(|| token.claimed_user().to_owned())
-            }
+            Credential::Token(token) => is_checked.then(|| token.claimed_user().to_owned()),
+            Credential::Jwt(claims) => Some(claims.user().to_owned()),
+            Credential::Refused(user) => is_checked.then(|| user.clone()),
             Credential::Certificate(name) => Some(name.clone()),
         }
     }
@@ -107,15 +113,37 @@ impl Caller {
     }
 }
 
+impl Credential {
+    /// The cluster's own tokens are accepted with a JWT key too, since some members may issue them.
+    fn from_token(
+        text: &str,
+        address: Option<IpAddr>,
+        node: &Node,
+        passwords: &Passwords,
+    ) -> Option<Self> {
+        if let Some(token) = Token::parse(text) {
+            return Some(if passwords.tokens().touch(&token, node) {
+                Self::Token(token)
+            } else {
+                Self::Refused(token.claimed_user().to_owned())
+            });
+        }
+        let (verifier, jwt) = (passwords.jwts()?, UnverifiedJwt::parse(text)?);
+        let claims = verifier.verify(&jwt, &node.auth(), address);
+        Some(claims.map_or_else(|| Self::Refused(jwt.claimed_user().to_owned()), Self::Jwt))
+    }
+}
+
 impl Credentials for Caller {
     fn identify(&self, auth: &Auth) -> Identity<'_> {
         match &self.0 {
             Ok(Credential::Token(token)) => {
                 token.verify(auth).map_or(Identity::Invalid, Identity::User)
             }
+            Ok(Credential::Jwt(claims)) => claims.identify(auth),
             Ok(Credential::Certificate(name)) => Identity::Certificate(name),
             Err(AuthError::Anonymous) => Identity::Anonymous,
-            Ok(Credential::ExpiredToken(_)) | Err(_) => Identity::Invalid,
+            Ok(Credential::Refused(_)) | Err(_) => Identity::Invalid,
         }
     }
 }
@@ -129,6 +157,13 @@ impl Verifier for Caller {
         auth: Arc<Auth>,
         need: Need<'_>,
     ) -> impl Future<Output = Result<(), AuthError>> + Send {
+        // As in etcd, an outdated JWT keeps its open watches, and can still manage users.
+        if matches!(need, Need::Call(_) | Need::Range(_))
+            && auth.is_enabled()
+            && matches!(&self.0, Ok(Credential::Jwt(claims)) if claims.is_outdated(&auth))
+        {
+            return ready(Err(AuthError::Outdated));
+        }
         let identity = self.identify(&auth);
         authorization.identified(auth, identity, need);
         ready(Ok(()))
@@ -183,7 +218,11 @@ fn token_header(head: &Parts) -> Option<&str> {
 
 /// The unverified name in a request's token.
 pub(super) fn token_user(head: &Parts) -> Option<String> {
-    Some(Token::parse(token_header(head)?)?.claimed_user().to_owned())
+    let text = token_header(head)?;
+    Some(match Token::parse(text) {
+        Some(token) => token.claimed_user().to_owned(),
+        None => UnverifiedJwt::parse(text)?.claimed_user().to_owned(),
+    })
 }
 
 /// The common name of the client's certificate. A proxy's certificate never identifies its clients.

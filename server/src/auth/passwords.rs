@@ -29,6 +29,7 @@ use bcrypt::HashParts;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::jwt::JwtVerifier;
 use super::token::TokenLifetimes;
 
 /// The size of one generation of the result cache, for correct and for wrong passwords each.
@@ -92,6 +93,7 @@ struct Shared {
     new_passwords: Queue,
     worker: Arc<HashWorker>,
     tokens: TokenLifetimes,
+    jwts: Option<JwtVerifier>,
 }
 
 /// Runs one hash computation at a time, and caches the results of checks.
@@ -119,12 +121,12 @@ struct AddressQueues {
 
 impl Default for Passwords {
     fn default() -> Self {
-        Self::new(TokenLifetimes::default())
+        Self::new(TokenLifetimes::default(), None)
     }
 }
 
 impl Passwords {
-    pub(crate) fn new(tokens: TokenLifetimes) -> Self {
+    pub(crate) fn new(tokens: TokenLifetimes, jwts: Option<JwtVerifier>) -> Self {
         let random = ring::rand::SystemRandom::new();
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &random);
         Self(Arc::new(Shared {
@@ -142,11 +144,16 @@ impl Passwords {
                 wrong: Mutex::default(),
             }),
             tokens,
+            jwts,
         }))
     }
 
     pub(super) fn tokens(&self) -> &TokenLifetimes {
         &self.0.tokens
+    }
+
+    pub(super) fn jwts(&self) -> Option<&JwtVerifier> {
+        self.0.jwts.as_ref()
     }
 
     /// Checks `password` against `hash`, the stored hash of the user `name`. `hash` is `None` if

@@ -150,13 +150,13 @@ pub(crate) fn new_secret() -> AuthEdit {
     AuthEdit::TokenSecret(Value::new(&random::bytes::<32>()))
 }
 
-fn signing_input(auth: &Auth, user: &str, expiry: u64) -> Option<(hmac::Key, String)> {
+pub(super) fn signing_input(auth: &Auth, user: &str, expiry: u64) -> Option<(hmac::Key, String)> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, auth.token_secret()?);
     let hash = &auth.users().get(user)?.password;
     Some((key, format!("{expiry}.{}.{user}{hash}", user.len())))
 }
 
-fn now_millis() -> u64 {
+pub(super) fn now_millis() -> u64 {
     millis(
         SystemTime::now()
             .duration_since(UNIX_EPOCH)

@@ -314,7 +314,8 @@ const SECURITY: &[Flag] = &[
     flag(Supported, "tls-max-version", "TLS1.2|TLS1.3", "TLS1.3",
         "Highest TLS version for listeners and proxies; QUIC between peers always uses 1.3."),
     flag(Supported, "auth-token", "KIND", "simple",
-        "simple tokens are extended by use and jwt tokens are not; ttl=TIME sets the lifetime."),
+        "simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE. Use extends only simple \
+         tokens; ttl=TIME sets the lifetime."),
     flag(Supported, "auth-token-ttl", "SECONDS", "300", "Lifetime of a v3 token."),
     flag(Supported, "cors", "ORIGINS", "*",
         "Comma-separated origins of the web pages that may use this server."),

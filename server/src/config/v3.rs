@@ -1,10 +1,12 @@
 //! Settings of the v3 API and of the HTTP/2 connections that carry it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::AutoCompaction;
 
 use super::flags::Flags;
+use super::jwt_key::{JwtKey, KeyOptions};
 use super::{UsageError, values};
 
 /// Longer intervals are cut to this, so that adding one to a clock cannot overflow.
@@ -29,6 +31,7 @@ pub struct V3Options {
     pub token_ttl: Duration,
     /// Whether each use of a token restarts its lifetime.
     pub extends_tokens: bool,
+    pub(crate) jwt_key: Option<Arc<JwtKey>>,
     /// Whether the Snapshot call returns etcd's format instead of a quorate backup.
     pub etcd_snapshots: bool,
 }
@@ -48,13 +51,14 @@ impl V3Options {
         let txn_ops_max = flags.read_nonzero("max-txn-ops", values::count)?;
         let token_ttl = flags.read_nonzero("auth-token-ttl", values::duration)?;
         let token_ttl = flags.read("auth-token", ttl_option)?.unwrap_or(token_ttl);
-        if flags.text("auth-token").contains("-key=") {
-            warnings.push(
-                "ignoring the keys in --auth-token: tokens are signed with a secret that the \
-                 cluster generates"
-                    .to_owned(),
-            );
-        }
+        // Not an error, because a member that ran 0.1 with these options must still start.
+        let jwt_key = jwt_key(flags.text("auth-token")).unwrap_or_else(|error| {
+            warnings.push(format!(
+                "ignoring the keys in --auth-token: {error}; this member refuses JWTs, and signs \
+                 tokens with the cluster's secret"
+            ));
+            None
+        });
         let retention = flags.one_of("auto-compaction-mode", [period, revisions]);
         Ok(Self {
             enable_gateway: flags.is_on("enable-grpc-gateway"),
@@ -63,6 +67,7 @@ impl V3Options {
             auto_compaction: flags.read("auto-compaction-retention", retention)?,
             token_ttl: token_ttl.min(INTERVAL_MAX),
             extends_tokens: flags.text("auth-token").starts_with("simple"),
+            jwt_key: jwt_key.map(Arc::new),
             etcd_snapshots: flags.one_of("snapshot-format", [true, false]),
         })
     }
@@ -108,6 +113,26 @@ fn ttl_option(text: &str) -> Result<Option<Duration>, String> {
         .map(values::duration)
         .transpose()?
         .filter(|ttl| !ttl.is_zero()))
+}
+
+/// The key that the options of `--auth-token` name, if any.
+fn jwt_key(text: &str) -> Result<Option<JwtKey>, String> {
+    let option = |name: &str| {
+        let value = text.split(',').find_map(|it| it.strip_prefix(name));
+        value.filter(|value| !value.is_empty()).map(str::to_owned)
+    };
+    let options = KeyOptions {
+        method: option("sign-method="),
+        public: option("pub-key="),
+        private: option("priv-key="),
+    };
+    if options == KeyOptions::default() {
+        return Ok(None);
+    }
+    if !text.starts_with("jwt") {
+        return Err("only jwt uses them".to_owned());
+    }
+    JwtKey::load(options).map(Some)
 }
 
 /// A duration, or a number of hours.

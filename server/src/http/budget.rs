@@ -383,7 +383,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The key under which a client address is charged. One host can use a whole IPv6 /64, so that is
 /// one key. All Unix socket clients share one key.
-fn address_key(address: Option<IpAddr>) -> IpAddr {
+pub(crate) fn address_key(address: Option<IpAddr>) -> IpAddr {
     match address.map(|it| it.to_canonical()) {
         Some(IpAddr::V6(address)) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         Some(address) => address,

@@ -39,9 +39,10 @@ pub(super) fn admit(
 ) -> Result<(), Exhausted> {
     let path = head.uri.path();
     let is_probe = health::is_probe(path) || matches!(path, "/metrics" | "/version");
+    let address = connection.client().map(|client| client.ip());
     let payer = match app {
         _ if is_probe => ESSENTIAL,
-        Some(app) => of_request(&app.node, &app.passwords, head),
+        Some(app) => of_request(&app.node, &app.passwords, head, address),
         None => UNCHECKED,
     };
     let account = budget.admit(connection, payer)?;

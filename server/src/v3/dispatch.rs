@@ -146,7 +146,8 @@ async fn admit(
     method: usize,
 ) -> Reply {
     let node = &api.app.node;
-    let caller = Caller::new(&head, node, &api.app.passwords);
+    let address = connection.client().map(|client| client.ip());
+    let caller = Caller::new(&head, address, node, &api.app.passwords);
     let payer = match METHODS[method].path {
         "/etcdserverpb.Auth/Authenticate" | "/grpc.health.v1.Health/Check" => ESSENTIAL,
         path => of_caller(node, &caller, path == "/etcdserverpb.Lease/LeaseKeepAlive"),

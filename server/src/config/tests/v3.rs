@@ -51,6 +51,33 @@ fn durations_take_etcds_notations() {
 }
 
 #[test]
+fn an_unusable_jwt_key_is_ignored_with_the_reason() {
+    let directory = concat!("-key=", env!("CARGO_MANIFEST_DIR"), "/testdata/jwt/");
+    for (given, reason) in [
+        ("priv-key=rsa.key", "sign-method must be one of RS256, "),
+        ("sign-method=none", "sign-method must be one of RS256, "),
+        ("sign-method=RS256", "set priv-key=FILE or pub-key=FILE"),
+        ("sign-method=HS256,pub-key=rsa.pub", "needs priv-key=FILE"),
+        ("sign-method=RS256,priv-key=missing", "cannot read "),
+        ("sign-method=RS256,priv-key=rsa.pub", "no usable private"),
+        ("sign-method=RS256,pub-key=rsa-1024.pub", "2048 to 4096"),
+        ("sign-method=ES256,priv-key=p384.key", "needs a P-256 key"),
+        ("sign-method=ES512,pub-key=p256.pub", "needs a P-521 key"),
+        ("sign-method=EdDSA,pub-key=secret.key", "no usable public"),
+        (
+            "sign-method=ES512,pub-key=p521.pub,priv-key=../tls/p521.pem",
+            "p521.pub is not the public key of priv-key",
+        ),
+    ] {
+        let flag = format!("--auth-token=jwt,{}", given.replace("-key=", directory));
+        let options = options(&[&flag], &[]);
+        assert_eq!(options.extended().v3.jwt_key, None, "{given}");
+        let warnings = options.warnings.concat();
+        assert!(warnings.contains(reason), "{given}: {warnings}");
+    }
+}
+
+#[test]
 fn unusable_settings_are_refused() {
     check_refused(
         &["--auth-token=x"],

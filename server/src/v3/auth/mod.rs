@@ -5,6 +5,7 @@ pub(super) mod users;
 
 use std::sync::Arc;
 
+use quorate_core::membership::ClusterFormat;
 use quorate_core::session::{Credentials as _, Identity, Need, Permit};
 use quorate_core::store::{Auth, AuthEdit};
 use quorate_proto as pb;
@@ -18,7 +19,7 @@ use crate::auth::caller::AuthError;
 use crate::auth::driver::{self, proposed, try_catch_up};
 use crate::auth::outage::local_auth;
 use crate::auth::passwords::PasswordError;
-use crate::auth::{LIST_BYTES_MAX, LIST_MAX, token};
+use crate::auth::{LIST_BYTES_MAX, LIST_MAX, jwt, token};
 
 const WRONG_PASSWORD: &str = "authentication failed, invalid user ID or password";
 
@@ -105,7 +106,7 @@ pub(super) async fn authenticate(
         if !check.await.map_err(from_password)? || hash.is_none() {
             return Err(invalid(WRONG_PASSWORD));
         }
-        if let Some(token) = token::issue(&auth, &request.name, call.api.options.token_ttl) {
+        if let Some(token) = issue_token(call, &auth, &request.name)? {
             return Ok(pb::AuthenticateResponse {
                 header: call.local_header(),
                 token,
@@ -121,6 +122,20 @@ pub(super) async fn authenticate(
             Err(error) if !is_outdated(&error) => return Err(from_request(error)),
             Ok(_) | Err(_) => {}
         }
+    }
+}
+
+/// `None` if the cluster has no token secret yet.
+fn issue_token(call: &Call, auth: &Auth, user: &str) -> Result<Option<String>, Status> {
+    let (node, options) = (call.node(), &call.api.options);
+    match &options.jwt_key {
+        // In a lower format, the client's next request may reach a member that cannot read a JWT.
+        Some(key) if node.membership().format() >= ClusterFormat::V5 => {
+            let revision = node.auth_version().0.max(1);
+            jwt::issue(key, auth, revision, user, options.token_ttl)
+                .map_err(|error| Status::unknown(error.to_string()))
+        }
+        _ => Ok(token::issue(auth, user, options.token_ttl)),
     }
 }
 

@@ -8,6 +8,7 @@ mod fairness;
 mod flags;
 mod floods;
 mod gateway;
+mod jwt;
 mod kv;
 mod locks;
 mod logins;

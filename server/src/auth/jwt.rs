@@ -1,0 +1,275 @@
+//! JSON Web Tokens with etcd's claims: `username`, `revision` and `exp`.
+//!
+//! etcd revokes tokens by their revision, which every change to users or roles outdates. That rule
+//! applies to the tokens of other issuers. A member's own tokens instead have a claim that ties
+//! them to the user's password, so they end under the same conditions as those of [`token`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use quorate_core::session::Identity;
+use quorate_core::store::Auth;
+use quorate_runtime::LogThrottle;
+use ring::{digest, hmac};
+use serde::Deserialize;
+use serde_json::json;
+use tracing::warn;
+
+use super::token;
+use crate::config::JwtKey;
+use crate::http::budget::address_key;
+
+/// Longer tokens are refused without being decoded.
+const TOKEN_BYTES_MAX: usize = 16 << 10;
+
+/// The most verified tokens that a member remembers, in about 4 MiB. It then starts over.
+const VERIFIED_MAX: usize = 65_536;
+
+/// The most wrong signatures that are checked per address and [`FAILURE_WINDOW`]. A check needs no
+/// login, and takes up to milliseconds. Further unknown tokens of other issuers are refused.
+const FAILURES_MAX: u32 = 32;
+const FAILURE_WINDOW: Duration = Duration::from_secs(1);
+
+static WRONG_SIGNATURES: LogThrottle = LogThrottle::new(1, Duration::from_secs(60));
+
+/// A well-formed token. Nothing about it has been checked.
+pub(super) struct UnverifiedJwt<'a> {
+    text: &'a str,
+    /// The header and the claims, as encoded.
+    message: &'a str,
+    signature: Vec<u8>,
+    header: Header,
+    claims: Claims,
+}
+
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
+}
+
+/// Numbers may have a fraction (RFC 7519 §2). Times are seconds since the Unix epoch.
+#[derive(Clone, Deserialize)]
+pub(super) struct Claims {
+    username: String,
+    revision: f64,
+    exp: Option<f64>,
+    nbf: Option<f64>,
+    /// A MAC of the user's password hash, under the cluster's token secret.
+    quorate_login: Option<String>,
+}
+
+impl<'a> UnverifiedJwt<'a> {
+    pub(super) fn parse(text: &'a str) -> Option<Self> {
+        let text = text.strip_prefix("Bearer ").unwrap_or(text);
+        if text.len() > TOKEN_BYTES_MAX {
+            return None;
+        }
+        let (message, signature) = text.rsplit_once('.')?;
+        let (header, claims) = message.split_once('.')?;
+        Some(Self {
+            text,
+            message,
+            header: serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?,
+            claims: serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?,
+            signature: BASE64.decode(signature).ok()?,
+        })
+    }
+
+    pub(super) fn claimed_user(&self) -> &str {
+        self.claims.user()
+    }
+}
+
+impl Claims {
+    pub(super) fn user(&self) -> &str {
+        &self.username
+    }
+
+    /// Whether this member's clock is within the token's lifetime. etcd allows no leeway either.
+    pub(super) fn is_current(&self) -> bool {
+        let now = token::now_millis() as f64 / 1000.0;
+        self.exp.is_none_or(|end| now < end) && self.nbf.is_none_or(|start| start <= now)
+    }
+
+    /// Whether another issuer signed the token for older users and roles than `auth`.
+    pub(super) fn is_outdated(&self, auth: &Auth) -> bool {
+        self.quorate_login.is_none() && self.revision < auth.changed().0 as f64
+    }
+
+    pub(super) fn identify(&self, auth: &Auth) -> Identity<'_> {
+        match self.quorate_login {
+            Some(_) if self.is_login(auth) => Identity::User(&self.username),
+            Some(_) => Identity::Invalid,
+            // Like a certificate authority, the issuer may name a user that does not exist.
+            None => Identity::Certificate(&self.username),
+        }
+    }
+
+    /// Whether a member issued the token after checking the user's current password.
+    fn is_login(&self, auth: &Auth) -> bool {
+        let verify = || {
+            let tag = BASE64.decode(self.quorate_login.as_ref()?).ok()?;
+            let (key, message) = login_input(auth, &self.username)?;
+            hmac::verify(&key, message.as_bytes(), &tag).ok()
+        };
+        verify().is_some()
+    }
+}
+
+/// Checks tokens with the configured key, and limits the work that this takes.
+pub(crate) struct JwtVerifier {
+    key: Arc<JwtKey>,
+    checks: Mutex<Checks>,
+}
+
+#[derive(Default)]
+struct Checks {
+    /// The SHA-256 digests of tokens with a valid signature.
+    verified: BTreeSet<[u8; 32]>,
+    /// Wrong signatures since `window_start`, by the address of the client.
+    failures: BTreeMap<IpAddr, u32>,
+    window_start: Option<Instant>,
+}
+
+impl JwtVerifier {
+    pub(crate) fn new(key: Arc<JwtKey>) -> Self {
+        Self {
+            key,
+            checks: Mutex::default(),
+        }
+    }
+
+    /// The claims of a token that is current and has a valid signature.
+    pub(super) fn verify(
+        &self,
+        jwt: &UnverifiedJwt<'_>,
+        auth: &Auth,
+        address: Option<IpAddr>,
+    ) -> Option<Claims> {
+        if !jwt.claims.is_current() {
+            return None;
+        }
+        let digest = digest::digest(&digest::SHA256, jwt.text.as_bytes());
+        let digest: [u8; 32] = digest.as_ref().try_into().ok()?;
+        let (address, mut checks) = (address_key(address), self.checks());
+        if checks.verified.contains(&digest) {
+            return Some(jwt.claims.clone());
+        }
+        let is_throttled = checks.failures(address, Instant::now()) >= FAILURES_MAX;
+        drop(checks);
+        // A forger must not lock out the users who log in from its address.
+        if is_throttled && !jwt.claims.is_login(auth) {
+            return None;
+        }
+        // The header never selects the algorithm.
+        let method = self.key.method();
+        if jwt.header.alg != method || !self.key.verify(jwt.message.as_bytes(), &jwt.signature) {
+            *self.checks().failures.entry(address).or_default() += 1;
+            if WRONG_SIGNATURES.allow(()) {
+                warn!(
+                    method,
+                    client = %address,
+                    "refused a JWT with another key or method; check that all members and issuers \
+                     use the key in --auth-token"
+                );
+            }
+            return None;
+        }
+        let mut checks = self.checks();
+        if checks.verified.len() >= VERIFIED_MAX {
+            checks.verified.clear();
+        }
+        checks.verified.insert(digest);
+        Some(jwt.claims.clone())
+    }
+
+    fn checks(&self) -> MutexGuard<'_, Checks> {
+        self.checks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Checks {
+    fn failures(&mut self, address: IpAddr, now: Instant) -> u32 {
+        let is_over = |start| now.saturating_duration_since(start) >= FAILURE_WINDOW;
+        if self.window_start.is_none_or(is_over) {
+            self.window_start = Some(now);
+            self.failures.clear();
+        }
+        self.failures.get(&address).copied().unwrap_or(0)
+    }
+}
+
+impl fmt::Debug for JwtVerifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JwtVerifier").finish_non_exhaustive()
+    }
+}
+
+/// The member has only a public key.
+#[derive(Debug, thiserror::Error)]
+#[error("auth: token signing attempted with verify-only key")]
+pub(crate) struct VerifyOnly;
+
+/// Signs a token. `None` if the user or the token secret does not exist.
+pub(crate) fn issue(
+    key: &JwtKey,
+    auth: &Auth,
+    revision: u64,
+    user: &str,
+    ttl: Duration,
+) -> Result<Option<String>, VerifyOnly> {
+    let Some((secret, login)) = login_input(auth, user) else {
+        return Ok(None);
+    };
+    let header = json!({"alg": key.method(), "typ": "JWT"});
+    let end = Duration::from_millis(token::now_millis()).saturating_add(ttl);
+    let claims = json!({
+        "exp": end.as_secs(),
+        "revision": revision,
+        "username": user,
+        "quorate_login": BASE64.encode(hmac::sign(&secret, login.as_bytes())),
+    });
+    let message = [header, claims].map(|part| BASE64.encode(part.to_string()));
+    let message = message.join(".");
+    let signature = BASE64.encode(key.sign(message.as_bytes()).ok_or(VerifyOnly)?);
+    Ok(Some(format!("{message}.{signature}")))
+}
+
+/// The input of a token that expired in 1970, so that the claim cannot be used as a token.
+fn login_input(auth: &Auth, user: &str) -> Option<(hmac::Key, String)> {
+    token::signing_input(auth, user, 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_count_for_one_address_and_window() {
+        let [forger, other] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
+        let (mut checks, start) = (Checks::default(), Instant::now());
+        assert_eq!(checks.failures(forger, start), 0);
+        checks.failures.insert(forger, FAILURES_MAX);
+        assert_eq!(checks.failures(other, start), 0);
+        assert_eq!(
+            checks.failures(forger, start + FAILURE_WINDOW / 2),
+            FAILURES_MAX
+        );
+        assert_eq!(checks.failures(forger, start + FAILURE_WINDOW), 0);
+    }
+
+    #[test]
+    fn a_long_token_is_not_parsed() {
+        for (padding, is_parsed) in [(8_000, true), (TOKEN_BYTES_MAX, false)] {
+            let claims = json!({"username": "a", "revision": 1, "other": "x".repeat(padding)});
+            let parts = [json!({"alg": "HS256"}), claims].map(|it| BASE64.encode(it.to_string()));
+            let text = parts.join(".") + ".";
+            assert_eq!(UnverifiedJwt::parse(&text).is_some(), is_parsed);
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! The key of `--auth-token jwt`: reads its files, and makes and checks JWS signatures (RFC 7518).
+//!
+//! The cryptography is the TLS provider's. JWT crates bring a second provider, and lack ES512.
+
+use std::panic::AssertUnwindSafe;
+use std::{fmt, fs};
+
+use quorate_runtime::tls::provider;
+use ring::hmac;
+use rustls::SignatureScheme as Scheme;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{PrivateKeyDer, SignatureVerificationAlgorithm, alg_id};
+use rustls::sign::{Signer, public_key_to_spki};
+use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
+use x509_parser::public_key::PublicKey;
+
+const RSA: &str = "an RSA key of 2048 to 4096 bits";
+
+/// etcd's signing methods.
+#[rustfmt::skip]
+const METHODS: [(&str, Family); 13] = [
+    ("RS256", Family::Pair(Scheme::RSA_PKCS1_SHA256, RSA)),
+    ("RS384", Family::Pair(Scheme::RSA_PKCS1_SHA384, RSA)),
+    ("RS512", Family::Pair(Scheme::RSA_PKCS1_SHA512, RSA)),
+    ("PS256", Family::Pair(Scheme::RSA_PSS_SHA256, RSA)),
+    ("PS384", Family::Pair(Scheme::RSA_PSS_SHA384, RSA)),
+    ("PS512", Family::Pair(Scheme::RSA_PSS_SHA512, RSA)),
+    ("ES256", Family::Pair(Scheme::ECDSA_NISTP256_SHA256, "a P-256 key")),
+    ("ES384", Family::Pair(Scheme::ECDSA_NISTP384_SHA384, "a P-384 key")),
+    ("ES512", Family::Pair(Scheme::ECDSA_NISTP521_SHA512, "a P-521 key")),
+    ("EdDSA", Family::Pair(Scheme::ED25519, "an Ed25519 key")),
+    ("HS256", Family::Secret(&hmac::HMAC_SHA256)),
+    ("HS384", Family::Secret(&hmac::HMAC_SHA384)),
+    ("HS512", Family::Secret(&hmac::HMAC_SHA512)),
+];
+
+#[derive(Clone, Copy)]
+enum Family {
+    Secret(&'static hmac::Algorithm),
+    /// The scheme, and a description of its keys for errors.
+    Pair(Scheme, &'static str),
+}
+
+/// The values of `sign-method=`, `pub-key=` and `priv-key=`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct KeyOptions {
+    pub(super) method: Option<String>,
+    pub(super) public: Option<String>,
+    pub(super) private: Option<String>,
+}
+
+/// A key, and the only method with which it is used.
+pub(crate) struct JwtKey {
+    method: &'static str,
+    options: KeyOptions,
+    /// Keys are immutable, and the public options that hold one must stay unwind safe.
+    material: AssertUnwindSafe<Material>,
+}
+
+enum Material {
+    Secret(Box<hmac::Key>),
+    Pair(Pair),
+}
+
+struct Pair {
+    algorithm: &'static dyn SignatureVerificationAlgorithm,
+    public: Vec<u8>,
+    signer: Option<Box<dyn Signer>>,
+}
+
+impl JwtKey {
+    pub(super) fn load(options: KeyOptions) -> Result<Self, String> {
+        let is_chosen = |(name, _): &(&str, Family)| options.method.as_deref() == Some(*name);
+        let (method, family) = METHODS.into_iter().find(is_chosen).ok_or_else(|| {
+            let names = METHODS.map(|(name, _)| name).join(", ");
+            format!("sign-method must be one of {names}")
+        })?;
+        let material = match family {
+            Family::Secret(algorithm) => {
+                let path = options.private.as_deref();
+                let path = path.ok_or_else(|| format!("{method} needs priv-key=FILE"))?;
+                Material::Secret(Box::new(hmac::Key::new(*algorithm, &read(path)?)))
+            }
+            Family::Pair(scheme, kind) => {
+                let needs = format!("{method} needs {kind}");
+                Material::Pair(Pair::load(&options, scheme, &needs)?)
+            }
+        };
+        Ok(Self {
+            method,
+            options,
+            material: AssertUnwindSafe(material),
+        })
+    }
+
+    /// The `alg` of this key's tokens.
+    pub(crate) const fn method(&self) -> &'static str {
+        self.method
+    }
+
+    /// `None` if there is only a public key.
+    pub(crate) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
+        let signature = match &self.material.0 {
+            Material::Secret(key) => return Some(hmac::sign(key, message).as_ref().to_vec()),
+            Material::Pair(pair) => pair.signer.as_ref()?.sign(message).ok()?,
+        };
+        // TLS encodes an ECDSA signature in DER, and JWS as two integers of fixed size.
+        macro_rules! to_fixed {
+            ($curve:ident) => {
+                $curve::ecdsa::Signature::from_der(&signature).map(|it| it.to_bytes().to_vec())
+            };
+        }
+        match self.method {
+            "ES256" => to_fixed!(p256).ok(),
+            "ES384" => to_fixed!(p384).ok(),
+            "ES512" => to_fixed!(p521).ok(),
+            _ => Some(signature),
+        }
+    }
+
+    pub(crate) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
+        let pair = match &self.material.0 {
+            Material::Secret(key) => return hmac::verify(key, message, signature).is_ok(),
+            Material::Pair(pair) => pair,
+        };
+        let check = |signature: &[u8]| {
+            (pair.algorithm)
+                .verify_signature(&pair.public, message, signature)
+                .is_ok()
+        };
+        macro_rules! check_fixed {
+            ($curve:ident) => {
+                $curve::ecdsa::Signature::from_slice(signature)
+                    .is_ok_and(|it| check(it.to_der().as_bytes()))
+            };
+        }
+        match self.method {
+            "ES256" => check_fixed!(p256),
+            "ES384" => check_fixed!(p384),
+            "ES512" => check_fixed!(p521),
+            _ => check(signature),
+        }
+    }
+}
+
+impl Pair {
+    fn load(options: &KeyOptions, scheme: Scheme, needs: &str) -> Result<Self, String> {
+        let provider = provider();
+        let mut schemes = provider.signature_verification_algorithms.mapping.iter();
+        // A scheme's first algorithm is the one for its own curve.
+        let algorithm = schemes.find_map(|it| it.1.first().filter(|_| it.0 == scheme));
+        let algorithm = *algorithm.expect("the provider has every method's scheme");
+        let load_private = |pem: &[u8]| {
+            let der = PrivateKeyDer::from_pem_slice(pem).ok()?;
+            let key = provider.key_provider.load_private_key(der).ok()?;
+            let public = public_key(&key.public_key()?, algorithm)?;
+            Some((key.choose_scheme(&[scheme])?, public))
+        };
+        let (mut signer, mut public) = (None, None);
+        if let Some(path) = &options.private {
+            let (private, derived) = load_private(&read(path)?).ok_or_else(|| {
+                format!("{path} has no usable private key: {needs}, as unencrypted PEM")
+            })?;
+            (signer, public) = (Some(private), Some(derived));
+        }
+        if let Some(path) = &options.public {
+            let given = key_info(&read(path)?).and_then(|info| public_key(&info, algorithm));
+            let given =
+                given.ok_or_else(|| format!("{path} has no usable public key: {needs}, as PEM"))?;
+            if *public.get_or_insert_with(|| given.clone()) != given {
+                return Err(format!("{path} is not the public key of priv-key"));
+            }
+        }
+        Ok(Self {
+            algorithm,
+            public: public.ok_or_else(|| format!("{needs}: set priv-key=FILE or pub-key=FILE"))?,
+            signer,
+        })
+    }
+}
+
+impl PartialEq for JwtKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.options == other.options
+    }
+}
+
+impl Eq for JwtKey {}
+
+impl fmt::Debug for JwtKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("JwtKey").field(&self.options).finish()
+    }
+}
+
+fn read(path: &str) -> Result<Vec<u8>, String> {
+    match fs::read(path) {
+        Ok(bytes) if bytes.is_empty() => Err(format!("{path} is empty")),
+        result => result.map_err(|error| format!("cannot read {path}: {error}")),
+    }
+}
+
+/// The `SubjectPublicKeyInfo` of the first public key or certificate in a PEM file.
+fn key_info(file: &[u8]) -> Option<Vec<u8>> {
+    let mut blocks = x509_parser::pem::Pem::iter_from_buffer(file).map_while(Result::ok);
+    blocks.find_map(|block| match block.label.as_str() {
+        "CERTIFICATE" => Some(block.parse_x509().ok()?.public_key().raw.to_vec()),
+        "PUBLIC KEY" => Some(block.contents),
+        "RSA PUBLIC KEY" => {
+            Some(public_key_to_spki(&alg_id::RSA_ENCRYPTION, &block.contents).to_vec())
+        }
+        _ => None,
+    })
+}
+
+/// The key in a `SubjectPublicKeyInfo`, if `algorithm` can use it.
+fn public_key(der: &[u8], algorithm: &dyn SignatureVerificationAlgorithm) -> Option<Vec<u8>> {
+    let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
+    // DER adds a byte to a modulus whose highest bit is set.
+    if let Ok(PublicKey::RSA(rsa)) = info.parsed()
+        && !(257..=1025).contains(&rsa.modulus.len())
+    {
+        return None;
+    }
+    let key = info.subject_public_key.data.to_vec();
+    (*public_key_to_spki(&algorithm.public_key_alg_id(), &key) == *der).then_some(key)
+}

@@ -1,0 +1,230 @@
+//! Tests of JSON Web Tokens: a member's own, etcd's, and those of other issuers.
+
+use std::fs;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::hmac;
+use serde_json::json;
+
+use super::session::Session;
+use super::*;
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
+use crate::support::wait::eventually;
+
+const KEYS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/jwt");
+const ETCD_TOKENS: &str = include_str!("../../../testdata/jwt/etcd-tokens.txt");
+const PUT: &str = r#"{"key":"<a>"}"#;
+const INVALID: &str = "invalid auth token";
+
+fn flag(method: &str, option: &str, file: &str) -> String {
+    format!("--auth-token=jwt,sign-method={method},{option}={KEYS}/{file}")
+}
+
+/// The method, the name of the key, and the token of each fixture.
+fn etcd_tokens() -> impl Iterator<Item = [&'static str; 3]> {
+    let fields = |line: &'static str| Vec::from_iter(line.split(' ')).try_into();
+    ETCD_TOKENS
+        .lines()
+        .map(move |it| fields(it).expect("three fields"))
+}
+
+fn with_token(session: &Session, token: &str) -> Session {
+    Session {
+        token: token.to_owned(),
+        ..session.clone()
+    }
+}
+
+/// Signs claims with HS256 and the bytes of a file, whatever `method` says.
+fn sign(method: &str, file: &str, claims: &Value) -> String {
+    let secret = fs::read(format!("{KEYS}/{file}")).expect("a key");
+    let parts = [&json!({"alg": method}), claims].map(|it| URL_SAFE_NO_PAD.encode(it.to_string()));
+    let message = parts.join(".");
+    let signature = hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA256, &secret),
+        message.as_bytes(),
+    );
+    format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature))
+}
+
+fn claims_of(token: &str) -> Value {
+    let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1).expect("claims"));
+    serde_json::from_slice(&claims.expect("base64")).expect("JSON")
+}
+
+fn now() -> u64 {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
+    elapsed.expect("a time after 1970").as_secs()
+}
+
+async fn auth_revision(session: &Session) -> u64 {
+    let status = session.ok("auth/status", "{}").await;
+    let revision = status["authRevision"].as_str().expect("a revision");
+    revision.parse().expect("a number")
+}
+
+/// A member with HS256, and sessions of root and of the user `app`.
+async fn with_secret() -> (TestServer, Session, Session) {
+    let server = TestServer::start(&[&flag("HS256", "priv-key", "secret.key")]).await;
+    let guest = Session::anonymous(server.address);
+    guest.add_user("app", &[["READWRITE", "a", "b"]]).await;
+    let root = guest.enable_auth().await;
+    (server, root, guest.login("app").await)
+}
+
+#[tokio::test]
+async fn each_method_signs_and_accepts_only_its_own_tokens_of_etcd() {
+    for [method, key, token] in etcd_tokens() {
+        let mut flag = flag(method, "priv-key", &format!("{key}.key"));
+        if key != "secret" {
+            flag += &format!(",pub-key={KEYS}/{key}.pub");
+        }
+        let server = TestServer::start(&[&flag]).await;
+        let start = now();
+        let root = Session::anonymous(server.address).enable_auth().await;
+        let claims = claims_of(&root.token);
+        assert_eq!(claims["username"], "root");
+        assert_eq!(claims["revision"], auth_revision(&root).await);
+        assert!((start + 300..=now() + 300).contains(&claims["exp"].as_u64().unwrap()));
+
+        let signed = |token: &'static str| token.rsplit_once('.').unwrap().0;
+        let signature = root.token.rsplit_once('.').unwrap().1;
+        let forged = format!("{}.{signature}", signed(token));
+        let others = etcd_tokens().filter(|it| it[0] != method).map(|it| it[2]);
+        for valid in [&root.token, token, &format!("Bearer {token}")] {
+            with_token(&root, valid).ok("kv/put", PUT).await;
+        }
+        for invalid in Vec::from_iter(others).into_iter().chain([&*forged]) {
+            with_token(&root, invalid)
+                .fails("kv/put", PUT, INVALID)
+                .await;
+        }
+        server.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_public_key_only_verifies_and_is_never_a_secret() {
+    let server = TestServer::start(&[&flag("RS256", "pub-key", "rsa.pub")]).await;
+    let guest = Session::anonymous(server.address);
+    guest.add_user("root", &[]).await;
+    guest.ok("auth/enable", "{}").await;
+    let login = json!({"name": "root", "password": "secret"});
+    assert_eq!(
+        guest.call("auth/authenticate", login).await["message"],
+        "auth: token signing attempted with verify-only key"
+    );
+    let [.., token] = etcd_tokens().next().unwrap();
+    with_token(&guest, token).ok("kv/put", PUT).await;
+    for method in ["HS256", "RS256", "none"] {
+        let forged = sign(method, "rsa.pub", &claims_of(token));
+        let unsigned = &forged[..=forged.rfind('.').unwrap()];
+        for token in [&forged, unsigned] {
+            with_token(&guest, token)
+                .fails("kv/put", PUT, INVALID)
+                .await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_claims_of_another_issuer_count_as_in_etcd() {
+    let (_server, root, _) = with_secret().await;
+    let revision = auth_revision(&root).await;
+    let issue = |name: &str, value: Value| {
+        let mut claims = json!({"username": "app", "revision": revision});
+        claims[name] = value;
+        with_token(&root, &sign("HS256", "secret.key", &claims))
+    };
+    let outdated = "revision of auth store is old";
+    for (name, value, error) in [
+        ("aud", json!(["other"]), None),
+        ("exp", json!(1e10 + 0.5), None),
+        ("exp", json!(now() - 1), Some(INVALID)),
+        ("exp", json!("never"), Some(INVALID)),
+        ("nbf", json!(now() - 1), None),
+        ("nbf", json!(now() + 600), Some(INVALID)),
+        ("iat", json!(now() + 600), None),
+        ("revision", json!(u64::MAX), None),
+        ("revision", json!(revision - 1), Some(outdated)),
+        ("revision", Value::Null, Some(INVALID)),
+        ("username", json!("unknown"), Some("permission denied")),
+        ("username", json!(1), Some(INVALID)),
+    ] {
+        match error {
+            Some(error) => issue(name, value).fails("kv/put", PUT, error).await,
+            None => drop(issue(name, value).ok("kv/put", PUT).await),
+        }
+    }
+
+    let (app, admin) = (issue("aud", json!("")), issue("username", json!("root")));
+    let client = connect(app.address).with_metadata("token", &app.token);
+    let mut watches = Watches::open(&client.unwrap(), watch_request("a", "", 0)).await;
+    admin.add_user("other", &[]).await;
+    app.fails("kv/put", PUT, outdated).await;
+    root.ok("kv/put", PUT).await;
+    assert_eq!(watches.next().await.unwrap().events.len(), 1);
+    let create = RequestUnion::CreateRequest(watch_request("a", "", 0));
+    watches.send(create).await;
+    assert!(
+        watches
+            .next()
+            .await
+            .unwrap()
+            .cancel_reason
+            .ends_with(outdated)
+    );
+}
+
+#[tokio::test]
+async fn a_login_ends_with_its_password_or_user_and_not_with_other_changes() {
+    for (path, request) in [
+        ("auth/user/changepw", r#"{"name":"app","password":"new"}"#),
+        ("auth/user/delete", r#"{"name":"app"}"#),
+    ] {
+        let (_server, root, app) = with_secret().await;
+        root.add_user("other", &[]).await;
+        app.ok("kv/put", PUT).await;
+        root.ok(path, request).await;
+        app.fails("kv/put", PUT, INVALID).await;
+    }
+}
+
+#[tokio::test]
+async fn forged_tokens_lock_out_neither_logins_nor_tokens_in_use() {
+    let (_server, root, app) = with_secret().await;
+    let claims = json!({"username": "app", "revision": 1000});
+    let in_use = with_token(&root, &sign("HS256", "secret.key", &claims));
+    in_use.ok("kv/put", PUT).await;
+    let forger = with_token(&root, &sign("HS256", "rsa.pub", &claims));
+    let attempts = (0..40).map(|_| forger.fails("kv/put", PUT, INVALID));
+    futures_util::future::join_all(attempts).await;
+    for session in [&app, &in_use] {
+        session.ok("kv/put", PUT).await;
+    }
+}
+
+#[tokio::test]
+async fn jwts_are_issued_only_once_every_member_can_read_them() {
+    let key = flag("ES256", "priv-key", "p256.key");
+    let mut cluster = Cluster::new(2, &[]);
+    cluster.set_flags(0, vec![key.clone()]);
+    cluster.set_flags(1, vec!["--cluster-format=3".to_owned()]);
+    (0..2).for_each(|index| cluster.run(index));
+    cluster.leader().await;
+    let [first, second] = [0, 1].map(|index| Session::anonymous(cluster.addresses()[index]));
+    let old = first.enable_auth().await;
+    with_token(&second, &old.token).ok("kv/put", PUT).await;
+
+    cluster.stop(1).await;
+    cluster.set_flags(1, vec![key]);
+    cluster.run(1);
+    cluster.leader().await;
+    let is_jwt = async || first.login("root").await.token.starts_with("eyJ");
+    eventually("logins return JWTs", is_jwt).await;
+    for token in [old.token, first.login("root").await.token] {
+        with_token(&second, &token).ok("kv/put", PUT).await;
+    }
+}
