@@ -333,6 +333,21 @@ mod tests {
     }
 
     #[test]
+    fn the_oldest_slices_beyond_the_limit_are_declined() {
+        for (history_bytes_max, first) in [(9, 0), (8, 2), (4, 3)] {
+            let mut receiver = Receiver::new(&TransferLimits {
+                history_bytes_max,
+                ..TransferLimits::default()
+            });
+            let reply = receiver.on_header(header(), &[None; 4], None).reply;
+            let SnapshotReply::From { cursor, .. } = reply else {
+                panic!("the snapshot is accepted: {reply:?}");
+            };
+            assert_eq!(cursor, header().next(first, &[]));
+        }
+    }
+
+    #[test]
     fn frames_are_accepted_only_once_and_in_order() {
         let mut assembly = Assembly::new(header(), vec![2]).expect("the header is valid");
         let frames = [

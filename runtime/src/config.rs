@@ -127,4 +127,6 @@ pub struct ExtendedOptions {
     /// The most disk space for the log that is retained while a continuous backup runs, by default
     /// 1 GiB.
     pub backup_log_bytes: Option<u64>,
+    /// The most history that this member fetches with a snapshot. It goes without older events.
+    pub snapshot_history_bytes: Option<u64>,
 }

@@ -291,7 +291,7 @@ fn run(
     };
     let layout = (*data_dir).clone();
     let incoming = Incoming::new(layout, recovered.generation, Arc::clone(&shared.inbox));
-    let incoming = Arc::new(incoming);
+    let incoming = Arc::new(incoming.with_history_limit(extended.snapshot_history_bytes));
     let log = WalWriter::new(
         recovered.log,
         Arc::clone(&workers.log),

@@ -42,6 +42,7 @@ pub mod config;
 mod console;
 mod etcd_swap;
 pub mod gateway;
+mod history_size;
 pub mod http;
 pub mod net;
 mod parse_work;

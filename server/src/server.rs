@@ -19,6 +19,7 @@ use tracing::{debug, info, warn};
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::{BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Options, UsageError};
 use crate::etcd_swap;
+use crate::history_size;
 use crate::http::budget::Budget;
 use crate::http::slots::Slots;
 use crate::http::{BindError, Listeners, http3};
@@ -502,7 +503,18 @@ async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
     let mut pause = ANNOUNCE_PAUSE;
     while let Ok(view) = node.view().await {
         let leader = view.status.leader;
-        let Some(operation) = pending_announcement(&node, &view, &options) else {
+        let operation = match history_size::settings(&node, &view, &options, raise_files()).await {
+            Ok(Some(settings)) => Some(Operation::Configure(settings)),
+            Ok(None) => pending_announcement(&node, &view, &options),
+            Err(_) => {
+                if leader.is_some_and(|leader| leader != node.id()) {
+                    drop(done.take());
+                }
+                tokio::time::sleep(ANNOUNCE_PAUSE).await;
+                continue;
+            }
+        };
+        let Some(operation) = operation else {
             // Catch up, so that clients are authorized by current users and roles, not a
             // checkpoint's.
             if leader.is_some()
@@ -627,6 +639,9 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.steps_aside = true;
     extended.scales_checkpoints = options.extended().scales_checkpoints;
     extended.backup_log_bytes = Some(options.extended().backup_log_bytes);
+    if options.history_bytes.is_none() {
+        extended.snapshot_history_bytes = Some(history_size::SNAPSHOT_BYTES_MAX);
+    }
     extended.drive_on_peer_thread = options.worker_threads == 1;
     extended
 }

@@ -27,6 +27,8 @@ pub struct TransferLimits {
     pub full_disk_pause: Duration,
     /// The sender gives up after this many consecutive streams without progress.
     pub stalled_streams_max: u32,
+    /// The receiver declines the oldest slices that it lacks beyond this many bytes.
+    pub history_bytes_max: u64,
 }
 
 impl Default for TransferLimits {
@@ -41,6 +43,7 @@ impl Default for TransferLimits {
             retry_pause: Duration::from_millis(300),
             full_disk_pause: Duration::from_secs(10),
             stalled_streams_max: 10,
+            history_bytes_max: u64::MAX,
         }
     }
 }

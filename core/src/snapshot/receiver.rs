@@ -2,7 +2,7 @@
 //!
 //! A snapshot consists of table rows and *slices*, which are immutable files of history events. The
 //! receiver reuses the slices that it already has, and declines the oldest if its disk is short of
-//! space.
+//! space or they would take too long.
 
 use alloc::format;
 use alloc::string::String;
@@ -35,6 +35,7 @@ pub struct Offer {
 #[derive(Clone, Debug)]
 pub struct Receiver {
     resume_timeout: Duration,
+    history_bytes_max: u64,
     stage: Stage,
     /// Whether local slices are used instead of being sent. A failed verification clears this,
     /// since a corrupt local slice would otherwise fail every later transfer too.
@@ -64,6 +65,7 @@ impl Receiver {
     pub const fn new(limits: &TransferLimits) -> Self {
         Self {
             resume_timeout: limits.resume_timeout,
+            history_bytes_max: limits.history_bytes_max,
             stage: Stage::Idle,
             reuses_slices: true,
             installed: None,
@@ -119,7 +121,8 @@ impl Receiver {
         });
         let sizes = missing.clone().map(|bytes| bytes.unwrap_or(0));
         // The other half is left for the tables, whose size is not known in advance.
-        let budget = available.map_or(u64::MAX, |bytes| bytes / 2);
+        let space = available.map_or(u64::MAX, |bytes| bytes / 2);
+        let budget = space.min(self.history_bytes_max);
         let declined = slices_to_evict(sizes.clone(), budget, sizes.fold(0, u64::saturating_add));
         let mut build = header.clone();
         let mut skipped = Vec::new();

@@ -39,6 +39,9 @@ const BYTES_MAX: u64 = 1 << 40;
 /// advances by whole slices.
 const SLICES_MIN: u32 = 8;
 
+/// Only the newest slices, up to this many rows, have a [`KeyFilter`]. That takes 32 MiB.
+const FILTERED_ROWS_MAX: u64 = 1 << 24;
+
 /// Identifies a history slice by its first change.
 pub type SliceId = ChangeId;
 
@@ -171,8 +174,8 @@ struct Closed {
     revision: V3Revision,
     /// `None` if the events are only on disk.
     events: Option<SliceEvents>,
-    /// A Bloom filter of the keys that the slice changes.
-    keys: KeyFilter,
+    /// A Bloom filter of the keys that the slice changes, unless the slice is too old for one.
+    keys: Option<KeyFilter>,
     /// How many leading rows may be in the tables from when the slice was open.
     stored: usize,
     /// The entry that closed the slice. The first checkpoint that includes it writes the file.
@@ -282,7 +285,7 @@ impl History {
             tracker.add(info.hash);
             history.closed_bytes = history.closed_bytes.saturating_add(info.bytes);
             history.closed.push_back(Closed {
-                keys: KeyFilter::unfilled(info.rows),
+                keys: None,
                 info,
                 events: None,
                 revision: 0,
@@ -292,6 +295,7 @@ impl History {
                 durable: true,
             });
         }
+        history.limit_filters();
         for row in rows {
             history.push(tracker, row);
         }
@@ -566,7 +570,7 @@ impl History {
             info,
             revision: last.v3_revision(),
             events: Some(open.events.into()),
-            keys: KeyFilter::new(&open.key_hashes),
+            keys: Some(KeyFilter::new(&open.key_hashes)),
             stored: open.stored,
             closed_at: at,
             is_unsaved: true,
@@ -576,6 +580,20 @@ impl History {
             tracker.change(key, None, Some(row));
         }
         self.closed.push_back(slice);
+        self.limit_filters();
+    }
+
+    /// Gives the newest slices a filter, and drops those of the others.
+    fn limit_filters(&mut self) {
+        let mut rows = 0_u64;
+        for slice in self.closed.iter_mut().rev() {
+            rows = rows.saturating_add(slice.info.rows);
+            if rows > FILTERED_ROWS_MAX {
+                slice.keys = None;
+            } else if slice.keys.is_none() {
+                slice.keys = Some(KeyFilter::unfilled(slice.info.rows));
+            }
+        }
     }
 
     fn drop_first(&mut self, tracker: &mut ChangeTracker) {

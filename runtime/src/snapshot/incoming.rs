@@ -116,6 +116,13 @@ impl Incoming {
         }
     }
 
+    /// Declines the oldest slices beyond `bytes`.
+    pub(crate) fn with_history_limit(mut self, bytes: Option<u64>) -> Self {
+        self.limits.history_bytes_max = bytes.unwrap_or(u64::MAX);
+        self.lock().receiver = Receiver::new(&self.limits);
+        self
+    }
+
     /// Handles one snapshot stream, including the final reply.
     pub(crate) async fn serve(
         self: Arc<Self>,

@@ -329,7 +329,9 @@ const STORAGE: &[Flag] = &[
         "Maximum size of the live keys and values; 0 means what fits in memory, up to 8GiB, and a \
          negative number none."),
     flag(Own, "history-age", "TIME", "72h", "Maximum age of events in the watch history."),
-    flag(Own, "history-bytes", "BYTES", "512MiB", "Maximum size of the watch history."),
+    flag(Own, "history-bytes", "BYTES", "512MiB",
+        "Maximum size of the watch history. If not given, a new cluster raises it to a quarter of \
+         the free disk space, up to 32GiB."),
     flag(Own, "history-events", "COUNT", "0",
         "Maximum number of events in the watch history; 0 means no limit (etcd keeps 1000)."),
     flag(Own, "checkpoint-bytes", "BYTES", "16MiB",

@@ -5,6 +5,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::support::client::Client;
+use crate::support::cluster::{Cluster, write};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
 
@@ -124,6 +125,19 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
                 .status
                 < 300
         );
+    }
+}
+
+#[tokio::test]
+async fn a_restart_without_the_flag_keeps_the_history_limit() {
+    let mut cluster = Cluster::new(1, &[]);
+    // The flag equals the limit that a new cluster starts with.
+    for flags in [vec!["--history-bytes=512MiB".to_owned()], Vec::new()] {
+        cluster.set_flags(0, flags);
+        cluster.run(0);
+        write(&cluster, "x").await;
+        cluster.stop(0).await;
+        assert!(!cluster.log(0).contains("history limits"));
     }
 }
 

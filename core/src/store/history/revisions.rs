@@ -142,7 +142,7 @@ impl History {
                 let cold = || SegmentRows::Cold(slice.info.clone());
                 segments.push(Segment {
                     last: reached,
-                    keys: Some(slice.keys.clone()),
+                    keys: slice.keys.clone(),
                     rows: slice.events.clone().map_or_else(cold, SegmentRows::Hot),
                 });
             }

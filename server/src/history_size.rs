@@ -1,0 +1,72 @@
+//! Sizes the history of a new cluster by the free disk space, unless `--history-bytes` is given.
+//!
+//! The limit is replicated, and the members' disks may differ. It is therefore chosen only once,
+//! before any member has published its attributes. Restarts, elections and new members keep it.
+
+use quorate_core::RequestError;
+use quorate_core::store::Settings;
+use quorate_runtime::{Node, View};
+
+use crate::config::Options;
+
+/// Five minutes of overwrites at 50 MB/s, each with its old and its new value.
+const BYTES_MAX: u64 = 32 << 30;
+
+/// Without `--history-bytes`, the most history that a member fetches with a snapshot. More would
+/// delay its return by minutes, for revisions that the other members still have.
+pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
+
+/// The settings to propose, if the cluster is new and the disk allows more than the initial limit.
+/// `files` is the limit on open files.
+pub(crate) async fn settings(
+    node: &Node,
+    view: &View,
+    options: &Options,
+    files: usize,
+) -> Result<Option<Settings>, RequestError> {
+    let is_new = |view: &View| {
+        view.members.is_empty() && view.settings.history_bytes == Settings::default().history_bytes
+    };
+    if options.history_bytes.is_some() || !is_new(view) {
+        return Ok(None);
+    }
+    let available = node.diagnostics().await?.disk.available_bytes;
+    let history_bytes = share_of(available.unwrap_or(0), files);
+    if history_bytes == view.settings.history_bytes {
+        return Ok(None);
+    }
+    // The store of a member that joins or restarts looks new until it has caught up.
+    node.catch_up().await?;
+    let view = node.view().await?;
+    Ok(is_new(&view).then(|| Settings {
+        history_bytes,
+        ..options.settings(&view.settings)
+    }))
+}
+
+/// A quarter of the `available` bytes, in whole slices. A snapshot transfer keeps each slice open,
+/// so they are also limited to a quarter of the `files`.
+fn share_of(available: u64, files: usize) -> u64 {
+    let initial = Settings::default();
+    let slices = (available / initial.slice_bytes).min(files as u64) / 4;
+    (slices * initial.slice_bytes).clamp(initial.history_bytes, BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_gets_a_quarter_of_the_disk_within_bounds() {
+        // In MiB.
+        for (available, files, expected) in [
+            (0, 65_536, 512),
+            (8 << 10, 65_536, 2 << 10),
+            (100 << 10, 65_536, 25 << 10),
+            (100 << 10, 1024, 2 << 10),
+            (4 << 20, usize::MAX, 32 << 10),
+        ] {
+            assert_eq!(share_of(available << 20, files) >> 20, expected);
+        }
+    }
+}
