@@ -56,7 +56,9 @@ pub(super) fn default_quota(client_bytes: u64) -> u64 {
 fn quota_within(limit: u64, client_bytes: u64) -> u64 {
     let allocator_bytes = limit / 5;
     let working_bytes = (limit / 5).min(WORKING_BYTES_MAX);
-    let rest = (limit - allocator_bytes - working_bytes).saturating_sub(client_bytes);
+    let usable = limit - allocator_bytes - working_bytes;
+    // During a snapshot, the receiver holds two stores, and the leader as much log as data.
+    let rest = usable.saturating_sub(client_bytes).min(usable / 2);
     // A client budget near the limit must not leave a member that refuses every key.
     rest.max(limit / 8).min(QUOTA_MAX)
 }
@@ -142,11 +144,12 @@ mod tests {
     fn the_default_quota_leaves_memory_for_clients_and_the_log() {
         // In MiB.
         for (limit, clients, expected) in [
-            (512, 128, 179),
-            (4096, 1024, 1433),
-            (4096, 64, 2393),
+            (512, 128, 153),
+            (4096, 1024, 1228),
+            (4096, 64, 1228),
+            (4096, 1536, 921),
             (4096, 4096, 512),
-            (16_384, 4096, 7987),
+            (16_384, 4096, 6041),
             (65_536, 4096, 8192),
         ] {
             assert_eq!(quota_within(limit << 20, clients << 20) >> 20, expected);
