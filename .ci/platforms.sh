@@ -1,0 +1,49 @@
+# shellcheck shell=bash
+# Gates for other platforms. None runs by default, because each compiles everything again.
+
+# cross_cargo TARGET ARGUMENT...: runs cargo for another platform, in target/cross. If this Rust
+# lacks that platform's standard library, it uses conda-forge's.
+cross_cargo() {
+    local PATH=$PATH version=1.94.0 host
+    if [ ! -d "$(rustc --print target-libdir --target "$1")" ]; then
+        host=$(rustc --print host-tuple)
+        cached "rust-$version-$1" from_conda {rust,"rust-std-$host","rust-std-$1"}"=$version"
+        PATH=${tools:?}/rust-$version-$1/bin:$PATH
+    fi
+    CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER=cc \
+        CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+        cargo "${@:2}" --locked --target "$1" --target-dir target/cross
+}
+
+# Builds the arm64 programs, unless QUORATE_ARM64_BINARIES names a directory that has them.
+need_arm64_binaries() {
+    need qemu-aarch64 qemu-user
+    need aarch64-linux-gnu-gcc crossbuild-essential-arm64
+    [ -z "${QUORATE_ARM64_BINARIES:-}" ] || return 0
+    cross_cargo aarch64-unknown-linux-gnu build --release -p quorate -p quorate-sim
+    export QUORATE_ARM64_BINARIES=$PWD/target/cross/aarch64-unknown-linux-gnu/release
+}
+
+gate_arm64() {
+    need_arm64_binaries
+    isolate
+    python3 server/tests/arm64.py "${quorate:?}" "$QUORATE_ARM64_BINARIES/quorate" \
+        ${QUORATE_SEEDS:+"--seeds=$QUORATE_SEEDS"} ${QUORATE_STEPS:+"--steps=$QUORATE_STEPS"}
+}
+
+# Builds the artifacts of both architectures, and runs the arm64 image's programs on its libraries.
+gate_dist_arm64() {
+    need_arm64_binaries
+    need dpkg-shlibdeps dpkg-dev
+    need umoci umoci
+    local out=${scratch:?} root=$scratch/bundle/rootfs program
+    server/dist/build --binaries "$(dirname "$quorate")" --output "$out/amd64"
+    server/dist/build --binaries "$QUORATE_ARM64_BINARIES" --output "$out/arm64" \
+        --architecture arm64 --merge-image "$out"/amd64/*.oci.tar
+    mkdir "$out/layout"
+    tar -xf "$out"/arm64/*-arm64.oci.tar -C "$out/layout"
+    umoci unpack --rootless --image "$out/layout:$(umoci list --layout "$out/layout")" "$out/bundle"
+    for program in etcd etcdctl; do
+        qemu-aarch64 -L "$root" "$root/usr/local/bin/$program" --version
+    done
+}
