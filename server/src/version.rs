@@ -7,59 +7,88 @@ use http::{Method, StatusCode};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
+use quorate_core::membership::ClusterFormat;
 use quorate_runtime::Node;
 
-use crate::config::ETCD_VERSION;
+use crate::config::EtcdVersion;
 use crate::http::reply::{self, Reply};
 use crate::state::App;
 
-/// The version of the cluster and of its storage, once v3 is active.
-pub(crate) const CLUSTER_VERSION: &str = "3.5.0";
+/// The versions of a member and of its cluster.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Versions {
+    pub(crate) server: &'static str,
+    /// As in etcd, the lowest minor version that a member may have.
+    pub(crate) cluster: &'static str,
+}
+
+impl Versions {
+    pub(crate) fn of(node: &Node, reported: EtcdVersion) -> Self {
+        let format = if is_v3_active(node) {
+            node.membership().format().max(ClusterFormat::V3)
+        } else {
+            ClusterFormat::V2
+        };
+        Self::in_format(format, reported)
+    }
+
+    /// Without v3, a member reports the same versions as the older members of its cluster. Below
+    /// format 5, the cluster may have members that report 3.5.
+    pub(crate) fn in_format(format: ClusterFormat, reported: EtcdVersion) -> Self {
+        let (server, cluster) = if format < ClusterFormat::V3 {
+            ("3.4.23", "3.4.0")
+        } else if format < ClusterFormat::V5 || reported == EtcdVersion::V3_5 {
+            (reported.server(), "3.5.0")
+        } else {
+            (reported.server(), "3.7.0")
+        };
+        Self { server, cluster }
+    }
+
+    /// `GET /version`.
+    pub(crate) fn serve(self, method: &Method) -> Reply {
+        if *method != Method::GET {
+            return reply::not_allowed("GET");
+        }
+        let Self { server, cluster } = self;
+        let document = format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}"}}"#);
+        reply::json(StatusCode::OK, document)
+    }
+}
 
 /// Whether the cluster has activated the format that includes the v3 API.
 pub(crate) fn is_v3_active(node: &Node) -> bool {
     node.v3_header().revision > 0
 }
 
-/// `GET /version`.
+/// `GET /version`, for a cluster in the latest format.
 pub fn serve(method: &Method) -> Reply {
-    serve_for(method, true)
-}
-
-/// Without v3, a member reports the same versions as the older members of its cluster.
-pub(crate) fn serve_for(method: &Method, has_v3: bool) -> Reply {
-    if *method != Method::GET {
-        return reply::not_allowed("GET");
-    }
-    let (server, cluster) = versions(has_v3);
-    let document = format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}"}}"#);
-    reply::json(StatusCode::OK, document)
-}
-
-/// The versions of the server and of the cluster.
-const fn versions(has_v3: bool) -> (&'static str, &'static str) {
-    if has_v3 {
-        (ETCD_VERSION, CLUSTER_VERSION)
-    } else {
-        ("3.4.23", "3.4.0")
-    }
+    Versions::in_format(ClusterFormat::LATEST, EtcdVersion::V3_7).serve(method)
 }
 
 /// etcd's metrics that carry the versions as labels.
 #[derive(Debug)]
-struct VersionMetrics(Weak<App>);
+struct VersionMetrics {
+    app: Weak<App>,
+    reported: EtcdVersion,
+}
 
-pub(crate) fn register_metrics(app: &Arc<App>) {
+pub(crate) fn register_metrics(app: &Arc<App>, reported: EtcdVersion) {
     // A strong reference would be a cycle, because the member owns the registry.
-    let collector = Box::new(VersionMetrics(Arc::downgrade(app)));
+    let collector = Box::new(VersionMetrics {
+        app: Arc::downgrade(app),
+        reported,
+    });
     let metrics = app.node.metrics();
     metrics.register(|registry| registry.register_collector(collector));
 }
 
 impl Collector for VersionMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let has_v3 = self.0.upgrade().is_some_and(|app| is_v3_active(&app.node));
-        let (server, cluster) = versions(has_v3);
+        let Some(app) = self.app.upgrade() else {
+            return Ok(());
+        };
+        let Versions { server, cluster } = Versions::of(&app.node, self.reported);
         let cluster = cluster.trim_end_matches(".0");
         for (name, label, version) in [
             ("etcd_server_version", "server_version", server),

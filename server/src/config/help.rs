@@ -2,10 +2,33 @@
 
 use std::fmt::Write as _;
 
+use super::flags::{Flags, Setting};
 use super::table::{self, Flag, GROUPS, State};
 
-/// The etcd version that is reported to clients and scripts.
-pub const ETCD_VERSION: &str = "3.5.33";
+/// The etcd version that is reported to clients and scripts by default.
+pub const ETCD_VERSION: &str = "3.7.1";
+
+const VERSION_FLAG: &str = "report-etcd-version";
+
+/// The etcd release that a member reports itself as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EtcdVersion {
+    V3_5,
+    V3_7,
+}
+
+impl EtcdVersion {
+    pub(super) fn new(flags: &Flags) -> Self {
+        flags.one_of(VERSION_FLAG, [Self::V3_7, Self::V3_5])
+    }
+
+    pub(crate) const fn server(self) -> &'static str {
+        match self {
+            Self::V3_5 => "3.5.33",
+            Self::V3_7 => ETCD_VERSION,
+        }
+    }
+}
 
 /// The width of the help text.
 const COLUMNS: usize = 100;
@@ -79,9 +102,17 @@ fn describe(flag: &Flag) -> String {
 }
 
 /// The output of `--version`. The second line is for scripts that parse etcd's version.
-pub(super) fn version() -> String {
+pub(super) fn version(given: impl Iterator<Item = Setting>) -> String {
+    let mut flags = Flags::default();
+    let mut given = given.filter(|setting| setting.flag.name == VERSION_FLAG);
+    let is_valid = given.all(|setting| flags.add(setting).is_ok()) && flags.validate().is_ok();
+    let etcd = if is_valid {
+        EtcdVersion::new(&flags).server()
+    } else {
+        ETCD_VERSION
+    };
     let own = env!("CARGO_PKG_VERSION");
-    format!("quorate {own}\netcd Version: {ETCD_VERSION}\n")
+    format!("quorate {own}\netcd Version: {etcd}\n")
 }
 
 /// Wraps `text` at spaces.

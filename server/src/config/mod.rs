@@ -41,6 +41,7 @@ pub(crate) use discovery::{DiscoveryOptions, Login};
 pub use extended::Extended;
 pub(crate) use hash_check::HashCheckOptions;
 pub use help::ETCD_VERSION;
+pub(crate) use help::EtcdVersion;
 pub(crate) use jwt_key::JwtKey;
 pub(crate) use logs::{LogOptions, LogOutput, Rotation};
 pub(crate) use options::BODIES_BYTES_MAX;
@@ -101,7 +102,11 @@ pub fn parse(
         .find(|name| matches!(*name, "help" | "version"))
     {
         Some("help") => return Ok(Invocation::Print(help::help())),
-        Some(_) => return Ok(Invocation::Print(help::version())),
+        Some(_) => {
+            let (variables, _) = environment::read(environment).unwrap_or_default();
+            let given = variables.into_iter().chain(from_command_line);
+            return Ok(Invocation::Print(help::version(given)));
+        }
         None => {}
     }
     let (variables, variable_warnings) = environment::read(environment)?;

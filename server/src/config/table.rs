@@ -248,6 +248,8 @@ const APIS: &[Flag] = &[
     flag(Own, "http3", "", "false", "Also serve HTTP/3 on the UDP port of each https client URL."),
     flag(Own, "snapshot-format", "etcd|quorate", "etcd",
         "Format of the file that the v3 Snapshot call returns."),
+    flag(Own, "report-etcd-version", "3.7|3.5", "3.7",
+        "etcd version that Status, /version and the metrics report."),
     flag(Supported, "max-txn-ops", "COUNT", "128",
         "Maximum number of operations in a v3 transaction."),
     flag(Supported, "auto-compaction-mode", "periodic|revision", "periodic",

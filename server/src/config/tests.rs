@@ -406,10 +406,15 @@ fn the_version_is_printed_in_etcds_format() {
     let expected = concat!(
         "quorate ",
         env!("CARGO_PKG_VERSION"),
-        "\netcd Version: 3.5.33\n"
+        "\netcd Version: 3.7.1\n"
     );
     assert_eq!(printed("--version"), expected);
     assert_eq!(printed("-V"), expected);
+    for (value, version) in [("3.5", "3.5.33\n"), ("unknown", "3.7.1\n")] {
+        let variable = ("QUORATE_REPORT_ETCD_VERSION".into(), value.into());
+        let parsed = parse(["--version".into()], [variable]);
+        assert!(matches!(parsed, Ok(Invocation::Print(text)) if text.ends_with(version)));
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use quorate_core::AutoCompaction;
 
 use super::flags::Flags;
 use super::jwt_key::{JwtKey, KeyOptions};
-use super::{UsageError, values};
+use super::{EtcdVersion, UsageError, values};
 
 /// Longer intervals are cut to this, so that adding one to a clock cannot overflow.
 const INTERVAL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -34,6 +34,7 @@ pub struct V3Options {
     pub(crate) jwt_key: Option<Arc<JwtKey>>,
     /// Whether the Snapshot call returns etcd's format instead of a quorate backup.
     pub etcd_snapshots: bool,
+    pub(crate) etcd_version: EtcdVersion,
 }
 
 /// Settings of HTTP/2 client connections.
@@ -69,6 +70,7 @@ impl V3Options {
             extends_tokens: flags.text("auth-token").starts_with("simple"),
             jwt_key: jwt_key.map(Arc::new),
             etcd_snapshots: flags.one_of("snapshot-format", [true, false]),
+            etcd_version: EtcdVersion::new(flags),
         })
     }
 }

@@ -183,8 +183,9 @@ impl Router {
         let enabled = Enabled {
             v2: extended.enable_v2,
             ui: extended.enable_ui,
+            version: extended.v3.etcd_version,
         };
-        version::register_metrics(&app);
+        version::register_metrics(&app, enabled.version);
         let log = Arc::clone(&self.security_log);
         app.node.metrics().register(|registry| {
             log.register_metrics(registry);
@@ -283,9 +284,13 @@ impl Router {
                 }
                 _ => app.probe(&head).await,
             },
-            (Opened::Member { app, .. }, Audience::Peers(_)) => {
-                reply::signed(members::for_peers(app, &head).await)
-            }
+            (Opened::Member { app, enabled, .. }, Audience::Peers(_)) => reply::signed(match head
+                .uri
+                .path()
+            {
+                "/version" => version::Versions::of(&app.node, enabled.version).serve(&head.method),
+                _ => members::for_peers(app, &head).await,
+            }),
             (Opened::Member { app, enabled, .. }, Audience::Clients) => {
                 if let Some(connection) = connection
                     && budget::admit(&self.budget, Some(app), &mut head, connection).is_err()

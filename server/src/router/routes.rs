@@ -5,22 +5,29 @@ use http::request::Parts;
 use http::{Method, Request, StatusCode, Version, header};
 
 use crate::admin::{backup, backup_log, debug, health, history, metrics, purge, status};
+use crate::config::EtcdVersion;
+use crate::console;
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::telemetry::timing::RequestTimer;
 use crate::v2::{auth, keys, members, path, stats, token};
-use crate::{console, version};
+use crate::version::Versions;
 
-/// The routes that flags can turn off.
+/// The routes that flags can turn off or change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Enabled {
     pub(super) v2: bool,
     pub(super) ui: bool,
+    pub(super) version: EtcdVersion,
 }
 
 impl Enabled {
-    pub(super) const ALL: Self = Self { v2: true, ui: true };
+    pub(super) const ALL: Self = Self {
+        v2: true,
+        ui: true,
+        version: EtcdVersion::V3_7,
+    };
 }
 
 impl App {
@@ -125,7 +132,7 @@ impl App {
             b"/v2/stats/store" => stats::store(self, &head.method).await,
             b"/v2/stats/leader" => stats::leader(self, &head.method).await,
             b"/new" => token::serve(self, head, timer).await,
-            b"/version" => version::serve_for(&head.method, version::is_v3_active(&self.node)),
+            b"/version" => Versions::of(&self.node, enabled.version).serve(&head.method),
             b"/health" => self.probe(head).await,
             b"/metrics" => metrics::serve_charged(self, head).await,
             b"/admin/status" => status::serve(self, head, enabled.v2).await,

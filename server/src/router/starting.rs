@@ -7,15 +7,15 @@ use http::request::Parts;
 use http::{HeaderValue, StatusCode};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use quorate_core::membership::ClusterFormat;
 use quorate_runtime::{CONTENT_TYPE, Node, encode_metrics};
 use tokio::time::Instant;
 
 use crate::config::Options;
 use crate::http::access::AccessPolicy;
 use crate::http::reply::{self, Reply};
+use crate::telemetry;
 use crate::telemetry::process::ProcessMetrics;
-use crate::{telemetry, version};
+use crate::version::Versions;
 
 /// For this long after launch, these endpoints wait for the member too. An ordinary start is over
 /// by then, so scripts that poll `/version` find the member ready.
@@ -27,7 +27,7 @@ pub(super) struct Starting {
     pub(super) responds_from: Instant,
     /// The member, once it has loaded its state.
     pub(super) node: OnceLock<Node>,
-    offers_v3: bool,
+    versions: Versions,
     pub(super) access: AccessPolicy,
     registry: Registry,
     process: Arc<ProcessMetrics>,
@@ -40,10 +40,11 @@ impl Starting {
         let help = "Whether a leader is known: 1 or 0";
         registry.register("etcd_server_has_leader", help, ConstGauge::new(0_i64));
         let process = ProcessMetrics::registered(&mut registry, options.data_dir.clone());
+        let extended = options.extended();
         Self {
             responds_from: Instant::now() + ORDINARY_START,
             access: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
-            offers_v3: options.extended().cluster_format >= ClusterFormat::V3,
+            versions: Versions::in_format(extended.cluster_format, extended.v3.etcd_version),
             node: OnceLock::new(),
             registry,
             process: Arc::new(process),
@@ -60,7 +61,7 @@ impl Starting {
             return refusal;
         }
         let mut reply = if head.uri.path() == "/version" {
-            version::serve_for(&head.method, self.offers_v3)
+            self.versions.serve(&head.method)
         } else {
             let process = Arc::clone(&self.process);
             // On failure the previous values are reported.

@@ -19,9 +19,8 @@ use super::error::{etcd, from_request, invalid, precondition};
 use super::execute::execute;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
-use crate::config::ETCD_VERSION;
 use crate::state::is_out_of_space;
-use crate::version::CLUSTER_VERSION;
+use crate::version::Versions;
 
 pub(super) async fn status(
     call: &Call,
@@ -42,9 +41,10 @@ pub(super) async fn status(
     // Tools compare the size with the quota, and defragment if the size in use is smaller.
     let size = i64::try_from(node.live_bytes()).unwrap_or(i64::MAX);
     let quota = node.quota_bytes().unwrap_or(0);
+    let reported = call.api.options.etcd_version;
     Ok(pb::StatusResponse {
         header: call.local_header(),
-        version: ETCD_VERSION.to_owned(),
+        version: reported.server().to_owned(),
         db_size: size,
         db_size_in_use: size,
         leader: raft.leader.map_or(0, |leader| leader.0),
@@ -53,7 +53,7 @@ pub(super) async fn status(
         raft_applied_index: raft.applied.index.0,
         errors,
         is_learner: diagnostics.membership.is_learner(raft.id),
-        storage_version: CLUSTER_VERSION.to_owned(),
+        storage_version: Versions::of(node, reported).cluster.to_owned(),
         db_size_quota: i64::try_from(quota).unwrap_or(i64::MAX),
         downgrade_info: Some(pb::DowngradeInfo::default()),
     })

@@ -132,7 +132,7 @@ def endpoints(ctl):
     statuses = [entry["Status"] for entry in ctl.json("endpoint status --cluster")]
     equal(sum(status["leader"] == status["header"]["member_id"] for status in statuses), 1)
     for status in statuses:
-        assert status["version"].startswith("3.5.") and status["dbSize"] > 0, status
+        assert status["version"].startswith("3.7.") and status["dbSize"] > 0, status
     revision = ctl.revision()
     ctl("put after-hash 1")
     for member in ctl.cluster.members:

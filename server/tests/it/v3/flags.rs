@@ -55,22 +55,37 @@ async fn v2_can_be_disabled() {
 }
 
 #[tokio::test]
-async fn v3_and_its_version_wait_for_cluster_format_3() {
+async fn v3_and_the_reported_versions_follow_the_cluster_format() {
     let scratch = Scratch::new();
-    for (format, version) in [("2", "3.4.23"), ("3", "3.5.33")] {
-        let server = Process::start(&scratch.join("data"), &["--cluster-format", format]);
+    for (flag, version, cluster) in [
+        ("--cluster-format=2", "3.4.23", "3.4.0"),
+        ("--cluster-format=3", "3.7.1", "3.5.0"),
+        ("--report-etcd-version=3.7", "3.7.1", "3.7.0"),
+        ("--report-etcd-version=3.5", "3.5.33", "3.5.0"),
+    ] {
+        let server = Process::start(&scratch.join("data"), &[flag]);
         let written = connect(server.address).put(put_request("a", "")).await;
-        match format {
-            "2" => assert_fails(written, 14, "not capable"),
-            _ => assert!(written.is_ok(), "{written:?}"),
+        let expected = format!(r#"{{"etcdserver":"{version}","etcdcluster":"{cluster}"}}"#);
+        let is_reported = async || {
+            let mut client = Client::connect(server.address).await;
+            client.ask("GET", "/version", "").await.body.trim_end() == expected
+        };
+        eventually(&expected, is_reported).await;
+        if cluster == "3.4.0" {
+            assert_fails(written, 14, "not capable");
+            continue;
         }
-        let mut client = Client::connect(server.address).await;
-        assert!(
-            client
-                .ask("GET", "/version", "")
-                .await
-                .body
-                .contains(version)
+        assert!(written.is_ok(), "{written:?}");
+        let (_, status) = post(
+            server.address,
+            "maintenance/status",
+            &[],
+            serde_json::json!({}),
+        )
+        .await;
+        assert_eq!(
+            [&status["version"], &status["storageVersion"]],
+            [version, cluster]
         );
     }
 }

@@ -74,7 +74,7 @@ async fn the_quota_alert_and_the_health_check_follow_the_quota() {
     assert_fails(refusal, 8, "mvcc: database space exceeded");
     let (_, status) = post(server.address, "maintenance/status", &[], json!({})).await;
     assert_eq!(status["dbSizeQuota"], "1000000");
-    assert_eq!(status["storageVersion"], "3.5.0");
+    assert_eq!(status["storageVersion"], "3.7.0");
     assert_eq!(status["downgradeInfo"], json!({}));
     let metrics = metrics(&server).await;
     let size = metrics.values("etcd_mvcc_db_total_size_in_bytes", &[]);
@@ -146,8 +146,8 @@ async fn leases_clients_and_versions_are_counted_under_etcds_names() {
             &[("success", "true")],
             2.0,
         ),
-        ("etcd_server_version", &[("server_version", "3.5.33")], 1.0),
-        ("etcd_cluster_version", &[("cluster_version", "3.5")], 1.0),
+        ("etcd_server_version", &[("server_version", "3.7.1")], 1.0),
+        ("etcd_cluster_version", &[("cluster_version", "3.7")], 1.0),
     ] {
         assert_eq!(
             metrics.values(name, labels),
