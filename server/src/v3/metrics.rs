@@ -188,6 +188,7 @@ impl Metrics {
     }
 
     /// Starts to time a request, which counts as failed until it is marked otherwise.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "others are not timed")]
     pub(super) fn time(&self, request: &Request) -> RequestTimer<'_> {
         let kind = match request {
             Request::Kv(op) => Some(match op {
@@ -200,14 +201,7 @@ impl Metrics {
             Request::Compact(_) => Some("Compaction"),
             Request::Grant { .. } => Some("LeaseGrant"),
             Request::Revoke(_) => Some("LeaseRevoke"),
-            Request::KeepAlive(_)
-            | Request::Renew(_)
-            | Request::TimeToLive { .. }
-            | Request::Leases
-            | Request::HashKv(_)
-            | Request::Import { .. }
-            | Request::Purge(_)
-            | _ => None,
+            _ => None,
         };
         RequestTimer {
             metrics: self,
