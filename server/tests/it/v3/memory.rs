@@ -4,7 +4,7 @@
 use std::iter::{once, repeat_n};
 
 use futures_util::future::try_join_all;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate::proto::request_op::Request;
 
 use super::session::Session;
@@ -243,6 +243,40 @@ async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
     })
     .await;
     assert!(unread[1].message().await.is_err());
+}
+
+#[tokio::test]
+async fn an_unread_range_stream_is_charged_and_ends_beyond_the_budget() {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let (writer, value) = (connect(server.address), "x".repeat(1 << 19));
+    for number in 0..48 {
+        put(&writer, &format!("a{number}"), &value).await;
+    }
+    let reader = connect(server.address);
+    let open = || {
+        let request = stream::iter(once(range_request("a", "b")));
+        reader.streaming::<_, pb::RangeStreamResponse>("/etcdserverpb.KV/RangeStream", request)
+    };
+    // The range exceeds the budget, but shares its values with the store.
+    let mut unread = open().await.unwrap();
+    assert!(used_bytes(&server).await < 4 * MIB);
+    writer.txn(overwrite(10)).await.unwrap();
+    let is_charged = async || used_bytes(&server).await > 5 * MIB;
+    eventually("the overwritten values are charged", is_charged).await;
+    let mut kvs = Vec::new();
+    while let Some(part) = unread.message().await.unwrap() {
+        kvs.extend(part.range_response.unwrap().kvs);
+    }
+    assert!(kvs.len() == 48 && kvs.iter().all(|kv| kv.value == value));
+    let is_released = async || used_bytes(&server).await < MIB;
+    eventually("memory is released", is_released).await;
+
+    let unread = open().await.unwrap();
+    writer.txn(overwrite(48)).await.unwrap();
+    let is_evicted = async || metric(&server, "quorate_client_memory_evictions_total").await == 1;
+    eventually("the reader is disconnected", is_evicted).await;
+    assert!(unread.try_collect::<Vec<_>>().await.is_err());
+    eventually("memory is released", is_released).await;
 }
 
 /// The reader holds 10 of the 12 shared MiB: more than its address may take, but too little to be
