@@ -1,6 +1,7 @@
 //! Runs a member on a thread of its own, until its handle is dropped.
 
 use std::ffi::OsString;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::thread::{self, JoinHandle};
@@ -138,6 +139,7 @@ fn serve(
     started: oneshot::Sender<Location>,
     mut stop: watch::Receiver<()>,
 ) -> Result<(), Error> {
+    let flags = peer_flags()?.into_iter().chain(flags).collect();
     let clients = runtime()?;
     let directory = temporary_directory()?;
     let mut startup_stop = stop.clone();
@@ -171,6 +173,16 @@ fn serve(
     .map_err(Cause::Server)?;
     let removed = directory.close();
     Ok(removed.map_err(|error| Cause::System("remove the temporary directory", error))?)
+}
+
+/// A member needs its peer URL before it starts, so the port is found in advance. If another
+/// process takes it meanwhile, the member still starts, because it has no peers.
+fn peer_flags() -> Result<[OsString; 2], Cause> {
+    let address = TcpListener::bind("127.0.0.1:0")
+        .and_then(|listener| listener.local_addr())
+        .map_err(|error| Cause::System("find a free port", error))?;
+    let names = ["listen-peer-urls", "initial-advertise-peer-urls"];
+    Ok(names.map(|name| format!("--{name}=http://{address}").into()))
 }
 
 /// The result of `work`, or `None` if `cancel` completes first.

@@ -45,10 +45,16 @@ async fn transactions_watches_leases_and_locks_work() {
 }
 
 #[tokio::test]
-async fn the_member_list_has_the_assigned_port() {
+async fn the_member_list_has_the_assigned_ports() {
     let server = TestServer::start().await.unwrap();
     let list = connect(&server).await.member_list().await.unwrap();
     assert_eq!(list.members()[0].client_urls(), server.endpoints());
+
+    let peer_address = list.members()[0].peer_urls()[0].strip_prefix("http://");
+    let mut peer = TcpStream::connect(peer_address.unwrap()).unwrap();
+    peer.write_all(b"GET /members HTTP/1.0\r\n\r\n").unwrap();
+    let members = std::io::read_to_string(peer).unwrap();
+    assert!(members.contains(&server.endpoints()[0]), "{members}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
