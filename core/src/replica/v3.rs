@@ -3,7 +3,7 @@
 use alloc::boxed::Box;
 
 use super::compaction::Compactor;
-use super::keepalive::Keepalives;
+use super::keepalive::{Keepalives, Leases};
 use super::reads::Read;
 use super::{Replica, ReplyBody};
 use crate::ids::{Index, RequestId};
@@ -57,7 +57,9 @@ impl Replica {
             *ttl = (*ttl).max(i64::try_from(shortest).unwrap_or(i64::MAX));
         }
         if let Request::KeepAlive(id) = call.request {
-            self.queue_keepalive(request, id, (call.user, admitted));
+            self.queue_keepalive(request, Leases::One(id), (call.user, admitted));
+        } else if let Request::Renew(ids) = call.request {
+            self.queue_keepalive(request, Leases::Many(ids), (call.user, admitted));
         } else if call.user.is_some() && !call.request.conditional_leases().is_empty() {
             let call = Box::new(call);
             self.on_read(now, request, Read::LeaseCheck { call, admitted });

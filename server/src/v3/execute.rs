@@ -43,7 +43,7 @@ pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response,
     result.map_err(error::from_v3)
 }
 
-const fn completion(result: &Result<V3Response, V3Error>) -> Completion<'_> {
+pub(super) const fn completion(result: &Result<V3Response, V3Error>) -> Completion<'_> {
     match result {
         Err(V3Error::Request(error)) => Completion::Failed(error),
         Ok(_) | Err(V3Error::Rejected(_)) => Completion::Done,

@@ -1,15 +1,21 @@
 //! The Lease service.
 
 use std::sync::Arc;
+use std::task::{Poll, ready};
 
 use futures_util::StreamExt as _;
-use quorate_core::store::v3::{Reply, Request};
+use futures_util::stream::{self, FuturesOrdered};
+use quorate_core::session::{Need, Permit};
+use quorate_core::store::v3::{Error, Reply, Request};
 use quorate_proto as pb;
+use quorate_runtime::V3Header;
 use tonic::Status;
 
 use super::call::{Call, Encoded, Messages};
-use super::execute::execute;
+use super::execute::{completion, execute};
 use super::{convert, error};
+use crate::auth::driver;
+use crate::http::budget::Charge;
 
 /// The keepalives of one stream that may wait for the log together. Core batches them.
 const KEEPALIVES_MAX: usize = 512;
@@ -44,32 +50,97 @@ pub(super) async fn revoke(
     })
 }
 
-/// Responds in request order, and ends when the requests do.
+/// Responds in request order, and ends when the requests do. Keepalives that have arrived together
+/// are authorized and submitted as one group, since that costs more than renewing a lease.
 pub(super) fn keep_alive(
     call: Arc<Call>,
     requests: Messages<pb::LeaseKeepAliveRequest>,
 ) -> Messages<Encoded> {
-    let renewals = requests.map(move |request| {
-        let call = Arc::clone(&call);
-        async move {
-            // A client that only sends keepalives must not lose its login to the idle timeout.
-            call.renew_token()?;
-            renew(&call, request?.id).await
+    let mut requests = requests.fuse();
+    let mut groups = FuturesOrdered::new();
+    let mut finished: Option<Responses> = None;
+    let mut waiting = 0;
+    stream::poll_fn(move |context| {
+        loop {
+            if let Some(response) = finished.as_mut().and_then(|it| it.messages.next()) {
+                return Poll::Ready(Some(response));
+            }
+            finished = None;
+            let mut group = Vec::new();
+            while waiting < KEEPALIVES_MAX
+                && let Poll::Ready(Some(request)) = requests.poll_next_unpin(context)
+            {
+                group.push(request.map(|it| it.id));
+                waiting += 1;
+            }
+            if !group.is_empty() {
+                groups.push_back(respond(Arc::clone(&call), group));
+            }
+            match ready!(groups.poll_next_unpin(context)) {
+                Some(responses) => waiting -= finished.insert(responses).messages.len(),
+                None if requests.is_done() => return Poll::Ready(None),
+                None => return Poll::Pending,
+            }
         }
-    });
-    renewals.buffered(KEEPALIVES_MAX).boxed()
+    })
+    .boxed()
 }
 
-async fn renew(call: &Call, id: i64) -> Result<Encoded, Status> {
-    // Count the waiting keepalive against the memory budget, since each stream can have hundreds.
-    let _charge = call.account.charge(KEEPALIVE_BYTES);
-    let response = execute(call, Request::KeepAlive(id)).await?;
-    let Reply::Lease { ttl, .. } = response.reply else {
+/// One response for each keepalive of a group.
+struct Responses {
+    messages: std::vec::IntoIter<Result<Encoded, Status>>,
+    _charge: Charge,
+}
+
+async fn respond(call: Arc<Call>, group: Vec<Result<i64, Status>>) -> Responses {
+    let _charge = call.account.charge(group.len() * KEEPALIVE_BYTES);
+    // An invalid request ends the stream, so later ones must have no effect.
+    let mut ids: Vec<i64> = group
+        .iter()
+        .map_while(|it| it.as_ref().ok().copied())
+        .collect();
+    // Every member updates its trees faster in key order.
+    ids.sort_unstable();
+    ids.dedup();
+    let renewed = renew(&call, &ids).await;
+    let encode = |request: Result<i64, Status>| {
+        let id = request?;
+        let (header, ttls) = renewed.as_ref().map_err(Status::clone)?;
+        let ttl = ids.binary_search(&id).ok().and_then(|at| ttls.get(at));
+        let ttl = ttl
+            .ok_or_else(error::unexpected_reply)?
+            .map_err(error::rejected)?;
+        let header = call.header(*header);
+        call.format
+            .encode(&pb::LeaseKeepAliveResponse { header, id, ttl })
+    };
+    let messages: Vec<_> = group.into_iter().map(encode).collect();
+    Responses {
+        messages: messages.into_iter(),
+        _charge,
+    }
+}
+
+/// Returns the TTL of each lease.
+async fn renew(call: &Call, ids: &[i64]) -> Result<(V3Header, Vec<Result<i64, Error>>), Status> {
+    // A client that only sends keepalives must not lose its login to the idle timeout.
+    call.renew_token()?;
+    let Some(&first) = ids.first() else {
+        return Ok(Default::default());
+    };
+    // The permission does not depend on the ID: the store checks the keys of each lease.
+    let keepalive = Request::KeepAlive(first);
+    let submit = |permit: Permit| {
+        let (renewal, admitted) = permit.into_call(Request::Renew(ids.to_vec()));
+        call.node().v3(renewal, admitted)
+    };
+    let need = Need::Call(&keepalive);
+    let result = driver::run(call.node(), &call.caller, need, submit, completion).await?;
+    let response = result.map_err(error::from_v3)?;
+    let Reply::Renewed(ttls) = response.reply else {
         return Err(error::unexpected_reply());
     };
-    let header = call.header(response.header);
-    call.format
-        .encode(&pb::LeaseKeepAliveResponse { header, id, ttl })
+    Ok((response.header, ttls))
 }
 
 pub(super) async fn time_to_live(

@@ -55,12 +55,12 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
         Format::Grpc(encoding) => match grpc::single_message(body, encoding)? {
             Payload::Plain(message) => message,
             compressed @ Payload::Gzip(_) => {
-                let message = Box::pin(decode(call, compressed, limit)).await?;
+                let message = decode(call, compressed, limit).await?;
                 call.account.hold(BODY_COPIES * message.len())?;
                 message
             }
         },
-        Format::Json(_) => Box::pin(decode(call, Payload::Plain(body), limit)).await?,
+        Format::Json(_) => decode(call, Payload::Plain(body), limit).await?,
     };
     // etcd has two limits with different errors: gRPC's, and the smaller `--max-request-bytes`.
     if message.len() > limit {
@@ -87,9 +87,14 @@ async fn authenticate(call: &Call) -> Result<(), Status> {
 
 /// Turns a message into protobuf of at most `limit` bytes, if it is compressed or JSON.
 async fn decode(call: &Call, payload: Payload, limit: usize) -> Result<Bytes, Status> {
-    if let Some(result) = decode_inline(call.format, &payload) {
-        return result;
+    match decode_inline(call.format, &payload) {
+        Some(result) => result,
+        // Boxed, so that an idle stream stays small.
+        None => Box::pin(decode_offloaded(call, payload, limit)).await,
     }
+}
+
+async fn decode_offloaded(call: &Call, payload: Payload, limit: usize) -> Result<Bytes, Status> {
     authenticate(call).await?;
     let (format, mut charge) = (call.format, call.account.charge(0));
     let work = move || match (format, payload) {
@@ -172,8 +177,7 @@ impl RequestStream {
         let payloads = stream::poll_fn(move |context| this.reader().poll_message(context));
         let decode = move |payload: Payload| {
             let call = Arc::clone(&call);
-            // Boxed, so that an idle stream stays small.
-            Box::pin(async move {
+            async move {
                 let (Payload::Plain(sent) | Payload::Gzip(sent)) = &payload;
                 let sent_bytes = sent.len();
                 let message = decode(&call, payload, STREAM_MESSAGE_BYTES_MAX).await?;
@@ -182,7 +186,7 @@ impl RequestStream {
                     consume_budget().await;
                 }
                 Ok(message)
-            })
+            }
         };
         payloads.and_then(decode).boxed()
     }

@@ -243,6 +243,21 @@ impl Outcome {
         Self::ready(self.revision, ttl.map(|ttl| Reply::Lease { id, ttl }))
     }
 
+    /// Like [`Self::of_keepalive`], for a request that renews `count` leases.
+    pub(crate) fn of_renewals(&self, position: usize, count: usize) -> Self {
+        let ttls = match &self.body {
+            Body::Ready(Ok(Reply::Renewed(ttls))) => ttls
+                .get(position..position + count)
+                .ok_or(Error::ResultLost),
+            Body::Ready(Err(error)) => Err(*error),
+            Body::Ready(Ok(_)) | Body::Written(_) | Body::Read(_) => Err(Error::ResultLost),
+        };
+        Self::ready(
+            self.revision,
+            ttls.map(|ttls| Reply::Renewed(ttls.to_vec())),
+        )
+    }
+
     /// The form that is kept for retries. A [`CachedResponse`] can hold only an event, so the reply
     /// is encoded as the value of one. Replies that contain keys are not kept.
     pub(super) fn to_stored(&self) -> Arc<Event> {

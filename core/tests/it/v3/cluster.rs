@@ -86,12 +86,17 @@ fn keepalives_share_an_entry_and_outlast_the_leader() {
     cluster.run_for(Duration::from_secs(8));
     let last = cluster.replica(leader).raft().last().index;
     // Lease 2 has expired, so its keepalive reports a TTL of 0.
-    let requests = [(1, 10), (2, 0), (1, 10)].map(|(id, ttl)| {
+    let requests = [
+        (Request::KeepAlive(1), Reply::Lease { id: 1, ttl: 10 }),
         (
-            cluster.submit_v3(follower, Request::KeepAlive(id)),
-            Reply::Lease { id, ttl },
-        )
-    });
+            Request::Renew(vec![2, 1]),
+            Reply::Renewed(vec![Ok(0), Ok(10)]),
+        ),
+        (Request::Renew(vec![]), Reply::Renewed(vec![])),
+        (Request::KeepAlive(2), Reply::Lease { id: 2, ttl: 0 }),
+        (Request::KeepAlive(1), Reply::Lease { id: 1, ttl: 10 }),
+    ]
+    .map(|(request, expected)| (cluster.submit_v3(follower, request), expected));
     for (request, expected) in requests {
         assert_eq!(cluster.v3_result(request), Ok(expected));
     }
@@ -132,11 +137,16 @@ fn a_cancelled_keepalive_does_not_fail_the_others_in_its_batch() {
         .unwrap();
     for member in [leader, follower] {
         let [first, second] = [1, 1].map(|id| cluster.submit_v3(member, Request::KeepAlive(id)));
+        let third = cluster.submit_v3(member, Request::Renew(vec![2, 1]));
         cluster.exchange_messages();
+        assert_eq!(cluster.replica(member).holdings().keepalives, 4);
         cluster.input(member, Input::Cancel { request: first.id });
         assert_eq!(cluster.result(first), Err(RequestError::Dropped));
         let renewed = cluster.v3_result(second);
         assert_eq!(renewed, Ok(Reply::Lease { id: 1, ttl: 10 }));
+        let renewed = cluster.v3_result(third);
+        assert_eq!(renewed, Ok(Reply::Renewed(vec![Ok(0), Ok(10)])));
+        assert_eq!(cluster.replica(member).holdings().keepalives, 0);
     }
 }
 

@@ -170,12 +170,14 @@ async fn a_lease_is_renewed_in_request_order_and_revoked_with_its_keys() {
             .await
             .unwrap();
     }
-    let requests = stream::iter((0..2000).map(|id| pb::LeaseKeepAliveRequest { id }));
+    // Out of order and with repetitions.
+    let ids = (0..2000).map(|number| number * 37 % 101);
+    let requests = stream::iter(ids.clone().map(|id| pb::LeaseKeepAliveRequest { id }));
     let responses = client
         .streaming::<_, pb::LeaseKeepAliveResponse>("/etcdserverpb.Lease/LeaseKeepAlive", requests)
         .await;
     let responses: Vec<_> = responses.unwrap().try_collect().await.unwrap();
-    let expected = (0..2000).map(|id| (id, if id == 7 { 600 } else { 0 }));
+    let expected = ids.map(|id| (id, if id == 7 { 600 } else { 0 }));
     assert!(
         responses
             .iter()
