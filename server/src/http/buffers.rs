@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::pacing::BATCH_BYTES_MAX;
 use crate::parse_work;
 
 /// HTTP/1's first read buffer, which the charge of a new connection covers.
@@ -117,7 +118,9 @@ impl Buffers {
             LAYER_BYTES + 2 * it.highest + usize::from(self.is_write_blocked) * TLS_UNSENT_BYTES
         });
         let http1 = self.plaintext.highest.saturating_sub(FIRST_BUFFER_BYTES);
-        let http2 = self.http2.as_ref().map_or(0, Http2::bytes);
+        let http2 = self.http2.as_ref().map_or(0, |it| {
+            it.bytes() + usize::from(self.is_write_blocked) * BATCH_BYTES_MAX
+        });
         (tls + http1 + self.upgraded_bytes + http2) / STEP_BYTES * STEP_BYTES
     }
 

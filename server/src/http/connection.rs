@@ -29,7 +29,7 @@ use super::cross_site::{Certified, OverTls};
 use super::handle::Connection;
 use super::lenient::LenientStream;
 use super::meter::{Exchange, Meter};
-use super::pacing::{Pacer, TURN_BYTES};
+use super::pacing::{PacedStream, TURN_BYTES};
 use super::reply::{self, Reply};
 use super::streaming::AbortHook;
 use super::websocket::{Messages, Upgrade};
@@ -402,7 +402,7 @@ where
     let begun = requests.clone();
     let (handle, options) = (session.connection.clone(), session.http2);
     session.meter.update(Buffers::begin_http2);
-    let stream = session.meter.observe(stream);
+    let stream = PacedStream::new(session.meter.observe(stream));
     let session = Arc::new(session);
     let service = service_fn(move |request: Request<Incoming>| {
         let session = Arc::clone(&session);
@@ -413,7 +413,6 @@ where
             Ok::<_, Infallible>(reply.map(|body| GuardedBody::new(body, (open, exchange))))
         }
     });
-    let pacer = Pacer::default();
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .keep_alive_interval(options.ping_interval)
@@ -425,19 +424,17 @@ where
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_LIST_BYTES)
         .max_send_buf_size(SEND_BYTES)
-        .serve_connection(
-            TokioIo::new(LenientAuthority::new(pacer.pace(stream))),
-            service,
-        );
+        .serve_connection(TokioIo::new(LenientAuthority::new(stream.share())), service);
     let mut connection = pin!(connection);
+    let has_several_requests = || requests.open.load(Ordering::Relaxed) > 1;
     tokio::select! {
-        served = pacer.drive(connection.as_mut()) => return served,
+        served = stream.drive(connection.as_mut(), has_several_requests) => return served,
         _ = stop.wait_for(|&stop| stop) => {}
         () = handle.draining() => {}
         () = requests.idle(&handle) => {}
     }
     connection.as_mut().graceful_shutdown();
-    let connection = pacer.drive(connection);
+    let connection = stream.drive(connection, has_several_requests);
     if requests.begun.load(Ordering::Relaxed) > 0 {
         return connection.await;
     }
