@@ -5,7 +5,6 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{
     Endpoint, EndpointConfig, IdleTimeout, Incoming, Runtime, ServerConfig, TokioRuntime,
@@ -25,7 +24,7 @@ use super::link::{
 use super::network::Network;
 use super::options::Limits;
 use super::refusal::{Failure, Reason, RemoteName};
-use super::{join, rendezvous, socket};
+use super::{congestion, join, rendezvous, socket};
 use crate::error::StartError;
 
 /// The receive window of a connection until it is authenticated. Large enough for a hello.
@@ -38,8 +37,6 @@ const INCOMING_BYTES_ALL: u64 = 4 << 20;
 /// The initial round-trip estimate, for a data center. With the default of 333 ms, a lost first
 /// packet would be retransmitted late.
 const INITIAL_ROUND_TRIP_MILLIS: u64 = 20;
-/// With the default of 12 KB, the first writes after a reconnect take several round trips.
-const INITIAL_WINDOW_BYTES: u64 = 64 << 10;
 /// Time for a removed member to verify this member's hello, without which it would not believe
 /// the refusal that follows.
 const HELLO_DELIVERY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,8 +48,6 @@ const _: () = assert!(UNAUTHENTICATED_WINDOW_BYTES < RECEIVE_BYTES);
 /// The settings for both incoming and outgoing connections.
 pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
-    let mut cubic = CubicConfig::default();
-    cubic.initial_window(INITIAL_WINDOW_BYTES);
     let idle = IdleTimeout::try_from(limits.idle_max).ok();
     config
         .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX))
@@ -64,7 +59,7 @@ pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
         .keep_alive_interval(Some(limits.keep_alive))
         .initial_rtt(Duration::from_millis(INITIAL_ROUND_TRIP_MILLIS))
         .datagram_receive_buffer_size(None)
-        .congestion_controller_factory(Arc::new(cubic))
+        .congestion_controller_factory(Arc::new(congestion::Factory))
         .enable_segmentation_offload(limits.segmentation_offload);
     Arc::new(config)
 }

@@ -12,6 +12,7 @@
 //!   backpressure, and each connection has its own tasks. No received byte can cause a panic.
 
 mod admission;
+mod congestion;
 mod diagnosis;
 mod dial;
 mod endpoint;
