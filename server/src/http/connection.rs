@@ -408,10 +408,11 @@ where
         let session = Arc::clone(&session);
         let open = begun.begin();
         let (request, mut exchange) = session.meter.begin(request);
-        async move {
+        // Boxed, because spawning and finishing a task copies its future about ten times.
+        Box::pin(async move {
             let reply = session.respond(request, &mut exchange).await;
             Ok::<_, Infallible>(reply.map(|body| GuardedBody::new(body, (open, exchange))))
-        }
+        })
     });
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())

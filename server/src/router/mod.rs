@@ -215,8 +215,8 @@ impl Router {
         let (head, mut body) = request.into_parts();
         let expects_continue = head.headers.contains_key(header::EXPECT);
         let reply = self.dispatch(head, &mut body, connection).await;
-        if !expects_continue {
-            pass_over(&mut body).await;
+        if !expects_continue && !body.is_end_stream() {
+            Box::pin(pass_over(&mut body)).await;
         }
         reply
     }
@@ -240,6 +240,7 @@ impl Router {
         Err(reply::signed(starting.respond(head, is_client).await).into())
     }
 
+    /// The rare paths are boxed, because every request allocates and copies this future.
     async fn dispatch<B>(&self, mut head: Parts, body: B, connection: Option<&Connection>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -266,7 +267,6 @@ impl Router {
         }
         let backend = match self.backend.get() {
             Some(backend) => backend,
-            // Boxed, so that the future of an ordinary request stays small.
             None => match Box::pin(self.wait_for_backend(&head)).await {
                 Ok(backend) => backend,
                 Err(reply) => return *reply,
@@ -280,16 +280,16 @@ impl Router {
                     {
                         return budget::refusal(&app.gatekeeper, &head);
                     }
-                    budget::charge_reply(&head, metrics::serve(app).await)
+                    budget::charge_reply(&head, Box::pin(metrics::serve(app)).await)
                 }
-                _ => app.probe(&head).await,
+                _ => Box::pin(app.probe(&head)).await,
             },
             (Opened::Member { app, enabled, .. }, Audience::Peers(_)) => reply::signed(match head
                 .uri
                 .path()
             {
                 "/version" => version::Versions::of(&app.node, enabled.version).serve(&head.method),
-                _ => members::for_peers(app, &head).await,
+                _ => Box::pin(members::for_peers(app, &head)).await,
             }),
             (Opened::Member { app, enabled, .. }, Audience::Clients) => {
                 if let Some(connection) = connection
@@ -312,7 +312,7 @@ impl Router {
                 {
                     return budget::refusal(&proxy.gatekeeper, &head);
                 }
-                budget::charge_relayed(&head, proxy.respond_to(&head, body).await)
+                budget::charge_relayed(&head, Box::pin(proxy.respond_to(&head, body)).await)
             }
         }
     }
@@ -373,7 +373,7 @@ impl Handler for Router {
                 return Box::pin(v3::respond(api, head, body, connection)).await;
             }
         }
-        // Both futures are boxed, because spawning an HTTP/2 stream copies this one several times.
+        // Both futures are boxed, because an idle HTTP/1 connection keeps memory for this one.
         Box::pin(self.respond_to(Request::from_parts(head, body), Some(connection))).await
     }
 

@@ -102,7 +102,22 @@ impl App {
         if let Some(key) = below(&path, b"/v2/keys") {
             return keys::serve(self, head, key, body, timer).await;
         }
-        if let Some(rest) = below(&path, b"/v2/members").or(below(&path, b"/admin/members")) {
+        // Boxed, because the future of a keys request would otherwise be as large as the largest.
+        Box::pin(self.route_other(head, &path, body, enabled, timer)).await
+    }
+
+    async fn route_other<B>(
+        &self,
+        head: &Parts,
+        path: &[u8],
+        body: B,
+        enabled: Enabled,
+        timer: &mut RequestTimer,
+    ) -> Reply
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        if let Some(rest) = below(path, b"/v2/members").or(below(path, b"/admin/members")) {
             // The v2 API lists the members to anyone. Without it, v3's rule applies.
             if !enabled.v2
                 && head.method == Method::GET
@@ -112,21 +127,18 @@ impl App {
             }
             return members::serve(self, head, rest, body).await;
         }
-        if let Some(rest) = below(&path, b"/v2/auth") {
+        if let Some(rest) = below(path, b"/v2/auth") {
             return auth::serve(self, head, rest, body).await;
         }
         if enabled.ui
-            && let Some(rest) = below(&path, b"/ui")
+            && let Some(rest) = below(path, b"/ui")
         {
             return console::serve(head, rest);
         }
-        if below(&path, b"/livez")
-            .or(below(&path, b"/readyz"))
-            .is_some()
-        {
+        if below(path, b"/livez").or(below(path, b"/readyz")).is_some() {
             return self.probe(head).await;
         }
-        match &*path {
+        match path {
             b"/v2/machines" => members::machines(self, &head.method).await,
             b"/v2/stats/self" => stats::member(self, &head.method).await,
             b"/v2/stats/store" => stats::store(self, &head.method).await,

@@ -100,7 +100,7 @@ where
     if !is_read {
         write(app, head, access, path, &params, timer).await
     } else if params.wait {
-        start_watch(app, head, access, &path, &params).await
+        Box::pin(start_watch(app, head, access, &path, &params)).await
     } else {
         get(app, head, access, &path, &params, timer).await
     }
@@ -189,7 +189,7 @@ where
     }
     let (method, query) = (head.method.clone(), query.to_owned());
     let parse = move || Params::read(&method, query.as_bytes(), form.as_deref(), bytes_max);
-    let parsed = app.intake.streamer.offload(parse).await;
+    let parsed = Box::pin(app.intake.streamer.offload(parse)).await;
     parsed.ok_or(RequestError::Stopping)?
 }
 

@@ -51,7 +51,7 @@ pub(super) async fn respond(
     };
     let account = Account::of(head);
     let busy = || Error::new(Code::Busy, "quorate: too many large responses in progress");
-    let reply = app.intake.streamer.respond_charged(source, account).await;
+    let reply = Box::pin(app.intake.streamer.respond_charged(source, account)).await;
     let mut reply = reply.ok_or_else(busy)?;
     reply
         .headers_mut()
