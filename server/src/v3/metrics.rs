@@ -30,8 +30,10 @@ pub(super) struct Metrics {
     /// In the order of the method table.
     methods: Vec<Arc<MethodMetrics>>,
     client_requests: Family<[(&'static str, &'static str); 2], Counter>,
-    request_durations: Family<[(&'static str, &'static str); 2], Histogram>,
-    range_durations: Family<[(&'static str, &'static str); 1], Histogram>,
+    request_durations: Family<[(&'static str, String); 2], Histogram>,
+    range_durations: Family<[(&'static str, String); 1], Histogram>,
+    /// The series of those two families for successful requests, by [`RequestKind`].
+    success_durations: [OnceLock<(Histogram, Option<Histogram>)>; 8],
     pub(super) ranges: Counter,
     pub(super) puts: Counter,
     pub(super) deletes: Counter,
@@ -46,6 +48,8 @@ pub(super) struct Metrics {
 pub(super) struct MethodMetrics {
     labels: Labels,
     is_unary: bool,
+    /// The series of `client_requests`, in the order of [`API_VERSIONS`].
+    by_version: [OnceLock<Counter>; API_VERSIONS.len()],
     /// Only for Range.
     slow_reads: Option<Counter>,
     started: Counter,
@@ -72,10 +76,23 @@ pub(super) struct CallMetrics {
 #[derive(Debug)]
 pub(super) struct RequestTimer<'a> {
     metrics: &'a Metrics,
-    /// etcd's label `type`; `None` for a request that etcd does not time.
-    kind: Option<&'static str>,
+    /// `None` for a request that etcd does not time.
+    kind: Option<RequestKind>,
     started: Instant,
     pub(super) succeeded: bool,
+}
+
+/// The values of etcd's label `type`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RequestKind {
+    Range,
+    Put,
+    DeleteRange,
+    Txn,
+    ReadonlyTxn,
+    Compaction,
+    LeaseGrant,
+    LeaseRevoke,
 }
 
 fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
@@ -147,6 +164,7 @@ impl Metrics {
             ];
             Arc::new(MethodMetrics {
                 is_unary: kind == "unary",
+                by_version: Default::default(),
                 slow_reads: (method == "Range").then(|| slow_reads.clone()),
                 started: started.get_or_create_owned(&labels),
                 succeeded: handled.get_or_create_owned(&with_code(&labels, Code::Ok)),
@@ -169,6 +187,7 @@ impl Metrics {
             ),
             request_durations,
             range_durations,
+            success_durations: Default::default(),
             ranges,
             puts: register(registry, "etcd_mvcc_put", "v3 puts served"),
             deletes: register(registry, "etcd_mvcc_delete", "v3 deletes served"),
@@ -192,15 +211,15 @@ impl Metrics {
     pub(super) fn time(&self, request: &Request) -> RequestTimer<'_> {
         let kind = match request {
             Request::Kv(op) => Some(match op {
-                Op::Range(_) => "Range",
-                Op::Put(_) => "Put",
-                Op::Delete(_) => "DeleteRange",
-                Op::Txn(_) if request.is_write() => "Txn",
-                Op::Txn(_) => "ReadonlyTxn",
+                Op::Range(_) => RequestKind::Range,
+                Op::Put(_) => RequestKind::Put,
+                Op::Delete(_) => RequestKind::DeleteRange,
+                Op::Txn(_) if request.is_write() => RequestKind::Txn,
+                Op::Txn(_) => RequestKind::ReadonlyTxn,
             }),
-            Request::Compact(_) => Some("Compaction"),
-            Request::Grant { .. } => Some("LeaseGrant"),
-            Request::Revoke(_) => Some("LeaseRevoke"),
+            Request::Compact(_) => Some(RequestKind::Compaction),
+            Request::Grant { .. } => Some(RequestKind::LeaseGrant),
+            Request::Revoke(_) => Some(RequestKind::LeaseRevoke),
             _ => None,
         };
         RequestTimer {
@@ -216,12 +235,14 @@ impl Metrics {
         let method = Arc::clone(&self.methods[method]);
         method.started.inc();
         let sent = headers.get("client-api-version");
-        let version = sent.and_then(|sent| API_VERSIONS.into_iter().find(|&known| sent == known));
+        let version = sent.and_then(|sent| API_VERSIONS.iter().position(|&known| sent == known));
+        let version = version.unwrap_or(0);
         let labels = [
-            ("client_api_version", version.unwrap_or(API_VERSIONS[0])),
+            ("client_api_version", API_VERSIONS[version]),
             ("type", if method.is_unary { "unary" } else { "stream" }),
         ];
-        self.client_requests.get_or_create(&labels).inc();
+        let create = || self.client_requests.get_or_create_owned(&labels);
+        method.by_version[version].get_or_init(create).inc();
         CallMetrics {
             method,
             started: Instant::now(),
@@ -269,17 +290,23 @@ impl Drop for RequestTimer<'_> {
     fn drop(&mut self) {
         let Some(kind) = self.kind else { return };
         let (metrics, seconds) = (self.metrics, self.started.elapsed().as_secs_f64());
-        let success = ("success", if self.succeeded { "true" } else { "false" });
-        let labels = [success, ("type", kind)];
-        metrics
-            .request_durations
-            .get_or_create(&labels)
-            .observe(seconds);
-        if kind == "Range" {
-            metrics
-                .range_durations
-                .get_or_create(&[success])
-                .observe(seconds);
+        let create = || {
+            let success = ("success", self.succeeded.to_string());
+            let labels = [success.clone(), ("type", format!("{kind:?}"))];
+            let range = || metrics.range_durations.get_or_create_owned(&[success]);
+            (
+                metrics.request_durations.get_or_create_owned(&labels),
+                (kind == RequestKind::Range).then(range),
+            )
+        };
+        let (request, range) = if self.succeeded {
+            metrics.success_durations[kind as usize].get_or_init(create)
+        } else {
+            &create()
+        };
+        request.observe(seconds);
+        if let Some(range) = range {
+            range.observe(seconds);
         }
     }
 }
