@@ -34,6 +34,7 @@ use crate::storage::backup_log::BackupLog;
 use crate::storage::directory::DataDir;
 use crate::storage::files::DiskSpace;
 use crate::storage::format_gate::FormatGate;
+use crate::storage::history::SliceFiles;
 use crate::storage::local_state::last_write;
 use crate::storage::recovery::RecoveredState;
 use crate::storage::reserve::Reserve;
@@ -221,7 +222,10 @@ fn member_main(
         member_changes,
         is_removed: false.into(),
         space: SpaceState::new(extended.quota_bytes),
-        v3: V3Shared::new(data_dir.history()),
+        v3: V3Shared::new(SliceFiles {
+            directory: data_dir.history(),
+            values: ArcSwap::new(Arc::clone(recovered.tables.values())),
+        }),
         times: SharedTimes::new(times::load(&data_dir)),
         backlogs: Backlogs::default(),
         leader: watch::Sender::new(None),
@@ -318,11 +322,7 @@ fn run(
             extended,
         ),
     );
-    let reader = HistoryReader::new(
-        data_dir.history(),
-        Arc::clone(&workers.history),
-        Arc::clone(shared),
-    );
+    let reader = HistoryReader::new(Arc::clone(&workers.history), Arc::clone(shared));
     let (times_layout, times_shared) = ((*data_dir).clone(), Arc::clone(shared));
     let threads = [
         spawn("log", shared, move || log.run()),

@@ -9,7 +9,7 @@ use quorate_core::{Index, RequestError, Term, WatchId};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::unread::{Backlog, Unread};
-use crate::storage::files::Directory;
+use crate::storage::history::SliceFiles;
 use crate::storage::slice_cache::SliceCache;
 use crate::util::fair_semaphore::FairSemaphore;
 
@@ -75,7 +75,7 @@ pub(crate) struct V3Shared {
     revision: AtomicI64,
     term: AtomicU64,
     next_id: AtomicU64,
-    pub(crate) history: Directory,
+    pub(crate) history: SliceFiles,
     pub(crate) slices: SliceCache,
     pub(crate) scans: FairSemaphore,
     pub(crate) history_scans: FairSemaphore,
@@ -85,7 +85,7 @@ pub(crate) struct V3Shared {
 }
 
 impl V3Shared {
-    pub(crate) fn new(history: Directory) -> Self {
+    pub(crate) fn new(history: SliceFiles) -> Self {
         Self {
             revision: AtomicI64::new(0),
             term: AtomicU64::new(0),

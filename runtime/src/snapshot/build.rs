@@ -12,10 +12,12 @@ use quorate_core::store::{SliceId, SliceSum, Store, Value};
 use quorate_core::wal::slice;
 use tokio::sync::mpsc;
 
+use crate::storage::directory::Layout;
 use crate::storage::files::{Directory, DiskSpace, OWNER_ONLY, make_directory, sync_directory};
 use crate::storage::history;
-use crate::storage::recovery::load;
+use crate::storage::load::load;
 use crate::storage::tables::{Tables, TablesError};
+use crate::storage::values::Writer;
 
 /// The directories that building a snapshot uses.
 #[derive(Clone, Debug)]
@@ -27,6 +29,7 @@ pub(super) struct BuildPaths {
     /// This member's existing slices.
     pub(super) history: PathBuf,
     pub(super) space: DiskSpace,
+    pub(super) layout: Layout,
 }
 
 /// A verified snapshot that is not installed yet.
@@ -125,7 +128,11 @@ impl BuildPaths {
             batch: Vec::new().into_iter(),
             is_complete: false,
         };
-        tables.ingest(&mut rows)?;
+        let writer = self
+            .layout
+            .allows_value_files()
+            .then(|| Writer::new(tables.values()));
+        tables.ingest_with(writer, &mut rows)?;
         if rows.is_complete {
             Ok(tables)
         } else {

@@ -407,6 +407,7 @@ impl Incoming {
             incoming: self.layout.incoming(),
             history: self.layout.history().path().to_owned(),
             space: self.layout.space(),
+            layout: self.layout.clone(),
         }
     }
 

@@ -22,9 +22,10 @@ use crate::config::Options;
 use crate::storage::directory::DataDir;
 use crate::storage::files::DiskSpace;
 use crate::storage::history;
-use crate::storage::recovery::load;
+use crate::storage::load::load;
 use crate::storage::snapshot_source::Summary;
 use crate::storage::tables::{Compaction, Tables};
+use crate::storage::values::Writer;
 use crate::testing::{Scratch, files_below};
 
 fn at(index: u64) -> LogId {
@@ -45,6 +46,10 @@ struct Sender {
 
 impl Sender {
     fn new(keys: u64) -> Self {
+        Self::with_values(keys, 300)
+    }
+
+    fn with_values(keys: u64, value_bytes: usize) -> Self {
         let scratch = Scratch::new();
         let data_dir =
             DataDir::open(&Options::new(scratch.path()), DiskSpace::default()).expect("made");
@@ -57,7 +62,7 @@ impl Sender {
         for key in 0..keys {
             let put = Put {
                 path: Path::root().child(format!("key{key}").as_bytes()),
-                content: Content::Value(Value::from(vec![b'v'; 300])),
+                content: Content::Value(Value::from(vec![b'v'; value_bytes])),
                 when: When::Always,
                 ttl: None,
             };
@@ -93,11 +98,12 @@ fn apply(store: &mut Store, index: u64, operation: Operation) {
 }
 
 fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
-    for closed in &changes.closed {
-        history::write(&data_dir.history(), closed).expect("written");
-    }
     let tables = Tables::open(&data_dir.tables(1)).expect("opens");
-    tables.ingest(changes.encode()).expect("ingested");
+    let mut writer = Writer::new(tables.values());
+    for closed in &changes.closed {
+        history::write(&data_dir.history(), closed, Some(&mut writer)).expect("written");
+    }
+    (tables.ingest_with(Some(writer), changes.encode())).expect("ingested");
     tables
 }
 
@@ -282,7 +288,13 @@ fn a_snapshot_arrives_intact_and_is_installed() {
     let loaded = load(&installed.tables).expect("sound");
     assert_eq!(loaded.hash(), sender.store.hash());
     let survey = history::survey(&receiver.data_dir.history()).expect("readable");
-    history::verify(&receiver.data_dir.history(), survey, loaded.slices()).expect("all slices");
+    history::verify(
+        &receiver.data_dir.history(),
+        survey,
+        installed.tables.values(),
+        loaded.slices(),
+    )
+    .expect("all slices");
 }
 
 /// An operator has marked a slice `.lost`, and left its corrupt file in place.
@@ -307,14 +319,15 @@ fn a_receiver_with_a_small_disk_takes_only_the_newest_history() {
     receiver.space.report_available(|| 100_000);
     assert!(runtime().block_on(send(&sender, &BreakingStreams::never(&receiver))));
     let store = receiver.arrived().expect("the driver was notified");
-    receiver.incoming.install(at(601)).expect("installed");
+    let installed = receiver.incoming.install(at(601)).expect("installed");
     let files = receiver.data_dir.history();
     let kept = store
         .slices()
         .skip_while(|slice| history::is_evicted(&files, slice.id));
     assert_eq!(kept.count(), 2);
     let survey = history::survey(&files).expect("readable");
-    history::verify(&files, survey, store.slices()).expect("a restart accepts it");
+    history::verify(&files, survey, installed.tables.values(), store.slices())
+        .expect("a restart accepts it");
 }
 
 /// Otherwise no checkpoint could be written until the transfer ends.
@@ -348,6 +361,20 @@ fn an_interrupted_transfer_resumes() {
     let more = breaking.sent() as f64 / unbroken.sent() as f64;
     // Only the header and the interrupted frame are sent again.
     assert!(more < 1.5, "{more} times as much as without a break");
+}
+
+/// The receiver's directory has no value files, like that of an older release.
+#[test]
+fn packed_rows_and_slices_are_sent_unpacked_and_resume() {
+    let sender = Sender::with_values(600, 5000);
+    assert_eq!(sender.tables.values().usage().0, 600 * 5000);
+    let receiver = Receiver::new();
+    let breaking = BreakingStreams::after(&receiver, 2_500_000);
+    assert!(runtime().block_on(send(&sender, &breaking)));
+    let store = receiver.arrived().expect("the driver was notified");
+    assert_eq!(store.hash(), sender.store.hash());
+    let installed = receiver.incoming.install(at(601)).expect("installed");
+    assert_eq!(installed.tables.values().usage().0, 0);
 }
 
 #[test]

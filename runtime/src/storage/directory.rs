@@ -164,6 +164,11 @@ impl Layout {
         self.store(VERSION, &directory_format(format))
     }
 
+    /// Whether the directory is known to be in a format that allows value files.
+    pub(crate) fn allows_value_files(&self) -> bool {
+        (self.load::<u32>(VERSION)).is_ok_and(|found| found >= directory_format(ClusterFormat::V5))
+    }
+
     /// Whether the file `name` exists. Unlike `Path::exists`, this reports I/O errors.
     pub(super) fn has(&self, name: &str) -> Result<bool, StartError> {
         let path = self.path.join(name);

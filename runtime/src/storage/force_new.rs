@@ -166,7 +166,7 @@ fn checkpoint(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, St
     let changes = state.opening.store.take_changes();
     let slices = data_dir.history();
     for closed in &changes.closed {
-        history::write(&slices, closed).map_err(|error| wal_error(slices.path(), error))?;
+        history::write(&slices, closed, None).map_err(|error| wal_error(slices.path(), error))?;
     }
     let ingested = state.tables.ingest(changes.encode());
     ingested.map_err(|error| StartError::Tables {

@@ -32,6 +32,11 @@ impl FormatGate {
         self.required.fetch_max(format.0, Ordering::Release);
     }
 
+    /// Whether the durable format allows value files.
+    pub(crate) fn allows_value_files(&self) -> bool {
+        *self.durable.lock().unwrap_or_else(PoisonError::into_inner) >= ClusterFormat::V5
+    }
+
     /// Makes the required format durable. Call this before each write; it may be retried.
     pub(crate) fn ensure(&self) -> Result<(), StartError> {
         let mut durable = self.durable.lock().unwrap_or_else(PoisonError::into_inner);

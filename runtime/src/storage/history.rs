@@ -1,35 +1,101 @@
 //! Writes, verifies, reads and removes history slices, which are immutable files that each hold a
 //! run of past events.
+//!
+//! The events of a *packed* slice refer to value files, and follow a record with a
+//! [`PackedHeader`]. A snapshot carries such a slice unpacked.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
+use postcard::experimental::serialized_size;
 use quorate_core::store::{
     ClosedSlice, Event, Row, RowKey, SliceEvents, SliceId, SliceInfo, SliceSum,
 };
 use quorate_core::wal::{FileError, Files, WalError, slice};
+use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use crate::error::{Damage, StartError};
 use crate::storage::directory::wal_error;
 use crate::storage::files::{Directory, OWNER_ONLY, sync_directory};
+use crate::storage::values::packed::{Kind, Packed, VALUE_BYTES_MIN};
+use crate::storage::values::{Reader, ValueRef, Values, Writer};
 
 /// The advice for a corrupt or missing slice.
 const LOST_HINT: &str = "Nothing was changed. Restore this file from a backup, or create an empty \
     file with the same name plus .lost to start without this part of the history \
     (no key is lost; watches that need it get an error)";
 
-/// Writes a closed slice durably, and returns the size of its records.
-pub(crate) fn write(files: &Directory, closed: &ClosedSlice) -> Result<u64, WalError> {
-    let events = closed.events.iter();
-    let records = events.map(|event| Row::Event(Arc::clone(event)).encode());
+/// Starts the first record of a packed slice. No event starts like this, packed or not.
+const HEADER_MARKER: [u8; 2] = [0x81, 0];
+/// That record ends within this many bytes of the file.
+const HEADER_END_MAX: usize = 256;
+
+/// Describes a packed slice, which could otherwise be checked only by reading all its values.
+#[derive(Debug, Serialize, Deserialize)]
+struct PackedHeader {
+    /// The length of the unpacked file.
+    file_bytes: u64,
+    info: SliceInfo,
+}
+
+impl PackedHeader {
+    fn parse(record: &[u8]) -> Option<Self> {
+        postcard::from_bytes(record.strip_prefix(&HEADER_MARKER)?).ok()
+    }
+
+    /// The encoded header for a slice, if it has a value that is worth packing.
+    fn encode(closed: &ClosedSlice) -> Option<Vec<u8>> {
+        let events = closed.events.iter();
+        let nodes = (events.clone()).flat_map(|it| [Some(&it.node), it.previous.as_ref()]);
+        let mut values = nodes.filter_map(|node| node?.value.as_ref());
+        values.find(|value| value.len() >= VALUE_BYTES_MIN)?;
+        let lengths = events.map(|event| serialized_size(&**event).expect("plain data encodes"));
+        let header = Self {
+            file_bytes: slice::file_bytes(lengths),
+            info: (*closed.info).clone(),
+        };
+        postcard::to_extend(&header, HEADER_MARKER.to_vec()).ok()
+    }
+}
+
+/// The slices of a running member, for reading on any thread.
+#[derive(Debug)]
+pub(crate) struct SliceFiles {
+    pub(crate) directory: Directory,
+    /// The value files of the current tables.
+    pub(crate) values: ArcSwap<Values>,
+}
+
+/// Writes a closed slice durably, and returns the size of its records. With a `writer` it may be
+/// packed, and that writer must be finished before a checkpoint lists the slice.
+pub(crate) fn write(
+    files: &Directory,
+    closed: &ClosedSlice,
+    writer: Option<&mut Writer>,
+) -> Result<u64, WalError> {
+    let mut header = writer.as_ref().and_then(|_| PackedHeader::encode(closed));
+    let mut writer = writer.filter(|_| header.is_some());
+    let (first, mut bytes) = (usize::from(header.is_some()), 0);
+    let records = (0..first + closed.events.len()).map(|position| {
+        let record = header.take().unwrap_or_else(|| {
+            let row = Row::Event(Arc::clone(&closed.events[position - first])).encode();
+            match &mut writer {
+                Some(writer) => writer.pack(Kind::Event, row),
+                None => row,
+            }
+        });
+        bytes += record.len() as u64;
+        record
+    });
     let name = slice::file_name(closed.info.id);
     match files.replace(&name, slice::encode(closed.info.id, records)) {
-        Ok(()) => Ok(closed.info.bytes),
+        Ok(()) => Ok(bytes),
         Err(FileError::Full) => Err(WalError::Full),
         Err(error) => Err(file_error(&name, error)),
     }
@@ -86,8 +152,34 @@ fn try_remove_others<'a>(
     result
 }
 
-/// Each slice file's summary (`None` if it has no valid one), or the error from reading it.
-pub(crate) type Survey = BTreeMap<SliceId, Result<Option<SliceSum>, WalError>>;
+/// What each slice file holds, or the error from reading it.
+pub(crate) type Survey = BTreeMap<SliceId, Result<Surveyed, WalError>>;
+
+/// The summary of an intact slice file.
+#[derive(Debug)]
+pub(crate) enum Surveyed {
+    /// `None` if a record is not an event.
+    Unpacked(Option<SliceSum>),
+    Packed(SliceInfo, Vec<ValueRef>),
+}
+
+impl Surveyed {
+    fn of(records: &slice::SliceRecords) -> Self {
+        match records.iter().next().and_then(PackedHeader::parse) {
+            Some(header) => Self::Packed(header.info, references_in(records)),
+            None => Self::Unpacked(SliceSum::of(records.iter())),
+        }
+    }
+
+    fn matches(&self, info: &SliceInfo, values: &Values) -> bool {
+        match self {
+            Self::Unpacked(sum) => sum.is_some_and(|sum| info.adds_up_to(&sum)),
+            Self::Packed(found, references) => {
+                found == info && references.iter().all(|it| values.locate(it).is_some())
+            }
+        }
+    }
+}
 
 /// Reads all slice files, including obsolete ones. This runs in parallel with loading the tables,
 /// so the list of live slices is not known yet.
@@ -99,7 +191,7 @@ pub(crate) fn survey(files: &Directory) -> Result<Survey, StartError> {
     let names = files.list();
     let names = names.map_err(|error| wal_error(files.path(), file_error("", error)))?;
     let ids = names.iter().filter_map(|name| slice::id_of(name));
-    let sum = |id| slice::read(files, id).map(|records| SliceSum::of(records.iter()));
+    let sum = |id| slice::read(files, id).map(|records| Surveyed::of(&records));
     Ok(ids.map(|id| (id, sum(id))).collect())
 }
 
@@ -111,6 +203,7 @@ pub(crate) fn survey(files: &Directory) -> Result<Survey, StartError> {
 pub(crate) fn verify<'a>(
     files: &Directory,
     mut survey: Survey,
+    values: &Values,
     kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
 ) -> Result<(), StartError> {
     for info in kept {
@@ -124,7 +217,7 @@ pub(crate) fn verify<'a>(
         }
         let path = files.path().join(&name);
         let mut error = match survey.remove(&info.id) {
-            Some(Ok(Some(sum))) if info.adds_up_to(&sum) => continue,
+            Some(Ok(found)) if found.matches(info, values) => continue,
             Some(Ok(_)) => Damage::new(&path, None, "slice does not match the checkpoint").into(),
             Some(Err(error)) => wal_error(files.path(), error),
             None => Damage::missing(&path).into(),
@@ -138,14 +231,107 @@ pub(crate) fn verify<'a>(
 }
 
 /// Reads and decodes one slice.
-pub(crate) fn read(files: &Directory, id: SliceId) -> Result<SliceEvents, String> {
-    let records = slice::read(files, id).map_err(|error| error.to_string())?;
-    let events = decode(&records).ok_or("it contains an invalid event record")?;
+pub(crate) fn read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
+    let records = slice::read(&files.directory, id).map_err(|error| error.to_string())?;
+    let mut events = Vec::new();
+    for_each_event(&records, &files.values.load_full(), |record| {
+        events.push(decode(record).ok_or("it contains an invalid event record")?);
+        Ok(())
+    })?;
     Ok(events.into())
 }
 
-fn decode(records: &slice::SliceRecords) -> Option<Vec<Arc<Event>>> {
-    let decode = |record| match Row::decode(&RowKey::Event(SliceId::ZERO), record)? {
+/// The length of slice `id` without packing, if its open `file` is packed.
+pub(crate) fn unpacked_length(file: &File, id: SliceId) -> io::Result<Option<u64>> {
+    let length = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
+    let mut start = vec![0; length.min(HEADER_END_MAX)];
+    file.read_exact_at(&mut start, 0)?;
+    let header = slice::first_record(id, &start).and_then(PackedHeader::parse);
+    Ok(header.map(|header| header.file_bytes))
+}
+
+/// The unpacked file of slice `id`, in pieces, given its open packed `file`.
+pub(crate) fn unpack(
+    file: &File,
+    id: SliceId,
+    values: Arc<Values>,
+) -> Result<impl Iterator<Item = Vec<u8>> + use<>, String> {
+    let read = || -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
+        file.read_exact_at(&mut bytes, 0)?;
+        Ok(bytes)
+    };
+    let bytes = read().map_err(|error| error.to_string())?;
+    let records = slice::parse(id, bytes).map_err(|error| error.to_string())?;
+    let records = Vec::from_iter(records.iter().skip(1).map(<[u8]>::to_vec));
+    // The deletion of many large values is a single slice, so they are read one at a time.
+    let events = records.into_iter().map(move |record| {
+        let Some(packed) = Packed::parse(&record) else {
+            return record;
+        };
+        let mut row = Vec::new();
+        if let Err(error) = Reader::new(&values).unpack(&packed, &mut row) {
+            // The file then ends too early.
+            warn!(slice = %id, %error, "cannot read history slice");
+            row.clear();
+        }
+        row
+    });
+    Ok(slice::encode(id, events))
+}
+
+/// The values that slice `id` refers to. One that is gone or corrupt has none.
+pub(crate) fn references(files: &Directory, id: SliceId) -> Result<Vec<ValueRef>, WalError> {
+    let name = slice::file_name(id);
+    let opened = File::open(files.path().join(&name));
+    match opened.and_then(|file| unpacked_length(&file, id)) {
+        Ok(Some(_)) => {}
+        Ok(None) => return Ok(Vec::new()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(file_error(&name, FileError::Other(error.to_string()))),
+    }
+    match slice::read(files, id) {
+        Ok(records) => Ok(references_in(&records)),
+        Err(WalError::Missing { .. } | WalError::Damaged { .. }) => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+fn references_in(records: &slice::SliceRecords) -> Vec<ValueRef> {
+    let mut references = Vec::new();
+    for packed in records.iter().filter_map(Packed::parse) {
+        references.extend(packed.references());
+    }
+    references
+}
+
+/// Passes the canonical encoding of each event to `visit`.
+fn for_each_event(
+    records: &slice::SliceRecords,
+    values: &Values,
+    mut visit: impl FnMut(&[u8]) -> Result<(), String>,
+) -> Result<(), String> {
+    // New values are adjacent on disk, and previous ones are scattered.
+    let (mut readers, mut row) = ([Reader::new(values), Reader::new(values)], Vec::new());
+    for record in records.iter().filter(|it| !it.starts_with(&HEADER_MARKER)) {
+        let Some(packed) = Packed::parse(record) else {
+            visit(record)?;
+            continue;
+        };
+        let mut next = 0;
+        let unpacked = packed.unpack(&mut row, |reference, row| {
+            row.extend_from_slice(readers[next].read(reference)?);
+            next = 1;
+            Ok(())
+        });
+        unpacked.map_err(|error| error.to_string())?;
+        visit(&row)?;
+    }
+    Ok(())
+}
+
+fn decode(record: &[u8]) -> Option<Arc<Event>> {
+    match Row::decode(&RowKey::Event(SliceId::ZERO), record)? {
         Row::Event(event) => Some(event),
         // Unreachable: an event key decodes only to an event.
         Row::Head(_)
@@ -163,8 +349,7 @@ fn decode(records: &slice::SliceRecords) -> Option<Vec<Arc<Event>>> {
         | Row::User(_)
         | Row::Role(_)
         | Row::Forgotten(_) => None,
-    };
-    records.iter().map(decode).collect()
+    }
 }
 
 fn file_error(file: &str, error: FileError) -> WalError {

@@ -1,10 +1,10 @@
 //! Verifies a data directory at startup and loads the replica's state from it.
 
+use std::io::ErrorKind;
 use std::path::Path;
-use std::sync::mpsc;
+use std::sync::Arc;
 use std::thread;
 
-use fjall::Slice;
 use quorate_core::membership::{JoinTicket, Membership};
 use quorate_core::store::Store;
 use quorate_core::wal::{self, LogMismatch, Recovered, Tail, Wal, WalError};
@@ -18,10 +18,9 @@ use crate::storage::directory::{DataDir, wal_error};
 use crate::storage::enrollment::Enrollment;
 use crate::storage::files::{Directory, make_directory};
 use crate::storage::history;
-use crate::storage::tables::{Tables, TablesError, verify};
-
-/// The rows that pass between the two threads of [`load`] at a time.
-const BATCH_BYTES: usize = 256 << 10;
+use crate::storage::load::load;
+use crate::storage::tables::{Compaction, Tables, verify};
+use crate::storage::values::Values;
 
 /// Everything that a member loads from its data directory.
 pub(crate) struct RecoveredState {
@@ -73,7 +72,12 @@ pub(crate) fn recover(
         Err(StartError::Damaged(damage)) => rebuild(data_dir, generation, &recovered, damage)?,
         Err(error) => return Err(error),
     };
-    history::verify(&data_dir.history(), survey?, store.slices())?;
+    history::verify(
+        &data_dir.history(),
+        survey?,
+        tables.values(),
+        store.slices(),
+    )?;
     let applied = store.applied();
     let hard_state = recovered.hard_state;
     let is_alone =
@@ -123,63 +127,18 @@ pub(crate) fn recover(
 /// Verifies the table files, opens them, and loads and checks the store.
 fn open_tables(directory: &Path) -> Result<(Store, Tables), StartError> {
     verify(directory)?;
-    let tables_error = |what: String| StartError::Tables {
+    let values =
+        Values::open(directory).map_err(|error| match error.kind() == ErrorKind::InvalidData {
+            true => Damage::new(directory, None, error.to_string()).into(),
+            false => StartError::io("open the value files in", directory, error),
+        })?;
+    let tables = Tables::open_existing(directory, Compaction::Background, Arc::new(values));
+    let tables = tables.map_err(|error| StartError::Tables {
         path: directory.to_owned(),
-        what,
-    };
-    let tables = Tables::open(directory).map_err(|error| tables_error(error.what))?;
+        what: error.what,
+    })?;
     let store = load(&tables).map_err(|what| Damage::new(directory, None, what))?;
     Ok((store, tables))
-}
-
-/// Loads the store from the tables.
-pub(crate) fn load(tables: &Tables) -> Result<Store, String> {
-    // Reading the files and building the store take about equally long, so they overlap.
-    thread::scope(|scope| {
-        let (sender, batches) = mpsc::sync_channel(4);
-        scope.spawn(move || {
-            let mut rows = tables.rows().peekable();
-            while rows.peek().is_some() {
-                let (mut batch, mut bytes) = (Vec::new(), 0);
-                while bytes < BATCH_BYTES
-                    && let Some(row) = rows.next()
-                {
-                    bytes += row
-                        .as_ref()
-                        .map_or(BATCH_BYTES, |it| it.0.len() + it.1.len());
-                    batch.push(row);
-                }
-                if sender.send(batch).is_err() {
-                    return;
-                }
-            }
-        });
-        load_rows(batches.into_iter().flatten())
-    })
-}
-
-fn load_rows(
-    rows: impl Iterator<Item = Result<(Slice, Slice), TablesError>>,
-) -> Result<Store, String> {
-    let mut read_error = None;
-    let rows = rows.map_while(|row| match row {
-        Ok(row) => Some(row),
-        Err(error) => {
-            read_error = Some(error.what);
-            None
-        }
-    });
-    let mut rows = rows.peekable();
-    // Before the first checkpoint there are no rows, and the WAL holds every entry.
-    let loaded = if rows.peek().is_none() {
-        Ok(Store::new())
-    } else {
-        Store::load(rows)
-    };
-    match read_error {
-        Some(description) => Err(description),
-        None => loaded.map_err(|error| error.to_string()),
-    }
 }
 
 /// Replaces corrupt tables with empty ones, if the WAL is intact from its first entry and can

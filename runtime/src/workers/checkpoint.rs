@@ -5,13 +5,15 @@
 //! disk space, and starts *merges* (full compactions of the tables).
 
 mod purge;
+mod values;
 
 use std::fs;
 use std::mem;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
 
 use quorate_core::replica::Input;
 use quorate_core::store::{Changes, SliceEvents};
@@ -26,12 +28,17 @@ use crate::metrics::gauge;
 use crate::snapshot::{Incoming, Installed};
 use crate::storage::files::{Directory, DiskSpace};
 use crate::storage::history;
-use crate::storage::snapshot_source::{SnapshotSource, Summary};
+use crate::storage::snapshot_source::{LiveValues, SnapshotSource, Summary};
 use crate::storage::tables::{Compaction, Tables, TablesError};
+use crate::storage::values::Writer;
 use crate::util::background;
 use crate::workers::reclaim::SpaceManager;
 use crate::workers::wal::LogMail;
 use purge::Purge;
+use values::Maintenance;
+
+/// How long a snapshot transfer waits for the driver before it reads values from disk instead.
+const LIVE_VALUES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the checkpoint thread.
 #[derive(Debug)]
@@ -52,6 +59,8 @@ pub(crate) enum CheckpointMail {
 
 /// Owns the table store.
 pub(crate) struct Checkpointer {
+    /// Declared before the tables, because a collection may keep them open.
+    maintenance: Maintenance,
     /// `None` after reopening failed. It is retried when the tables are next needed.
     tables: Option<Tables>,
     directory: PathBuf,
@@ -98,6 +107,7 @@ impl Checkpointer {
     ) -> Self {
         reclaimer.adopt(summary.slices());
         Self {
+            maintenance: Maintenance::default(),
             tables: Some(tables),
             directory,
             summary,
@@ -145,6 +155,7 @@ impl Checkpointer {
             self.advance_purge();
             self.pin_pending_snapshots();
             self.reclaim();
+            self.maintain_values();
         }
         Ok(())
     }
@@ -244,6 +255,7 @@ impl Checkpointer {
             Ok(()) => {
                 self.summary = Summary::from(&changes);
                 self.reclaimer.policy.on_checkpoint();
+                self.reclaimer.collections.on_change();
                 if self.is_out_of_space {
                     // Compact while the reserve is still released.
                     self.reclaim();
@@ -267,14 +279,31 @@ impl Checkpointer {
             return Err("there is no checkpoint yet".to_owned());
         }
         let view = self.tables().map_err(|error| error.what)?.view();
-        SnapshotSource::open(&self.summary, view, &self.history)
+        let source = SnapshotSource::open(&self.summary, view, &self.history)?;
+        Ok(source.with_live_values(self.live_values()))
+    }
+
+    fn live_values(&self) -> LiveValues {
+        let inbox = Arc::downgrade(&self.driver.inbox);
+        LiveValues(Box::new(move |keys| {
+            let (reply, response) = mpsc::channel();
+            let read = Mail::Inspect(Box::new(move |replica, _| {
+                let values = keys.iter().map(|key| replica.store().value_of_row(key));
+                let _ = reply.send(values.collect());
+            }));
+            inbox.upgrade()?.send(read).ok()?;
+            response.recv_timeout(LIVE_VALUES_TIMEOUT).ok()
+        }))
     }
 
     /// The tables, which are opened again if an earlier reopening failed.
     fn tables(&mut self) -> Result<&mut Tables, TablesError> {
         let tables = match self.tables.take() {
             Some(tables) => tables,
-            None => Tables::open_existing(&self.directory, self.compaction)?,
+            None => {
+                let values = self.driver.v3.history.values.load_full();
+                Tables::open_existing(&self.directory, self.compaction, values)?
+            }
         };
         Ok(self.tables.insert(tables))
     }
@@ -287,6 +316,8 @@ impl Checkpointer {
             summary,
             superseded,
         } = installed;
+        self.maintenance = Maintenance::default();
+        (self.driver.v3.history.values).store(Arc::clone(tables.values()));
         // Closes the previous tables.
         self.tables = Some(tables);
         self.directory = directory;
@@ -301,8 +332,9 @@ impl Checkpointer {
         }
     }
 
-    /// Writes a checkpoint in a crash-safe order: first the new slices, durably; then, atomically,
-    /// the rows that list them; and only then removes the slices that are no longer listed.
+    /// Writes a checkpoint in a crash-safe order: first the new slices and values, durably; then,
+    /// atomically, the rows that refer to them; and only then removes the slices that are no longer
+    /// listed.
     fn write(&mut self, changes: &Changes) -> Result<(), Failure> {
         let begun = Instant::now();
         self.reclaimer
@@ -317,18 +349,20 @@ impl Checkpointer {
             what: error.to_string(),
         })?;
         let metrics = &driver.metrics.checkpoint;
+        let values = driver.v3.history.values.load_full();
+        let mut writer = (driver.format_gate.allows_value_files()).then(|| Writer::new(&values));
         for closed in &changes.closed {
             if self.reclaimer.policy.is_evicted(&closed.info) {
                 continue;
             }
             metrics
                 .slice_bytes
-                .inc_by(history::write(&self.history, closed)?);
+                .inc_by(history::write(&self.history, closed, writer.as_mut())?);
         }
         // The handle stays in `self` after an error, so that `handle_failure` can close it before
         // reopening.
         let tables = self.tables()?;
-        let bytes = tables.ingest(changes.encode())?;
+        let bytes = tables.ingest_with(writer, changes.encode())?;
         let is_behind = tables.is_compaction_behind();
         history::remove_others(&mut self.history, &changes.slices);
 
@@ -358,7 +392,8 @@ impl Checkpointer {
         if let Some(tables) = &self.tables {
             let metrics = &self.driver.metrics.checkpoint;
             self.reclaimer.table_bytes = tables.bytes();
-            metrics.table_bytes.set(gauge(self.reclaimer.table_bytes));
+            let (value_bytes, _) = tables.values().usage();
+            (metrics.table_bytes).set(gauge(self.reclaimer.table_bytes + value_bytes));
             metrics.level0.set(gauge(tables.level0()));
             metrics
                 .compactions
@@ -397,6 +432,10 @@ impl Checkpointer {
     /// Reopens the tables without counting that as a fault.
     fn reopen_uncounted(&mut self) {
         self.has_merged_files = false;
+        if self.tables.as_ref().is_some_and(Tables::has_views) {
+            self.maintenance.cancel();
+            self.reclaimer.collections.on_change();
+        }
         let Some(tables) = self.tables.take() else {
             return;
         };

@@ -9,24 +9,18 @@ use tracing::error;
 use crate::error::Fatal;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
-use crate::storage::files::Directory;
 use crate::storage::history::read;
 
 /// Reads slices for lagging watches. It has its own thread, so that a long checkpoint does not
 /// delay them.
 pub(crate) struct HistoryReader {
-    files: Directory,
     inbox: Arc<Inbox<SliceId>>,
     driver: Arc<Shared>,
 }
 
 impl HistoryReader {
-    pub(crate) fn new(files: Directory, inbox: Arc<Inbox<SliceId>>, driver: Arc<Shared>) -> Self {
-        Self {
-            files,
-            inbox,
-            driver,
-        }
+    pub(crate) fn new(inbox: Arc<Inbox<SliceId>>, driver: Arc<Shared>) -> Self {
+        Self { inbox, driver }
     }
 
     /// Runs until the inbox is closed. An unreadable slice ends the watches that need it.
@@ -34,7 +28,7 @@ impl HistoryReader {
         let mut batch = Vec::new();
         while self.inbox.receive(&mut batch, None) {
             for slice in batch.drain(..) {
-                let events = read(&self.files, slice).map_err(|what| {
+                let events = read(&self.driver.v3.history, slice).map_err(|what| {
                     error!(%slice, what, "cannot read history slice");
                     HistoryLost
                 });

@@ -9,7 +9,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_core::replica::Input;
-use quorate_core::space::{Eviction, MergePolicy, Reclaimer, SpaceLimits, Usage};
+use quorate_core::space::{
+    Collection, CollectionPolicy, Eviction, MergePolicy, Reclaimer, SpaceLimits, Usage, ValueUsage,
+};
 use quorate_core::store::{Changes, SliceInfo};
 use quorate_util::LogThrottle;
 use tracing::warn;
@@ -17,7 +19,7 @@ use tracing::warn;
 use crate::config::{ExtendedOptions, Options};
 use crate::mailbox::{Mail, Shared};
 use crate::storage::files::{Directory, DiskSpace, disk_usage};
-use crate::storage::history;
+use crate::storage::{history, values};
 
 /// How often free space is checked between checkpoints.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -25,6 +27,9 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct SpaceManager {
     pub(super) policy: Reclaimer,
     pub(super) merges: MergePolicy,
+    pub(super) collections: CollectionPolicy,
+    /// Whether the garbage in the value files can be expected to be collected soon.
+    pub(super) can_collect: bool,
     /// The size of the tables when they were last open.
     pub(super) table_bytes: u64,
     history: Directory,
@@ -46,6 +51,8 @@ impl SpaceManager {
             policy: Reclaimer::new(limits),
             merges: MergePolicy::new(&options.core)
                 .with_scaled_checkpoints(extended.scales_checkpoints),
+            collections: CollectionPolicy::default(),
+            can_collect: true,
             table_bytes: 0,
             history,
             space,
@@ -70,6 +77,9 @@ impl SpaceManager {
         };
         usage.table_bytes = self.table_bytes;
         usage.is_full = self.driver.space.is_full.load(Ordering::Relaxed);
+        if self.can_collect {
+            usage.garbage_bytes = self.value_usage(stored).collectable_bytes();
+        }
         self.merges.update(usage, self.row_bytes());
         let was_low_on_space = self.policy.is_under_pressure();
         if let Some(eviction) = self.policy.make_room(usage, stored, checkpoint)
@@ -103,7 +113,8 @@ impl SpaceManager {
         self.policy.should_rewrite(row_bytes, || {
             let mut usage = measure(&self.space, directory)?;
             // This includes the leftovers of failed compactions.
-            usage.table_bytes = disk_usage(directory);
+            let value_bytes = disk_usage(&directory.join(values::DIRECTORY));
+            usage.table_bytes = disk_usage(directory).saturating_sub(value_bytes);
             Some(usage)
         })
     }
@@ -117,6 +128,24 @@ impl SpaceManager {
     pub(super) fn should_merge(&self, unmerged: usize) -> bool {
         self.merges
             .is_due(self.table_bytes, self.row_bytes(), unmerged)
+    }
+
+    /// The collection of the value files to start now, if any. `slices` are the last checkpoint's.
+    pub(super) fn poll_collection(&mut self, slices: &[Arc<SliceInfo>]) -> Option<Collection> {
+        let mut usage = self.value_usage(slices);
+        let volume = self.space.volume(self.history.path());
+        usage.available_bytes = volume.map_or(u64::MAX, |volume| volume.available);
+        usage.is_short = self.policy.is_short();
+        self.collections.poll(usage)
+    }
+
+    fn value_usage(&self, slices: &[Arc<SliceInfo>]) -> ValueUsage {
+        let stored = slices.iter().filter(|slice| !self.policy.is_evicted(slice));
+        let mut usage = ValueUsage::default();
+        (usage.stored_bytes, usage.small_files) = self.driver.v3.history.values.load().usage();
+        usage.row_bytes = self.row_bytes();
+        usage.history_bytes = stored.map(|slice| slice.bytes).sum();
+        usage
     }
 
     fn row_bytes(&self) -> u64 {
@@ -135,6 +164,7 @@ impl SpaceManager {
                 return false;
             }
             self.policy.on_evicted(slice);
+            self.collections.on_change();
         }
         true
     }

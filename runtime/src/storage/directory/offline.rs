@@ -12,9 +12,10 @@ use quorate_core::{BootstrapState, LogId};
 use super::{BOOTSTRAP, DataDir, DirectoryContents, LOCK, Layout, classify, wal_error};
 use crate::error::StartError;
 use crate::storage::files::{DiskSpace, make_directory};
+use crate::storage::load::load_with;
 use crate::storage::local_state::{LocalState, last_write};
-use crate::storage::recovery::load;
 use crate::storage::tables::{Tables, verify};
+use crate::storage::values::{self, Values};
 
 /// Loads the state in the data directory at `path`, which may be read-only. Blocks.
 ///
@@ -82,20 +83,24 @@ fn load_copy(tables: &Path, copy: &Path) -> Result<Store, String> {
     copy_tables(tables, copy)
         .map_err(|error| format!("cannot copy {original} to {temporary}: {error}"))?;
     verify(copy).map_err(|error| error.to_string().replace(&temporary, &original))?;
+    let values = Values::open_read_only(tables).map_err(|error| error.to_string())?;
     let opened = Tables::open(copy).map_err(|error| error.what);
     opened
-        .and_then(|tables| load(&tables))
+        .and_then(|tables| load_with(&tables, &values))
         .map_err(|description| format!("{original}: {description}"))
 }
 
-/// Leaves out the journal, which is large but unused. `verify` creates an empty one.
+/// Leaves out the value files, which are read in place, and the journal, which is large but unused.
+/// `verify` creates an empty one.
 fn copy_tables(from: &Path, to: &Path) -> io::Result<()> {
     make_directory(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (from, to) = (entry.path(), to.join(entry.file_name()));
         if entry.file_type()?.is_dir() {
-            copy_tables(&from, &to)?;
+            if entry.file_name() != values::DIRECTORY {
+                copy_tables(&from, &to)?;
+            }
         } else if from.extension().is_none_or(|extension| extension != "jnl") {
             // Unlike `fs::copy`, this makes a writable copy of a read-only file.
             io::copy(&mut File::open(from)?, &mut File::create(to)?)?;

@@ -29,7 +29,7 @@ use crate::config::Options;
 use crate::error::{Damage, StartError};
 use crate::identity::Identity;
 use crate::storage::files::DiskSpace;
-use crate::storage::recovery::load;
+use crate::storage::load::load;
 use crate::storage::tables::{Tables, verify};
 
 /// The WAL starts small; later segments have the size that the server is configured for.

@@ -1,4 +1,4 @@
-//! The table store, which holds the last checkpoint in fjall.
+//! The table store, which holds the last checkpoint in fjall, and its large values in value files.
 //!
 //! Invariants:
 //! - There is one keyspace, created at formatting and never dropped, because fjall can lose a live
@@ -34,6 +34,8 @@ use writeback::Writeback;
 
 use crate::error::is_full;
 use crate::storage::files::sync_directory;
+use crate::storage::values::packed::Kind;
+use crate::storage::values::{Values, Writer};
 
 /// The name of the only keyspace.
 const STATE: &str = "state";
@@ -60,6 +62,7 @@ pub(crate) struct Tables {
     /// The merge or catch-up in progress. Declared first, so that dropping the store waits for it.
     merge: Option<Merge>,
     state: Keyspace,
+    values: Arc<Values>,
     /// Runs background compactions until dropped.
     database: Database,
     /// Asks the holders of views to drop them, because the store cannot close while any exists.
@@ -95,6 +98,15 @@ impl Tables {
     }
 
     pub(crate) fn open_with(directory: &Path, compaction: Compaction) -> Result<Self, TablesError> {
+        let values = Values::open(directory).map_err(fjall::Error::from)?;
+        Self::open_rows(directory, compaction, Arc::new(values))
+    }
+
+    fn open_rows(
+        directory: &Path,
+        compaction: Compaction,
+        values: Arc<Values>,
+    ) -> Result<Self, TablesError> {
         // An earlier process or handle may have switched to a new manifest without syncing. Opening
         // deletes the old one, and the caller may trim the log that only the new one covers.
         let keyspace = directory.join("keyspaces").join(STATE_DIRECTORY);
@@ -118,6 +130,7 @@ impl Tables {
             directory: directory.to_owned(),
             merge: None,
             state,
+            values,
             database,
             closing: Arc::default(),
         })
@@ -127,9 +140,9 @@ impl Tables {
     /// any view is open, but asks the holders of views to drop them.
     pub(crate) fn reopen(self, compaction: Compaction) -> Result<Self, TablesError> {
         self.closing.store(true, Ordering::Relaxed);
-        let directory = self.directory.clone();
+        let (directory, values) = (self.directory.clone(), Arc::clone(&self.values));
         drop(self);
-        Self::open_existing(&directory, compaction)
+        Self::open_existing(&directory, compaction, values)
     }
 
     /// Opens a store that was open before. If its files are gone, an empty one must not replace it:
@@ -137,15 +150,31 @@ impl Tables {
     pub(crate) fn open_existing(
         directory: &Path,
         compaction: Compaction,
+        values: Arc<Values>,
     ) -> Result<Self, TablesError> {
         fs::metadata(directory.join("version")).map_err(fjall::Error::from)?;
-        Self::open_with(directory, compaction)
+        Self::open_rows(directory, compaction, values)
+    }
+
+    /// The value files, which stay open when the store is reopened.
+    pub(crate) const fn values(&self) -> &Arc<Values> {
+        &self.values
     }
 
     /// Atomically and durably writes `changes`, which must be sorted by key. Returns the total size
     /// of their keys and values.
     pub(crate) fn ingest(
         &self,
+        changes: impl IntoIterator<Item = Change>,
+    ) -> Result<u64, TablesError> {
+        self.ingest_with(None, changes)
+    }
+
+    /// Like [`ingest`](Self::ingest). With a `writer`, it packs the rows, and first makes all of
+    /// that writer's values durable.
+    pub(crate) fn ingest_with(
+        &self,
+        mut writer: Option<Writer>,
         changes: impl IntoIterator<Item = Change>,
     ) -> Result<u64, TablesError> {
         if let Some(merge) = &self.merge
@@ -162,13 +191,20 @@ impl Tables {
         let mut ingestion = self.state.start_ingestion()?;
         let mut writeback = Writeback::new(self.state.path());
         let mut bytes = 0;
-        for (key, value) in changes {
+        for (key, mut value) in changes {
             // fjall would truncate the length, and the next start would load different rows.
             if key.len() > KEY_BYTES_MAX {
                 return Err(TablesError {
                     full: false,
                     what: format!("a key of {} bytes does not fit the tables", key.len()),
                 });
+            }
+            match (Kind::of(&key), &mut writer) {
+                (Some(kind), Some(writer)) => value = value.map(|row| writer.pack(kind, row)),
+                (Some(kind), None) if value.as_ref().is_some_and(|row| kind.can_pack(row)) => {
+                    self.values.note_unpacked_row();
+                }
+                _ => {}
             }
             let row = key.len() + value.as_ref().map_or(0, Vec::len);
             match value {
@@ -178,8 +214,38 @@ impl Tables {
             bytes += row;
             writeback.wrote(row).map_err(fjall::Error::from)?;
         }
+        let value_bytes = writer.map_or(Ok(0), Writer::finish);
+        let value_bytes = value_bytes.map_err(fjall::Error::from)?;
         ingestion.finish()?;
-        Ok(bytes as u64)
+        Ok(bytes as u64 + value_bytes)
+    }
+
+    /// Packs the unpacked rows among about `bytes` of those with keys above `after`. Returns the
+    /// last key that it examined, or `None` at the end.
+    pub(crate) fn pack_rows(
+        &self,
+        after: &[u8],
+        bytes: usize,
+    ) -> Result<Option<Vec<u8>>, TablesError> {
+        let (mut changes, mut examined, mut last) = (Vec::new(), 0, None);
+        for row in self
+            .view()
+            .rows_after(Some(after).filter(|it| !it.is_empty()))
+        {
+            let (key, row) = row?;
+            if Kind::of(&key).is_some_and(|kind| kind.can_pack(&row)) {
+                changes.push((key.to_vec(), Some(row.to_vec())));
+            }
+            examined += key.len() + row.len();
+            if examined >= bytes {
+                last = Some(key.to_vec());
+                break;
+            }
+        }
+        if !changes.is_empty() {
+            self.ingest_with(Some(Writer::new(&self.values)), changes)?;
+        }
+        Ok(last)
     }
 
     /// Rewrites all tables without their overwritten and deleted rows. The old files keep their
@@ -254,7 +320,7 @@ impl Tables {
         self.merge.take_if(|it| it.has_ended()).map(Merge::join)
     }
 
-    /// All rows, ascending by key.
+    /// All rows as they are stored, ascending by key.
     pub(crate) fn rows(&self) -> impl Iterator<Item = Result<(Slice, Slice), TablesError>> {
         self.state
             .iter()
@@ -267,6 +333,7 @@ impl Tables {
         View {
             snapshot: self.database.snapshot(),
             state: self.state.clone(),
+            values: Arc::clone(&self.values),
             closing: Arc::clone(&self.closing),
         }
     }
@@ -296,7 +363,7 @@ impl Tables {
         self.state.l0_table_count()
     }
 
-    /// The disk space that the tables use.
+    /// The disk space that the tables use, without the value files.
     pub(crate) fn bytes(&self) -> u64 {
         self.state.disk_space()
     }
@@ -311,6 +378,7 @@ impl Tables {
 pub(crate) struct View {
     snapshot: Snapshot,
     state: Keyspace,
+    values: Arc<Values>,
     closing: Arc<AtomicBool>,
 }
 
@@ -323,7 +391,12 @@ impl View {
         self.closing.load(Ordering::Relaxed)
     }
 
-    /// The rows with keys above `after`, or all rows.
+    /// The values that its packed rows refer to.
+    pub(crate) const fn values(&self) -> &Arc<Values> {
+        &self.values
+    }
+
+    /// The stored rows with keys above `after`, or all of them.
     pub(crate) fn rows_after(&self, after: Option<&[u8]>) -> ViewRows {
         let rows = match after {
             Some(key) => {

@@ -26,6 +26,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use crate::error::Damage;
 use crate::error::StartError;
+use crate::storage::values;
 
 const VERSION: &[u8] = b"FJL\x03";
 /// fjall's own catalog, and the keyspace created when the directory was formatted.
@@ -56,7 +57,8 @@ pub(crate) fn verify(directory: &Path) -> Result<(), StartError> {
         }
     }
     for name in names(directory)? {
-        let known = ["version", "lock", "keyspaces", JOURNAL].contains(&name.as_str());
+        let known =
+            ["version", "lock", "keyspaces", JOURNAL, values::DIRECTORY].contains(&name.as_str());
         if !known && !name.starts_with('.') {
             let path = directory.join(name);
             return Err(Damage::new(&path, None, "unexpected file in the table store").into());

@@ -1,5 +1,5 @@
-//! The last stage of a purge, which erases history from the disk: rewrites the tables, and deletes
-//! the files that the checkpoint does not list.
+//! The last stage of a purge, which erases history from the disk: rewrites the tables and the value
+//! files, and deletes the files that the checkpoint does not list.
 //!
 //! The rewrite (a *merge*) runs on its own thread, so checkpoints continue. Snapshots for other
 //! members wait, because their read views of the tables would keep the old rows.
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use quorate_core::Index;
 use quorate_core::replica::Input;
+use quorate_core::space::Collection;
 use tracing::{info, warn};
 
 use super::Checkpointer;
@@ -34,6 +35,8 @@ enum Step {
     /// Waits for outgoing snapshots to abort, and for an earlier merge to end.
     Draining,
     Merging,
+    /// Rewrites the value files that have garbage.
+    Collecting,
     /// Waits for an incoming snapshot, whose files must not be deleted.
     Cleaning,
     /// Waits to retry. The retry lets outgoing snapshots finish, because otherwise a persistent
@@ -58,7 +61,7 @@ impl Checkpointer {
     /// start.
     pub(super) fn purge_needs_tables(&self) -> bool {
         self.purge
-            .is_some_and(|it| matches!(it.step, Step::Draining | Step::Merging))
+            .is_some_and(|it| matches!(it.step, Step::Draining | Step::Merging | Step::Collecting))
     }
 
     pub(super) fn advance_purge(&mut self) {
@@ -89,6 +92,7 @@ impl Checkpointer {
             return Ok(Some(step));
         }
         if step == Step::Draining {
+            self.maintenance.cancel();
             self.finish_merge();
         }
         let tables = self.tables().map_err(|error| error.what)?;
@@ -115,8 +119,17 @@ impl Checkpointer {
                     // This deletes the files that the merge has replaced.
                     self.reopen_uncounted();
                     self.publish_table_metrics();
-                    Step::Cleaning
+                    self.maintenance.cancel();
+                    self.start_collection(Collection::Complete)?;
+                    Step::Collecting
                 }
+            },
+            // The tables were reopened or replaced meanwhile.
+            Step::Collecting if !self.maintenance.is_collecting() => Step::Draining,
+            Step::Collecting => match self.take_collected()? {
+                None => step,
+                Some(collected) if collected.kept_files > 0 => Step::Draining,
+                Some(_) => Step::Cleaning,
             },
             Step::Cleaning => return Ok((!self.clean(index)?).then_some(step)),
         };

@@ -106,6 +106,8 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
     ctl.ok(&format!("--api v3 put token {SECRET}")).await;
     let live_at = revision(&ctl).await;
     set(&cluster, follower, &format!("directory/{SECRET}"), SECRET).await;
+    // A large value is in a value file.
+    set(&cluster, leader, "directory/large", &SECRET.repeat(200)).await;
     fill(&cluster, leader, 256).await;
     let mut client = cluster.client(follower).await;
     let (path, id) = ("/v2/keys/password", [("Idempotency-Key", "rotate")]);

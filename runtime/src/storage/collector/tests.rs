@@ -1,0 +1,254 @@
+//! Checkpoints with value files: what they write, what a collection keeps, and what loads again.
+
+use std::fs;
+use std::path::PathBuf;
+
+use arc_swap::ArcSwap;
+use quorate_core::store::{Command, Content, Operation, Path, Put, Settings, Store, Value, When};
+use quorate_core::{ClusterTime, Index, LogId, Term};
+
+use super::*;
+use crate::storage::files::{DiskSpace, make_directory};
+use crate::storage::history::SliceFiles;
+use crate::storage::load::load;
+use crate::storage::tables::verify;
+use crate::storage::values;
+use crate::testing::{Corruption, Scratch, files_below};
+
+const VALUE_BYTES: u64 = 2000;
+
+struct Member {
+    scratch: Scratch,
+    store: Store,
+    tables: Tables,
+}
+
+fn value(number: u64) -> Vec<u8> {
+    format!("<{number:08}>").repeat(200).into_bytes()
+}
+
+impl Member {
+    /// History keeps about 20 overwrites, in slices of three.
+    fn new() -> Self {
+        let scratch = Scratch::new();
+        make_directory(&scratch.path().join("history")).expect("made");
+        let mut member = Self {
+            tables: Tables::open(&scratch.path().join("tables")).expect("opens"),
+            store: Store::new(),
+            scratch,
+        };
+        member.apply(Operation::Configure(Settings {
+            history_bytes: 80_000,
+            ..Settings::default()
+        }));
+        member
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.scratch.path().join(name)
+    }
+
+    fn history(&self) -> Directory {
+        Directory::new(self.path("history"), DiskSpace::default())
+    }
+
+    fn apply(&mut self, operation: Operation) {
+        let (term, index) = (Term(1), Index(self.store.applied().index.0 + 1));
+        let command = Command {
+            client: None,
+            admitted: None,
+            operation,
+        };
+        let applied = (self.store).apply(LogId { term, index }, ClusterTime(index.0), &command);
+        applied.expect("nothing is refused");
+    }
+
+    fn put(&mut self, key: u64, number: u64) {
+        self.apply(Operation::Put(Put {
+            path: Path::root().child(key.to_string().as_bytes()),
+            content: Content::Value(Value::from(value(number))),
+            when: When::Always,
+            ttl: None,
+        }));
+    }
+
+    fn checkpoint(&mut self) {
+        self.checkpoint_with(Some(Writer::new(self.tables.values())));
+    }
+
+    fn checkpoint_with(&mut self, mut writer: Option<Writer>) {
+        let changes = self.store.take_changes();
+        for closed in &changes.closed {
+            history::write(&self.history(), closed, writer.as_mut()).expect("written");
+        }
+        (self.tables.ingest_with(writer, changes.encode())).expect("ingested");
+        history::remove_others(&mut self.history(), &changes.slices);
+        self.store.checkpointed(changes.applied, 0);
+    }
+
+    fn start(&self, collection: Collection) -> Collector {
+        Collector::start(collection, &self.tables, self.history(), 10_000).expect("started")
+    }
+
+    /// Whether any file contains a value.
+    fn has(&self, number: u64) -> bool {
+        let text = &value(number)[..20];
+        files_below(&self.path("tables/values")).iter().any(|name| {
+            let bytes = fs::read(self.path("tables/values").join(name)).expect("readable");
+            bytes.windows(text.len()).any(|window| window == text)
+        })
+    }
+
+    /// Checks that a copy of the files has the last checkpoint, with all of its history.
+    fn check(&self) -> Result<(), String> {
+        let copy = Scratch::copy_of(self.scratch.path());
+        verify(&copy.path().join("tables")).map_err(|error| error.to_string())?;
+        let tables = Tables::open(&copy.path().join("tables")).map_err(|error| error.what)?;
+        let store = load(&tables)?;
+        assert_eq!(store.hash(), self.store.hash());
+        let files = SliceFiles {
+            directory: self.history(),
+            values: ArcSwap::new(Arc::clone(tables.values())),
+        };
+        let survey = history::survey(&files.directory).expect("readable");
+        history::verify(&files.directory, survey, tables.values(), store.slices())
+            .map_err(|error| error.to_string())?;
+        for slice in store.slices() {
+            assert!(slice.describes(&history::read(&files, slice.id)?));
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn each_value_is_written_once() {
+    let mut member = Member::new();
+    for number in 0..60 {
+        member.put(number % 7, number);
+        if number % 4 == 3 {
+            member.checkpoint();
+        }
+    }
+    assert_eq!(member.tables.values().usage().0, 60 * VALUE_BYTES);
+    let mut rows = member.tables.rows().map(|row| row.expect("readable"));
+    assert!(rows.all(|(_, row)| row.len() < 200));
+    assert_eq!(member.check(), Ok(()));
+}
+
+#[test]
+fn collections_during_checkpoints_keep_every_live_value() {
+    let mut member = Member::new();
+    let mut collector: Option<Collector> = None;
+    for number in 0..600 {
+        // Some keys are overwritten often, and others once in a hundred writes.
+        member.put(number * number % 101, number);
+        if number % 5 == 4 {
+            member.checkpoint();
+        }
+        if number % 50 == 49 {
+            let joined = collector.take().map(Collector::join).transpose();
+            joined.expect("collected");
+            assert_eq!(member.check(), Ok(()));
+            collector = Some(member.start(Collection::Thorough));
+        }
+    }
+    collector
+        .map(Collector::join)
+        .transpose()
+        .expect("collected");
+    member
+        .start(Collection::Complete)
+        .join()
+        .expect("collected");
+    assert_eq!(member.check(), Ok(()));
+    // 51 keys, and the previous values in history.
+    assert!(member.tables.values().usage().0 <= (51 + 21) * VALUE_BYTES);
+}
+
+#[test]
+fn a_complete_collection_erases_a_value_once_history_has_lost_it() {
+    let mut member = Member::new();
+    member.put(0, 1000);
+    for number in 1..60 {
+        member.put(number, number);
+    }
+    member.checkpoint();
+    member.put(0, 0);
+    for (is_kept, writes) in [(true, 5), (false, 60)] {
+        for number in 0..writes {
+            member.put(100, number);
+        }
+        member.checkpoint();
+        member
+            .start(Collection::Complete)
+            .join()
+            .expect("collected");
+        assert_eq!((member.has(1000), member.has(1)), (is_kept, true));
+        assert_eq!(member.check(), Ok(()));
+    }
+}
+
+/// The values of a failed checkpoint are garbage, until its retry refers to them.
+#[test]
+fn a_value_that_is_referenced_again_during_a_collection_stays() {
+    let mut member = Member::new();
+    member.put(0, 0);
+    let (changes, values) = (
+        member.store.take_changes(),
+        Arc::clone(member.tables.values()),
+    );
+    let mut writer = Writer::new(&values);
+    for (key, row) in changes.encode() {
+        if let (Some(kind), Some(row)) = (Kind::of(&key), row) {
+            writer.pack(kind, row);
+        }
+    }
+    assert_eq!(writer.finish().expect("written"), VALUE_BYTES);
+    member.store.merge_back(changes);
+
+    assert_eq!(values.begin_collection().len(), 1);
+    member.checkpoint();
+    assert!(!values.remove(0).expect("readable"));
+    assert_eq!(member.check(), Ok(()));
+}
+
+#[test]
+fn rows_of_an_older_format_are_packed_in_steps() {
+    let mut member = Member::new();
+    for number in 0..30 {
+        member.put(number, number);
+    }
+    member.checkpoint_with(None);
+    assert!(!member.path("tables").join(values::DIRECTORY).exists());
+    assert!(member.tables.values().take_has_unpacked_rows());
+    let (mut cursor, mut steps) = (Some(Vec::new()), 0);
+    while let Some(after) = cursor {
+        cursor = member.tables.pack_rows(&after, 9000).expect("packed");
+        member.put(29 - steps, 100 + steps);
+        member.checkpoint();
+        assert_eq!(member.check(), Ok(()));
+        steps += 1;
+    }
+    assert!(steps > 3, "{steps} steps");
+    load(&member.tables).expect("loads");
+    assert!(!member.tables.values().take_has_unpacked_rows());
+}
+
+#[test]
+fn any_corruption_of_a_value_file_is_reported() {
+    let mut member = Member::new();
+    for number in 0..6 {
+        member.put(number % 3, number);
+    }
+    member.checkpoint();
+    let path = member.path("tables/values/0000000000");
+    let intact = fs::read(&path).expect("readable");
+    let contents = (6 * VALUE_BYTES..intact.len() as u64).step_by(5);
+    let flips = contents.map(|at| Corruption::Flip { at, mask: 1 });
+    for corruption in Corruption::of(&path, 12).into_iter().chain(flips) {
+        corruption.apply(&path);
+        let error = member.check().expect_err("the file is corrupt");
+        assert!(error.contains("values"), "{corruption:?}: {error}");
+        fs::write(&path, &intact).expect("restored");
+    }
+}

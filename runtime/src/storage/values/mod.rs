@@ -1,0 +1,250 @@
+//! Value files, which hold each large value once, however many rows and history events contain it.
+//!
+//! From cluster format 5 on, such rows and events are stored [*packed*](packed): they refer to the
+//! value by its [`ValueId`]. An index in memory maps IDs to files, so collecting garbage moves a
+//! value without rewriting anything that refers to it.
+//!
+//! Invariants:
+//! - A file is immutable, and enters the index only once it is durable.
+//! - A checkpoint finishes its files before the tables refer to them.
+//! - A file is deleted only if each of its values was copied, or was unreferenced when the
+//!   collection began and has not been referenced since.
+
+mod file;
+pub(crate) mod packed;
+mod reader;
+mod writer;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use quorate_core::space::ValueFile;
+pub(crate) use reader::Reader;
+use serde::{Deserialize, Serialize};
+pub(crate) use writer::Writer;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::storage::files::sync_directory;
+
+/// The subdirectory of the tables that has the value files. It is created with the first of them.
+pub(crate) const DIRECTORY: &str = "values";
+
+/// Identifies a value. Each write has an index of its own, so clients cannot make two IDs collide.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct ValueId {
+    /// The v2 index of the write.
+    index: u64,
+    /// The XXH3 of the value, which also serves as its checksum.
+    #[serde(with = "postcard::fixint::le")]
+    hash: u64,
+}
+
+/// What a packed row has in place of a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ValueRef {
+    id: ValueId,
+    pub(crate) length: u32,
+}
+
+impl ValueRef {
+    fn new(index: u64, value: &[u8]) -> Option<Self> {
+        let hash = xxh3_64(value);
+        Some(Self {
+            id: ValueId { index, hash },
+            length: value.len().try_into().ok()?,
+        })
+    }
+
+    /// Whether this refers to `value`.
+    pub(crate) fn matches(&self, value: &[u8]) -> bool {
+        value.len() == self.length as usize && xxh3_64(value) == self.id.hash
+    }
+}
+
+/// Where a value is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Location {
+    pub(crate) file: u32,
+    offset: u32,
+}
+
+/// The value files of one generation of tables. Its methods block.
+pub(crate) struct Values {
+    directory: PathBuf,
+    state: Mutex<State>,
+    /// Whether the tables may have rows that could be packed, but are not.
+    has_unpacked_rows: AtomicBool,
+}
+
+#[derive(Default)]
+struct State {
+    index: HashMap<ValueId, Location>,
+    /// The size of the values in each file.
+    files: BTreeMap<u32, u64>,
+    next_file: u32,
+    /// During a collection, the existing values that checkpoints have referred to since it began.
+    referenced: Option<HashSet<ValueId>>,
+}
+
+impl Values {
+    /// Opens the value files of the tables in `tables`, and removes unfinished ones.
+    pub(crate) fn open(tables: &Path) -> io::Result<Self> {
+        let values = Self::open_read_only(tables)?;
+        let names = list(&values.directory)?;
+        for name in names.iter().filter(|name| name.ends_with(file::UNFINISHED)) {
+            fs::remove_file(values.directory.join(name))?;
+        }
+        // The previous process may have been killed before it synced a name.
+        if fs::exists(&values.directory)? {
+            sync_directory(&values.directory)?;
+            sync_directory(tables)?;
+        }
+        Ok(values)
+    }
+
+    /// Like [`open`](Self::open), but changes nothing. The result is only for reading.
+    ///
+    /// # Errors
+    ///
+    /// `InvalidData` if the list of values in a file is corrupt.
+    pub(crate) fn open_read_only(tables: &Path) -> io::Result<Self> {
+        let values = Self {
+            directory: tables.join(DIRECTORY),
+            state: Mutex::default(),
+            has_unpacked_rows: AtomicBool::new(false),
+        };
+        let names = list(&values.directory)?;
+        let mut numbers = Vec::from_iter(names.iter().filter_map(|name| file::number_of(name)));
+        // A collection that was interrupted leaves two copies of a value, and the newer one counts.
+        numbers.sort_unstable();
+        for number in numbers {
+            values.publish(number, &file::read_contents(&values.path(number), number)?);
+        }
+        Ok(values)
+    }
+
+    pub(crate) fn locate(&self, value: &ValueRef) -> Option<Location> {
+        self.lock().index.get(&value.id).copied()
+    }
+
+    /// The size of all values in the files, and the number of small files.
+    pub(crate) fn usage(&self) -> (u64, usize) {
+        let state = self.lock();
+        let sizes = state.files.values();
+        let small = sizes.clone().filter(|bytes| ValueFile::is_small(**bytes));
+        (sizes.sum(), small.count())
+    }
+
+    /// Notes that the tables have a row that could be packed.
+    pub(crate) fn note_unpacked_row(&self) {
+        self.has_unpacked_rows.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether such a row was noted since the last call.
+    pub(crate) fn take_has_unpacked_rows(&self) -> bool {
+        self.has_unpacked_rows.swap(false, Ordering::Relaxed)
+    }
+
+    /// Begins a collection, and returns the size of the values in each file that it may remove. No
+    /// checkpoint may be in progress.
+    pub(crate) fn begin_collection(&self) -> BTreeMap<u32, u64> {
+        let mut state = self.lock();
+        state.referenced = Some(HashSet::new());
+        state.files.clone()
+    }
+
+    pub(crate) fn end_collection(&self) {
+        self.lock().referenced = None;
+    }
+
+    /// Durably deletes a file whose live values the collection has copied. Returns `false` instead
+    /// if a checkpoint has referred to another of its values meanwhile.
+    pub(crate) fn remove(&self, number: u32) -> io::Result<bool> {
+        let path = self.path(number);
+        let contents = match file::read_contents(&path, number) {
+            Ok(contents) => contents,
+            // An earlier attempt could not sync the deletion.
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            Err(error) => return Err(error),
+        };
+        let mut state = self.lock();
+        let ids = contents.iter().map(|value| value.id);
+        let is_here = |id: &ValueId| state.index.get(id).is_some_and(|it| it.file == number);
+        let dead = Vec::from_iter(ids.filter(is_here));
+        let referenced = state.referenced.as_ref();
+        if referenced.is_none_or(|referenced| dead.iter().any(|id| referenced.contains(id))) {
+            return Ok(false);
+        }
+        for id in &dead {
+            state.index.remove(id);
+        }
+        drop(state);
+        match fs::remove_file(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            result => result?,
+        }
+        sync_directory(&self.directory)?;
+        self.lock().files.remove(&number);
+        Ok(true)
+    }
+
+    /// Whether the value is stored. If so, a collection in progress keeps it.
+    fn retain(&self, id: ValueId) -> bool {
+        let mut state = self.lock();
+        let is_stored = state.index.contains_key(&id);
+        if is_stored && let Some(referenced) = &mut state.referenced {
+            referenced.insert(id);
+        }
+        is_stored
+    }
+
+    fn next_file(&self) -> u32 {
+        let mut state = self.lock();
+        let mut number = state.next_file;
+        while state.files.contains_key(&number) {
+            number = number.wrapping_add(1);
+        }
+        state.next_file = number.wrapping_add(1);
+        number
+    }
+
+    /// Adds a durable file to the index.
+    fn publish(&self, file: u32, contents: &[ValueRef]) {
+        let mut state = self.lock();
+        let mut offset = 0_u32;
+        for value in contents {
+            state.index.insert(value.id, Location { file, offset });
+            offset = offset.saturating_add(value.length);
+        }
+        state.files.insert(file, offset.into());
+        state.next_file = state.next_file.max(file.wrapping_add(1));
+    }
+
+    fn path(&self, number: u32) -> PathBuf {
+        self.directory.join(file::name(number))
+    }
+
+    /// Ignores poisoning: nothing under this lock panics.
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl std::fmt::Debug for Values {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Values({})", self.directory.display())
+    }
+}
+
+fn list(directory: &Path) -> io::Result<Vec<String>> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+    entries.map(|entry| entry.map(name)).collect()
+}
