@@ -4,12 +4,17 @@
 //! Ranges are given as ranks (positions in key order), so counting, measuring and detaching a
 //! range each cost O(log n).
 
+mod hints;
+
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::borrow::Borrow;
 use core::ops::Range;
 use core::{fmt, mem};
+
+use hints::Hints;
+pub(super) use hints::SortKey;
 
 /// The most entries in a leaf, or children in a branch. Tests use a small one to get deep trees.
 const FANOUT: usize = if cfg!(test) { 8 } else { 32 };
@@ -44,14 +49,15 @@ type Child<K, V> = (K, Subtree<K, V>);
 
 #[derive(Clone, Debug)]
 enum Node<K, V> {
-    Leaf(Vec<(K, V)>),
-    Branch(Vec<Child<K, V>>),
+    Leaf(Vec<(K, V)>, Hints),
+    /// The hints leave out the first child, whose separator may be out of order.
+    Branch(Vec<Child<K, V>>, Hints),
 }
 
 /// Shows only the entries, so that equal maps look equal.
 impl<K, V> fmt::Debug for BTree<K, V>
 where
-    K: Ord + Clone + ByteSize + fmt::Debug,
+    K: SortKey + Clone + ByteSize + fmt::Debug,
     V: Clone + ByteSize + fmt::Debug,
 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -59,23 +65,23 @@ where
     }
 }
 
-impl<K, V> Default for BTree<K, V> {
+impl<K: SortKey, V> Default for BTree<K, V> {
     fn default() -> Self {
         let root = Subtree {
             len: 0,
             bytes: 0,
-            node: Arc::new(Node::Leaf(Vec::new())),
+            node: Arc::new(Node::leaf(Vec::new())),
         };
         Self { root, displaced: 0 }
     }
 }
 
-impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
+impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
     /// Builds a tree with full nodes from entries in strictly ascending order.
     pub(super) fn from_sorted(entries: Vec<(K, V)>) -> Self {
-        let mut level = Self::pack(entries, Node::Leaf);
+        let mut level = Self::pack(entries, Node::leaf);
         while level.len() > 1 {
-            level = Self::pack(level, Node::Branch);
+            level = Self::pack(level, Node::branch);
         }
         let tree = |(_, root)| Self { root, displaced: 0 };
         level.pop().map_or_else(Self::default, tree)
@@ -105,20 +111,24 @@ impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         self.displaced
     }
 
-    pub(super) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    pub(super) fn get<Q: SortKey + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
     {
         let mut node = &*self.root.node;
         loop {
             match node {
-                Node::Leaf(entries) => return Some(&entries[search(entries, key).ok()?].1),
-                Node::Branch(children) => node = &children[route(children, key)].1.node,
+                Node::Leaf(entries, hints) => {
+                    return Some(&entries[search(entries, hints, key).ok()?].1);
+                }
+                Node::Branch(children, hints) => {
+                    node = &children[route(children, hints, key)].1.node
+                }
             }
         }
     }
 
-    pub(super) fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    pub(super) fn contains_key<Q: SortKey + ?Sized>(&self, key: &Q) -> bool
     where
         K: Borrow<Q>,
     {
@@ -126,16 +136,18 @@ impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
     }
 
     /// The number of keys less than `key`.
-    pub(super) fn rank<Q: Ord + ?Sized>(&self, key: &Q) -> usize
+    pub(super) fn rank<Q: SortKey + ?Sized>(&self, key: &Q) -> usize
     where
         K: Borrow<Q>,
     {
         let (mut node, mut rank) = (&*self.root.node, 0);
         loop {
             match node {
-                Node::Leaf(entries) => return rank + search(entries, key).unwrap_or_else(|at| at),
-                Node::Branch(children) => {
-                    let at = route(children, key);
+                Node::Leaf(entries, hints) => {
+                    return rank + search(entries, hints, key).unwrap_or_else(|at| at);
+                }
+                Node::Branch(children, hints) => {
+                    let at = route(children, hints, key);
                     rank += children[..at].iter().map(|it| it.1.len).sum::<usize>();
                     node = &children[at].1.node;
                 }
@@ -167,19 +179,22 @@ impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         let (old, split) = self.root.insert(key, value, &mut self.displaced);
         if let Some(right) = split {
             let left = (right.0.clone(), self.root.clone());
-            self.root = Subtree::new(Node::Branch(alloc::vec![left, right]));
+            self.root = Subtree::new(Node::branch(alloc::vec![left, right]));
         }
         self.displaced += old.as_ref().map_or(0, V::byte_size);
         old
     }
 
-    pub(super) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
+    pub(super) fn remove<Q: SortKey + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
-        let rank = self.rank(key);
-        self.nth(rank).filter(|entry| entry.0.borrow() == key)?;
-        self.detach(rank..rank + 1).next().map(|(_, value)| value)
+        // Removing a missing key must not copy shared nodes.
+        self.get(key)?;
+        let (key, value) = self.root.remove(key, &mut self.displaced)?;
+        self.displaced += key.byte_size() + value.byte_size();
+        self.shrink_root();
+        Some(value)
     }
 
     /// Removes the entries with these ranks in O(log n), however many they are.
@@ -196,18 +211,22 @@ impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         let bytes = self.bytes();
         self.root.detach(ranks, &mut detached, &mut self.displaced);
         self.displaced += bytes - self.bytes();
-        while let Node::Branch(children) = &*self.root.node {
+        self.shrink_root();
+        detached
+    }
+
+    fn shrink_root(&mut self) {
+        while let Node::Branch(children, _) = &*self.root.node {
             self.root = match &children[..] {
                 [] => Self::default().root,
                 [(_, only)] => only.clone(),
                 _ => break,
             };
         }
-        detached
     }
 }
 
-impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
+impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
     fn new(node: Node<K, V>) -> Self {
         let (len, bytes) = node.totals();
         let node = Arc::new(node);
@@ -225,8 +244,8 @@ impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
     /// The entries from `rank` to the end of their leaf; empty if `rank` is out of range.
     fn leaf_from(&self, mut rank: usize) -> &[(K, V)] {
         match &*self.node {
-            Node::Leaf(entries) => entries.get(rank..).unwrap_or_default(),
-            Node::Branch(children) => {
+            Node::Leaf(entries, _) => entries.get(rank..).unwrap_or_default(),
+            Node::Branch(children, _) => {
                 for (_, child) in children {
                     if rank < child.len {
                         return child.leaf_from(rank);
@@ -247,18 +266,18 @@ impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
     ) -> (Option<V>, Option<Child<K, V>>) {
         let (key_bytes, value_bytes) = (key.byte_size(), value.byte_size());
         let (old, split) = match self.unshare(displaced) {
-            Node::Leaf(entries) => match search(entries, &key) {
+            Node::Leaf(entries, hints) => match search(entries, hints, &key) {
                 Ok(at) => (Some(mem::replace(&mut entries[at].1, value)), None),
                 Err(at) => {
-                    let right = insert_at(entries, at, (key, value));
-                    (None, right.map(|it| (it[0].0.clone(), Node::Leaf(it))))
+                    let right = insert_at(entries, hints, 0, at, (key, value));
+                    (None, right.map(|it| (it[0].0.clone(), Node::leaf(it))))
                 }
             },
-            Node::Branch(children) => {
-                let at = route(children, &key);
+            Node::Branch(children, hints) => {
+                let at = route(children, hints, &key);
                 let (old, split) = children[at].1.insert(key, value, displaced);
-                let right = split.and_then(|child| insert_at(children, at + 1, child));
-                (old, right.map(|it| (it[0].0.clone(), Node::Branch(it))))
+                let right = split.and_then(|child| insert_at(children, hints, 1, at + 1, child));
+                (old, right.map(|it| (it[0].0.clone(), Node::branch(it))))
             }
         };
         match &old {
@@ -273,18 +292,45 @@ impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
         (old, split)
     }
 
+    fn remove<Q: SortKey + ?Sized>(&mut self, key: &Q, displaced: &mut u64) -> Option<(K, V)>
+    where
+        K: Borrow<Q>,
+    {
+        let entry = match self.unshare(displaced) {
+            Node::Leaf(entries, hints) => {
+                let at = search(entries, hints, key).ok()?;
+                hints.remove(at, 1);
+                entries.remove(at)
+            }
+            Node::Branch(children, hints) => {
+                let (at, width) = (route(children, hints, key), children.len());
+                let entry = children[at].1.remove(key, displaced)?;
+                if children[at].1.len == 0 {
+                    children.remove(at);
+                }
+                Self::merge_around(children, hints, at, width, displaced);
+                entry
+            }
+        };
+        self.len -= 1;
+        self.bytes -= entry.0.byte_size() + entry.1.byte_size();
+        Some(entry)
+    }
+
     /// Moves a non-empty range to the end of `out`. Descends only along the range's two edges.
     fn detach(&mut self, ranks: Range<usize>, out: &mut Detached<K, V>, displaced: &mut u64) {
         match self.unshare(displaced) {
-            Node::Leaf(entries) if out.subtrees.is_empty() => {
-                out.entries.extend(entries.drain(ranks));
+            Node::Leaf(entries, hints) => {
+                hints.remove(ranks.start, ranks.len());
+                if out.subtrees.is_empty() {
+                    out.entries.extend(entries.drain(ranks));
+                } else {
+                    let leaf = Node::leaf(entries.drain(ranks).collect());
+                    out.subtrees.push_back(Arc::new(leaf));
+                }
             }
-            Node::Leaf(entries) => {
-                let leaf = Node::Leaf(entries.drain(ranks).collect());
-                out.subtrees.push_back(Arc::new(leaf));
-            }
-            Node::Branch(children) => {
-                let (mut start, mut edge) = (0, 0);
+            Node::Branch(children, hints) => {
+                let (mut start, mut edge, width) = (0, 0, children.len());
                 children.retain_mut(|(_, child)| {
                     let clamp = |rank: usize| rank.saturating_sub(start).min(child.len);
                     let overlap = clamp(ranks.start)..clamp(ranks.end);
@@ -299,12 +345,26 @@ impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
                     }
                     true
                 });
-                for left in (edge.saturating_sub(1)..=edge + 1).rev() {
-                    Self::merge_if_small(children, left, displaced);
-                }
+                Self::merge_around(children, hints, edge, width, displaced);
             }
         }
         (self.len, self.bytes) = self.node.totals();
+    }
+
+    /// Ends a removal that began at the child `edge`, in a branch that had `old_width` children.
+    fn merge_around(
+        children: &mut Vec<Child<K, V>>,
+        hints: &mut Hints,
+        edge: usize,
+        old_width: usize,
+        displaced: &mut u64,
+    ) {
+        for left in (edge.saturating_sub(1)..=edge + 1).rev() {
+            Self::merge_if_small(children, left, displaced);
+        }
+        if children.len() < old_width {
+            *hints = Hints::new(children.get(1..).unwrap_or_default());
+        }
     }
 
     /// Merges the child at `left` with its right neighbor if the result leaves room to grow.
@@ -320,55 +380,91 @@ impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
         left.len += right.len;
         left.bytes += right.bytes;
         match (left.unshare(displaced), right.unshare(displaced)) {
-            (Node::Leaf(left), Node::Leaf(right)) => left.append(right),
-            (Node::Branch(left), Node::Branch(right)) => {
+            (Node::Leaf(left, hints), Node::Leaf(right, _)) => {
+                left.append(right);
+                *hints = Hints::new(left);
+            }
+            (Node::Branch(left, hints), Node::Branch(right, _)) => {
                 right[0].0 = separator;
                 left.append(right);
+                *hints = Hints::new(&left[1..]);
             }
             _ => unreachable!("siblings have the same depth"),
         }
     }
 }
 
+impl<K: SortKey, V> Node<K, V> {
+    fn leaf(entries: Vec<(K, V)>) -> Self {
+        let hints = Hints::new(&entries);
+        Self::Leaf(entries, hints)
+    }
+
+    fn branch(children: Vec<Child<K, V>>) -> Self {
+        let hints = Hints::new(&children[1..]);
+        Self::Branch(children, hints)
+    }
+}
+
 impl<K: ByteSize, V: ByteSize> Node<K, V> {
     const fn width(&self) -> usize {
         match self {
-            Self::Leaf(entries) => entries.len(),
-            Self::Branch(children) => children.len(),
+            Self::Leaf(entries, _) => entries.len(),
+            Self::Branch(children, _) => children.len(),
         }
     }
 
     /// The entry count and byte size of the subtree.
     fn totals(&self) -> (usize, u64) {
         match self {
-            Self::Leaf(entries) => {
+            Self::Leaf(entries, _) => {
                 let sizes = entries.iter().map(|(k, v)| k.byte_size() + v.byte_size());
                 (entries.len(), sizes.sum())
             }
-            Self::Branch(children) => children.iter().fold((0, 0), |(len, bytes), (_, child)| {
-                (len + child.len, bytes + child.bytes)
-            }),
+            Self::Branch(children, _) => {
+                children.iter().fold((0, 0), |(len, bytes), (_, child)| {
+                    (len + child.len, bytes + child.bytes)
+                })
+            }
         }
     }
 }
 
-fn search<K: Borrow<Q>, Q: Ord + ?Sized, V>(entries: &[(K, V)], key: &Q) -> Result<usize, usize> {
-    entries.binary_search_by(|entry| entry.0.borrow().cmp(key))
+fn search<K: Borrow<Q>, Q: SortKey + ?Sized, T>(
+    items: &[(K, T)],
+    hints: &Hints,
+    key: &Q,
+) -> Result<usize, usize> {
+    let Range { start, end } = hints.candidates(key, items.len());
+    let found = items[start..end].binary_search_by(|item| item.0.borrow().cmp(key));
+    found.map(|at| start + at).map_err(|at| start + at)
 }
 
 /// The position of the child whose range contains `key`.
-fn route<K: Borrow<Q>, Q: Ord + ?Sized, T>(children: &[(K, T)], key: &Q) -> usize {
-    children[1..].partition_point(|child| child.0.borrow() <= key)
+fn route<K: Borrow<Q>, Q: SortKey + ?Sized, T>(
+    children: &[(K, T)],
+    hints: &Hints,
+    key: &Q,
+) -> usize {
+    search(&children[1..], hints, key).map_or_else(|at| at, |at| at + 1)
 }
 
-/// Inserts an item, and splits off the upper part of a node that overflows.
-fn insert_at<T>(items: &mut Vec<T>, at: usize, item: T) -> Option<Vec<T>> {
+/// Inserts an item, and splits off the upper part of a node that overflows. The hints begin at
+/// `items[first_hinted]`.
+fn insert_at<K: SortKey, T>(
+    items: &mut Vec<(K, T)>,
+    hints: &mut Hints,
+    first_hinted: usize,
+    at: usize,
+    item: (K, T),
+) -> Option<Vec<(K, T)>> {
     if items.len() == items.capacity() {
         // Doubling would waste up to half of the store's memory.
         items.reserve_exact(FANOUT / 4);
     }
     items.insert(at, item);
     if items.len() <= FANOUT {
+        hints.insert(&items[first_hinted..], at - first_hinted);
         return None;
     }
     // Ascending inserts never return to the left node, so leave it nearly full.
@@ -379,6 +475,7 @@ fn insert_at<T>(items: &mut Vec<T>, at: usize, item: T) -> Option<Vec<T>> {
     };
     let right = items.split_off(kept);
     items.shrink_to_fit();
+    *hints = Hints::new(&items[first_hinted..]);
     Some(right)
 }
 
@@ -400,8 +497,8 @@ impl<K: Clone, V: Clone> Detached<K, V> {
     pub(super) fn peek(&mut self) -> Option<&K> {
         while self.entries.is_empty() {
             match Arc::unwrap_or_clone(self.subtrees.pop_front()?) {
-                Node::Leaf(entries) => self.entries = entries.into(),
-                Node::Branch(children) => {
+                Node::Leaf(entries, _) => self.entries = entries.into(),
+                Node::Branch(children, _) => {
                     for (_, child) in children.into_iter().rev() {
                         self.subtrees.push_front(child.node);
                     }
@@ -437,16 +534,37 @@ mod tests {
         }
     }
 
+    impl SortKey for u16 {}
+
+    impl ByteSize for Vec<u8> {}
+
+    impl SortKey for Vec<u8> {
+        fn sort_bytes(&self) -> Option<&[u8]> {
+            Some(self)
+        }
+    }
+
+    /// A byte string in the same order as `number`. Neighbors differ before, within or after their
+    /// heads, or only in the number of trailing zeros.
+    fn name(number: u16) -> Vec<u8> {
+        let [high, low] = number.to_be_bytes();
+        let mut name = alloc::vec![high, low / 64];
+        name.extend(core::iter::repeat_n(b'/', usize::from(low / 64) * 4));
+        name.push(low / 4);
+        name.extend(core::iter::repeat_n(0, usize::from(low % 4) * 3));
+        name
+    }
+
     struct Shape {
         depth: usize,
         nodes: usize,
     }
 
     /// Checks the structural invariants, and measures the tree.
-    fn check_shape(tree: &Subtree<u16, u16>) -> Shape {
+    fn check_shape<K: ByteSize>(tree: &Subtree<K, u16>) -> Shape {
         assert_eq!((tree.len, tree.bytes), tree.node.totals());
         assert!(tree.node.width() <= FANOUT);
-        let Node::Branch(children) = &*tree.node else {
+        let Node::Branch(children, _) = &*tree.node else {
             return Shape { depth: 1, nodes: 1 };
         };
         assert!(children.iter().all(|(_, child)| child.len > 0));
@@ -466,12 +584,12 @@ mod tests {
         }
     }
 
-    fn assert_equal(tree: &BTree<u16, u16>, model: &BTreeMap<u16, u16>) {
+    fn assert_equal(tree: &BTree<Vec<u8>, u16>, model: &BTreeMap<Vec<u8>, u16>) {
         check_shape(&tree.root);
         assert!(tree.iter().map(|(key, value)| (key, value)).eq(model));
         for (rank, (key, value)) in model.iter().enumerate() {
             assert_eq!((tree.get(key), tree.rank(key)), (Some(value), rank));
-            assert_eq!(tree.nth(rank), Some(&(*key, *value)));
+            assert_eq!(tree.nth(rank), Some(&(key.clone(), *value)));
         }
         assert_eq!(tree.nth(model.len()), None);
     }
@@ -484,25 +602,26 @@ mod tests {
             initial in vec(0..1000_u16, 0..900),
             steps in vec((0..10_u8, 0..1000_u16, 0..400_u16), 0..80),
         ) {
-            let mut model: BTreeMap<_, _> = initial.into_iter().map(|key| (key, 1)).collect();
+            let mut model: BTreeMap<_, _> = initial.into_iter().map(|key| (name(key), 1)).collect();
             let mut tree = BTree::from_sorted(model.clone().into_iter().collect());
             let mut clones = Vec::new();
             for (kind, key, number) in steps {
-                let keys = (key..key + number).step_by(usize::from(number % 7 + 1));
+                let keys = (key..key + number).step_by(usize::from(number % 7 + 1)).map(name);
+                let (start, end) = (name(key), name(key + number));
                 match kind {
                     0..=2 => for key in keys {
-                        assert_eq!(tree.insert(key, number), model.insert(key, number));
+                        assert_eq!(tree.insert(key.clone(), number), model.insert(key, number));
                     },
                     3 => for key in keys.rev() {
-                        assert_eq!(tree.insert(key, number), model.insert(key, number));
+                        assert_eq!(tree.insert(key.clone(), number), model.insert(key, number));
                     },
                     4..=6 => for key in keys {
                         assert_eq!(tree.remove(&key), model.remove(&key));
                     },
                     7 | 8 => {
-                        let mut removed = model.split_off(&key);
-                        model.append(&mut removed.split_off(&(key + number)));
-                        let detached = tree.detach(tree.rank(&key)..tree.rank(&(key + number)));
+                        let mut removed = model.split_off(&start);
+                        model.append(&mut removed.split_off(&end));
+                        let detached = tree.detach(tree.rank(&start)..tree.rank(&end));
                         assert_eq!(detached.len(), removed.len());
                         assert!(detached.eq(removed));
                     }

@@ -10,7 +10,7 @@ use core::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::btree::{BTree, ByteSize, Detached};
+use super::btree::{BTree, ByteSize, Detached, SortKey};
 use super::event::{Event, NodeState};
 use super::key::{Key, Keys, Origin};
 use super::lease::LeaseTable;
@@ -153,6 +153,13 @@ impl NodeRef<'_> {
 impl ByteSize for Value {
     fn byte_size(&self) -> u64 {
         self.len() as u64
+    }
+}
+
+impl SortKey for Value {
+    #[inline]
+    fn sort_bytes(&self) -> Option<&[u8]> {
+        Some(self)
     }
 }
 

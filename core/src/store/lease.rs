@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use super::btree::{BTree, ByteSize};
+use super::btree::{BTree, ByteSize, SortKey};
 use super::event::{Lease, NodeState};
 use super::keyspace::{Keyspace, NodeRef};
 use super::row::{Row, RowKey};
@@ -27,6 +27,8 @@ pub struct LeaseRow {
     /// The node that it belongs to.
     pub path: Path,
 }
+
+impl SortKey for LeaseId {}
 
 impl ByteSize for LeaseId {
     fn byte_size(&self) -> u64 {
@@ -72,6 +74,7 @@ impl LeaseTable {
 type Due = (ClusterTime, ChangeId, Path, LeaseId);
 
 impl ByteSize for Due {}
+impl SortKey for Due {}
 
 /// All leases. Cloning costs O(1), because a full backup clones the store in one step.
 ///

@@ -8,7 +8,7 @@ use super::{Call, Error, Reply, Request, TTL_MAX};
 use crate::ids::LeaseId;
 use crate::protocol::v3::ensure;
 use crate::store::SystemTable;
-use crate::store::btree::{BTree, ByteSize};
+use crate::store::btree::{BTree, ByteSize, SortKey};
 use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
 use crate::store::tracker::ChangeTracker;
 use crate::store::{Command, Lease, LeaseStats, Operation, Row, RowKey, Store, Value, reserved};
@@ -56,6 +56,8 @@ impl ByteSize for i64 {}
 impl ByteSize for ClusterTime {}
 impl ByteSize for () {}
 impl<A, B> ByteSize for (A, B) {}
+impl SortKey for i64 {}
+impl<A: Ord, B: Ord> SortKey for (A, B) {}
 
 /// All v3 leases. Cloning costs O(1).
 #[derive(Clone, Debug, Default)]
