@@ -54,8 +54,6 @@ struct Session {
     machine: WatchSession,
     /// This stream's share of the gauge of open watches.
     counted: usize,
-    /// The store's revision when the latest watch was created. Events up to it are a backlog.
-    backlog_revision: i64,
     ticks: Ticks,
     is_requests_turn: bool,
     /// Covers the watches and their credit.
@@ -73,7 +71,6 @@ impl Session {
             channel: call.watch_channel(),
             machine: WatchSession::new(StreamLimits::default()),
             counted: 0,
-            backlog_revision: 0,
             ticks: Ticks::new(
                 call.node().auth_changes(),
                 call.api.options.progress_interval,
@@ -201,13 +198,10 @@ impl Session {
             session::WatchResponse::Events { id, options, batch } => {
                 return self.send_events(id, options, batch).await;
             }
-            session::WatchResponse::Created { id, revision } => {
-                self.backlog_revision = revision;
-                WatchResponse {
-                    created: true,
-                    ..self.response(id, Some(revision))
-                }
-            }
+            session::WatchResponse::Created { id, revision } => WatchResponse {
+                created: true,
+                ..self.response(id, Some(revision))
+            },
             session::WatchResponse::Rejected(reason) => WatchResponse {
                 created: true,
                 ..self.cancellation(WatchSet::ALL, reason)
@@ -228,8 +222,7 @@ impl Session {
     ) -> Result<(), Status> {
         // As in etcd, live events carry their own revision. A watch that is behind gets the
         // store's, so that its client can tell that more may follow.
-        let is_live = batch.revision() > self.backlog_revision && batch.overdraft().is_none();
-        let response = self.response(id, is_live.then(|| batch.revision()));
+        let response = self.response(id, batch.caught_up_at());
         let length = batch.credit() as usize;
         let encode = move |call: &Call, outbox: &mut VecDeque<Encoded>| {
             watch_events::encode(call, response, &batch, options, outbox)

@@ -60,6 +60,8 @@ pub struct Batch {
     pub(in crate::store) credit: u32,
     /// Whether the watch gets nothing more until credit is returned.
     pub(crate) exhausts_credit: bool,
+    /// See [`Batch::caught_up_at`].
+    pub(in crate::store) caught_up_at: Option<V3Revision>,
 }
 
 /// A change to one key.
@@ -107,6 +109,13 @@ impl Batch {
         self.rows().next_back().map_or(0, |row| row.v3_revision())
     }
 
+    /// The revision through which the watch has had every event, if it is up to date after this
+    /// batch. `None` if it is behind or out of credit, so that older events may still follow.
+    #[must_use]
+    pub const fn caught_up_at(&self) -> Option<V3Revision> {
+        self.caught_up_at
+    }
+
     /// The credit to return once it is consumed: about its size in bytes.
     #[must_use]
     pub const fn credit(&self) -> u32 {
@@ -124,6 +133,7 @@ impl Batch {
     /// Adds the same watch's next batch.
     pub(crate) fn append(&mut self, next: Self) {
         self.credit = self.credit.saturating_add(next.credit);
+        self.caught_up_at = next.caught_up_at;
         self.later.push((next.shared, next.span));
         self.later.extend(next.later);
     }
@@ -143,5 +153,28 @@ impl Watch {
             Effect::Delete => !self.no_delete,
         };
         is_wanted && self.keys.contains(&row.path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_appended_batch_decides_whether_the_watch_has_caught_up() {
+        let batch = |caught_up_at| Batch {
+            shared: Vec::new().into(),
+            span: 0..0,
+            later: Vec::new(),
+            filter: Arc::default(),
+            credit: 1,
+            exhausts_credit: false,
+            caught_up_at,
+        };
+        for (first, next) in [(Some(2), None), (None, Some(3)), (Some(2), Some(3))] {
+            let mut combined = batch(first);
+            combined.append(batch(next));
+            assert_eq!(combined.caught_up_at(), next);
+        }
     }
 }

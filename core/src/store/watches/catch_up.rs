@@ -85,6 +85,7 @@ impl Watches {
             }
             Some(EventLocation::Hot([])) | None => (Slice::default(), &[][..]),
         };
+        let queued = self.ranges.ready.len();
         let visited = match (self.select(store, watch, slice, rows), api) {
             (Selection::Pending, _) => return 1,
             (Selection::All, Api::V2) => self.scan_events(watch, rows, budget).0,
@@ -93,6 +94,7 @@ impl Watches {
             (Selection::Rows(selected), Api::V3) => self.skip_to_revisions(watch, rows, &selected),
         };
         self.recompute_state(watch);
+        self.mark_caught_up(watch, queued);
         visited
     }
 

@@ -214,6 +214,18 @@ impl Watches {
         self.owed(&self.cursors[&watch]) == position(self.ranges.seen + 1)
     }
 
+    /// Marks the batch that a scan has queued at `queued`, if it has brought `watch` up to date.
+    pub(super) fn mark_caught_up(&mut self, watch: WatchId, queued: usize) {
+        let cursor = &self.cursors[&watch];
+        let (is_live, owed) = (cursor.state == State::Live, self.owed(cursor));
+        if is_live
+            && let Some(notification) = self.ranges.ready.get_mut(queued)
+            && let WatchUpdate::Events(batch) = &mut notification.update
+        {
+            batch.caught_up_at = Some(owed.0.cast_signed() - 1);
+        }
+    }
+
     /// Sends a watch the `span` of `rows`, which takes `bytes` of its credit.
     pub(super) fn send_batch(
         &mut self,
@@ -226,6 +238,7 @@ impl Watches {
         let credit = u32::try_from(bytes).unwrap_or(u32::MAX);
         cursor.credit -= i64::from(credit);
         if let Target::Range { stream, filter } = &cursor.filter {
+            let is_live = cursor.state == State::Live && cursor.credit > 0;
             let batch = Batch {
                 shared: rows,
                 span,
@@ -233,6 +246,7 @@ impl Watches {
                 filter: filter.clone(),
                 credit,
                 exhausts_credit: cursor.credit <= 0,
+                caught_up_at: is_live.then(|| cursor.next.0.cast_signed() - 1),
             };
             self.ranges
                 .send(*stream, Some(watch), WatchUpdate::Events(batch));

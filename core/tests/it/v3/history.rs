@@ -8,7 +8,7 @@
 
 use quorate_core::WatchId;
 use quorate_core::raft::Payload;
-use quorate_core::store::v3::{Error, KeyRange, Relation, Reply, Request, Target};
+use quorate_core::store::v3::{Error, KeyRange, Relation, Reply, Request, Target, WatchUpdate};
 use quorate_core::store::{Content, Settings, Store, When};
 
 use super::requests::{delete, format_kvs, keys, put, read_all_at, txn, txn_if};
@@ -136,6 +136,31 @@ fn progress_waits_for_a_watch_without_credit() {
     db.watch(WatchId(2), keys("a", ""), 6, 1);
     db.watches.request_progress_v3(STREAM);
     assert_eq!(db.watch_updates(), ["created 4"]);
+}
+
+#[test]
+fn a_batch_tells_whether_its_watch_has_caught_up() {
+    let mut db = TestStore::new();
+    // A row costs a little over 256 bytes of credit.
+    db.watch(WatchId(1), keys("a", ""), 0, 400);
+    for key in ["a", "a", "a", "a", "z"] {
+        db.run(put(key, "")).unwrap();
+    }
+    let steps = [
+        (0, vec![(2, Some(2)), (3, None)]),
+        (200, vec![(4, None)]),
+        (1 << 20, vec![(5, Some(6))]),
+    ];
+    for (credit, expected) in steps {
+        db.watches.credit(&db.store, WatchId(1), credit);
+        let mut batches = Vec::new();
+        for notification in db.poll_watches() {
+            if let WatchUpdate::Events(batch) = notification.update {
+                batches.push((batch.revision(), batch.caught_up_at()));
+            }
+        }
+        assert_eq!(batches, expected, "after a credit of {credit}");
+    }
 }
 
 #[test]
