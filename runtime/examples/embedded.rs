@@ -145,6 +145,7 @@ mod tests {
             assert_eq!(open_sockets(), sockets);
             running.stop().await.unwrap();
             assert!(count_run(&node).await.is_err());
+            assert!(node.v3_ready().await.is_err());
         }
     }
 

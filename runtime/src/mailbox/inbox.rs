@@ -128,6 +128,10 @@ impl<T> Inbox<T> {
         drop(dropped);
     }
 
+    pub(crate) fn is_closed(&self) -> bool {
+        self.lock().closed
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.lock().items.len()
     }

@@ -106,8 +106,12 @@ impl Node {
     /// Waits briefly until this member has applied the activation of v3.
     ///
     /// # Errors
-    /// `NotCapable` if the cluster stays in an older format; otherwise as [`Node::catch_up`].
+    /// `NotCapable` if the cluster stays in an older format, and `Stopping` once the member has
+    /// stopped; otherwise as [`Node::catch_up`].
     pub async fn v3_ready(&self) -> Result<(), V3Error> {
+        if self.shared.inbox.is_closed() {
+            return Err(RequestError::Stopping.into());
+        }
         let is_active = || self.v3_header().revision > 0;
         if is_active() {
             return Ok(());
