@@ -210,8 +210,10 @@ impl Leases {
         &self,
         since: ClusterTime,
     ) -> impl Iterator<Item = (ClusterTime, LeaseId)> {
-        let first = (since, ChangeId::default(), Path::root(), LeaseId(0));
-        let due = self.due.iter_from(self.due.rank(&first));
+        // Each poll of the replica asks for the first deadline, which needs no search.
+        let first = (since > ClusterTime::ZERO)
+            .then(|| (since, ChangeId::default(), Path::root(), LeaseId(0)));
+        let due = self.due.iter_from(first.map_or(0, |it| self.due.rank(&it)));
         due.map(|&((deadline, _, _, id), ())| (deadline, id))
     }
 

@@ -193,7 +193,8 @@ impl Store {
         since: ClusterTime,
     ) -> impl Iterator<Item = (ClusterTime, ClusterTime)> {
         let due = &self.keyspace.leases.due;
-        due.iter_from(due.rank(&(since, i64::MIN)))
+        let first = (since > ClusterTime::ZERO).then_some((since, i64::MIN));
+        due.iter_from(first.map_or(0, |it| due.rank(&it)))
             .map(|&((deadline, _), renewed)| (deadline, renewed))
     }
 

@@ -222,6 +222,7 @@ impl Range {
     /// Whether the client is likely to request a further page.
     pub(super) fn is_page(&self, keys: &Keys) -> bool {
         self.limit > 0
+            && !self.keys.end.is_empty()
             && self.sort_by == SortBy::Key
             && !self.count_only
             && keys.count(&self.keys) > self.max_keys()
