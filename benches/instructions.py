@@ -1,0 +1,240 @@
+#!/usr/bin/env python3
+"""Counts a server's instructions per v3 request and thread, with callgrind.
+
+The client writes HTTP/2 frames itself, so that requests arrive in batches of a fixed size. With an
+ordinary client the batch size, and with it the count, would depend on the speed of the machine.
+"""
+
+import argparse
+import re
+import socket
+import struct
+import subprocess
+import tempfile
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+BATCH = 64
+LEASES = 1024
+TIMEOUT_SECONDS = 120
+DATA, HEADERS, RESET, SETTINGS, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 7, 8
+END_STREAM, END_HEADERS, ACK = 1, 4, 1
+COLUMNS = ["Driver", "Serving", "WAL", "Checkpoint", "Other"]
+# The kernel cuts thread names to 15 characters.
+THREADS = {
+    "quorate": "Driver",
+    "tokio-rt-worker": "Serving",
+    "quorate-log": "WAL",
+    "quorate-checkpo": "Checkpoint",
+    "quorate-merge": "Checkpoint",
+    "fjall:worker": "Checkpoint",
+}
+
+
+def varint(number: int) -> bytes:
+    if number < 128:
+        return bytes([number])
+    return bytes([number & 127 | 128]) + varint(number >> 7)
+
+
+def field(number: int, value: int | bytes) -> bytes:
+    """Encodes one protobuf field."""
+    if isinstance(value, int):
+        return varint(number << 3) + varint(value)
+    return varint(number << 3 | 2) + varint(len(value)) + value
+
+
+def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+    return struct.pack(">IBI", len(payload) << 8 | kind, flags, stream) + payload
+
+
+class Client:
+    """A gRPC connection for one method."""
+
+    def __init__(self, port: int, method: str) -> None:
+        self.socket = socket.create_connection(("127.0.0.1", port), TIMEOUT_SECONDS)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.reader = self.socket.makefile("rb")
+        self.stream, self.window = -1, 65535
+        self.bodies: dict[int, bytes] = {}
+        self.open_streams = 0
+        headers = [":path", f"/etcdserverpb.{method}", ":authority", "localhost"]
+        headers += ["content-type", "application/grpc", "te", "trailers"]
+        texts = [bytes([len(text)]) + text.encode() for text in headers]
+        self.headers = b"".join(b"\x40" + texts[at] + texts[at + 1] for at in range(0, 8, 2))
+        preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0, b"")
+        self.socket.sendall(preface + frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", 1 << 30)))
+
+    def call(self, streams: list[list[bytes]]) -> list[bytes]:
+        """Sends each list of messages on a new stream, and returns the response bodies."""
+        self.bodies, self.open_streams, unsent = {}, len(streams), b""
+        for messages in streams:
+            body = b"".join(struct.pack(">BI", 0, len(it)) + it for it in messages)
+            while self.window < len(body):
+                self.socket.sendall(unsent)
+                unsent = b""
+                self.receive()
+            self.window -= len(body)
+            self.stream += 2
+            unsent += frame(HEADERS, END_HEADERS, self.stream, b"\x83\x86" + self.headers)
+            unsent += frame(DATA, END_STREAM, self.stream, body)
+            # From now on the four headers are in the server's HPACK table.
+            self.headers = b"\xc1\xc0\xbf\xbe"
+        self.socket.sendall(unsent)
+        while self.open_streams > 0:
+            self.receive()
+        if len(self.bodies) < len(streams):
+            raise RuntimeError("the server refused a request")
+        return list(self.bodies.values())
+
+    def receive(self) -> None:
+        head, flags, stream = struct.unpack(">IBI", self.reader.read(9))
+        kind, payload = head & 255, self.reader.read(head >> 8)
+        if kind == DATA:
+            self.bodies[stream] = self.bodies.get(stream, b"") + payload
+        elif kind == HEADERS and flags & END_STREAM:
+            self.open_streams -= 1
+        elif kind == SETTINGS and not flags & ACK:
+            self.socket.sendall(frame(SETTINGS, ACK, 0, b""))
+        elif kind == WINDOW_UPDATE and stream == 0:
+            self.window += int.from_bytes(payload, "big")
+        elif kind in (RESET, GOAWAY) and any(payload[-4:]):
+            raise RuntimeError(f"the server ended a stream or the connection: {payload!r}")
+
+
+def key(number: int) -> bytes:
+    """Keys share long prefixes, as in Kubernetes. Consecutive numbers are far apart."""
+    return b"/registry/pods/namespace-%d/pod-%08x" % (number % 100, number * 2654435761 % 2**32)
+
+
+def put(number: int, size: int) -> bytes:
+    return field(1, key(number)) + field(2, (b"%08d" % number) * (size // 8))
+
+
+def update(number: int) -> bytes:
+    """Kubernetes' update: put if the mod revision is as expected (here: above 0), else get."""
+    compare = field(1, 1) + field(2, 2) + field(3, key(number)) + field(6, 0)
+    get = field(1, field(1, key(number)))
+    return field(1, compare) + field(2, field(2, put(number, 2048))) + field(3, get)
+
+
+def fill(port: int, keys: int) -> None:
+    client = Client(port, "KV/Txn")
+    for first in range(0, keys, 32):
+        puts = (field(2, field(2, put(it, 256))) for it in range(first, min(first + 32, keys)))
+        client.call([[b"".join(puts)]])
+    client = Client(port, "Lease/LeaseGrant")
+    for first in range(1, LEASES, BATCH):
+        client.call([[field(1, 3600) + field(2, it)] for it in range(first, first + BATCH)])
+
+
+# The method, and the message for a key's number.
+WORKLOADS: dict[str, tuple[str, Callable[[int], bytes]]] = {
+    "put-256": ("KV/Put", lambda number: put(number, 256)),
+    "range": ("KV/Range", lambda number: field(1, key(number))),
+    "keepalive": ("Lease/LeaseKeepAlive", lambda number: field(1, 1 + number % LEASES)),
+    "txn": ("KV/Txn", update),
+    "put-4096": ("KV/Put", lambda number: put(number, 4096)),
+}
+
+
+def send(port: int, workload: str, numbers: range) -> None:
+    method, message = WORKLOADS[workload]
+    client = Client(port, method)
+    for first in range(0, len(numbers), BATCH):
+        messages = [message(number) for number in numbers[first : first + BATCH]]
+        client.call([messages] if workload == "keepalive" else [[it] for it in messages])
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+@contextmanager
+def serve(command: list[str], directory: Path) -> Iterator[tuple[int, int]]:
+    """Runs one member, and yields its process ID and client port."""
+    port = free_port()
+    clients, peers = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
+    flags = [f"--data-dir={directory}", "--worker-threads=2", "--log-level=error"]
+    flags += [f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
+    flags += [f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"]
+    with subprocess.Popen([*command, *flags, f"--initial-cluster=default={peers}"]) as server:
+        try:
+            deadline = time.monotonic() + TIMEOUT_SECONDS
+            while not is_healthy(clients):
+                if server.poll() is not None or time.monotonic() > deadline:
+                    raise RuntimeError("the server did not start")
+                time.sleep(0.1)
+            yield server.pid, port
+        finally:
+            server.kill()
+
+
+def is_healthy(url: str) -> bool:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with suppress(OSError), opener.open(f"{url}/health", timeout=TIMEOUT_SECONDS) as response:
+        return b"true" in response.read()
+    return False
+
+
+def monitor(pid: int, *command: str) -> str:
+    """Sends a command to callgrind, and returns its output."""
+    vgdb = ["vgdb", f"--pid={pid}", *command]
+    return subprocess.check_output(vgdb, stderr=subprocess.STDOUT, timeout=TIMEOUT_SECONDS).decode()
+
+
+def count(pid: int, profiles: Path, workload: str) -> Counter[str]:
+    """Sums the instructions since the last `zero` by column, and saves each thread's profile."""
+    monitor(pid, "dump")
+    columns = {}
+    for thread, task in re.findall(r"Thread (\d+):.*lwpid (\d+)", monitor(pid, "v.info scheduler")):
+        with suppress(FileNotFoundError):
+            name = Path(f"/proc/{pid}/task/{task}/comm").read_text().strip()
+            columns[int(thread)] = THREADS.get(name, "Other")
+    counts: Counter[str] = Counter()
+    for path in list(profiles.glob("dump.*-*")):
+        thread = int(path.name.rpartition("-")[2])
+        column = columns.get(thread, "Other")
+        counts[column] += sum(map(int, re.findall(r"^totals: (\d+)", path.read_text(), re.M)))
+        path.rename(profiles / f"{workload}.{column.lower()}.{thread}")
+    return counts
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("server", help="path of a quorate binary")
+    parser.add_argument("--keys", type=int, default=100_000)
+    parser.add_argument("--requests", type=int, default=8192, help="per workload")
+    parser.add_argument("--workload", action="append", choices=WORKLOADS, help="default: all")
+    parser.add_argument("--profiles", type=Path, help="directory in which to keep the profiles")
+    options = parser.parse_args()
+    if not 0 < options.requests <= options.keys:
+        parser.error("--requests must be from 1 to --keys")
+    with tempfile.TemporaryDirectory(prefix="quorate-instructions-") as scratch:
+        profiles = options.profiles or Path(scratch)
+        profiles.mkdir(parents=True, exist_ok=True)
+        command = ["valgrind", "--quiet", "--tool=callgrind", "--separate-threads=yes"]
+        command += ["--instr-atstart=no", f"--callgrind-out-file={profiles}/dump", options.server]
+        with serve(command, Path(scratch, "data")) as (pid, port):
+            fill(port, options.keys)
+            print(f"{'':10}" + "".join(f"{column:>12}" for column in COLUMNS))
+            numbers = range(options.requests)
+            for workload in options.workload or WORKLOADS:
+                # An overwrite also pays for the old value, so that gets the same size first.
+                send(port, workload, numbers)
+                monitor(pid, "instrumentation on")
+                monitor(pid, "zero")
+                send(port, workload, numbers)
+                counts = count(pid, profiles, workload)
+                monitor(pid, "instrumentation off")
+                cells = (f"{counts[column] // len(numbers):>12,}" for column in COLUMNS)
+                print(f"{workload:10}" + "".join(cells), flush=True)
+
+
+if __name__ == "__main__":
+    main()
