@@ -47,3 +47,17 @@ gate_dist_arm64() {
         qemu-aarch64 -L "$root" "$root/usr/local/bin/$program" --version
     done
 }
+
+# Type-checks for macOS, with the tests. Compiling the C code of ring, zstd and mimalloc would need
+# Apple's SDK. A check links nothing, so an empty override replaces their build scripts.
+gate_macos() {
+    need jq jq
+    local target=aarch64-apple-darwin library overrides=()
+    cargo metadata --locked --format-version 1 --filter-platform "$target" >"$scratch/metadata"
+    for library in $(jq -r '.packages[].links // empty' "$scratch/metadata" |
+        grep -E '^(ring_core_|zstd$|mimalloc$)'); do
+        overrides+=(--config "target.$target.$library.rustc-link-lib=[]")
+    done
+    cross_cargo "$target" check --all-targets "${overrides[@]}" \
+        --workspace --exclude quorate-fuzz --exclude quorate-benches
+}

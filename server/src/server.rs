@@ -679,14 +679,13 @@ pub fn raise_files() -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        maximum: limit.maximum,
-    };
-    let now = match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => limit.maximum,
-        Err(_) => limit.current,
-    };
+    // macOS has no hard limit by default, but may refuse a soft limit above its `OPEN_MAX`.
+    let fallback = (cfg!(target_os = "macos") && limit.current.is_some_and(|it| it < 10_240))
+        .then_some(Some(10_240));
+    let is_accepted =
+        |&current: &Option<u64>| setrlimit(Resource::Nofile, Rlimit { current, ..limit }).is_ok();
+    let mut candidates = [limit.maximum].into_iter().chain(fallback);
+    let now = candidates.find(is_accepted).unwrap_or(limit.current);
     now.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX))
 }
 
