@@ -83,6 +83,8 @@ pub enum CancelReason {
     DuplicateId,
     /// The member or the stream has reached a limit.
     Busy,
+    /// Its start revision is negative.
+    NegativeRevision,
 }
 
 /// The responses that wait for the client.

@@ -247,6 +247,9 @@ impl WatchSession {
         authorized: Result<(), Denial>,
     ) -> Result<i64, CancelReason> {
         authorized.map_err(CancelReason::Denied)?;
+        if filter.start_revision < 0 {
+            return Err(CancelReason::NegativeRevision);
+        }
         if filter.keys.is_empty() {
             return Err(CancelReason::EmptyRange);
         }

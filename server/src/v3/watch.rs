@@ -263,6 +263,9 @@ impl Session {
             CancelReason::DuplicateId => {
                 text.push_str("mvcc: duplicate watch ID provided on the WatchStream");
             }
+            CancelReason::NegativeRevision => {
+                text.push_str("etcdserver: mvcc: required revision has been compacted");
+            }
             CancelReason::Requested | _ => {}
         }
         response

@@ -16,12 +16,17 @@ async fn pipelined_requests_are_answered_in_order() {
         })
     };
     let duplicate = "mvcc: duplicate watch ID provided on the WatchStream";
+    let compacted = "etcdserver: mvcc: required revision has been compacted";
     let cases = [
         (numbered(1), (1, true, false, "")),
         (numbered(1), (-1, true, true, duplicate)),
         (
             CreateRequest(watch_request("b", "a", 0)),
             (-1, true, true, "mvcc: watcher range is empty"),
+        ),
+        (
+            CreateRequest(watch_request("a", "", -1)),
+            (-1, true, true, compacted),
         ),
         (numbered(0), (2, true, false, "")),
         (
