@@ -21,7 +21,7 @@ from launcher import (
     run,
     run_cases,
 )
-from routes import Follower, Only, ctl, etcd_tool, restore, save, start
+from routes import Follower, Only, ctl, etcd_tool, minor_version, restore, save, start
 from workload import ROOT_PASSWORD, USERS, Client, Workload
 
 ROOT = f"--user=root:{ROOT_PASSWORD}"
@@ -53,14 +53,16 @@ def serves(server, file, expected):
 
 
 def killed_directories(server, etcd, seed):
-    workload = Workload(seed)
+    workload = Workload(seed, minor_version=minor_version(etcd))
     with Cluster(etcd, 1, [*LAZY, f"--snapshot-count={[100_000, 150][seed % 2]}"]) as cluster:
         for phase in range(4):
             client = Client(cluster)
             if phase == 2:
                 client.enable_auth()
             workload.run(client, [150, 40, 60, 30][phase])
-            expected, revision = client.dump(), client.revision()
+            expected = client.dump()
+            workload.run(client, 20, changes_users=False)
+            expected, revision = expected | client.dump_data(), client.revision()
             cluster.stop(signal.SIGKILL)
             directory, file = cluster.members[0].data_dir, new_directory() / "backup"
             command = ["--json", "import", f"--from-data-dir={directory}", f"--to-file={file}"]
@@ -71,7 +73,8 @@ def killed_directories(server, etcd, seed):
 
 
 def snapshots_there_and_back(server, etcd, seed):
-    workload, tool = Workload(seed), etcd_tool(etcd)
+    minor, tool = minor_version(etcd), etcd_tool(etcd)
+    workload = Workload(seed, minor_version=minor)
     with Cluster(etcd, 1, FAST) as cluster:
         client = Client(cluster)
         workload.run(client, 200)
@@ -79,8 +82,10 @@ def snapshots_there_and_back(server, etcd, seed):
         expected, file = client.dump(), save(etcd, cluster, ROOT)
         ours = json.loads(ctl(server, "snapshot", "status", file, "-w", "json").stdout)
         theirs = json.loads(run(tool, "snapshot", "status", file, "-w", "json").stdout)
-        for field in ("hash", "totalKey", "totalSize"):
+        for field in ("hash", "totalSize"):
             equal(ours[field], theirs[field])
+        # From 3.6 on, etcd counts keys instead of the entries of all buckets.
+        equal(ours["keys" if minor >= 6 else "totalKey"], theirs["totalKey"])
         equal(ours["revision"], client.revision())
         cluster.terminate()
         restore(cluster, f"{server}ctl", file)
@@ -132,7 +137,7 @@ def passwords_that_etcd_cannot_verify(server, etcd, _):
 
 
 def swap_three_members(server, etcd, seed):
-    workload = Workload(seed)
+    workload = Workload(seed, minor_version=minor_version(etcd))
     with Cluster(etcd, 3, LAZY) as cluster:
         client = Client(cluster)
         workload.run(client, 100)
@@ -185,7 +190,7 @@ def swap_three_members(server, etcd, seed):
 
 
 def follow_through_failures(server, etcd, seed):
-    workload = Workload(seed)
+    workload = Workload(seed, minor_version=minor_version(etcd))
     with Cluster(etcd, 3, FAST) as source, Cluster(server) as target:
         client = Client(source)
         workload.run(client, 100)
@@ -240,17 +245,30 @@ def v2_and_v3_together(server, etcd, _):
 
 def write_fixtures(etcd, directory):
     """Writes the small files that `cargo test` reads."""
-    workload = Workload(1, value_sizes=(0, 1, 1, 1, 20, 20, 20, 20, 20, 20, 20, 4100))
-    with Cluster(etcd, 1, LAZY) as cluster:
+
+    def fill(cluster):
+        workload = Workload(1, value_sizes=(0, 1, 1, 1, 20, 20, 20, 20, 20, 20, 20, 4100))
         client = Client(cluster)
         workload.run(client, 80)
         workload.compact(client)
         client.enable_auth()
         workload.run(client, 80)
-        expected = client.dump() | {"revision": client.revision()}
+        expected = client.dump()
+        workload.run(client, 20, changes_users=False)
+        for revision, reason in [(1, "compacted"), (10_000, "future")]:
+            put = {"request_put": {"key": b64(f"/refused/{reason}")}}
+            read = {"request_range": {"key": b64("/a"), "revision": revision}}
+            assert reason in client.call("kv/txn", success=[put, read])["error"]
+        client.ok("kv/put", key=b64("/last"))
+        return expected | client.dump_data() | {"revision": client.revision()}
+
+    with Cluster(etcd, 1, [*LAZY, "--snapshot-count=100"]) as cluster:
+        expected = fill(cluster)
         cluster.stop(signal.SIGKILL)
         shutil.copytree(cluster.members[0].data_dir, directory)
-        start(cluster, etcd)
+    # A restart would not do, because etcd 3.6 and earlier then apply the refused transactions.
+    with Cluster(etcd, 1, FAST) as cluster:
+        equal(fill(cluster), expected)
         Client(cluster).ok("maintenance/defragment")
         shutil.copy(save(etcd, cluster, ROOT), directory / "snapshot")
     (directory / "served.json").write_text(json.dumps(expected) + "\n")
@@ -276,7 +294,9 @@ def main():
         return write_fixtures(arguments.etcd, arguments.fixtures)
     seeded = [killed_directories, snapshots_there_and_back, swap_three_members]
     seeded.append(follow_through_failures)
-    fixed = [passwords_that_etcd_cannot_verify, v2_and_v3_together]
+    fixed = [passwords_that_etcd_cannot_verify]
+    if minor_version(arguments.etcd) < 6:
+        fixed.append(v2_and_v3_together)
     for seed in range(arguments.seed, arguments.seed + arguments.seeds):
         cases = seeded + fixed * (seed == arguments.seed)
         cases = [case for case in cases if (arguments.only or "") in case.__name__]

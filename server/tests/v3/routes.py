@@ -16,6 +16,10 @@ def etcd_tool(etcd):
     return etcdutl if etcdutl.exists() else Path(etcd).with_name("etcdctl")
 
 
+def minor_version(etcd):
+    return int(run(etcd, "--version").stdout.split(".")[1])
+
+
 def start(cluster, binary, *flags, wait=True):
     """Starts the stopped members with another program, and otherwise the same command line."""
     for member in cluster.members:

@@ -46,12 +46,16 @@ class Client:
     def revision(self):
         return int(self.ok("kv/range", key=b64("any"))["header"]["revision"])
 
-    def dump(self, logins=True):
-        leases, users, roles = {}, {}, {}
-        kvs = self.ok("kv/range", **ALL).get("kvs", [])
+    def dump_data(self):
+        kvs, leases = self.ok("kv/range", **ALL).get("kvs", []), {}
         for lease in self.ok("lease/leases").get("leases", []):
             found = self.ok("lease/timetolive", ID=lease["ID"], keys=True)
             leases[lease["ID"]] = [found["grantedTTL"], sorted(found.get("keys", []))]
+        return {"kvs": kvs, "leases": leases}
+
+    def dump(self, logins=True):
+        """From 3.6 on, this also makes etcd commit its database, by reading users and roles."""
+        data, users, roles = self.dump_data(), {}, {}
         for name in self.ok("auth/user/list").get("users", []):
             passwords = [it for it in PASSWORDS if logins and self.login(name, it)]
             users[name] = [self.ok("auth/user/get", name=name).get("roles", []), passwords]
@@ -60,14 +64,15 @@ class Client:
             found = [] if name == "root" else self.ok("auth/role/get", role=name).get("perm", [])
             roles[name] = sorted(json.dumps(it, sort_keys=True) for it in found)
         is_open = "error" not in self.call("kv/range", token="", key=b64("any"))
-        return {"kvs": kvs, "leases": leases, "users": users, "roles": roles, "open": is_open}
+        return data | {"users": users, "roles": roles, "open": is_open}
 
 
 class Workload:
     """Many requests fail on purpose, because etcd logs those too."""
 
-    def __init__(self, seed, value_sizes=(0, 1, 20, 300, 4100, 70_000)):
+    def __init__(self, seed, value_sizes=(0, 1, 20, 300, 4100, 70_000), minor_version=4):
         self.random, self.value_sizes = random.Random(seed), value_sizes
+        self.minor_version = minor_version
 
     def run(self, client, requests, changes_users=True):
         steps = [self.write] * 12 + [self.lease] * 2 + [self.change_users] * 4 * changes_users
@@ -116,8 +121,8 @@ class Workload:
         if depth < 2 and self.chance(0.15):
             return {"request_txn": self.txn(depth + 1)}
         if self.chance(0.15):
-            # etcd's own members diverge if an outermost read fails, so only nested ones may.
-            revision = self.random.choice([0, 30]) if depth else 0
+            # Before 3.7, etcd's own members diverge if an outermost read fails.
+            revision = self.random.choice([0, 30]) if depth or self.minor_version >= 7 else 0
             return {"request_range": self.range() | {"revision": revision}}
         if depth == 0 and self.chance(0.2):
             # Not nested: etcd can crash when a nested put needs a key that was just deleted.

@@ -1,7 +1,10 @@
-//! Tests of importing etcd's v3 snapshots and data directories, on files that etcd 3.4.23 and
-//! 3.5.30 wrote. A "swap" starts quorate on etcd's data directory, which it converts in place.
+//! Tests of importing etcd's v3 snapshots and data directories, on files that etcd 3.4.23,
+//! 3.5.30, 3.6.14 and 3.7.1 wrote. A "swap" starts quorate on etcd's data directory, which it
+//! converts in place.
 //!
 //! `tests/v3/migration.py --fixtures` makes the files. Its other tests run against live servers.
+//! Each directory was left by `kill -9`. From 3.6 on, it has a `.snap` file, and its WAL holds
+//! transactions that etcd refused because they read a compacted or a future revision.
 
 use std::fs;
 use std::io::Cursor;
@@ -20,7 +23,7 @@ use super::{Ctl, files, on, put, testdata};
 use crate::support::process::{Process, check_refused};
 use crate::v3::{self, Watches, b64, connect, post, watch_request};
 
-const VERSIONS: [&str; 2] = ["3.4", "3.5"];
+const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const SWAP: &str = "--import-etcd-data";
 
 fn fixture(ctl: &Ctl, version: &str) -> (PathBuf, Json) {
@@ -126,6 +129,7 @@ async fn snapshots_and_killed_directories_serve_what_etcd_served() {
             "import --from-data-dir=etcd --only=v2 --dry-run",
             "no key would be imported",
         );
+        assert_serves(&Process::start(&ctl.path("etcd"), &[SWAP]), &served).await;
     }
 }
 
