@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Sends the same seeded random requests to quorate and to the etcd 3.5 on PATH, and compares.
+"""Sends the same seeded random requests to quorate and to the etcd on PATH, and compares.
 
 Needs go and Debian's golang-etcd-server-dev. differential/exceptions.go lists what may differ.
 """
@@ -10,7 +10,8 @@ import sys
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
-from launcher import Cluster, argument_parser, build_go, run
+from launcher import Cluster, argument_parser, build_go
+from routes import minor_version
 
 HERE = Path(__file__).resolve().parent
 
@@ -21,8 +22,8 @@ def main():
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--members", type=int, default=1, help="above 1, use a quorate follower")
     arguments = parser.parse_args()
-    version = run("etcd", "--version").stdout
-    assert "Version: 3.5." in version, f"the reference must be etcd 3.5, not {version}"
+    minor = minor_version("etcd")
+    assert 5 <= minor <= 7, f"the reference must be etcd 3.5 to 3.7, not 3.{minor}"
     program = build_go(HERE / "differential")
     # Requests are sequential, so more threads would only cost the Go programs CPU time.
     os.environ |= {"GOMAXPROCS": "1", "GOGC": "400"}
@@ -34,6 +35,7 @@ def main():
         if arguments.members > 1 and member.is_leader():
             member = quorate.members[1]
         flags = [f"-seed={arguments.seed}", f"-requests={arguments.requests}"]
+        flags.append(f"-etcd-minor={minor}")
         if subprocess.call([program, *flags, etcd.endpoints, member.url]):
             sys.exit(f"the differential test failed with seed {arguments.seed}")
 

@@ -45,8 +45,58 @@ func normalize(responses [2]object) {
 	}
 }
 
-// Debian builds etcd with version 2 of the gateway library, which reports errors differently.
-// This converts etcd's to the older form, which quorate has.
+// etcd 3.7 serves keys_only from its index, which has no leases, unless it sorts by value.
+func ignoreLeasesOfKeysOnly(request any, quorate object) {
+	switch r := request.(type) {
+	case *pb.RangeRequest:
+		if *etcdMinor >= 7 && r.GetKeysOnly() && r.SortTarget != pb.RangeRequest_VALUE {
+			kvs, _ := quorate["kvs"].([]any)
+			for _, kv := range kvs {
+				delete(kv.(object), "lease")
+			}
+		}
+	case *pb.TxnRequest:
+		ops := r.GetFailure()
+		if quorate["succeeded"] == true {
+			ops = r.GetSuccess()
+		}
+		responses, _ := quorate["responses"].([]any)
+		for n, response := range responses {
+			if inner, isRange := response.(object)["response_range"].(object); isRange {
+				ignoreLeasesOfKeysOnly(ops[n].GetRequestRange(), inner)
+			}
+			if inner, isTxn := response.(object)["response_txn"].(object); isTxn {
+				ignoreLeasesOfKeysOnly(ops[n].GetRequestTxn(), inner)
+			}
+		}
+	}
+}
+
+// A transaction can fail for several reasons at once. Like etcd 3.5, quorate checks all puts before
+// the ranges, and a put's key before its lease. etcd 3.6 checks the operations in order, and 3.7
+// also checks the lease first. Such a transaction may therefore get another of its errors.
+func ignoreOrderOfChecks(request any, responses [2]object) {
+	txn, _ := request.(*pb.TxnRequest)
+	etcd, _ := responses[0]["error"].(string)
+	quorate, _ := responses[1]["error"].(string)
+	lacksLease := func(text string) bool { return strings.HasSuffix(text, "lease not found") }
+	for _, op := range flatten(txn) {
+		put := op.GetRequestPut()
+		failsKey := (put.GetIgnoreValue() || put.GetIgnoreLease()) &&
+			quorate == "etcdserver: key not found"
+		failsLease := put.GetLease() != 0 && lacksLease(quorate)
+		isRangeFirst := strings.Contains(etcd, "required revision") && (failsKey || failsLease)
+		isLeaseFirst := lacksLease(etcd) && failsKey && put.GetLease() != 0
+		if *etcdMinor >= 6 && isRangeFirst || *etcdMinor >= 7 && isLeaseFirst {
+			for field, value := range responses[0] {
+				responses[1][field] = value
+			}
+		}
+	}
+}
+
+// etcd 3.6 and later, and Debian's 3.5, have version 2 of the gateway library, which reports errors
+// differently. This converts etcd's to the older form, which quorate has.
 func convertGatewayError(etcd object) {
 	if etcd["message"] != nil {
 		etcd["error"] = etcd["message"]
@@ -84,6 +134,12 @@ func isComparableRange(r *pb.RangeRequest) bool {
 	return covered <= 12
 }
 
+// etcd's RangeStream refuses to sort or filter.
+func isComparableStream(r *pb.RangeRequest) bool {
+	return r.SortTarget == pb.RangeRequest_KEY && r.SortOrder != pb.RangeRequest_DESCEND &&
+		r.MinModRevision|r.MaxModRevision|r.MinCreateRevision|r.MaxCreateRevision == 0
+}
+
 func isComparableTransaction(r *pb.TxnRequest) bool {
 	ops := flatten(r)
 	for _, op := range ops {
@@ -117,9 +173,9 @@ func flatten(r *pb.TxnRequest) (ops []*pb.RequestOp) {
 	return ops
 }
 
-// etcd takes a negative start revision for a compacted one, even if nothing is compacted.
-func isComparableWatch(r *pb.WatchCreateRequest, compacted int64) bool {
-	return r.StartRevision >= 0 || compacted > 1
+// Early releases of etcd 3.5 do not reject a negative start revision.
+func isComparableWatch(r *pb.WatchCreateRequest) bool {
+	return r.StartRevision >= 0 || *etcdMinor >= 6
 }
 
 // etcd reads an event's prev_kv at the revision before the event. It therefore has none at the

@@ -217,7 +217,7 @@ func (g *generator) watchRequest() *pb.WatchCreateRequest {
 	for g.percent(25) {
 		r.Filters = append(r.Filters, pb.WatchCreateRequest_FilterType(g.Intn(2)))
 	}
-	if !isComparableWatch(r, g.compacted) {
+	if !isComparableWatch(r) {
 		return g.watchRequest()
 	}
 	return r

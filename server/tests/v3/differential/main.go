@@ -14,6 +14,8 @@ import (
 
 const timeout = time.Minute
 
+var etcdMinor = flag.Int("etcd-minor", 5, "minor version of etcd 3")
+
 // In every pair of values, etcd's comes first.
 type test struct {
 	generator
@@ -50,6 +52,8 @@ func (t *test) step() {
 	switch n := t.Intn(1000); {
 	case n < 15:
 		t.callWithOddJSON()
+	case n < 50 && *etcdMinor >= 7:
+		t.streamRange()
 	case n < 250:
 		t.call(rangeMethod, t.rangeRequest())
 	case n < 251:

@@ -30,6 +30,8 @@ func (r *report) count(path string, response object) {
 
 func (r *report) compare(path string, request any, responses [2]object) {
 	normalize(responses)
+	ignoreLeasesOfKeysOnly(request, responses[1])
+	ignoreOrderOfChecks(request, responses)
 	if reflect.DeepEqual(responses[0], responses[1]) {
 		return
 	}

@@ -59,9 +59,13 @@ func (s *server) callGRPC(m method, request message) object {
 	defer cancel()
 	response := reflect.New(reflect.TypeOf(m.response).Elem()).Interface().(message)
 	if err := s.connection.Invoke(ctx, "/etcdserverpb."+m.name, request, response); err != nil {
-		return object{"code": status.Code(err).String(), "error": status.Convert(err).Message()}
+		return errorObject(err)
 	}
 	return toObject(response)
+}
+
+func errorObject(err error) object {
+	return object{"code": status.Code(err).String(), "error": status.Convert(err).Message()}
 }
 
 func (s *server) callGateway(m method, request message) object {
