@@ -4,7 +4,7 @@
 //! The events of a *packed* slice refer to value files, and follow a record with a
 //! [`PackedHeader`]. A snapshot carries such a slice unpacked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -30,6 +30,9 @@ use crate::storage::values::{Reader, ValueRef, Values, Writer};
 const LOST_HINT: &str = "Nothing was changed. Restore this file from a backup, or create an empty \
     file with the same name plus .lost to start without this part of the history \
     (no key is lost; watches that need it get an error)";
+
+/// A start reads only this many slices, the newest, so that its time does not grow with history.
+const SURVEYED_MAX: usize = 128;
 
 /// Starts the first record of a packed slice. No event starts like this, packed or not.
 const HEADER_MARKER: [u8; 2] = [0x81, 0];
@@ -127,7 +130,7 @@ fn try_remove_others<'a>(
     files: &mut Directory,
     kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
 ) -> Result<(), WalError> {
-    let kept: Vec<String> = kept
+    let kept: BTreeSet<String> = kept
         .into_iter()
         .map(|info| slice::file_name(info.id))
         .collect();
@@ -137,9 +140,7 @@ fn try_remove_others<'a>(
         // Remove only slices, their `.lost` markers and the leftovers of interrupted writes.
         let stem = name.strip_suffix(".new").or(name.strip_suffix(".lost"));
         let is_slice = slice::id_of(stem.unwrap_or(&name)).is_some();
-        let is_kept = kept
-            .iter()
-            .any(|kept| *kept == name || name == lost_marker(kept));
+        let is_kept = kept.contains(name.strip_suffix(".lost").unwrap_or(&name));
         if is_slice && !is_kept {
             let removed = files.remove(&name).map_err(|e| file_error(&name, e));
             is_changed |= removed.is_ok();
@@ -155,9 +156,11 @@ fn try_remove_others<'a>(
 /// What each slice file holds, or the error from reading it.
 pub(crate) type Survey = BTreeMap<SliceId, Result<Surveyed, WalError>>;
 
-/// The summary of an intact slice file.
+/// The summary of a slice file.
 #[derive(Debug)]
 pub(crate) enum Surveyed {
+    /// Its checksums are verified when a watch or a read needs it.
+    Unread,
     /// `None` if a record is not an event.
     Unpacked(Option<SliceSum>),
     Packed(SliceInfo, Vec<ValueRef>),
@@ -173,6 +176,7 @@ impl Surveyed {
 
     fn matches(&self, info: &SliceInfo, values: &Values) -> bool {
         match self {
+            Self::Unread => true,
             Self::Unpacked(sum) => sum.is_some_and(|sum| info.adds_up_to(&sum)),
             Self::Packed(found, references) => {
                 found == info && references.iter().all(|it| values.locate(it).is_some())
@@ -181,8 +185,8 @@ impl Surveyed {
     }
 }
 
-/// Reads all slice files, including obsolete ones. This runs in parallel with loading the tables,
-/// so the list of live slices is not known yet.
+/// Lists all slice files, including obsolete ones, and reads the newest. This runs in parallel with
+/// loading the tables, so the list of live slices is not known yet.
 ///
 /// # Errors
 ///
@@ -190,9 +194,17 @@ impl Surveyed {
 pub(crate) fn survey(files: &Directory) -> Result<Survey, StartError> {
     let names = files.list();
     let names = names.map_err(|error| wal_error(files.path(), file_error("", error)))?;
-    let ids = names.iter().filter_map(|name| slice::id_of(name));
+    let ids = BTreeSet::from_iter(names.iter().filter_map(|name| slice::id_of(name)));
     let sum = |id| slice::read(files, id).map(|records| Surveyed::of(&records));
-    Ok(ids.map(|id| (id, sum(id))).collect())
+    let survey = ids
+        .into_iter()
+        .rev()
+        .enumerate()
+        .map(|(age, id)| match age < SURVEYED_MAX {
+            true => (id, sum(id)),
+            false => (id, Ok(Surveyed::Unread)),
+        });
+    Ok(survey.collect())
 }
 
 /// Checks that every slice in `kept` exists and matches the checkpoint.
@@ -378,7 +390,10 @@ pub(crate) fn evict(directory: &Path, id: SliceId) -> io::Result<()> {
         .truncate(false)
         .mode(OWNER_ONLY)
         .open(directory.join(lost_marker(&name)))?;
-    marker.set_len(EVICTED_MARKER_BYTES)?;
+    // Each start marks thousands of slices again. Unchanged files sync quickly.
+    if marker.metadata()?.len() != EVICTED_MARKER_BYTES {
+        marker.set_len(EVICTED_MARKER_BYTES)?;
+    }
     marker.sync_all()?;
     sync_directory(directory)?;
     match fs::remove_file(directory.join(name)) {
