@@ -1,9 +1,10 @@
-//! A network link with latency, for kernels without netem.
+//! A network link with latency and loss, for kernels without netem.
 //!
 //! Packets for [`FAR`] leave through a TUN device. After the delay they come back with their two
 //! addresses exchanged, and so reach a listener on [`NEAR`]. TCP and QUIC both see the whole
 //! round trip, unlike with a relay.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -24,6 +25,7 @@ const PACKETS_MAX: usize = 32_000;
 /// The link exists until the process ends.
 pub(crate) struct Link {
     one_way_micros: Arc<AtomicU64>,
+    loss_percent: Arc<AtomicU64>,
 }
 
 impl Link {
@@ -40,12 +42,16 @@ impl Link {
             }
         }
         let one_way_micros = Arc::<AtomicU64>::default();
+        let loss_percent = Arc::<AtomicU64>::default();
+        let loss = Arc::clone(&loss_percent);
         let (sender, in_transit) = mpsc::sync_channel(PACKETS_MAX);
         let (reader, delay) = (Arc::clone(&device), Arc::clone(&one_way_micros));
         thread::spawn(move || {
             let mut buffer = [0; PACKET_BYTES_MAX];
             while let Ok(length) = reader.recv(&mut buffer) {
-                if length >= 20 && buffer[0] >> 4 == 4 {
+                // Each `RandomState` has different keys.
+                let is_lost = RandomState::new().hash_one(0) % 100 < loss.load(Ordering::Relaxed);
+                if !is_lost && length >= 20 && buffer[0] >> 4 == 4 {
                     // The checksums are sums, so the order of the addresses does not change them.
                     buffer[12..20].rotate_left(4);
                     let delay = Duration::from_micros(delay.load(Ordering::Relaxed));
@@ -60,7 +66,14 @@ impl Link {
                 let _ = device.send(&packet);
             }
         });
-        Ok(Self { one_way_micros })
+        Ok(Self {
+            one_way_micros,
+            loss_percent,
+        })
+    }
+
+    pub(crate) fn set_loss(&self, percent: u64) {
+        self.loss_percent.store(percent, Ordering::Relaxed);
     }
 
     pub(crate) fn set_round_trip(&self, millis: u64) {

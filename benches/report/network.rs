@@ -26,18 +26,22 @@ const PUT: Load = ("put, 16 clients", 16, 256, false);
 const MANY_PUTS: Load = ("put, 256 clients", 256, 256, false);
 const FORWARDED_PUT: Load = ("put at a follower, 16 clients", 16, 256, true);
 const LARGE_PUT: Load = ("32 KiB put, 64 clients", 64, 32 << 10, false);
+const LOSSY_PUT: Load = ("8 KiB put, 16 clients, 1% packet loss", 16, 8 << 10, false);
 const GET: Load = ("get, 16 clients", 16, 0, false);
 const FOLLOWER_GET: Load = ("get at a follower, 16 clients", 16, 0, true);
 
-/// The round trip and the added time per sync in milliseconds, and the loads.
-const SITES: [(u64, u64, &[Load]); 3] = [
+/// The round trip and the added time per sync in milliseconds, the packet loss in percent, and the
+/// loads.
+const SITES: [(u64, u64, u64, &[Load]); 4] = [
     (
         30,
         0,
+        0,
         &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET, FOLLOWER_GET],
     ),
-    (2, 2, &[PUT, MANY_PUTS, LARGE_PUT, GET]),
-    (0, 8, &[PUT, MANY_PUTS]),
+    (30, 0, 1, &[LOSSY_PUT]),
+    (2, 2, 0, &[PUT, MANY_PUTS, LARGE_PUT, GET]),
+    (0, 8, 0, &[PUT, MANY_PUTS]),
 ];
 
 /// Runs this section in a copy of the program, which has a network namespace of its own.
@@ -58,7 +62,8 @@ pub(crate) fn isolate() -> io::Result<()> {
 
 pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let (link, mut rows) = (Link::new()?, Vec::new());
-    for (round_trip, sync, loads) in SITES {
+    for (round_trip, sync, loss, loads) in SITES {
+        link.set_loss(loss);
         let mut site = Site::LOOPBACK;
         site.sync_delay = Duration::from_millis(sync);
         if round_trip > 0 {
