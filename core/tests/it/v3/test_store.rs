@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 use std::iter::from_fn;
 use std::sync::Arc;
 
+use quorate_core::membership::ClusterFormat;
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::v3::{
     Error, KeyRange, KeyValue, Notification, Op, OpResult, Outcome, Range, Reply, Request, Watch,
@@ -69,7 +70,7 @@ impl TestStore {
 
     /// Applies the membership entry that raises the cluster format to one with v3.
     pub(super) fn activate_v3(&mut self) {
-        let mut cluster = Cluster::new(1);
+        let mut cluster = Cluster::with_format(1, ClusterFormat::V3);
         let leader = cluster.leader();
         self.apply(Payload::Membership(
             cluster.replica(leader).membership().clone(),
