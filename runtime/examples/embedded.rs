@@ -153,6 +153,8 @@ mod tests {
     fn the_manual_quotes_this_file() {
         let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/embedding.md");
         let manual = fs::read_to_string(manual).unwrap();
+        // The tests of `quorate-testing` check the rest of the page.
+        let (manual, _) = manual.split_once("## Embed the server").unwrap();
         let blocks = Vec::from_iter(manual.split("```rust\n").skip(1));
         assert!(!blocks.is_empty());
         for block in blocks {

@@ -1,5 +1,7 @@
 //! What `TestServer` promises, checked with the `etcd-client` crate.
 
+mod embedding;
+
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
