@@ -39,6 +39,13 @@ gate_lint_scripts() {
     done
 }
 
+# Builds the site, and checks the links in it, in the Markdown and in source files.
+gate_manual() {
+    cached mdbook-0.5.2 from_conda mdbook=0.5.2
+    "${tools:?}/mdbook-0.5.2/bin/mdbook" build
+    .ci/manual.py check target/book
+}
+
 gate_lint() {
     cargo clippy --version || rustup component add clippy
     cargo clippy --workspace --all-targets --locked -- -D warnings
