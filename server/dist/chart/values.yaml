@@ -64,7 +64,7 @@ persistence:
 # The pod that keeps its data and starts a new cluster, after a majority of the volumes is lost.
 forceNewClusterOn: ""
 
-# A pod that runs `quoratectl backup run`; see docs/continuous-backup.md.
+# A pod that runs `quoratectl backup run`; see docs/backup.md#continuous-backup.
 backup:
   enabled: false
   # s3://BUCKET/PREFIX, or a directory below /data/.
