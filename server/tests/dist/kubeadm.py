@@ -109,7 +109,7 @@ class ControlPlane:
 
 
 def init(plane):
-    node, manual = plane.first, Path(DIST, "../../docs/kubeadm.md").read_text()
+    node, manual = plane.first, Path(DIST, "../../docs/kubernetes.md").read_text()
     recipe = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", manual)[1])
     node.configure(
         InitConfiguration={
