@@ -46,7 +46,7 @@ struct Arguments {
     /// The members' memory budget. The default depends on the case.
     #[arg(long)]
     budget_mib: Option<u64>,
-    /// Makes every client connect with TLS and a certificate that names no user.
+    /// Makes every client connect with TLS and a certificate that names no user. Needs `openssl`.
     #[arg(long)]
     mutual_tls: bool,
     /// Passed by `cargo bench`.
@@ -101,38 +101,75 @@ const SHORT_HISTORY: Setup = Setup {
 
 #[rustfmt::skip]
 const CASES: &[Case] = &[
+    // 2,000 or 10,000 watches on one unread stream, then 4,000 puts to their key.
     case!("unread-watches", 2_000, None, bounded::unread_watches),
     case!("unread-watches", 10_000, None, bounded::unread_watches),
+    // 300 concurrent puts to a key with 40,000 unread watches.
     case!("fan-out", 40_000, None, bounded::fan_out),
+    // 512 keepalives by a user, of a lease with 50,000 keys in two granted prefixes.
     case!("keepalives", 50_000, None, bounded::keepalives),
+    // A write with 15,000 comparisons over 50,000 keys, then a follower's restart.
     case!("nested-txn", 50_000, None, bounded::nested_txn),
+    // 64 transactions of 1.5 MB without a login.
     case!("anonymous-txns", 64, None, bounded::anonymous_txns),
+    // Eight read-only transactions like `nested-txn`, whose client leaves. The next large read
+    // takes under 250 ms.
     case!("abandoned-reads", 50_000, None, bounded::abandoned_reads),
+    // One user requests 262,144 watches. Root and another user get theirs.
     case!("many-watches", 262_144, None, bounded::many_watches),
+    // 4,000 watches with 120 KB of keys each.
     case!("long-watch-keys", 4_000, None, bounded::long_watch_keys),
+    // 60,000 streams without a login.
     case!("idle-streams", 60_000, None, bounded::idle_streams),
+    // Three unread ranges of 200 MiB.
     case!("unread-ranges", 200, None, bounded::unread_ranges),
+    // A transaction of 1 MB that alternates puts and ranges.
     case!("alternating-txn", 50_000, None, bounded::alternating_txn),
+    // Four loops of 50 MB lists, on one connection with puts and a watch. Each put and its event
+    // take under 250 ms.
     case!("shared-connection", 50_000, None, bounded::shared_connection),
+    // Two connections per member keep presenting a chain of 99 untrusted P-521 CAs with one name.
+    // Every handshake is refused.
     case!("certificate-chains", 99, None, anonymous::certificate_chains, TLS),
+    // 16 watch streams with 1 MB of gzip messages in all.
     case!("gzip-watches", 16, None, anonymous::gzip_watches, SMALL),
+    // A JSON watch request of 132 KB, in chunks of 8 bytes.
     case!("split-json", 132_000, None, anonymous::split_json, SMALL),
+    // 1,000 idle connections to the metrics port. `/livez` takes under 250 ms.
     case!("idle-metrics", 1_000, None, anonymous::idle_metrics, SMALL),
+    // 6,000 unread `/metrics` requests on one connection. `/livez` takes under 250 ms.
     case!("unread-metrics", 6_000, None, anonymous::unread_metrics, SMALL),
+    // 4,000 Authenticate calls without a message.
     case!("empty-logins", 4_000, None, anonymous::empty_logins, SMALL),
+    // 2,000 WebSockets, each with an unfinished message of 120 KB. `/livez` takes under 250 ms.
     case!("websockets", 2_000, None, anonymous::websockets, SMALL),
+    // 3,000 connections, each with 120 KB of unfinished headers. `/livez` takes under 250 ms.
     case!("unfinished-headers", 3_000, None, anonymous::unfinished_headers, SMALL),
+    // With the audit log, 300 refused puts with keys of 32 KiB.
     case!("audited-puts", 300, None, anonymous::audited_puts, AUDITED),
+    // With the audit log, a user's refused transaction of 1.4 MB.
     case!("audited-txn", 1_400_000, None, users::audited_txn, AUDITED),
+    // 500 unread watches get 1 MiB each, which then leaves history.
     case!("pinned-events", 500, None, users::pinned_events, SHORT_HISTORY),
+    // One user keeps 256 reads of 50,000 keys waiting. Root's range and backup each start within 1
+    // s.
     case!("large-reads", 256, None, users::large_reads),
+    // After 200,000 writes and a restart, 200 old reads of absent keys. They take under 5 s
+    // together.
     case!("absent-key", 200_000, None, users::absent_key),
+    // Reads of one key, 20,000 or 200,000 writes back.
     case!("old-revision", 200_000, CONSTANT, scaling::old_revision),
+    // Puts beside 5,000 or 50,000 range watches without a common prefix.
     case!("unrelated-watches", 50_000, CONSTANT, scaling::unrelated_watches),
+    // One delete of 1,000 or 10,000 keys with a watch each.
     case!("watched-delete", 10_000, LINEAR, scaling::watched_delete),
+    // A user attaches 5,000 or 50,000 keys to one lease.
     case!("lease-puts", 50_000, LINEAR, scaling::lease_puts),
+    // 2,000 or 20,000 watches resume from before as many writes.
     case!("resumed-watches", 20_000, LINEAR, scaling::resumed_watches),
+    // 500 or 5,000 Lock calls join one queue.
     case!("lock-queue", 5_000, LINEAR, scaling::lock_queue),
+    // 50 or 500 concurrent RoleAdd calls.
     case!("role-changes", 500, LINEAR, scaling::role_changes),
 ];
 
