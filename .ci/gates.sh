@@ -269,6 +269,7 @@ gate_manual_examples() {
     need curl curl
     need openssl openssl
     isolate
+    server/tests/metrics_page.py "$quorate"
     server/tests/tour/run "$quorate" >"$scratch/tour" 2>&1 || fail "$(cat "$scratch/tour")"
     tail -n 1 "$scratch/tour"
 }
