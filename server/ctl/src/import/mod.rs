@@ -298,7 +298,14 @@ impl Import {
         current.retain(|path, _| is_in_scope(path));
         let plan = Plan::new(&current, wanted, self.prune, target.clock.now());
         self.check_conflicts((!plan.conflicts.is_empty()).then(|| name_some(&plan.conflicts)))?;
-        Ok((plan, self.index_for(wanted, source_index, index)))
+        let raise = self.index_for(wanted, source_index, index);
+        if let Some(raise) = raise {
+            errln!(
+                "Warning: raising the cluster's v2 index to {raise} clears its history, for watches \
+                 and for undo. --keep-index keeps both"
+            );
+        }
+        Ok((plan, raise))
     }
 
     fn check_conflicts(&self, names: Option<String>) -> Result<()> {

@@ -37,7 +37,10 @@ fn an_export_imports_to_the_same_subtree() {
     put(&source, &["/ttl?dir=true&ttl=900", "/ttl/key?ttl=600"]);
     for key in ["app", "ttl"] {
         ctl.run(&on(&source, &format!("export {key}/ --to-file={key}.json")));
-        ctl.run(&on(&target, &format!("import {key}.json")));
+        for flag in [" --dry-run", ""] {
+            let (_, notes) = ctl.run(&on(&target, &format!("import {key}.json{flag}")));
+            assert_eq!(notes.contains("clears its history"), key == "app");
+        }
     }
     let exported = fs::read_to_string(ctl.path("app.json")).expect("exported");
     assert!(exported.contains(r#""valueBase64":"/gA=""#) && !exported.contains("apple"));
