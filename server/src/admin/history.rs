@@ -1,5 +1,5 @@
 //! `/admin/history` lists changes with their times, and `/admin/revision` finds the revision at a
-//! time. docs/undo.md describes both.
+//! time. docs/admin-api.md describes both.
 
 use std::io::Write as _;
 use std::str::FromStr;
