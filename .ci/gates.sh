@@ -272,6 +272,9 @@ gate_manual_examples() {
     server/tests/metrics_page.py "$quorate"
     server/tests/tour/run "$quorate" >"$scratch/tour" 2>&1 || fail "$(cat "$scratch/tour")"
     tail -n 1 "$scratch/tour"
+    timeout 600 server/tests/tour/incidents.py "$quorate" >"$scratch/incidents" 2>&1 ||
+        fail "$(cat "$scratch/incidents")"
+    tail -n 1 "$scratch/incidents"
 }
 
 gate_browser() {
