@@ -60,7 +60,8 @@ impl V3Options {
             ));
             None
         });
-        let retention = flags.one_of("auto-compaction-mode", [period, revisions]);
+        let modes: [fn(&str) -> _; 2] = [period, revisions];
+        let retention = flags.one_of("auto-compaction-mode", modes);
         Ok(Self {
             enable_gateway: flags.is_on("enable-grpc-gateway"),
             txn_ops_max: usize::try_from(txn_ops_max).unwrap_or(usize::MAX),
