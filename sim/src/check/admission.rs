@@ -1,10 +1,18 @@
 //! Checks which peer connections a member admits (I1), and which member ID a joining process claims
-//! (I2). `docs/simulation.md` defines the IDs.
+//! (I2).
+//!
+//! * **I1.** A peer is admitted exactly if no reason to refuse it is true, and as the member that
+//!   it is.
+//! * **I2.** A joiner claims the member with its URL unless another data directory has. Only a
+//!   lasting cause refuses it for good.
 //!
 //! A *hello* is the handshake message that opens a peer connection. Core's *roster* lists the peers
 //! that a member knows, and decides which of them sent a hello. The *directory* holds the peers and
 //! the cluster secret according to the current membership. A *voucher* proves that the sender of a
 //! hello knows that secret.
+//!
+//! A simulated voucher is the secret and identity that it was made from, and signatures are always
+//! valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 

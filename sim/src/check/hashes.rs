@@ -1,5 +1,5 @@
 //! Checks the periodic comparison of state hashes between members: it reports only true mismatches,
-//! and its alarm names no intact member (property E6 in `docs/simulation.md`).
+//! and its alarm names no intact member (E6). In half of the runs, one member reports wrong hashes.
 //!
 //! Each member's [`HashCheck`] samples its real store, as in the runtime. Its messages are delayed
 //! and lost at random. A member counts as corrupt while one bit of its samples is flipped.

@@ -1,5 +1,5 @@
-//! Checkers for the properties listed in `docs/simulation.md`. That page also defines the IDs of
-//! properties and faults, such as R1 and C4, that these files cite.
+//! Checkers for the properties listed in `docs/simulation.md`. For each ID that these files cite,
+//! such as R1 or C4, that page gives its definition or the file that has it.
 //!
 //! Each family of properties has one file, containing:
 //!

@@ -1,6 +1,14 @@
 //! Checks how a member reacts to a shortage of disk space, as `docs/operations.md` describes it:
 //! evicting history (F1), disk pressure (F2), a full disk (F3) and the quota alarm (F4).
-//! `docs/simulation.md` defines the IDs.
+//!
+//! * **F1.** Only the oldest history is evicted, until the next writes fit, and none once space is
+//!   ample.
+//! * **F2.** Disk pressure is reported when the next writes do not fit, and ends when space is
+//!   ample. Compaction and rewrites of the tables start only if they fit.
+//! * **F3.** A disk counts as full from a failed allocation until nothing waits and the reserve
+//!   fits.
+//! * **F4.** The quota alarm is raised while the live data is above the quota or has not shrunk
+//!   since a refusal.
 //!
 //! History is evicted in *slices*, which are files of consecutive watch events. The *tables* hold
 //! the checkpointed store. A member is *under pressure* if its next writes may not fit even after
@@ -8,6 +16,9 @@
 //!
 //! F1 and F2 do not fix how much free space a member aims for. Any amount is allowed between what
 //! its next writes require and an *ample* amount, beyond which evicting history is never justified.
+//!
+//! Once faults end, a failed checkpoint does not keep its simulated disk full until the retry,
+//! which in production can take 32 s.
 
 use std::sync::Arc;
 

@@ -1,6 +1,9 @@
 //! Checks that stores are equal at equal log indexes, also after a restart or a snapshot, and match
 //! the reference model (E1, E2, E4, E5, R15). Also checks how much watch history they retain (W6,
-//! B3). `docs/simulation.md` defines the IDs.
+//! B3). `docs/simulation.md` defines the IDs that this list lacks:
+//!
+//! * **E1.** Equal applied indexes have equal state hashes.
+//! * **E2.** Saving and loading a store reproduces it.
 //!
 //! History is kept and evicted in *slices* of consecutive events. The newest slice is *open*, and
 //! the others are *closed*. A *tombstone* records when a key was removed. The *ledger* is the

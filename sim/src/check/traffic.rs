@@ -1,5 +1,5 @@
 //! Checks the limits on peer traffic: the appends and snapshots in flight (B5), and the messages of
-//! an idle cluster (B6). `docs/simulation.md` defines the IDs.
+//! an idle cluster (B6).
 //!
 //! An entry's *weight* is the approximate size in bytes that the limits count. A leader's *window*
 //! for a peer holds the batches that it has sent since that peer last responded.

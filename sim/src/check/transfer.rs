@@ -1,5 +1,11 @@
 //! Checks the sender (H1), the receiver (H2) and the verification (H3) of a snapshot transfer.
-//! `docs/simulation.md` defines the IDs.
+//!
+//! * **H1.** A sender reports the true result, keeps to its frame size, rate and pauses, and gives
+//!   up exactly after its limit of streams without progress.
+//! * **H2.** A receiver takes one snapshot at a time, refuses only for cause, and keeps what has
+//!   arrived when a stream breaks. It ends up with the newest history that fits, and is sent none
+//!   that it has.
+//! * **H3.** Verification rejects a snapshot whose position, hash or slices differ from its header.
 //!
 //! A transfer sends a header, then the *slices* (files of watch history), and then the store's
 //! rows. If its *stream* breaks, a new stream resumes at the position (cursor) that the receiver

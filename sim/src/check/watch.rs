@@ -1,5 +1,12 @@
 //! Checks that v2 watches neither skip nor repeat events (W1 to W13), and make progress (V6).
-//! `docs/simulation.md` defines the IDs.
+//! `docs/simulation.md` defines the IDs that this list lacks:
+//!
+//! * **W2.** Only committed events are delivered.
+//! * **W7.** A watch on a future index gets no earlier event.
+//! * **W8.** Replay and live delivery use the same filter.
+//! * **W9.** Event contents match the model.
+//! * **W12.** A long poll returns the first match.
+//! * **W13.** Progress notifications never overtake events.
 //!
 //! A watch first *replays* events from history, and is *live* once it has caught up. Its *credit*
 //! is the number of events that the client is ready to receive. It is *cleared* if it needs history

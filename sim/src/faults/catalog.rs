@@ -2,6 +2,39 @@
 //!
 //! Reports, plans and the manual use a fault's ID, such as `N2`. Code uses its named constant, such
 //! as `Fault::MESSAGE_LOSS`. [`Kind`] explains the other columns.
+//!
+//! # Expected behavior
+//!
+//! The guarantees must hold under each fault for clients that reach a working majority. These
+//! faults have further requirements or exceptions:
+//!
+//! * **N6, N7, N8** (partitions). An isolated leader steps down within two election timeouts.
+//! * **N15** (bandwidth of 20 kB/s to 8 MB/s). Congestion control is not modelled.
+//! * **D1, D2, D15** (slow or stalled fsync). A stalled leader transfers leadership. Writes through
+//!   it wait.
+//! * **D6, D7, D8, D9** (bit rot; zeroed sectors; misdirected write; lost write). The member does
+//!   not vote or count until repaired. Without an intact majority the cluster may stop. An idle WAL
+//!   must be sealed (D9).
+//! * **D10** (read error). A member that cannot read its WAL tail must be replaced. Snapshots are
+//!   retried. Watches end with a resume index.
+//! * **D11** (an fsync of the WAL returns an error, also during recovery). The member stops without
+//!   another disk operation.
+//! * **D12** (full disk). Leadership moves to a member with space, or writes are refused.
+//! * **D14** (corrupt snapshot). It is requested again.
+//! * **C4** (clock rate error beyond 0.1%). TTL bounds do not hold.
+//! * **P7** (wiped disk). It is refused under its old name.
+//! * **P8** (old disk image). The member must notice (R10) and be repaired. Its peers stay up,
+//!   because otherwise Raft's guarantees do not hold.
+//! * **P9** (rolling upgrade and rollback). A format must activate once all members support it, and
+//!   not before.
+//! * **P12** (lower thresholds). Limits that delay or refuse requests return to production's when
+//!   the faults end.
+//! * **M4** (a member is lost for good). Just after another change, this can cost the quorum. Only
+//!   safety is checked then.
+//! * **M7** (a removed member keeps campaigning). It must have no effect.
+//! * **M8** (leadership transfer). A healthy target must become leader, though it may lose an
+//!   election first.
+//! * **K10** (a request is cancelled at once). Other requests of its batch must not fail.
 
 use super::kind::{Fault, Kind, Shown};
 

@@ -3,6 +3,15 @@
 //! A *mixed* run has both v2 and v3 clients, and a *churn* run changes its members. Some public
 //! fields of [`Options`] keep unusual names from earlier releases, and have accessors with the
 //! usual ones.
+//!
+//! Five seeds in seven are mixed, with the prefix `v3-`: every second client uses the v3 API, on
+//! the v2 clients' keys and others. These runs add restricted clients (`world/session`) for
+//! permissions, watch streams, locks and elections. They skip the black-box checker, and a
+//! transaction that writes reads a past revision only where no history limit is reached.
+//!
+//! Nine runs in ten use production's policy (`world/policy.rs`), and seeds only lower its numbers.
+//! Three in four start in cluster format 5, and most others upgrade under faults. Half of the links
+//! report a round trip of at least 2 or 30 ms, to run the code for distant members.
 
 pub(crate) mod mix;
 mod profiles;

@@ -1,7 +1,13 @@
 //! Checks the entries that a leader appends, other than memberships: none during a leadership
 //! transfer (G5), compactions and expiries within their limits (G6, G7), and no new data while its
 //! checkpoint is far behind (G8) or no quorum has disk space (G9). `docs/simulation.md` defines the
-//! IDs.
+//! IDs that this list lacks:
+//!
+//! * **G5.** Leadership goes only to a voter that responds and can store entries, and the log does
+//!   not grow meanwhile.
+//! * **G6.** Automatic compaction keeps the configured period or number of revisions.
+//! * **G7.** A leader expires nothing before it has applied an entry of its term, nor beyond
+//!   cluster time.
 
 use std::collections::VecDeque;
 

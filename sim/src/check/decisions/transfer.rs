@@ -1,5 +1,5 @@
 //! Checks that a leadership transfer starts only if the target could take over (G5), and is refused
-//! only for a valid reason (J7). `docs/simulation.md` defines the IDs.
+//! only for a valid reason (J7). `entries.rs` defines G5, and `docs/simulation.md` J7.
 
 use quorate_core::membership::MembershipError;
 use quorate_core::raft::MessageBody;

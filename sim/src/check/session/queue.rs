@@ -1,6 +1,9 @@
 //! Checks that locks and elections have one holder at a time, are granted in order, fence off
 //! former holders, and never leave a waiter or observer stuck (Q1 to Q5). `docs/simulation.md`
-//! defines the IDs.
+//! defines the IDs that this list lacks:
+//!
+//! * **Q5.** Leader and Observe report the true leader. An observer misses no proclamation unless
+//!   its watch was ended.
 //!
 //! As in etcd, each *contender* creates a key under the lock's name. These keys form a *queue*, and
 //! the oldest one holds the lock. A *ticket* names a contender's key, with its creation revision

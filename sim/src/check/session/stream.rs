@@ -1,5 +1,8 @@
 //! Checks the responses of a v3 watch stream as its client sees them (S1 to S4), and their delivery
-//! to the client (S5). `docs/simulation.md` defines the IDs.
+//! to the client (S5). `docs/simulation.md` defines the IDs that this list lacks:
+//!
+//! * **S5.** Pacing keeps the order of events and delays none by more than 50 ms. Unread events
+//!   stay within their credit.
 //!
 //! A member queues responses in an *outbox*, and may delay them briefly to batch them (*pacing*). A
 //! watch's *credit* limits how much the client may have unread.

@@ -1,5 +1,5 @@
 //! Checks that all members detect a corrupt one by comparing state hashes, and that the corrupt
-//! member steps aside until its state agrees again (E7).
+//! member gives up leadership and steps aside until its state agrees again (E7).
 //!
 //! To *step aside* is to refuse requests and end watches, so that clients move to another member.
 

@@ -3,6 +3,9 @@
 //! They use the same checkers as the cluster, and reach what an honest cluster rarely or never
 //! does: misconfigured peers, invalid frames, sizes exactly at a threshold, greedy clients, lasting
 //! overload, corrupt members, and distant members on a network without jitter.
+//!
+//! One seed in four runs the greedy client (B8, B9), and one in three the overload (B10). The
+//! drills for latency (V12) and state hashes (E7) each run in one seed in eight.
 
 mod admission;
 mod cluster;

@@ -1,5 +1,5 @@
-//! V10: writes that occupy a link for longer than any election timeout succeed, are sent once,
-//! and cause no election.
+//! V10: from cluster format 2 on, writes that occupy a link for three election timeouts succeed,
+//! are sent once, and cause no election.
 
 use std::time::Duration;
 
