@@ -110,13 +110,22 @@ def full_followers_cause_refusals_and_keys_still_expire(cluster):
     cluster.recovers()
 
 
+def resize(cluster, mib):
+    commands = (["mount", f"-oremount,size={mib}m", volume] for volume in cluster.volumes)
+    return all(subprocess.run(command, check=False).returncode == 0 for command in commands)
+
+
 def deletes_work_when_another_program_fills_the_disk(cluster):
+    # Live data replaces history here. The first member to fill up may then need a snapshot, which
+    # takes the space of a second copy. The filler holds that space until it is removed.
+    assert resize(cluster, cluster.mib * 3 // 2)
     fill(cluster, cluster.volumes)
     cluster.fill_until_refused("some")
     cluster.must("DELETE", "key")
     for volume in cluster.volumes:
         (volume / "filler").unlink()
     cluster.recovers()
+    wait_for("the original size", lambda: resize(cluster, cluster.mib))
 
 
 def deleting_live_data_frees_the_disk(cluster):
