@@ -11,7 +11,7 @@ use super::*;
 use crate::storage::files::{DiskSpace, make_directory};
 use crate::storage::history::SliceFiles;
 use crate::storage::load::load;
-use crate::storage::tables::verify;
+use crate::storage::tables::{Compaction, verify};
 use crate::storage::values;
 use crate::testing::{Corruption, Scratch, files_below};
 
@@ -28,12 +28,14 @@ fn value(number: u64) -> Vec<u8> {
 }
 
 impl Member {
-    /// History keeps about 20 overwrites, in slices of three.
+    /// History keeps about 20 overwrites, in slices of three. Nothing compacts in the background,
+    /// because `check` copies the files.
     fn new() -> Self {
         let scratch = Scratch::new();
         make_directory(&scratch.path().join("history")).expect("made");
         let mut member = Self {
-            tables: Tables::open(&scratch.path().join("tables")).expect("opens"),
+            tables: Tables::open_with(&scratch.path().join("tables"), Compaction::Paused)
+                .expect("opens"),
             store: Store::new(),
             scratch,
         };
@@ -148,6 +150,7 @@ fn collections_during_checkpoints_keep_every_live_value() {
         if number % 50 == 49 {
             let joined = collector.take().map(Collector::join).transpose();
             joined.expect("collected");
+            member.tables.compact().expect("compacted");
             assert_eq!(member.check(), Ok(()));
             collector = Some(member.start(Collection::Thorough));
         }
