@@ -261,7 +261,13 @@ impl Replica {
         self.notifying_at = None;
         self.begin_step_if_clock_moved(now);
         self.expiry.limit_clock(now, &mut self.raft, &self.store);
-        self.propose_due_entries(now);
+        self.dispatch(now, input);
+        // These entries must precede client writes, and one may be the next input.
+        self.maybe_activate(now);
+        self.reserve_first_indexes(now);
+    }
+
+    fn dispatch(&mut self, now: Instant, input: Input) {
         match input {
             // `poll_output` fires the timers.
             Input::Deadline => {
@@ -362,13 +368,6 @@ impl Replica {
             }
             Input::Shutdown => self.on_shutdown(now),
         }
-    }
-
-    /// Proposes the entries that must precede client writes: the activation of a cluster format,
-    /// and the reservation of a new cluster's first v2 indexes.
-    pub(crate) fn propose_due_entries(&mut self, now: Instant) {
-        self.maybe_activate(now);
-        self.reserve_first_indexes(now);
     }
 
     /// Computes the next action. After any input, call it until it returns `None`. Passing several

@@ -19,10 +19,7 @@ impl Replica {
     pub fn step(&mut self, now: Instant, input: Input) {
         match input.try_into() {
             Ok(input) => self.handle_input(now, input),
-            Err(target) => {
-                self.propose_due_entries(now);
-                self.raft.transfer(now, target);
-            }
+            Err(target) => self.raft.transfer(now, target),
         }
     }
 
