@@ -349,7 +349,7 @@ impl Budget {
         self.refused.inc();
         if let Some(suppressed) = self.admit_warning("refused") {
             warn!(
-                user = ?holder.user(),
+                user = holder.user(),
                 bytes,
                 limit = self.limit,
                 suppressed,

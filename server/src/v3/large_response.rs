@@ -88,7 +88,8 @@ impl LargeResponse {
     /// Keeps `charge` until the response is sent.
     pub(super) fn keep_charged(&self, charge: Charge, node: Node) {
         *self.charge.lock().unwrap_or_else(PoisonError::into_inner) = Some(charge);
-        charge_outdated(&self.charge, self.own_bytes(), self.length, node);
+        let length = self.length;
+        charge_outdated(&self.charge, self.own_bytes(), move || length, node);
     }
 
     /// Appends a message. Returns its tag in a `ResponseOp`, and its length.
@@ -194,15 +195,24 @@ impl AsRef<[u8]> for Chunk {
 }
 
 /// Keeps `charge` up to date until it is dropped. Values that the store drops meanwhile may live
-/// only in the response, so the charge grows from `own_bytes` by up to the response's `length`.
-pub(super) fn charge_outdated(charge: &SharedCharge, own_bytes: usize, length: usize, node: Node) {
+/// only in the response, so the charge grows from `own_bytes` by up to the `held_bytes` that the
+/// response still refers to.
+///
+/// The store counts dropped bytes for all keys together, so this is an upper bound. The reference
+/// counts of the values cannot replace it: two responses may share a value that the store dropped.
+pub(super) fn charge_outdated(
+    charge: &SharedCharge,
+    own_bytes: usize,
+    held_bytes: impl Fn() -> usize + Send + 'static,
+    node: Node,
+) {
     let (charge, start) = (Arc::downgrade(charge), node.displaced_bytes());
     tokio::spawn(async move {
         sleep(UPDATE_INTERVAL).await;
         while let Some(shared) = charge.upgrade() {
-            let outdated = usize::try_from(node.displaced_bytes() - start).unwrap_or(length);
+            let outdated = usize::try_from(node.displaced_bytes() - start).unwrap_or(usize::MAX);
             if let Some(charge) = &mut *shared.lock().unwrap_or_else(PoisonError::into_inner) {
-                charge.resize(own_bytes + outdated.min(length));
+                charge.resize(own_bytes + outdated.min(held_bytes()));
             }
             drop(shared);
             sleep(UPDATE_INTERVAL).await;

@@ -1,8 +1,10 @@
 //! RangeStream: a range whose keys are sent in small messages, as the client reads.
 //!
 //! The range is read once, so neither a write nor a compaction affects a stream that has started.
-//! Its keys and values stay shared with the store, and are charged as in a large unary response.
+//! Its keys and values stay shared with the store, and are charged as in a large unary response
+//! until they are sent. The stream holds no snapshot of the store, so it keeps nothing else alive.
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
 use futures_util::{StreamExt as _, stream};
@@ -39,12 +41,16 @@ pub(super) async fn range_stream(
             count,
         }),
         charge: SharedCharge::default(),
+        held_bytes: Arc::default(),
+        sending_bytes: 0,
     };
     parts.charge = Arc::new(Mutex::new(Some(call.account.try_charge(own_bytes)?)));
     let (is_small, node) = (parts.kvs.len() <= INLINE_FREES_MAX, call.node().clone());
     let start = move || {
         let length = parts.kvs.as_slice().iter().map(kv_length).sum();
-        charge_outdated(&parts.charge, own_bytes, length, node);
+        let held = Arc::clone(&parts.held_bytes);
+        held.store(length, Relaxed);
+        charge_outdated(&parts.charge, own_bytes, move || held.load(Relaxed), node);
         Ok(stream::iter(parts.map(Ok)).boxed())
     };
     if is_small {
@@ -60,6 +66,10 @@ struct Parts {
     /// The last message without its keys; `None` once it has been sent.
     last: Option<pb::RangeResponse>,
     charge: SharedCharge,
+    /// The length of `kvs`, plus `sending_bytes`.
+    held_bytes: Arc<AtomicUsize>,
+    /// The length of the keys and values in the latest message, which may not be written yet.
+    sending_bytes: usize,
 }
 
 impl Iterator for Parts {
@@ -73,6 +83,8 @@ impl Iterator for Parts {
             bytes += kv_length(&kv);
             kvs.push(convert::key_value(kv));
         }
+        let sent = std::mem::replace(&mut self.sending_bytes, bytes);
+        self.held_bytes.fetch_sub(sent, Relaxed);
         let others = match self.kvs.len() {
             0 => self.last.take()?,
             _ => pb::RangeResponse::default(),

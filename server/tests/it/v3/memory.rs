@@ -279,6 +279,28 @@ async fn an_unread_range_stream_is_charged_and_ends_beyond_the_budget() {
     eventually("memory is released", is_released).await;
 }
 
+#[tokio::test]
+async fn a_range_stream_is_not_charged_for_what_it_has_sent() {
+    let server = TestServer::start(&["--client-memory-bytes=512MiB"]).await;
+    let (writer, value) = (connect(server.address), "x".repeat(1 << 20));
+    for number in 0..48 {
+        put(&writer, &format!("a{number}"), &value).await;
+    }
+    let reader = connect(server.address);
+    let request = stream::iter(once(range_request("a", "b")));
+    let parts =
+        reader.streaming::<_, pb::RangeStreamResponse>("/etcdserverpb.KV/RangeStream", request);
+    let mut parts = parts.await.unwrap();
+    writer.txn(overwrite(48)).await.unwrap();
+    let is_charged = async || used_bytes(&server).await > 32 * MIB;
+    eventually("the overwritten values are charged", is_charged).await;
+    for _ in 0..24 {
+        parts.message().await.unwrap().expect("one key");
+    }
+    let is_halved = async || (8 * MIB..27 * MIB).contains(&used_bytes(&server).await);
+    eventually("only the unsent half is charged", is_halved).await;
+}
+
 /// The reader holds 10 of the 12 shared MiB: more than its address may take, but too little to be
 /// disconnected.
 #[tokio::test]
