@@ -4,11 +4,13 @@ pub(super) mod roles;
 pub(super) mod users;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::session::{Credentials as _, Identity, Need, Permit};
-use quorate_core::store::{Auth, AuthEdit};
+use quorate_core::store::{Auth, AuthEdit, Command, Operation};
 use quorate_proto as pb;
+use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::api::Availability;
@@ -25,6 +27,9 @@ const WRONG_PASSWORD: &str = "authentication failed, invalid user ID or password
 
 const NO_PASSWORD_USER: &str =
     "auth: authentication failed, password was given for no password user";
+
+/// How long AuthStatus waits for the token secret to commit. It must also respond without a quorum.
+const SECRET_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Turns authentication on. It also turns v2 guest access off, even if authentication is already
 /// on.
@@ -68,11 +73,34 @@ pub(super) async fn status(
     } else {
         read(call, |_, _| true).await?
     };
+    let auth = with_token_secret(call, auth).await;
     Ok(pb::AuthStatusResponse {
         header: call.local_header(),
         enabled: auth.is_enabled(),
         auth_revision: auth.changed().0.max(1),
     })
+}
+
+/// Creates the token secret if it is missing and JWTs are in use. Other issuers sign the revision
+/// that AuthStatus reports, so their tokens would be revoked if the first login created the secret.
+///
+/// That entry has to raise the revision: a lagging member checks a refused token again only if
+/// catching up has changed [`Auth::changed`].
+async fn with_token_secret(call: &Call, auth: Arc<Auth>) -> Arc<Auth> {
+    let node = call.node();
+    let is_needed =
+        call.api.options.jwt_key.is_some() && auth.is_enabled() && auth.token_secret().is_none();
+    if !is_needed || !call.api.has_leader() || node.membership().format() < ClusterFormat::V3 {
+        return auth;
+    }
+    let command = Command {
+        client: None,
+        // The entry is refused if another request has created a secret meanwhile.
+        admitted: Some(auth.changed()),
+        operation: Operation::Authorize(vec![token::new_secret()]),
+    };
+    let _ = timeout(SECRET_TIMEOUT, node.propose(command)).await;
+    node.recovered_auth().unwrap_or_else(|| node.auth())
 }
 
 /// Checks a password and issues a token. This works without a quorum, so that operators can request
@@ -169,7 +197,8 @@ async fn read_latest(call: &Call) -> Result<Arc<Auth>, Status> {
 type Edits = Result<Vec<AuthEdit>, Status>;
 
 /// Computes a change from the current users and roles and commits it. `decide` runs again if
-/// another change commits first.
+/// another change commits first. A change without an effect is not logged, because every entry
+/// raises the auth revision, which revokes the JWTs of other issuers.
 async fn change(
     call: &Call,
     decide: &(dyn Fn(&Auth) -> Edits + Sync),
@@ -180,18 +209,34 @@ async fn change(
     call.caller.authorize_root(call.node()).await?;
     let _turn = call.node().auth_turn().await.map_err(from_request)?;
     let propose = |permit: Permit| async move {
-        let command = permit.edit(decide(permit.auth())?);
+        let edits = decide(permit.auth())?;
+        if edits.iter().all(|edit| is_in_effect(permit.auth(), edit)) {
+            return Ok(Ok(()));
+        }
+        let command = permit.edit(edits);
         if command.weight() > 2 * LIST_BYTES_MAX {
             return Err(invalid(
                 "the change affects too many users; revoke the role from some first",
             ));
         }
-        Ok(call.node().propose(command).await)
+        Ok(call.node().propose(command).await.map(drop))
     };
     driver::run(call.node(), &call.caller, Need::Root, propose, proposed)
         .await??
         .map_err(from_request)?;
     Ok(call.local_header())
+}
+
+/// Whether `auth` already has the state that `edit` sets.
+fn is_in_effect(auth: &Auth, edit: &AuthEdit) -> bool {
+    match edit {
+        AuthEdit::Enabled(is_enabled) => auth.is_enabled() == *is_enabled,
+        AuthEdit::User(name, user) => auth.users().get(name).map(Arc::as_ref) == user.as_ref(),
+        AuthEdit::Grants(role, grants) => auth.grants(role) == grants,
+        AuthEdit::GuestAccess(is_allowed) => auth.admits_guests() == *is_allowed,
+        // Adding a role that exists fails, as does deleting one that does not. A secret is random.
+        AuthEdit::Role(..) | AuthEdit::TokenSecret(_) => false,
+    }
 }
 
 fn check_name(kind: &str, name: &str) -> Result<(), Status> {

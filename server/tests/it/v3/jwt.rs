@@ -179,6 +179,50 @@ async fn the_claims_of_another_issuer_count_as_in_etcd() {
 }
 
 #[tokio::test]
+async fn a_change_without_an_effect_keeps_the_revision() {
+    let (_server, root, _) = with_secret().await;
+    let grant = |kind| {
+        let perm = json!({"permType": kind, "key": b64("a"), "range_end": b64("b")});
+        json!({"name": "app", "perm": perm})
+    };
+    for (path, request, has_effect) in [
+        ("auth/enable", json!({}), false),
+        (
+            "auth/user/grant",
+            json!({"user": "app", "role": "app"}),
+            false,
+        ),
+        ("auth/role/grant", grant("READWRITE"), false),
+        ("auth/role/grant", grant("READ"), true),
+        (
+            "auth/user/grant",
+            json!({"user": "app", "role": "root"}),
+            true,
+        ),
+    ] {
+        let before = auth_revision(&root).await;
+        root.ok(path, &request).await;
+        let has_risen = auth_revision(&root).await > before;
+        assert_eq!(has_risen, has_effect, "{path} {request}");
+    }
+}
+
+#[tokio::test]
+async fn the_first_login_keeps_the_reported_revision() {
+    let server = TestServer::start(&[&flag("HS256", "priv-key", "secret.key")]).await;
+    let guest = Session::anonymous(server.address);
+    guest.add_user("root", &[]).await;
+    // Like a restore or a migration, this leaves the cluster without a token secret.
+    assert_eq!(server.ask("PUT", "/v2/auth/enable", "").await.status, 200);
+    let revision = auth_revision(&guest).await;
+    let claims = json!({"username": "root", "revision": revision});
+    let issued = with_token(&guest, &sign("HS256", "secret.key", &claims));
+    let root = guest.login("root").await;
+    assert_eq!(auth_revision(&root).await, revision);
+    issued.ok("kv/put", PUT).await;
+}
+
+#[tokio::test]
 async fn a_login_ends_with_its_password_or_user_and_not_with_other_changes() {
     for (path, request) in [
         ("auth/user/changepw", r#"{"name":"app","password":"new"}"#),
