@@ -15,7 +15,7 @@ use url::Url;
 
 use super::BootstrapError;
 use super::v3::V3Service;
-use crate::config::{Cluster, parse_members};
+use crate::config::{BootstrapMethod, Cluster, UsageError, parse_members};
 use crate::http::client::{Answer, ApiClient};
 
 /// The timeout for a request to a v2 discovery service.
@@ -180,11 +180,32 @@ impl Discovery {
         })
     }
 
-    /// Fails if the cluster is already full.
-    pub(super) async fn check_not_full(&mut self) -> Result<(), BootstrapError> {
+    /// Fails if the cluster is already full. For a member without a data directory.
+    pub(super) async fn check_not_full(&mut self, cluster: &Cluster) -> Result<(), BootstrapError> {
         let registrations = self.read().await?;
-        if registrations.initial_members().len() < registrations.size {
+        let initial_members = registrations.initial_members();
+        if initial_members.len() < registrations.size {
             return Ok(());
+        }
+        let is_own = |entry: &&Entry| {
+            let mut urls = entry.members.get(&cluster.name).into_iter().flatten();
+            urls.any(|url| cluster.peer_urls.contains(url))
+        };
+        if initial_members.iter().any(is_own) {
+            let (flag, url, name) = (flag_of(&self.url), &self.url, &cluster.name);
+            let message = format!(
+                "{flag}: {url}: the cluster is full, and {name:?} is one of its initial members, \
+                 but this data directory is empty; correct --data-dir or, if the data is lost, run \
+                 `quoratectl member replace {name}` and start with the flags that it prints \
+                 instead of {flag}; to start a new cluster, use a new token"
+            );
+            if matches!(
+                cluster.way,
+                BootstrapMethod::Discovery { or_exit: true, .. }
+            ) {
+                return Err(UsageError::new(message).into());
+            }
+            warn!("{message}");
         }
         Err(self.full_error(&registrations).into())
     }
@@ -205,6 +226,8 @@ impl Discovery {
         let mut registrations = self.read().await?;
         self.check(&registrations, candidate)?;
         let known = registrations.members_of(&candidate.id);
+        // A lagging service may still return this after the update.
+        let mut replaced = known.cloned();
         if known != Some(&candidate.members()) {
             if let Some(known) = known {
                 if let Some(what) = registrations.conflict_with_any(candidate) {
@@ -221,8 +244,16 @@ impl Discovery {
             self.write(candidate, known.is_some()).await?;
             registrations = self.read().await?;
         }
+        let own = Entry::parse(&self.url, &candidate.id, &candidate.value(), 0)?.members;
         let mut missing = usize::MAX;
         loop {
+            let registered = registrations.members_of(&candidate.id);
+            if registered == Some(&own) {
+                replaced = None;
+            } else if let Some(other) = registered.filter(|&it| Some(it) != replaced.as_ref()) {
+                // The registration is now the other member's, so it is not withdrawn.
+                return Err(self.taken_over_error(other).into());
+            }
             if let Err(error) = self.check(&registrations, candidate) {
                 // Another member registered first. Withdraw, so that this entry blocks no others.
                 self.withdraw(&candidate.id).await;
@@ -234,6 +265,13 @@ impl Discovery {
                     .into_iter()
                     .flat_map(|entry| entry.members.clone())
                     .collect());
+            }
+            if registered.is_none() {
+                warn!(
+                    url = self.url,
+                    "this member's discovery registration is missing; registering again"
+                );
+                self.write(candidate, false).await?;
             }
             let still_missing = registrations.size - initial_members.len();
             if still_missing != missing {
@@ -273,6 +311,15 @@ impl Discovery {
         }
     }
 
+    /// The error for a registration that `other` has overwritten. Its key is the disk ID.
+    fn taken_over_error(&self, other: &BTreeMap<String, Vec<String>>) -> UsageError {
+        let (flag, url) = (flag_of(&self.url), &self.url);
+        UsageError::new(format!(
+            "{flag}: {url}: this member's registration was taken over by {other:?}, which uses a \
+             copy of the same data directory; start this member again with an empty --data-dir"
+        ))
+    }
+
     /// Reads the cluster size and the registrations, retrying until the service responds.
     async fn read(&mut self) -> Result<Registrations, BootstrapError> {
         let found = match &mut self.service {
@@ -302,18 +349,10 @@ impl Discovery {
         candidate: &Candidate,
         is_update: bool,
     ) -> Result<(), BootstrapError> {
-        let Candidate {
-            id,
-            name,
-            peer_urls,
-        } = candidate;
-        let members: Vec<_> = peer_urls
-            .iter()
-            .map(|url| format!("{name}={url}"))
-            .collect();
+        let (id, value) = (&candidate.id, candidate.value());
         match &mut self.service {
-            Service::V2(service) => service.write(id, &members.join(","), is_update).await?,
-            Service::V3(service) => service.write(id, members.join(",")).await?,
+            Service::V2(service) => service.write(id, &value, is_update).await?,
+            Service::V3(service) => service.write(id, value).await?,
         }
         Ok(())
     }
@@ -493,6 +532,12 @@ impl V2Service {
 }
 
 impl Candidate {
+    /// The registration, as `NAME=URL` for each peer URL.
+    fn value(&self) -> String {
+        let urls = self.peer_urls.iter();
+        Vec::from_iter(urls.map(|url| format!("{}={url}", self.name))).join(",")
+    }
+
     fn members(&self) -> BTreeMap<String, Vec<String>> {
         BTreeMap::from([(self.name.clone(), self.peer_urls.clone())])
     }

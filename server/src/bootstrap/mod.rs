@@ -109,7 +109,7 @@ async fn discover_members(
     );
     if !quorate_runtime::is_formatted(&member.data_dir) {
         // Check first, so that a member that finds the cluster full creates no data directory.
-        discovery.check_not_full().await?;
+        discovery.check_not_full(cluster).await?;
     }
     let candidate = Candidate {
         id: disk_id(member).await?,

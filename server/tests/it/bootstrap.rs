@@ -238,6 +238,70 @@ async fn members_find_each_other_by_v3_discovery() {
     wait_for_value(&cluster, 1, "together").await;
 }
 
+/// A v3 service, and a cluster of two whose first member is waiting. Also returns its registration.
+async fn with_waiting_member() -> (TestServer, Cluster, pb::KeyValue) {
+    let service = TestServer::start(&[]).await;
+    put_v3(service.address, "/_config/size", "2").await;
+    let endpoints = format!("--discovery-endpoints={}", service.address);
+    let mut cluster = Cluster::new(2, &[V3_TOKEN]).with_bootstrap_flag(endpoints);
+    cluster.run(0);
+    cluster.wait_for_log(0, WAITING).await;
+    let request = pb::RangeRequest {
+        key: bytes("/_etcd/registry/t/members/"),
+        range_end: bytes("/_etcd/registry/t/members0"),
+        ..Default::default()
+    };
+    let found = connect(service.address).range(request).await;
+    let registration = found.expect("a read").kvs.remove(0);
+    (service, cluster, registration)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_whose_registration_is_deleted_registers_again() {
+    let (service, mut cluster, registration) = with_waiting_member().await;
+    let request = pb::DeleteRangeRequest {
+        key: registration.key,
+        ..Default::default()
+    };
+    let deleted = connect(service.address).delete_range(request).await;
+    assert_eq!(deleted.unwrap().deleted, 1);
+    cluster.run(1);
+    cluster.leader().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_whose_registration_is_taken_over_exits_and_leaves_it() {
+    let (service, mut cluster, registration) = with_waiting_member().await;
+    let (client, key) = (connect(service.address), registration.key);
+    let request = pb::PutRequest {
+        key: key.clone(),
+        value: bytes("copy=http://127.0.0.1:1"),
+        ..Default::default()
+    };
+    client.put(request).await.unwrap();
+    assert_ne!(cluster.wait_for_exit(0).await, Some(0));
+    let log = cluster.log(0);
+    assert!(log.contains("a copy of the same data directory"), "{log}");
+    let request = pb::RangeRequest {
+        key,
+        ..Default::default()
+    };
+    assert_eq!(client.range(request).await.unwrap().count, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wiped_member_of_a_discovered_cluster_is_told_how_to_rejoin() {
+    let (_service, mut cluster, _) = with_waiting_member().await;
+    cluster.run(1);
+    cluster.leader().await;
+    cluster.kill(0);
+    fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    cluster.run(0);
+    assert_ne!(cluster.wait_for_exit(0).await, Some(0));
+    let log = cluster.log(0);
+    assert!(log.contains("quoratectl member replace m0"), "{log}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_v3_token_stops_the_member_at_once() {
     let service = TestServer::start(&[]).await;
