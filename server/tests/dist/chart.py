@@ -301,6 +301,13 @@ def two_clusters_in_a_parent_chart(release):
     equal((container["envFrom"], container["volumeMounts"][-1]), (common["extraEnvFrom"], mount))
     release.kubernetes.helm("uninstall", "app")
 
+    # A release name may contain both overrides, or leave no space for them.
+    overrides = "--set=one.nameOverride=etcd,two.nameOverride=events,two.fullnameOverride="
+    for name in ("etcd-events", "r" * 53):
+        rendered = release.kubernetes.helm("template", name, parent, overrides).stdout
+        names = set(re.findall(r"^kind: StatefulSet\nmetadata:\n  name: (.+)", rendered, re.M))
+        assert len(names) == 2 and max(map(len, names)) <= 52, names
+
 
 def bad_values_are_refused(release):
     for value, error in [
@@ -309,6 +316,8 @@ def bad_values_are_refused(release):
         ("backup.enabled=true,backup.to=/tmp", "backup.to must be"),
         ("tls.client.allowedHostname=a,tls.client.requireCertificate=false", "needs client cert"),
         ("image.digest=latest", "does not match pattern"),
+        ("extraVolumes[0].name=data", 'the chart uses the name "data"'),
+        ("extraVolumes[0].name=peer-tls", 'the chart uses the name "peer-tls"'),
         ("replica=5", "'replica' not allowed"),
     ]:
         refused = release.helm(value, succeeds=False)

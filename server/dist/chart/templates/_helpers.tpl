@@ -3,10 +3,18 @@
 without any value that was added after 0.1.1.
 */}}
 
-{{/* Kubernetes appends 11 characters to a StatefulSet's name in a label of at most 63. */}}
+{{/*
+Kubernetes appends 11 characters to a StatefulSet's name in a label of at most 63. A nameOverride
+tells the clusters of one release apart, so it is always appended, and a hash replaces what is cut.
+*/}}
 {{- define "quorate.name" -}}
-{{- $app := default "quorate" .Values.nameOverride -}}
-{{- $name := ternary .Release.Name (printf "%s-%s" .Release.Name $app) (contains $app .Release.Name) -}}
+{{- $name := ternary .Release.Name (printf "%s-quorate" .Release.Name) (contains "quorate" .Release.Name) -}}
+{{- with .Values.nameOverride -}}
+{{- $name = printf "%s-%s" $.Release.Name . -}}
+{{- if gt (len $name) 52 -}}
+{{- $name = printf "%s-%s" ($name | trunc 43 | trimAll "-.") (sha256sum $name | trunc 8) -}}
+{{- end -}}
+{{- end -}}
 {{- default $name .Values.fullnameOverride | trunc 52 | trimSuffix "-" -}}
 {{- end }}
 

@@ -207,6 +207,9 @@ spec:
         {{- end }}
         {{- end }}
         {{- range .Values.extraVolumes }}
+        {{- if has .name (list "data" "server-tls" "peer-tls") }}
+        {{- fail (printf "extraVolumes: the chart uses the name %q; choose another" .name) }}
+        {{- end }}
         - {{ toJson . }}
         {{- end }}
   volumeClaimTemplates:
