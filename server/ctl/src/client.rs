@@ -359,7 +359,18 @@ impl Client {
         let mut last = Err(Error::unavailable("context deadline exceeded"));
         loop {
             let started = Instant::now();
-            let Ok(result) = timeout_at(deadline, self.failover.send(request)).await else {
+            let result = timeout_at(deadline, self.failover.send(request)).await;
+            // A request that cannot be repeated waits for one member until the deadline.
+            if !self.failover.is_repeatable(request)
+                && matches!(result, Err(_) | Ok(Err(SendError::Indeterminate(_))))
+                && Instant::now() >= deadline
+            {
+                return Err(Error::unavailable(
+                    "context deadline exceeded (no response within --total-timeout); the request \
+                     may have been applied",
+                ));
+            }
+            let Ok(result) = result else {
                 return last;
             };
             if let (Some(pin), Ok(response)) = (&self.options.pin, &result) {

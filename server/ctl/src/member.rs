@@ -69,6 +69,14 @@ pub(crate) struct MoveLeader {
     member: String,
 }
 
+/// Which settings to print for a new member.
+#[derive(Clone, Copy)]
+enum Settings {
+    /// Those of etcdctl's v2 `member add`, which leaves out the member's own peer URLs.
+    Etcdctl,
+    Complete,
+}
+
 /// A cluster and its members at the start of the command.
 struct Cluster<'a> {
     client: Client,
@@ -89,7 +97,10 @@ impl Command {
                 let usage = "Provide a name and a single member peerURL";
                 let (name, urls) = required(name.zip(peer_url), usage)?;
                 check_name(&name)?;
-                cluster.add(&name, &peer_urls(&urls)?, learner).await?;
+                let urls = peer_urls(&urls)?;
+                cluster
+                    .add(&name, &urls, learner, Settings::Etcdctl)
+                    .await?;
                 if let Some(other) = cluster.members.iter().find(|other| other.name == name) {
                     errln!(
                         "Warning: member {} already has this name; remove it first, or start the \
@@ -197,7 +208,13 @@ impl<'a> Cluster<'a> {
             .map_err(|error| Error::new(format!("Failed to get leader:  {error}")))
     }
 
-    async fn add(&self, name: &str, urls: &[String], is_learner: bool) -> Result<()> {
+    async fn add(
+        &self,
+        name: &str,
+        urls: &[String],
+        is_learner: bool,
+        settings: Settings,
+    ) -> Result<()> {
         let body = json!({ "peerURLs": urls, "isLearner": is_learner });
         let request = self.client.members_request(Method::POST, "").json(&body);
         let added = Member {
@@ -213,9 +230,17 @@ impl<'a> Cluster<'a> {
                 .map(|url| format!("{}={url}", member.label()))
         });
         let initial_cluster = entries.collect::<Vec<_>>().join(",");
+        let advertised = match settings {
+            Settings::Etcdctl => String::new(),
+            Settings::Complete => format!(
+                "ETCD_INITIAL_ADVERTISE_PEER_URLS={}\n",
+                double_quoted(&added.peer_urls.join(","))
+            ),
+        };
         let text = format!(
             "Added member named {name} with ID {} to cluster\n\n\
-             ETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"",
+             ETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\n\
+             {advertised}ETCD_INITIAL_CLUSTER_STATE=\"existing\"",
             added.id,
             double_quoted(name),
             double_quoted(&initial_cluster),
@@ -292,7 +317,10 @@ impl Replace {
         cluster.remove(&old.id).await?;
         let deadline = Instant::now() + REPLACE_TIMEOUT;
         // Repeating the addition is safe, because a peer URL can be added only once.
-        while let Err(error) = cluster.add(&name, &urls, old.is_learner).await {
+        while let Err(error) = cluster
+            .add(&name, &urls, old.is_learner, Settings::Complete)
+            .await
+        {
             if !error.is_transient() || Instant::now() >= deadline {
                 return Err(Error::new(format!(
                     "the member was removed, but adding its replacement failed: {error}\n\

@@ -126,6 +126,15 @@ pub(crate) fn bytes(count: u64) -> String {
     HumanBytes(count).to_string()
 }
 
+/// Formats a number with its noun, such as `1 key` or `2 directories`.
+pub(crate) fn counted(count: impl fmt::Display, noun: &str) -> String {
+    match (count.to_string(), noun.strip_suffix("ry")) {
+        (count, _) if count == "1" => format!("1 {noun}"),
+        (count, Some(stem)) => format!("{count} {stem}ries"),
+        (count, None) => format!("{count} {noun}s"),
+    }
+}
+
 /// A progress bar that counts bytes. It is drawn only if stderr is a terminal.
 pub(crate) fn byte_progress(label: &str, total: Option<u64>) -> ProgressBar {
     let template = match total {
@@ -155,6 +164,13 @@ fn progress(label: &str, total: Option<u64>, template: &str) -> ProgressBar {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_count_of_one_is_singular() {
+        let keys = [0, 1, 11].map(|count| counted(count, "key"));
+        assert_eq!(keys, ["0 keys", "1 key", "11 keys"]);
+        assert_eq!(counted(2, "directory"), "2 directories");
+    }
 
     #[test]
     fn stored_text_is_inert_in_terminals_and_shells() {

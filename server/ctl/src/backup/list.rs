@@ -114,9 +114,10 @@ fn print(reports: &[Report], is_verified: bool) {
             (true, false) => "; checksums verified, but replaying needs --identity",
         };
         outln!(
-            "\n{}: {fulls} full backups and {} log objects, {}{checked}",
+            "\n{}: {} and {}, {}{checked}",
             catalog.timeline,
-            objects - fulls,
+            output::counted(fulls, "full backup"),
+            output::counted(objects - fulls, "log object"),
             output::bytes(bytes(catalog))
         );
         for problem in &report.problems {

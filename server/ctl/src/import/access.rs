@@ -101,7 +101,7 @@ impl AccessCheck {
         }
         let mut listed: Vec<_> = findings.values().take(FINDINGS_MAX).cloned().collect();
         if findings.len() > FINDINGS_MAX {
-            listed.push(format!("{} more users", findings.len() - FINDINGS_MAX));
+            listed.push(output::counted(findings.len() - FINDINGS_MAX, "more user"));
         }
         Err(Error::new(format!(
             "the import would widen access: unlike in the source, {}. First {}; {OVERRIDE}",

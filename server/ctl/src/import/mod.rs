@@ -370,7 +370,9 @@ fn print_result(nodes: &Tree, v3_keys: usize, options: &Options) {
     if options.is_json() {
         output::json(&json!({ "keys": keys, "directories": directories }));
     } else {
-        outln!("Imported and verified {keys} keys and {directories} directories");
+        let keys = output::counted(keys, "key");
+        let directories = output::counted(directories, "directory");
+        outln!("Imported and verified {keys} and {directories}");
     }
 }
 

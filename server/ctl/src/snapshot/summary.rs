@@ -153,9 +153,9 @@ impl Summary {
         outln!("TTLs:         {}", self.ttls);
         outln!("Leases:       {}", self.leases);
         outln!(
-            "Auth:         {auth}, {} users, {} roles",
-            self.users,
-            self.roles
+            "Auth:         {auth}, {}, {}",
+            output::counted(self.users, "user"),
+            output::counted(self.roles, "role")
         );
         outln!("Format:       {}", self.format);
         outln!("Size:         {}", output::bytes(self.bytes));

@@ -247,7 +247,9 @@ impl Undo {
         };
         // The file has no name, so decrypted data cannot outlive the process.
         let mut file = tempfile::tempfile().map_err(in_file(&std::env::temp_dir()))?;
-        self.archive.extract(&url, point, file.try_clone()?).await?;
+        self.archive
+            .extract_keys(&url, point, file.try_clone()?)
+            .await?;
         file.rewind()?;
         Input::from_file(file, from, true)
     }

@@ -165,5 +165,5 @@ impl Report {
 
 /// A count with its noun.
 pub(super) fn keys(count: usize) -> String {
-    format!("{count} key{}", if count == 1 { "" } else { "s" })
+    output::counted(count, "key")
 }

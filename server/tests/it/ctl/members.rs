@@ -1,5 +1,8 @@
 //! Tests of `quoratectl member` and `move-leader`.
 
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpListener;
+
 use super::Ctl;
 use crate::support::cluster::Cluster;
 
@@ -132,4 +135,43 @@ async fn operator_commands_work_without_v2() {
     .await;
     ctl.ok(&format!("--no-sync member remove {id}")).await;
     assert_eq!(cluster.wait_for_exit(new).await, Some(0));
+}
+
+#[tokio::test]
+async fn a_replacement_is_told_its_peer_urls() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let [old, new] = [cluster.allocate(), cluster.allocate()].map(|it| cluster.peer_url(it));
+    let added = ctl.json(&format!("member add --learner m1 {old}")).await;
+    let id = added["added"]["id"].as_str().expect("an ID");
+    let settings = ctl
+        .ok(&format!("member replace {id} {new} --name m1"))
+        .await;
+    let expected = format!("\nETCD_INITIAL_ADVERTISE_PEER_URLS=\"{new}\"\n");
+    assert!(settings.contains(&expected), "{settings}");
+}
+
+#[tokio::test]
+async fn an_addition_without_a_response_is_reported_as_a_timeout() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let ctl = Ctl::new(&[listener.local_addr().expect("an address")]);
+    // Responds to reads, and leaves the addition waiting.
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let (reader, mut writer) = stream.into_split();
+                let (mut lines, mut is_read) = (BufReader::new(reader).lines(), false);
+                while let Ok(Some(line)) = lines.next_line().await {
+                    is_read |= line.starts_with("GET ");
+                    if line.is_empty() && std::mem::take(&mut is_read) {
+                        let list = b"HTTP/1.1 200 OK\r\nContent-Length: 14\r\n\r\n{\"members\":[]}";
+                        let _ = writer.write_all(list).await;
+                    }
+                }
+            });
+        }
+    });
+    let add = "--total-timeout=2s member add m1 http://127.0.0.1:1";
+    let message = "no response within --total-timeout); the request may have been applied";
+    ctl.fails(add, 1, message).await;
 }

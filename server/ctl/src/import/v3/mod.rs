@@ -109,7 +109,9 @@ impl Migration<'_> {
         if options.is_json() {
             output::json(&json!({ "keys": keys, "leases": leases, "revision": revision }));
         } else {
-            outln!("Imported and verified {keys} keys and {leases} leases at revision {revision}");
+            let keys = output::counted(keys, "key");
+            let leases = output::counted(leases, "lease");
+            outln!("Imported and verified {keys} and {leases} at revision {revision}");
         }
         Ok(())
     }

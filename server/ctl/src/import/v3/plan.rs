@@ -183,10 +183,10 @@ impl<'a> Plan<'a> {
             }
         }
         outln!(
-            "Dry run at revision {revision}: {} to write, {} to delete, {} leases to grant",
+            "Dry run at revision {revision}: {} to write, {} to delete, {} to grant",
             writes.len(),
             deletes.len(),
-            grants.len()
+            output::counted(grants.len(), "lease")
         );
     }
 }

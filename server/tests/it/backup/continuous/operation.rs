@@ -50,6 +50,21 @@ async fn changes_that_are_fetched_late_keep_their_times() {
 }
 
 #[tokio::test]
+async fn an_undo_to_the_revision_of_a_full_backup_has_no_warning() {
+    let cluster = Cluster::start(1, &[]).await;
+    let members = cluster.addresses();
+    let revision = put(&members, "key", "good");
+    Runner::start(&cluster, "--to archive").catch_up();
+    put(&members, "key", "bad");
+    let undo = format!("undo key --from archive --to {revision} --yes --settle=0s");
+    let output = succeeds(&cluster, &undo);
+    assert!(output.contains("Restored 1 key."), "{output}");
+    assert!(!output.contains("Warning"), "{output}");
+    let list = succeeds(&cluster, "backup list --from archive");
+    assert!(list.contains(": 1 full backup and "), "{list}");
+}
+
+#[tokio::test]
 async fn each_revision_of_keys_that_expire_together_can_be_restored() {
     let cluster = Cluster::start(1, &[]).await;
     let members = cluster.addresses();

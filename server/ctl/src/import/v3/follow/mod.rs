@@ -85,7 +85,9 @@ pub(super) async fn run(
             &json!({ "keys": keys, "leases": leases, "revision": revision, "undone": undone }),
         );
     } else {
-        outln!("Imported and verified {keys} keys and {leases} leases at revision {revision}");
+        let keys = output::counted(keys, "key");
+        let leases = output::counted(leases, "lease");
+        outln!("Imported and verified {keys} and {leases} at revision {revision}");
     }
     Ok(())
 }
@@ -231,7 +233,8 @@ impl Follower<'_> {
             latest = self.source_revision().await?;
         }
         let (copied, lag) = (self.mirror.revision, (latest - self.mirror.revision).max(0));
-        errln!("Copied revision {copied}; lag {lag} revisions");
+        let behind = output::counted(lag, "revision");
+        errln!("Copied revision {copied}; lag {behind}");
         // A member that is cut off keeps a watch open without events.
         if lag > 0 && copied == seen && self.prefix.is_empty() {
             self.watch = None;
