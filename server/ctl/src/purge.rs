@@ -200,22 +200,23 @@ impl Progress {
             State::Unstarted => (false, "joining".to_owned()),
             State::Unsupported => (false, "does not report its status".to_owned()),
             State::Unreachable { error } => (false, format!("unreachable: {error}")),
-            State::Running { status } => match status.purge.as_ref().filter(|it| it.index >= index)
-            {
-                None => (false, "has not applied the purge".to_owned()),
-                Some(purge) => {
-                    let stage = match &*purge.stage {
-                        "done" => "finished",
-                        "log" => "replacing its WAL",
-                        "memory" => "trimming its log",
-                        "tables" => "rewriting its tables",
-                        other => other,
-                    };
-                    let error = purge.error.iter().map(|error| format!(": {error}"));
-                    let error: String = error.collect();
-                    (purge.stage == "done", format!("{stage}{error}"))
+            State::Running { status, .. } => {
+                match status.purge.as_ref().filter(|it| it.index >= index) {
+                    None => (false, "has not applied the purge".to_owned()),
+                    Some(purge) => {
+                        let stage = match &*purge.stage {
+                            "done" => "finished",
+                            "log" => "replacing its WAL",
+                            "memory" => "trimming its log",
+                            "tables" => "rewriting its tables",
+                            other => other,
+                        };
+                        let error = purge.error.iter().map(|error| format!(": {error}"));
+                        let error: String = error.collect();
+                        (purge.stage == "done", format!("{stage}{error}"))
+                    }
                 }
-            },
+            }
         };
         Self {
             name: member.label().to_owned(),

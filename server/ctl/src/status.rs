@@ -26,9 +26,7 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
     let client = Client::connect(options).await?;
     let survey = Survey::take(&client, client.members().await?).await?;
     let leader = survey.leader().map(|report| &report.member);
-    let serving = survey
-        .running()
-        .filter(|(_, status)| status.leader.is_some() && !status.disk_full);
+    let serving = survey.0.iter().filter(|report| survey.is_healthy(report));
     let (serving, total) = (serving.count(), survey.0.len());
     if options.is_json() {
         output::json(&json!({ "leader": leader.map(|member| &member.id), "members": survey.0 }));
@@ -55,7 +53,7 @@ fn row(survey: &Survey, report: &Report) -> Vec<String> {
         State::Unstarted => "unstarted",
         State::Unsupported => "unknown",
         State::Unreachable { .. } => "unreachable",
-        State::Running { status } => match &status.leader {
+        State::Running { status, .. } => match &status.leader {
             None => "no leader",
             Some(leader) if *leader == member.id => "leader",
             Some(_) if member.is_learner => "learner",

@@ -8,6 +8,13 @@ use tokio::task::JoinSet;
 use crate::client::{Client, Member, Request};
 use crate::error::{Error, Result, exit};
 
+/// A member that lacks more log entries than this has not caught up.
+pub(crate) const LAG_MAX: u64 = 5_000;
+
+/// A disk with less free space counts as full. The member itself notices only when it has used up
+/// its preallocated WAL segment.
+const FREE_BYTES_MIN: u64 = 1 << 20;
+
 /// One report per member, ordered by name.
 pub(crate) struct Survey(pub(crate) Vec<Report>);
 
@@ -24,6 +31,9 @@ pub(crate) struct Report {
 pub(crate) enum State {
     Running {
         status: Box<MemberStatus>,
+        /// The checks of `/readyz` that fail. They are not run on a member without a leader.
+        #[serde(rename = "notReady", skip_serializing_if = "Option::is_none")]
+        not_ready: Option<String>,
     },
     Unstarted,
     /// The member runs etcd, or a version without the status route.
@@ -80,12 +90,35 @@ impl Survey {
         let links = &self.leader()?.status()?.peers;
         links.iter().find(|link| link.id == member.id)?.lag
     }
+
+    /// Whether a member is ready for clients, has caught up, and has space for more writes.
+    pub(crate) fn is_healthy(&self, report: &Report) -> bool {
+        let has_space = |status: &MemberStatus| {
+            !status.disk_full && status.disk_free_bytes.is_none_or(|it| it >= FREE_BYTES_MIN)
+        };
+        report.is_ready()
+            && report.status().is_some_and(has_space)
+            && self.lag(&report.member).is_none_or(|lag| lag <= LAG_MAX)
+    }
+
+    /// Whether a majority of the voters is running. A ready member proves that, even if the others
+    /// do not respond to this client.
+    pub(crate) fn has_majority(&self) -> bool {
+        let voters = || self.0.iter().filter(|report| !report.member.is_learner);
+        let responding =
+            voters().filter(|it| matches!(it.state, State::Running { .. } | State::Unsupported));
+        2 * responding.count() > voters().count() || self.0.iter().any(Report::is_ready)
+    }
 }
 
 impl Report {
+    fn is_ready(&self) -> bool {
+        matches!(&self.state, State::Running { status, not_ready: None } if status.leader.is_some())
+    }
+
     pub(crate) fn status(&self) -> Option<&MemberStatus> {
         match &self.state {
-            State::Running { status } => Some(status),
+            State::Running { status, .. } => Some(status),
             State::Unstarted | State::Unsupported | State::Unreachable { .. } => None,
         }
     }
@@ -124,9 +157,68 @@ async fn probe(client: &Client, url: &str, id: &str) -> Result<State> {
         _ => {}
     }
     let error = match response.and_then(|response| response.json::<Box<MemberStatus>>()) {
-        Ok(status) if status.id == id => return Ok(State::Running { status }),
+        Ok(status) if status.id == id => {
+            let not_ready = match status.leader {
+                Some(_) => failed_checks(client, url).await,
+                None => None,
+            };
+            return Ok(State::Running { status, not_ready });
+        }
         Ok(status) => format!("{url} leads to a different member, {}", status.id),
         Err(error) => format!("{url}: {error}"),
     };
     Ok(State::Unreachable { error })
+}
+
+/// Why the member is not ready, unless it is.
+async fn failed_checks(client: &Client, url: &str) -> Option<String> {
+    match client.send_to(url, Request::get("/readyz")).await {
+        Ok(response) if response.status == StatusCode::SERVICE_UNAVAILABLE => {
+            let text = String::from_utf8_lossy(&response.body);
+            let failed = text.lines().filter_map(|line| line.strip_prefix("[-]"));
+            Some(failed.collect::<Vec<_>>().join("; "))
+        }
+        Ok(_) => None,
+        Err(error) => Some(format!("{url}/readyz: {error}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    fn running(id: &str, status: Value, not_ready: Option<&str>) -> Report {
+        Report {
+            member: Member {
+                id: id.into(),
+                is_learner: id != "a",
+                ..Member::default()
+            },
+            state: State::Running {
+                status: from_value(status).expect("a status"),
+                not_ready: not_ready.map(Into::into),
+            },
+        }
+    }
+
+    #[test]
+    fn a_healthy_member_is_ready_has_caught_up_and_has_disk_space() {
+        for (lag, free, not_ready, expected) in [
+            (LAG_MAX, FREE_BYTES_MIN, None, true),
+            (LAG_MAX + 1, FREE_BYTES_MIN, None, false),
+            (0, 0, None, false),
+            (10, FREE_BYTES_MIN, Some("read failed: timed out"), false),
+        ] {
+            let leader = json!({ "leader": "a", "peers": [{ "id": "b", "lag": lag }] });
+            let learner = json!({ "leader": "a", "diskFreeBytes": free });
+            let survey = Survey(vec![
+                running("a", leader, None),
+                running("b", learner, not_ready),
+            ]);
+            let found: Vec<_> = survey.0.iter().map(|it| survey.is_healthy(it)).collect();
+            assert_eq!(found, [true, expected], "{lag} {free} {not_ready:?}");
+        }
+    }
 }

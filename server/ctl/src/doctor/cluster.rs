@@ -8,11 +8,8 @@ use quorate_runtime::PeerErrorKind;
 use super::finding::Finding;
 use crate::client::Member;
 use crate::error::tls_advice;
-use crate::output::double_quoted;
-use crate::survey::{Report, State, Survey};
-
-/// A follower that lacks more log entries than this is reported.
-const LAG_MAX: u64 = 5_000;
+use crate::output::{counted, double_quoted};
+use crate::survey::{LAG_MAX, Report, State, Survey};
 
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let mut findings: Vec<_> = survey
@@ -52,16 +49,23 @@ fn member(survey: &Survey, report: &Report) -> Finding {
             format!("{name} was not checked, because it does not serve /admin/status"),
             "upgrade it to this version of quorate",
         ),
-        State::Running { status } if status.repairing => Finding::warning(
+        State::Running { status, .. } if status.repairing => Finding::warning(
             "member",
             format!("{name} found corruption in its log and cannot vote"),
             "keep the other members running until the leader has repaired it, and check its disk",
         ),
-        State::Running { .. } => match survey.lag(&report.member) {
-            Some(lag) if lag > LAG_MAX => Finding::warning(
+        State::Running { status, not_ready } => match (survey.lag(&report.member), not_ready) {
+            (Some(lag), _) if lag > LAG_MAX => Finding::warning(
                 "member",
                 format!("{name} is {lag} log entries behind the leader"),
                 "if the lag does not shrink, check its disk and its bandwidth to the leader",
+            ),
+            // A full disk has its own finding.
+            (_, Some(checks)) if !status.disk_full => Finding::failure(
+                "member",
+                format!("{name} is not ready: {checks}"),
+                "if it has just started, let it catch up; otherwise see the other findings and \
+                 its log",
             ),
             _ => Finding::ok("member", format!("{name} is running")),
         },
@@ -71,7 +75,13 @@ fn member(survey: &Survey, report: &Report) -> Finding {
 fn unreachable_member(survey: &Survey, member: &Member, error: &str) -> Finding {
     let (name, id) = (member.label(), &member.id);
     let cause = format!("{name} does not respond to clients ({error})");
-    let restart = format!("restart it; if its data is lost, run `quoratectl member replace {id}`");
+    let restart = if survey.has_majority() {
+        format!("restart it; if its data is lost, run `quoratectl member replace {id}`")
+    } else {
+        "restart it; if a majority cannot come back with its data, see \
+         docs/incidents.md#a-lost-majority"
+            .to_owned()
+    };
     if let Some(fix) = tls_fix(error) {
         Finding::failure("member", cause, fix)
     } else if survey
@@ -210,7 +220,7 @@ fn guest_access(status: &MemberStatus) -> Finding {
         }
     }
     if status.guest_ranges > 0 {
-        grants.push(format!("use {} v3 ranges", status.guest_ranges));
+        grants.push(format!("use {}", counted(status.guest_ranges, "v3 range")));
         commands.push("quoratectl --api v3 auth enable".to_owned());
     }
     if grants.is_empty() {
@@ -288,7 +298,10 @@ mod tests {
             };
             Report {
                 member,
-                state: State::Running { status },
+                state: State::Running {
+                    status,
+                    not_ready: None,
+                },
             }
         });
         state_hashes(&Survey(reports.collect())).expect("two members")

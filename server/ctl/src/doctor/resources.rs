@@ -3,7 +3,7 @@
 use quorate::admin::status::MemberStatus;
 
 use super::finding::Finding;
-use crate::output::bytes;
+use crate::output::{bytes, counted};
 
 /// A slower 99th percentile delays writes noticeably.
 const FSYNC_SECONDS_MAX: f64 = 0.064;
@@ -56,7 +56,8 @@ pub(super) fn fsync(name: &str, metrics: &str) -> Option<Finding> {
     let (bound, _) = buckets().find(|&(_, count)| count >= total - total / 100)?;
     let seconds: f64 = bound.parse().ok()?;
     let message = format!(
-        "99% of {total} fsyncs on {name} took up to {} ms",
+        "99% of {} on {name} took up to {} ms",
+        counted(total, "fsync"),
         seconds * 1e3
     );
     Some(if seconds > FSYNC_SECONDS_MAX {
@@ -80,16 +81,21 @@ pub(super) fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> 
                 fix,
             );
         };
-        let message = format!("--{flag} of {name} expires in {days} days");
+        let message = format!("--{flag} of {name} expires in {}", counted(days, "day"));
         if days < CERTIFICATE_WARNING_DAYS {
             Finding::warning("certificate", message, fix)
         } else {
             Finding::ok("certificate", message)
         }
     };
-    samples(metrics, "quorate_certificate_expiry_seconds")
-        .map(check_expiry)
-        .collect()
+    let unusable = samples(metrics, "quorate_certificate_unusable").filter(|&(_, it)| it > 0);
+    let unusable = unusable.map(|(flag, _)| {
+        let cause = format!("--{flag} of {name} is unusable, so the member could not restart");
+        let fix = "repair the file or its key; the member's log has the cause";
+        Finding::failure("certificate", cause, fix)
+    });
+    let expiries = samples(metrics, "quorate_certificate_expiry_seconds").map(check_expiry);
+    unusable.chain(expiries).collect()
 }
 
 /// The integer samples of a Prometheus metric, each with the value of its first label.
@@ -143,6 +149,17 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn an_unusable_certificate_file_is_a_failure() {
+        let metrics = "quorate_certificate_unusable{flag=\"cert-file\"} 0\n\
+                       quorate_certificate_unusable{flag=\"peer-cert-file\"} 1";
+        let [finding] = &certificates("a", metrics, 0)[..] else {
+            panic!("only one file is unusable");
+        };
+        assert_eq!(finding.severity, Severity::Failure);
+        assert!(finding.message.starts_with("--peer-cert-file of a"));
     }
 
     #[test]

@@ -69,6 +69,10 @@ async fn a_dead_member_is_named() {
     assert!(report.starts_with("FAIL"), "{report}");
     cluster.kill(1);
     wait_for_diagnosis(&ctl, DOCTOR, 5, "there is no leader", "majority").await;
+    let runbook = "docs/incidents.md#a-lost-majority";
+    wait_for_diagnosis(&ctl, DOCTOR, 5, "m1 is down", runbook).await;
+    let report = ctl.spawn(DOCTOR).exits(5).await.stdout;
+    assert!(!report.contains("member replace"), "{report}");
     assert!(
         ctl.spawn("status")
             .exits(5)
