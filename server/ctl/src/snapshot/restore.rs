@@ -20,6 +20,7 @@ use crate::archive_flags::ReadOptions;
 use crate::error::{Error, Result};
 use crate::options::{Options, path_or_empty};
 use crate::output::{self, errln, outln};
+use crate::program::program_name;
 
 #[derive(Args)]
 pub(crate) struct Restore {
@@ -40,7 +41,8 @@ pub(crate) struct Restore {
     at: Option<Point>,
     #[command(flatten)]
     read: ReadOptions,
-    /// The directory to create; it must be empty or missing [default: NAME.quorate]
+    /// The directory to create; it must be empty or missing [default: NAME.quorate, or NAME.etcd
+    /// under the names etcdutl and etcdctl]
     #[arg(long, value_name = "DIR", value_parser = path_or_empty())]
     data_dir: Option<PathBuf>,
     /// This member's name
@@ -80,10 +82,7 @@ impl Restore {
         if self.wal_dir.is_some() {
             errln!("Warning: ignoring --wal-dir; the WAL is always in the data directory");
         }
-        let data_dir = self
-            .data_dir
-            .clone()
-            .unwrap_or_else(|| format!("{}.quorate", self.name).into());
+        let data_dir = self.data_dir()?;
 
         let source = self.file.clone().or(self.from.clone().map(PathBuf::from));
         let source = source.unwrap_or_default();
@@ -131,9 +130,28 @@ impl Restore {
         if options.is_json() {
             output::json(&json!({ "dataDir": data_dir, "keys": keys, "index": index }));
         } else {
-            outln!("Restored {keys} keys to {data_dir}; the index continues above {index}");
+            let keys = output::counted(keys, "key");
+            outln!("Restored {keys} to {data_dir}; the index continues above {index}");
         }
         Ok(())
+    }
+
+    /// `--data-dir`, or the default of the tool that the program stands in for.
+    fn data_dir(&self) -> Result<PathBuf> {
+        if let Some(data_dir) = &self.data_dir {
+            return Ok(data_dir.clone());
+        }
+        let [own, etcd] = ["quorate", "etcd"].map(|suffix| format!("{}.{suffix}", self.name));
+        if program_name() == "quoratectl" {
+            return Ok(own.into());
+        }
+        if quorate_runtime::is_formatted(Path::new(&own)) {
+            return Err(Error::new(format!(
+                "{own} holds data, which a server without --data-dir would use instead of a \
+                 restore in {etcd}; move it away, or pass --data-dir"
+            )));
+        }
+        Ok(etcd.into())
     }
 
     /// Verifies the file, and returns its contents and its checksum.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 use std::sync::Barrier;
 use std::{fs, thread};
 
@@ -264,6 +266,28 @@ fn a_restore_takes_etcds_defaults_when_they_are_spelled_out() {
     );
     assert!(!warnings.contains("--wal-dir"), "{warnings}");
     assert!(ctl.path("default.quorate").is_dir());
+}
+
+#[test]
+fn a_restore_under_etcds_names_writes_etcds_default_directory() {
+    for program in ["etcdutl", "etcdctl"] {
+        let ctl = Ctl::new();
+        fs::write(ctl.path("backup"), encode(sample())).expect("written");
+        let restore = || {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
+            command.arg0(program).env_clear().current_dir(ctl.path(""));
+            command.args(["snapshot", "restore", "backup", "--name=m1"]);
+            command.output().expect("the program runs")
+        };
+        assert!(restore().status.success(), "{program}");
+        assert!(ctl.path("m1.etcd").is_dir() && !ctl.path("m1.quorate").exists());
+
+        // A server without `--data-dir` would prefer this directory.
+        fs::remove_dir_all(ctl.path("m1.etcd")).expect("removed");
+        ctl.run("snapshot restore backup --name=m1");
+        let refusal = String::from_utf8(restore().stderr).expect("UTF-8");
+        assert!(refusal.contains("m1.quorate holds data"), "{refusal}");
+    }
 }
 
 #[test]
