@@ -15,8 +15,11 @@ use super::v3_store::V3Store;
 
 /// The error for a request whose result depends on the patch release of etcd 3.6 or earlier. The
 /// files do not record that release, so such an entry cannot be replayed.
-const AMBIGUOUS: &str = "some versions of etcd accept this request and others refuse it; start \
-                         etcd, write any key, and stop it cleanly";
+const AMBIGUOUS: &str = "some versions of etcd accept this request and others refuse it. The safe \
+    way is to restore a snapshot from a member that is still running. Otherwise copy the \
+    directory, start etcd, write any key, and stop it cleanly. Warning: when etcd 3.6 or earlier \
+    starts, it may apply a transaction that it had refused, which changes the data. etcd 3.7 \
+    does not, and can start on the data of 3.6, but it decides this request by its own rules";
 
 /// Whether etcd let the user in `header` run the command.
 pub(super) fn permits(
@@ -230,4 +233,17 @@ fn grant_permission(role: &mut Role, new: pb::Permission) -> Result<(), &'static
 /// Returns whether any item was removed.
 fn remove<T>(items: &mut Vec<T>, is_unwanted: impl Fn(&T) -> bool) -> bool {
     items.extract_if(.., |item| is_unwanted(item)).count() > 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_for_an_ambiguous_entry_gives_the_safe_way_first_and_warns_of_a_restart() {
+        let advice = grant_permission(&mut Role::default(), pb::Permission::default()).unwrap_err();
+        let parts = ["a snapshot", "start etcd", "it had refused", "3.7 does not"];
+        let positions = parts.map(|part| advice.find(part).expect(part));
+        assert!(positions.is_sorted(), "{advice}");
+    }
 }
