@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Rehearses docs/incidents.md on the TLS cluster of docs/security.md.
 
-usage: incidents.py PROGRAM
+usage: incidents.py PROGRAM [SEED]
 
 PROGRAM is a built quorate, with quoratectl beside it. All code blocks run in one shell, in private
 mount and network namespaces. A `sh` block must succeed. In a `console` block, each `$ ` command must
@@ -12,10 +12,12 @@ print the lines below it, or succeed silently if there are none. In that output:
 - A word listed in an earlier `<!-- varies: WORD... -->` matches any word. Its real value replaces it
   in the rest of that section.
 
-Commands that only read are repeated until they match, as an operator would repeat them.
+Commands that only read are repeated until they match, as an operator would repeat them. The page
+allows any order of the incidents, so SEED shuffles them.
 """
 
 import os
+import random
 import re
 import shlex
 import signal
@@ -179,14 +181,17 @@ def perform(shell: Shell, step: Step) -> bool:
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
+    if len(sys.argv) not in (2, 3):
         sys.exit(__doc__)
     enter_namespaces()
     # Stop the members after `timeout` too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     security = (DOCS / "security.md").read_text()
     setup = security.split("## Start a three-member cluster with TLS\n")[1].split("\n## ")[0]
-    rehearsal = [*steps(setup), *steps((DOCS / "incidents.md").read_text())]
+    introduction, *incidents = re.split(r"(?m)^(?=## )", (DOCS / "incidents.md").read_text())
+    if len(sys.argv) == 3:
+        random.Random(sys.argv[2]).shuffle(incidents)
+    rehearsal = [step for part in (setup, introduction, *incidents) for step in steps(part)]
     began = time.monotonic()
     shell = Shell(Path(sys.argv[1]).resolve())
     try:
