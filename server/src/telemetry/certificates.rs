@@ -1,4 +1,4 @@
-//! The expiry times of the configured certificate files, as a metric.
+//! The expiry times of the configured certificate files and whether they are usable, as metrics.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -12,25 +12,41 @@ use x509_parser::parse_x509_certificate;
 
 use crate::config::Options;
 
-/// Flags and their files. The files are read at each scrape, because they can be replaced.
+/// Flags, their certificate files, and the key files of those that are not CA bundles. The files
+/// are read at each scrape, because they can be replaced.
 #[derive(Debug)]
-struct CertificateFiles(Vec<(&'static str, PathBuf)>);
+struct CertificateFiles(Vec<(&'static str, PathBuf, Option<PathBuf>)>);
 
 pub(crate) fn register(node: &Node, options: &Options) {
     let mut files = Vec::new();
     if let Some(tls) = &options.client_tls {
-        files.extend(tls.pair.clone().map(|(cert, _)| ("cert-file", cert)));
-        files.extend(tls.trusted_ca.clone().map(|ca| ("trusted-ca-file", ca)));
+        files.extend(
+            tls.pair
+                .clone()
+                .map(|(cert, key)| ("cert-file", cert, Some(key))),
+        );
+        files.extend(
+            tls.trusted_ca
+                .clone()
+                .map(|ca| ("trusted-ca-file", ca, None)),
+        );
     }
     if let PeerTls::Files {
-        cert, trusted_ca, ..
+        cert,
+        key,
+        trusted_ca,
+        ..
     } = &options.cluster.tls
     {
-        files.push(("peer-cert-file", cert.clone()));
-        files.extend(trusted_ca.clone().map(|ca| ("peer-trusted-ca-file", ca)));
+        files.push(("peer-cert-file", cert.clone(), Some(key.clone())));
+        files.extend(
+            trusted_ca
+                .clone()
+                .map(|ca| ("peer-trusted-ca-file", ca, None)),
+        );
     }
     let outgoing = options.extended().peer_tls.client_pair.clone();
-    files.extend(outgoing.map(|(cert, _)| ("peer-client-cert-file", cert)));
+    files.extend(outgoing.map(|(cert, key)| ("peer-client-cert-file", cert, Some(key))));
     if !files.is_empty() {
         let collector = Box::new(CertificateFiles(files));
         node.metrics()
@@ -46,14 +62,35 @@ impl Collector for CertificateFiles {
             None,
             MetricType::Gauge,
         )?;
-        for (flag, path) in &self.0 {
+        for (flag, path, _) in &self.0 {
             if let Some(time) = expiry(path, flag.ends_with("ca-file")) {
                 metric
                     .encode_family(&[("flag", *flag)])?
                     .encode_gauge(&time)?;
             }
         }
+        let mut metric = encoder.encode_descriptor(
+            "quorate_certificate_unusable",
+            "1 if the certificate file of a flag, or its key, cannot be loaded",
+            None,
+            MetricType::Gauge,
+        )?;
+        for (flag, path, key) in &self.0 {
+            let is_unusable = load(path, key.as_deref()).is_err();
+            metric
+                .encode_family(&[("flag", *flag)])?
+                .encode_gauge(&i64::from(is_unusable))?;
+        }
         Ok(())
+    }
+}
+
+/// Parses a certificate file, and checks that its key matches.
+fn load(path: &Path, key: Option<&Path>) -> Result<(), String> {
+    let file = PemFile::read(path)?;
+    match key {
+        Some(key) => file.with_key(&PemFile::read(key)?).map(drop),
+        None => file.certificates().map(drop),
     }
 }
 

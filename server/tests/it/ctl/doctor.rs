@@ -216,4 +216,16 @@ async fn an_expiring_certificate_is_reported_over_mutual_tls() {
     )
     .await;
     wait_for_diagnosis(&ctl, DOCTOR, 5, "cannot reach", "--ca-file").await;
+
+    // The member keeps its loaded certificate, which a restart would lose.
+    fs::write(cluster.path("key"), authority.sign("m0", |_| {}).1).expect("a file");
+    let doctor = format!("--ca-file={} {DOCTOR}", cluster.path("ca").display());
+    let (cert, key) = authority.sign("client", |_| {});
+    let [cert, key] = [("cert", cert), ("key", key)].map(|(name, pem)| {
+        let path = cluster.path(&format!("client-{name}"));
+        fs::write(&path, pem).expect("a file");
+        format!("--{name}-file={}", path.display())
+    });
+    let doctor = format!("{cert} {key} {doctor}");
+    wait_for_diagnosis(&ctl, &doctor, 5, "--cert-file of m0 is unusable", "repair").await;
 }
