@@ -82,6 +82,19 @@ impl EtcdData {
     }
 }
 
+/// The data directory. Without `--data-dir` it is `NAME.quorate`, unless only etcd's default holds
+/// quorate's data, as after `etcdutl snapshot restore`.
+pub(super) fn resolve(flags: &Flags, name: &str) -> PathBuf {
+    flags.path("data-dir").unwrap_or_else(|| {
+        let (own, etcd) = (PathBuf::from(format!("{name}.quorate")), etcd_path(flags));
+        if is_formatted(&etcd) && !is_formatted(&own) {
+            etcd
+        } else {
+            own
+        }
+    })
+}
+
 /// `--data-dir`, unless it is only the default of an image or a service unit.
 fn chosen_dir(flags: &Flags) -> Option<PathBuf> {
     let is_default = flags.in_layer("data-dir", Layer::Default).is_some()

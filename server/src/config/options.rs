@@ -198,9 +198,7 @@ impl Options {
         let segments = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
         let (any, nonzero) = (0..=u64::MAX, 1..=u64::MAX);
         Ok(Self {
-            data_dir: flags
-                .path("data-dir")
-                .unwrap_or_else(|| format!("{}.quorate", cluster.name).into()),
+            data_dir: data_dir::resolve(flags, &cluster.name),
             cluster,
             proxy: ProxyOptions::check(flags, &mut warnings)?,
             listen,

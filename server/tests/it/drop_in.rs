@@ -148,6 +148,15 @@ fn an_image_with_its_own_data_refuses_to_ignore_a_restore_in_the_volume() {
 }
 
 #[test]
+fn quorates_data_in_etcds_default_directory_is_found() {
+    let scratch = Scratch::new();
+    for flag in ["--data-dir=default.etcd", ""] {
+        assert_eq!(try_start(&scratch, &[flag], &[]), Ok(()));
+        assert!(!scratch.join("default.quorate").exists());
+    }
+}
+
+#[test]
 fn a_data_directory_that_exists_or_was_chosen_explicitly_is_used() {
     let scratch = Scratch::new();
     fs::create_dir_all(scratch.join("default.etcd/member")).expect("created");

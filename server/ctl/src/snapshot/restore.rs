@@ -42,7 +42,7 @@ pub(crate) struct Restore {
     #[command(flatten)]
     read: ReadOptions,
     /// The directory to create; it must be empty or missing [default: NAME.quorate, or NAME.etcd
-    /// under the names etcdutl and etcdctl]
+    /// under the name etcdutl]
     #[arg(long, value_name = "DIR", value_parser = path_or_empty())]
     data_dir: Option<PathBuf>,
     /// This member's name
@@ -142,7 +142,7 @@ impl Restore {
             return Ok(data_dir.clone());
         }
         let [own, etcd] = ["quorate", "etcd"].map(|suffix| format!("{}.{suffix}", self.name));
-        if program_name() == "quoratectl" {
+        if program_name() != "etcdutl" {
             return Ok(own.into());
         }
         if quorate_runtime::is_formatted(Path::new(&own)) {

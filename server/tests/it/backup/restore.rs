@@ -269,25 +269,23 @@ fn a_restore_takes_etcds_defaults_when_they_are_spelled_out() {
 }
 
 #[test]
-fn a_restore_under_etcds_names_writes_etcds_default_directory() {
-    for program in ["etcdutl", "etcdctl"] {
-        let ctl = Ctl::new();
-        fs::write(ctl.path("backup"), encode(sample())).expect("written");
-        let restore = || {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
-            command.arg0(program).env_clear().current_dir(ctl.path(""));
-            command.args(["snapshot", "restore", "backup", "--name=m1"]);
-            command.output().expect("the program runs")
-        };
-        assert!(restore().status.success(), "{program}");
-        assert!(ctl.path("m1.etcd").is_dir() && !ctl.path("m1.quorate").exists());
+fn only_etcdutl_restores_into_etcds_default_directory() {
+    let ctl = Ctl::new();
+    fs::write(ctl.path("backup"), encode(sample())).expect("written");
+    let restore = |program| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
+        command.arg0(program).env_clear().current_dir(ctl.path(""));
+        command.args(["snapshot", "restore", "backup", "--name=m1"]);
+        command.output().expect("the program runs")
+    };
+    assert!(restore("etcdutl").status.success());
+    assert!(ctl.path("m1.etcd").is_dir() && !ctl.path("m1.quorate").exists());
+    fs::remove_dir_all(ctl.path("m1.etcd")).expect("removed");
 
-        // A server without `--data-dir` would prefer this directory.
-        fs::remove_dir_all(ctl.path("m1.etcd")).expect("removed");
-        ctl.run("snapshot restore backup --name=m1");
-        let refusal = String::from_utf8(restore().stderr).expect("UTF-8");
-        assert!(refusal.contains("m1.quorate holds data"), "{refusal}");
-    }
+    assert!(restore("etcdctl").status.success());
+    // A server without `--data-dir` would prefer that directory.
+    let refusal = String::from_utf8(restore("etcdutl").stderr).expect("UTF-8");
+    assert!(refusal.contains("m1.quorate holds data"), "{refusal}");
 }
 
 #[test]
