@@ -56,7 +56,7 @@ impl Source for Connector {
     type Made = HttpClient;
 
     fn name(&self) -> &'static str {
-        "proxy TLS files"
+        "TLS files for requests to members"
     }
 
     fn read(&self) -> Result<Read, String> {

@@ -12,7 +12,8 @@ use quorate_client::{
     Backoff, Failover, Outgoing, ResponseBody, ResumingWatch, SendError, etcd_index,
 };
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::cluster_pin::{ClusterPin, PIN_TIMEOUT};
 use crate::error::{Error, Result, exit, tls_advice};
@@ -23,6 +24,8 @@ pub(crate) use crate::request::{Request, Response};
 
 /// Frequent heartbeats let a watch leave a frozen member within seconds.
 const WATCH_HEARTBEAT: Duration = Duration::from_secs(1);
+
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns options whose clients all stay on one cluster. Fails if the given endpoints already
 /// serve two.
@@ -156,6 +159,16 @@ impl Client {
             is_v2_disabled: Arc::default(),
             lacks_members: Arc::default(),
         })
+    }
+
+    /// Makes new connections use renewed TLS files. Never returns.
+    pub(crate) async fn reload_tls(self) {
+        loop {
+            sleep(RELOAD_INTERVAL).await;
+            let failover = Arc::clone(&self.failover);
+            // The panic hook has already reported any panic.
+            let _ = spawn_blocking(move || failover.connector.refresh()).await;
+        }
     }
 
     /// Detects whether the servers are quorate or etcd, and refreshes the endpoints.

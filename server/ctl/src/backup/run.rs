@@ -74,6 +74,7 @@ impl Run {
         settings.retention = self.retention;
         let level = if options.debug { "debug" } else { "info" };
         let _log = logging::start(level, LogFormat::Auto);
+        tokio::spawn(job.members.0.clone().reload_tls());
         let metrics = Arc::new(Metrics::new(job.clock));
         if let Some(address) = self.listen_metrics {
             let listener = quorate::net::listen(address)

@@ -15,6 +15,7 @@ use serde_json::json;
 use super::damage::field;
 use super::{SHORT_LOG, call, extract, fails, objects, put, send, succeeds, timelines};
 use crate::backup::files;
+use crate::support::authority::Authority;
 use crate::support::backup::Runner;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
@@ -339,4 +340,33 @@ async fn a_purge_erases_the_retained_log_without_leaving_a_gap() {
     let at = |point: &str| extract(&cluster, &format!("--from archive --at {point}"));
     assert_eq!(at("latest")["key"], "later");
     assert_eq!(at(&leaked.to_string())["key"], "classified");
+}
+
+#[test]
+fn a_running_backup_uses_a_renewed_certificate() {
+    let (mut cluster, authority) = (Cluster::new(1, &[]), Authority::new("CA"));
+    let (cert, key) = authority.sign("m0", |_| {});
+    let (unknown_cert, unknown_key) = Authority::new("other").sign("backup", |_| {});
+    let mut flags = Vec::new();
+    for (name, pem) in [("ca", authority.pem()), ("cert", cert), ("key", key)] {
+        fs::write(cluster.path(name), pem).expect("a file");
+        flags.push(format!("--{name}-file={}", cluster.path(name).display()));
+    }
+    let url = format!("https://{}", cluster.addresses()[0]);
+    flags.extend(["listen", "advertise"].map(|verb| format!("--{verb}-client-urls={url}")));
+    cluster.set_flags(0, flags);
+    cluster.run(0);
+    fs::write(cluster.path("own-cert"), unknown_cert).expect("a file");
+    fs::write(cluster.path("own-key"), unknown_key).expect("a file");
+    let tls = "--ca-file=ca --cert-file=own-cert --key-file=own-key";
+    let runner = Runner::start(&cluster, &format!("--to=archive --endpoints={url} {tls}"));
+    // It serves metrics once it has read the files.
+    runner.scrape();
+    assert!(objects(&cluster, "full").is_empty());
+
+    for name in ["cert", "key"] {
+        fs::copy(cluster.path(name), cluster.path(&format!("own-{name}"))).expect("copied");
+    }
+    runner.catch_up();
+    assert_eq!(objects(&cluster, "full").len(), 1);
 }
