@@ -212,11 +212,16 @@ fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         }
         let term_at = |index| raft.entry(index).map(|entry| entry.id.term);
         let (previous, old) = checks.configuration_of(raft.log_start().index, &term_at);
-        let committed = checks
+        let mut committed = checks
             .ledger
             .iter()
             .next_back()
             .map_or(LogId::ZERO, |it| it.id);
+        // A format activation may follow a commit in the same step, which the ledger lacks so far.
+        // It changes no quorum, so that commit cannot have depended on it.
+        if old == new {
+            committed.index = committed.index.max(raft.committed());
+        }
         check_change_order(
             node_index,
             entry.id,
