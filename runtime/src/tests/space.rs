@@ -62,10 +62,11 @@ async fn overwriting_a_key_never_fills_the_disk() {
     let opened = open_with(options(scratch.path()), space.clone()).await;
     let (node, running) = opened.expect("the member starts");
     use_small_slices(&node).await;
-    let history = scratch.path().join("history");
-    let available = move || (1_u64 << 20).saturating_sub(disk_usage(&history));
+    let history = ["history", "tables.1/values"].map(|name| scratch.path().join(name));
+    let used = move || history.iter().map(|path| disk_usage(path)).sum();
+    let available = move || (1_u64 << 20).saturating_sub(used());
     space.report_available(available.clone());
-    for _ in 0..32 {
+    for _ in 0..64 {
         put_and_checkpoint(&node, "/key").await;
         assert!(available() > 0, "history filled the disk");
     }
@@ -73,7 +74,7 @@ async fn overwriting_a_key_never_fills_the_disk() {
 
     let (node, _running) = open(scratch.path()).await;
     let oldest = oldest_readable(&node).await;
-    assert!(oldest < V2Index(28), "too much was evicted: {oldest}");
+    assert!(oldest < V2Index(60), "too much was evicted: {oldest}");
 }
 
 #[tokio::test]
