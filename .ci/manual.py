@@ -130,7 +130,7 @@ def check_site(site: Path) -> Iterator[str]:
 def site_path(path: str) -> str:
     """Returns the place of a repository file in the book."""
     if path == "docs/README.md":
-        return "index.md"
+        return str(Path("index").with_suffix(".md"))
     if path.startswith("docs/"):
         return path.removeprefix("docs/")
     return "source/" + re.sub(r"\W+", "-", path.removesuffix(".md")).strip("-").lower() + ".md"

@@ -188,7 +188,8 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     security = (DOCS / "security.md").read_text()
     setup = security.split("## Start a three-member cluster with TLS\n")[1].split("\n## ")[0]
-    introduction, *incidents = re.split(r"(?m)^(?=## )", (DOCS / "incidents.md").read_text())
+    page = (DOCS / "incidents.md").read_text()
+    introduction, *incidents = re.split(r"(?m)^(?=## (?!Rehearsal))", page)
     if len(sys.argv) == 3:
         random.Random(sys.argv[2]).shuffle(incidents)
     rehearsal = [step for part in (setup, introduction, *incidents) for step in steps(part)]

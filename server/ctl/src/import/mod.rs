@@ -301,8 +301,8 @@ impl Import {
         let raise = self.index_for(wanted, source_index, index);
         if let Some(raise) = raise {
             errln!(
-                "Warning: raising the cluster's v2 index to {raise} clears its history, for watches \
-                 and for undo. --keep-index keeps both"
+                "Warning: raising the cluster's v2 index to {raise} clears its history, for \
+                 watches and for undo. --keep-index keeps both"
             );
         }
         Ok((plan, raise))
