@@ -40,7 +40,7 @@ const SITES: [(u64, u64, u64, &[Load]); 4] = [
         &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET, FOLLOWER_GET],
     ),
     (30, 0, 1, &[LOSSY_PUT]),
-    (2, 2, 0, &[PUT, MANY_PUTS, LARGE_PUT, GET]),
+    (2, 2, 0, &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET]),
     (0, 8, 0, &[PUT, MANY_PUTS]),
 ];
 

@@ -56,14 +56,8 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let labels = [
         ("Time per put, loading", "µs"),
         ("Time per put, overwriting a third", "µs"),
-        (
-            "Bytes written per overwrite, ÷ the value, before the next merge",
-            "×",
-        ),
-        (
-            "The same with a merge, over one further overwrite per key",
-            "×",
-        ),
+        ("Bytes written per overwrite, ÷ the value", "×"),
+        ("The same over one further overwrite per key", "×"),
         ("Heap, ÷ the values", "×"),
         ("Resident memory with mapped files, ÷ the values", "×"),
         ("Restart after `kill -9`", "s"),
