@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_core::codec;
 use quorate_core::snapshot::{
-    Framer, SendStep, Sender, SnapshotFrame, SnapshotReply, TransferLimits,
+    Framer, SendStep, Sender, SnapshotFrame, SnapshotRefusal, SnapshotReply, TransferLimits,
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
@@ -25,6 +25,9 @@ const FRAMES_AHEAD: usize = 4;
 
 /// How long to wait for the reason after the receiver has stopped reading.
 const ERROR_READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The pause after corruption was found. A repair can start only while no snapshot is being sent.
+const REPAIR_PAUSE: Duration = Duration::from_secs(2);
 
 /// Opens a new stream to the peer for each attempt.
 pub(crate) trait Streams: Send + Sync {
@@ -93,7 +96,10 @@ pub(crate) async fn send(source: Arc<SnapshotSource>, streams: &impl Streams, pe
             }
             Err(StreamError::Unreadable(what)) => {
                 warn!(peer, %last, what, "cannot read snapshot");
-                return false;
+                SendStep::Finish {
+                    delivered: false,
+                    pause: REPAIR_PAUSE,
+                }
             }
         };
         if let SendStep::Reconnect { pause } = step {
@@ -123,6 +129,10 @@ impl Transfer<'_> {
             if let SnapshotReply::Refused(reason) = next {
                 let last = self.source.header().last;
                 info!(peer = self.peer, %last, ?reason, "peer refused the snapshot");
+            }
+            if next == SnapshotReply::Refused(SnapshotRefusal::Damaged) {
+                self.source.note_corruption();
+                return Err(StreamError::Unreadable("the peer found it corrupt".into()));
             }
             let step = self.sender.on_reply(next);
             let SendStep::Stream(framer) = step else {

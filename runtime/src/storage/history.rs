@@ -27,8 +27,8 @@ use crate::storage::values::packed::{Kind, Packed, VALUE_BYTES_MIN};
 use crate::storage::values::{Reader, ValueRef, Values, Writer};
 
 /// The advice for a corrupt or missing slice.
-const LOST_HINT: &str = "Nothing was changed. Restore this file from a backup, or create an empty \
-    file with the same name plus .lost to start without this part of the history \
+const LOST_HINT: &str = "Nothing was changed. Restore the file from a backup, or create an empty \
+    file with the slice's name plus .lost to start without this part of the history \
     (no key is lost; watches that need it get an error)";
 
 /// A start reads only this many slices, the newest, so that its time does not grow with history.
@@ -230,6 +230,10 @@ pub(crate) fn verify<'a>(
         let path = files.path().join(&name);
         let mut error = match survey.remove(&info.id) {
             Some(Ok(found)) if found.matches(info, values) => continue,
+            Some(Ok(Surveyed::Packed(found, _))) if found == **info => {
+                let what = "a file in the tables' directory `values` that it needs is missing";
+                Damage::new(&path, None, what).into()
+            }
             Some(Ok(_)) => Damage::new(&path, None, "slice does not match the checkpoint").into(),
             Some(Err(error)) => wal_error(files.path(), error),
             None => Damage::missing(&path).into(),
@@ -242,8 +246,18 @@ pub(crate) fn verify<'a>(
     Ok(())
 }
 
-/// Reads and decodes one slice.
+/// Reads and decodes one slice. After a failure, the next collection checks the history.
 pub(crate) fn read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
+    try_read(files, id).inspect_err(|_| {
+        let exists = |name: &str| files.directory.len(name).is_ok();
+        let name = slice::file_name(id);
+        if exists(&name) && !exists(&lost_marker(&name)) {
+            files.values.load().note_corruption(None);
+        }
+    })
+}
+
+fn try_read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
     let records = slice::read(&files.directory, id).map_err(|error| error.to_string())?;
     let mut events = Vec::new();
     for_each_event(&records, &files.values.load_full(), |record| {
@@ -305,6 +319,20 @@ pub(crate) fn references(files: &Directory, id: SliceId) -> Result<Vec<ValueRef>
     match slice::read(files, id) {
         Ok(records) => Ok(references_in(&records)),
         Err(WalError::Missing { .. } | WalError::Damaged { .. }) => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Like [`references`], but reads any slice in full, and returns `None` if it is corrupt.
+pub(crate) fn verified_references(
+    files: &Directory,
+    id: SliceId,
+) -> Result<Option<Vec<ValueRef>>, WalError> {
+    match slice::read(files, id) {
+        Ok(records) => Ok(Some(references_in(&records))),
+        // It was trimmed or evicted.
+        Err(WalError::Missing { .. }) => Ok(Some(Vec::new())),
+        Err(WalError::Damaged { .. }) => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -374,6 +402,18 @@ fn file_error(file: &str, error: FileError) -> WalError {
 /// The name of the marker file that lets the member start without this slice.
 pub(crate) fn lost_marker(name: &str) -> String {
     format!("{name}.lost")
+}
+
+/// Marks a slice as an operator would, durably. Returns `false` if it had a marker.
+pub(crate) fn mark_lost(files: &Directory, id: SliceId) -> io::Result<bool> {
+    let path = files.path().join(lost_marker(&slice::file_name(id)));
+    let mut options = File::options();
+    let is_new = match (options.write(true).create_new(true).mode(OWNER_ONLY)).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
+        created => created.map(|_| true)?,
+    };
+    sync_directory(files.path())?;
+    Ok(is_new)
 }
 
 /// The length of a `.lost` marker for a slice that was evicted, that is, deleted early to free disk

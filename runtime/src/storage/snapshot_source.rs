@@ -136,6 +136,12 @@ impl SnapshotSource {
         self
     }
 
+    /// Makes the next collection check the history, so that a later snapshot leaves out what is
+    /// corrupt.
+    pub(crate) fn note_corruption(&self) {
+        self.view.values().note_corruption(None);
+    }
+
     pub(crate) const fn header(&self) -> &SnapshotHeader {
         &self.header
     }
@@ -260,6 +266,7 @@ impl CheckpointReader for Reader<'_> {
                 read.map(|()| chunk).map_err(|error| error.to_string())
             }
         };
+        let chunk = chunk.inspect_err(|_| self.source.note_corruption());
         let chunk = chunk.map_err(|error| format!("slice {position}: {error}"))?;
         Ok(Value::new(&chunk))
     }

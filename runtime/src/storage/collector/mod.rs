@@ -4,7 +4,9 @@
 //! [`Collection`] selects, and deletes these files. Later checkpoints continue meanwhile. Their new
 //! values go to other files, and [`Values`] keeps any existing one that they refer to.
 
-use std::collections::BTreeMap;
+mod repair;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::mem;
 use std::sync::Arc;
@@ -16,9 +18,11 @@ use quorate_core::store::RowKey;
 
 use crate::storage::files::Directory;
 use crate::storage::history;
+use crate::storage::snapshot_source::LiveValues;
 use crate::storage::tables::{Tables, View};
 use crate::storage::values::packed::{Kind, Packed};
 use crate::storage::values::{Location, Reader, ValueRef, Values, Writer};
+use repair::Repair;
 
 /// The live values of each file, with duplicates.
 type Marks = BTreeMap<u32, Vec<(Location, ValueRef)>>;
@@ -42,6 +46,9 @@ struct Job {
     values: Arc<Values>,
     is_canceled: Arc<AtomicBool>,
     batch_bytes: u64,
+    /// The corrupt value files, if the collection also has to check history and repair.
+    corrupt_files: Option<BTreeSet<u32>>,
+    live_values: LiveValues,
 }
 
 impl Collector {
@@ -54,20 +61,19 @@ impl Collector {
         tables: &Tables,
         history: Directory,
         batch_bytes: u64,
+        live_values: LiveValues,
     ) -> io::Result<Self> {
         let is_canceled = Arc::new(AtomicBool::new(false));
         let job = Job {
             values: Arc::clone(tables.values()),
             is_canceled: Arc::clone(&is_canceled),
             batch_bytes,
+            corrupt_files: tables.values().take_corruption(),
+            live_values,
         };
         let (files, view) = (job.values.begin_collection(), tables.view());
         let thread = Builder::new().name("quorate-collect".to_owned());
-        let thread = thread.spawn(move || {
-            let marks = job.mark(view, &history)?;
-            let swept = job.sweep(collection, &files, marks);
-            swept.map_err(|error| error.to_string())
-        })?;
+        let thread = thread.spawn(move || job.run(collection, files, view, &history))?;
         Ok(Self {
             thread: Some(thread),
             is_canceled,
@@ -93,7 +99,40 @@ impl Drop for Collector {
 }
 
 impl Job {
-    fn mark(&self, view: View, history: &Directory) -> Result<Marks, String> {
+    fn run(
+        mut self,
+        collection: Collection,
+        mut files: BTreeMap<u32, u64>,
+        view: View,
+        history: &Directory,
+    ) -> Result<Collected, String> {
+        let corrupt = self.corrupt_files.as_ref();
+        let mut repair = corrupt.map(|it| Repair::new(&self.values, it, &self.live_values));
+        let mut marks = self.mark(view, history, repair.as_mut())?;
+        let is_repaired = repair.map_or(Ok(true), Repair::finish);
+        let is_repaired = is_repaired.map_err(|error| error.to_string())?;
+        for number in corrupt.into_iter().flatten() {
+            // A file without marks is deleted.
+            marks.remove(number);
+            if !is_repaired {
+                files.remove(number);
+            }
+        }
+        if is_repaired {
+            self.corrupt_files = None;
+        }
+        let swept = self.sweep(collection, &files, marks);
+        let collected = swept.map_err(|error| error.to_string())?;
+        let unrepaired = "a corrupt value of the last checkpoint is no longer in memory";
+        is_repaired.then_some(collected).ok_or(unrepaired.into())
+    }
+
+    fn mark(
+        &self,
+        view: View,
+        history: &Directory,
+        mut repair: Option<&mut Repair<'_>>,
+    ) -> Result<Marks, String> {
         let mut marks = Marks::new();
         let mut mark = |reference| {
             let location = self.values.locate(&reference)?;
@@ -108,8 +147,13 @@ impl Job {
             }
             let (key, row) = row.map_err(|error| error.what)?;
             if let Some(packed) = Packed::of_row(&key, &row) {
-                let marked = packed.references().try_for_each(&mut mark);
-                marked.ok_or("a row refers to a missing value")?;
+                for reference in packed.references() {
+                    mark(reference).ok_or("a row refers to a missing value")?;
+                    if let Some(repair) = &mut repair {
+                        let saved = repair.save_row_value(&key, reference);
+                        saved.map_err(|error| error.to_string())?;
+                    }
+                }
             } else if Kind::of(&key).is_none()
                 && let Some(RowKey::Slice(id)) = RowKey::decode(&key)
             {
@@ -120,6 +164,9 @@ impl Job {
         for id in slices {
             if self.is_canceled() {
                 return Err("the tables are being closed".to_owned());
+            }
+            if let Some(repair) = &mut repair {
+                (repair.save_slice(history, id)).map_err(|error| error.to_string())?;
             }
             for reference in history::references(history, id).map_err(|e| e.to_string())? {
                 // A slice that is marked as lost may refer to values that are gone.
@@ -178,6 +225,9 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
+        if self.corrupt_files.is_some() {
+            self.values.note_corruption(None);
+        }
         self.values.end_collection();
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use arc_swap::ArcSwap;
 use quorate_core::store::{Command, Content, Operation, Path, Put, Settings, Store, Value, When};
-use quorate_core::{ClusterTime, Index, LogId, Term};
+use quorate_core::{ClusterTime, Index, LogId, Term, wal};
 
 use super::*;
 use crate::storage::files::{DiskSpace, make_directory};
@@ -89,7 +89,25 @@ impl Member {
     }
 
     fn start(&self, collection: Collection) -> Collector {
-        Collector::start(collection, &self.tables, self.history(), 10_000).expect("started")
+        let rows = self.tables.rows().map(|row| row.expect("readable").0);
+        let live =
+            BTreeMap::from_iter(rows.map(|key| (key.clone(), self.store.value_of_row(&key))));
+        let live = LiveValues(Box::new(move |keys| {
+            Some(Vec::from_iter(keys.iter().map(|key| live[key].clone())))
+        }));
+        Collector::start(collection, &self.tables, self.history(), 10_000, live).expect("started")
+    }
+
+    /// Collects all garbage, which may find corruption, and then again to repair that.
+    fn repair(&self) -> Result<Collected, String> {
+        let _ = self.start(Collection::Complete).join();
+        self.start(Collection::Complete).join()
+    }
+
+    fn lost_slices(&self) -> usize {
+        let names = files_below(&self.path("history"));
+        let is_marker = |name: &&PathBuf| name.extension().is_some_and(|it| it == "lost");
+        names.iter().filter(is_marker).count()
     }
 
     /// Whether any file contains a value.
@@ -116,7 +134,10 @@ impl Member {
         history::verify(&files.directory, survey, tables.values(), store.slices())
             .map_err(|error| error.to_string())?;
         for slice in store.slices() {
-            assert!(slice.describes(&history::read(&files, slice.id)?));
+            let marker = history::lost_marker(&wal::slice::file_name(slice.id));
+            if !files.directory.path().join(marker).exists() {
+                assert!(slice.describes(&history::read(&files, slice.id)?));
+            }
         }
         Ok(())
     }
@@ -254,4 +275,97 @@ fn any_corruption_of_a_value_file_is_reported() {
         assert!(error.contains("values"), "{corruption:?}: {error}");
         fs::write(&path, &intact).expect("restored");
     }
+}
+
+/// A member with one value file. It has the live values 100 to 103, and the overwritten 0 to 39,
+/// of which history keeps the later ones.
+fn member_with_garbage() -> Member {
+    let mut member = Member::new();
+    for number in 100..103 {
+        member.put(number, number);
+    }
+    for number in (0..40).chain([103]) {
+        member.put(0, number);
+    }
+    member.checkpoint();
+    member.put(200, 200);
+    member
+}
+
+fn corrupt_value(member: &Member, number: u64) {
+    let path = member.path("tables/values/0000000000");
+    let (bytes, text) = (fs::read(&path).expect("readable"), &value(number)[..20]);
+    let at = bytes.windows(20).position(|it| it == text).expect("stored") as u64;
+    Corruption::Flip { at, mask: 1 }.apply(&path);
+}
+
+#[test]
+fn a_corrupt_value_is_restored_from_memory_or_costs_only_its_slices() {
+    for (number, lost_slices) in [(100, 0..=0), (30, 1..=2)] {
+        let mut member = member_with_garbage();
+        // Garbage makes the collection rewrite the file.
+        for _ in 0..4 {
+            member.put(0, 104);
+        }
+        member.checkpoint();
+        corrupt_value(&member, number);
+        member.repair().expect("repaired");
+        assert!(lost_slices.contains(&member.lost_slices()), "{number}");
+        assert!(!member.tables.values().needs_repair());
+        assert!(!member.path("tables/values/0000000000").exists());
+        assert_eq!(member.check(), Ok(()));
+    }
+}
+
+#[test]
+fn a_deleted_or_truncated_value_file_is_replaced() {
+    for is_deleted in [true, false] {
+        let mut member = member_with_garbage();
+        for _ in 0..4 {
+            member.put(0, 104);
+        }
+        member.checkpoint();
+        let path = member.path("tables/values/0000000000");
+        match is_deleted {
+            true => fs::remove_file(path).expect("removed"),
+            false => fs::write(path, b"").expect("truncated"),
+        }
+        member.repair().expect("repaired");
+        assert!(!member.tables.values().needs_repair());
+        assert_eq!(member.check(), Ok(()));
+    }
+}
+
+#[test]
+fn a_corrupt_file_stays_while_the_checkpoint_needs_an_overwritten_value_in_it() {
+    let mut member = member_with_garbage();
+    member.checkpoint();
+    corrupt_value(&member, 100);
+    member.tables.values().note_corruption(Some(0));
+    member.put(100, 300);
+    let error = member.repair().expect_err("the value is gone");
+    assert!(error.contains("no longer in memory"), "{error}");
+    assert!(member.path("tables/values/0000000000").exists());
+    member.checkpoint();
+    member.repair().expect("repaired");
+    assert_eq!((member.check(), member.lost_slices()), (Ok(()), 0));
+}
+
+#[test]
+fn a_corrupt_slice_is_marked_lost_after_a_read_has_failed() {
+    let mut member = member_with_garbage();
+    member.checkpoint();
+    let id = member.store.slices().next().expect("a slice").id;
+    let path = member.path("history").join(wal::slice::file_name(id));
+    Corruption::Flip { at: 70, mask: 1 }.apply(&path);
+    let files = SliceFiles {
+        directory: member.history(),
+        values: ArcSwap::new(Arc::clone(member.tables.values())),
+    };
+    for needs_repair in [true, false] {
+        history::read(&files, id).expect_err("it is corrupt");
+        assert_eq!(member.tables.values().needs_repair(), needs_repair);
+        member.repair().expect("repaired");
+    }
+    assert_eq!((member.check(), member.lost_slices()), (Ok(()), 1));
 }

@@ -71,7 +71,12 @@ pub(super) fn read_contents(path: &Path, number: u32) -> io::Result<Vec<ValueRef
     read().map_err(|error| at(path, &error))
 }
 
-/// Adds the file's path to an error.
+/// Adds the file's path to an error. An unreadable sector counts as invalid data.
 pub(super) fn at(path: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+    let is_unreadable = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
+    let kind = match is_unreadable {
+        true => ErrorKind::InvalidData,
+        false => error.kind(),
+    };
+    io::Error::new(kind, format!("{}: {error}", path.display()))
 }

@@ -15,9 +15,10 @@ pub(crate) mod packed;
 mod reader;
 mod writer;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::mem;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -25,6 +26,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use quorate_core::space::ValueFile;
 pub(crate) use reader::Reader;
 use serde::{Deserialize, Serialize};
+use tracing::error;
 pub(crate) use writer::Writer;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -88,6 +90,10 @@ struct State {
     next_file: u32,
     /// During a collection, the existing values that checkpoints have referred to since it began.
     referenced: Option<HashSet<ValueId>>,
+    /// The files in which a read has found corruption. Nothing new refers to their values.
+    corrupt_files: BTreeSet<u32>,
+    /// Whether history may be corrupt.
+    is_history_suspect: bool,
 }
 
 impl Values {
@@ -149,6 +155,32 @@ impl Values {
         self.has_unpacked_rows.swap(false, Ordering::Relaxed)
     }
 
+    /// Asks the next collection to check history, and to repair the value file `number`.
+    pub(crate) fn note_corruption(&self, number: Option<u32>) {
+        let mut state = self.lock();
+        match number {
+            None => state.is_history_suspect = true,
+            Some(number) => {
+                if state.files.contains_key(&number) && state.corrupt_files.insert(number) {
+                    let path = self.path(number);
+                    error!(?path, "replacing a corrupt value file; check the disk");
+                }
+            }
+        }
+    }
+
+    pub(crate) fn needs_repair(&self) -> bool {
+        let state = self.lock();
+        state.is_history_suspect || !state.corrupt_files.is_empty()
+    }
+
+    /// The corrupt files, if a repair is needed. They count as corrupt until they are removed.
+    pub(crate) fn take_corruption(&self) -> Option<BTreeSet<u32>> {
+        let mut state = self.lock();
+        let is_needed = mem::take(&mut state.is_history_suspect) || !state.corrupt_files.is_empty();
+        is_needed.then(|| state.corrupt_files.clone())
+    }
+
     /// Begins a collection, and returns the size of the values in each file that it may remove. No
     /// checkpoint may be in progress.
     pub(crate) fn begin_collection(&self) -> BTreeMap<u32, u64> {
@@ -166,15 +198,18 @@ impl Values {
     pub(crate) fn remove(&self, number: u32) -> io::Result<bool> {
         let path = self.path(number);
         let contents = match file::read_contents(&path, number) {
-            Ok(contents) => contents,
-            // An earlier attempt could not sync the deletion.
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            Ok(contents) => Some(contents),
+            // It is also gone if an earlier attempt could not sync the deletion.
+            Err(error) if is_corruption(&error) => None,
             Err(error) => return Err(error),
         };
         let mut state = self.lock();
-        let ids = contents.iter().map(|value| value.id);
+        let ids = match contents {
+            Some(contents) => Vec::from_iter(contents.iter().map(|value| value.id)),
+            None => Vec::from_iter(state.index.keys().copied()),
+        };
         let is_here = |id: &ValueId| state.index.get(id).is_some_and(|it| it.file == number);
-        let dead = Vec::from_iter(ids.filter(is_here));
+        let dead = Vec::from_iter(ids.into_iter().filter(is_here));
         let referenced = state.referenced.as_ref();
         if referenced.is_none_or(|referenced| dead.iter().any(|id| referenced.contains(id))) {
             return Ok(false);
@@ -188,14 +223,17 @@ impl Values {
             result => result?,
         }
         sync_directory(&self.directory)?;
-        self.lock().files.remove(&number);
+        let mut state = self.lock();
+        state.files.remove(&number);
+        state.corrupt_files.remove(&number);
         Ok(true)
     }
 
     /// Whether the value is stored. If so, a collection in progress keeps it.
     fn retain(&self, id: ValueId) -> bool {
         let mut state = self.lock();
-        let is_stored = state.index.contains_key(&id);
+        let location = state.index.get(&id);
+        let is_stored = location.is_some_and(|it| !state.corrupt_files.contains(&it.file));
         if is_stored && let Some(referenced) = &mut state.referenced {
             referenced.insert(id);
         }
@@ -238,6 +276,12 @@ impl std::fmt::Debug for Values {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Values({})", self.directory.display())
     }
+}
+
+/// Whether a read has failed because of the file, rather than for lack of memory or descriptors.
+pub(crate) fn is_corruption(error: &io::Error) -> bool {
+    use ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+    matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
 }
 
 fn list(directory: &Path) -> io::Result<Vec<String>> {

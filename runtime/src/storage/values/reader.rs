@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use super::packed::Packed;
-use super::{Location, ValueRef, Values, file};
+use super::{Location, ValueRef, Values, file, is_corruption};
 
 /// How much a sequential reader reads at a time.
 const READ_AHEAD_BYTES: u64 = 256 << 10;
@@ -60,6 +60,13 @@ impl<'a> Reader<'a> {
             let message = format!("the value of index {index} is {problem}");
             io::Error::new(ErrorKind::InvalidData, message)
         };
+        let failed = |location: Location, error| {
+            let error = file::at(&values.path(location.file), &error);
+            if is_corruption(&error) {
+                values.note_corruption(Some(location.file));
+            }
+            error
+        };
         let (location, range) = loop {
             let missing = || file::at(&values.directory, &invalid("missing"));
             let location = values.locate(reference).ok_or_else(missing)?;
@@ -67,11 +74,11 @@ impl<'a> Reader<'a> {
                 Ok(range) => break (location, range),
                 // A collection has just moved it.
                 Err(_) if values.locate(reference) != Some(location) => {}
-                Err(error) => return Err(file::at(&values.path(location.file), &error)),
+                Err(error) => return Err(failed(location, error)),
             }
         };
         let value = self.buffer.get(range).filter(|it| reference.matches(it));
-        value.ok_or_else(|| file::at(&values.path(location.file), &invalid("corrupt")))
+        value.ok_or_else(|| failed(location, invalid("corrupt")))
     }
 
     /// Reads a value into the buffer unless it is there, and returns its range in the buffer.

@@ -66,7 +66,12 @@ impl Checkpointer {
         if self.maintenance.is_collecting() || is_waiting || has_views {
             return Ok(());
         }
-        match self.reclaimer.poll_collection(self.summary.slices()) {
+        let needs_repair = (self.tables.as_ref()).is_some_and(|it| it.values().needs_repair());
+        let repair = needs_repair.then_some(Collection::Routine {
+            target_bytes: u64::MAX,
+        });
+        let due = self.reclaimer.poll_collection(self.summary.slices());
+        match due.or(repair) {
             Some(collection) => self.start_collection(collection),
             None => self.pack_step(),
         }
@@ -76,8 +81,9 @@ impl Checkpointer {
     pub(super) fn start_collection(&mut self, collection: Collection) -> Result<(), String> {
         let history = Directory::new(self.history.path().to_owned(), self.space.clone());
         let batch_bytes = BATCH_BYTES_MAX.min(self.available_bytes() / 4);
+        let live_values = self.live_values();
         let tables = self.tables().map_err(|error| error.what)?;
-        let started = Collector::start(collection, tables, history, batch_bytes);
+        let started = Collector::start(collection, tables, history, batch_bytes, live_values);
         self.maintenance.collector = Some(started.map_err(|error| error.to_string())?);
         Ok(())
     }
