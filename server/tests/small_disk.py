@@ -10,8 +10,11 @@ At 512 the member runs with default flags; other sizes scale the flags and the l
 import contextlib
 import errno
 import re
+import signal
 import subprocess
 import sys
+import threading
+import time
 
 from launcher import Cluster, enter_namespaces, eventually, new_directory, run
 
@@ -110,6 +113,40 @@ def full_followers_cause_refusals_and_keys_still_expire(cluster):
     cluster.recovers()
 
 
+def a_slow_snapshot_receiver_does_not_fill_the_disks(cluster):
+    def write(rounds):
+        for n in range(cluster.mib * rounds):
+            target = f"/v2/keys/slow/{n % (cluster.mib * 3 // 2)}?noValueOnSuccess=true"
+            status, body = request(leader, "PUT", target, VALUE)
+            assert status < 300, (n, status, body)
+
+    def crawl():
+        while not is_done.is_set():
+            slow.child.send_signal(signal.SIGSTOP)
+            is_done.wait(2)
+            slow.child.send_signal(signal.SIGCONT)
+            time.sleep(0.015)
+
+    leader, is_done = cluster.leader(), threading.Event()
+    slow = next(member for member in cluster.members if member is not leader)
+    slow.stop()
+    write(6)
+    slow.start()
+    deadline = time.monotonic() + 90
+    while len(list(slow.data_dir.glob("tables.*"))) < 2:
+        assert time.monotonic() < deadline, "no snapshot was seen"
+        time.sleep(0.003)
+    crawling = threading.Thread(target=crawl)
+    crawling.start()
+    try:
+        write(12)
+    finally:
+        is_done.set()
+        crawling.join()
+    request(leader, "DELETE", "/v2/keys/slow?recursive=true")
+    cluster.recovers()
+
+
 def resize(cluster, mib):
     commands = (["mount", f"-oremount,size={mib}m", volume] for volume in cluster.volumes)
     return all(subprocess.run(command, check=False).returncode == 0 for command in commands)
@@ -168,6 +205,7 @@ def main():
             history_shrinks_before_writes_are_refused,
             deletes_work_when_another_program_fills_the_disk,
             deleting_live_data_frees_the_disk,
+            *([a_slow_snapshot_receiver_does_not_fill_the_disks] if members > 1 else []),
         ):
             check(cluster)
             print(f"ok {check.__name__}", flush=True)

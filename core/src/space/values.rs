@@ -43,6 +43,13 @@ impl ValueUsage {
         self.garbage_bytes_min()
             .saturating_sub(self.stored_bytes / 5)
     }
+
+    /// Whether outgoing snapshots must be aborted, because no collection can run while one is sent.
+    /// That happens once the garbage exceeds the free space, which is then still enough to collect it.
+    #[must_use]
+    pub const fn aborts_snapshots(&self) -> bool {
+        self.collectable_bytes() > self.available_bytes
+    }
 }
 
 /// A value file, as a collection has found it.
@@ -184,6 +191,13 @@ mod tests {
             });
             assert_eq!(CollectionPolicy::default().poll(usage), expected);
         }
+    }
+
+    #[test]
+    fn only_garbage_that_fills_the_disk_aborts_snapshots() {
+        assert!(usage(3000, 1000, 400, 999).aborts_snapshots());
+        assert!(!usage(3000, 1000, 400, 1000).aborts_snapshots());
+        assert!(!usage(1500, 1000, 400, 0).aborts_snapshots());
     }
 
     #[test]

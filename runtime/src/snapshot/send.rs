@@ -26,8 +26,11 @@ const FRAMES_AHEAD: usize = 4;
 /// How long to wait for the reason after the receiver has stopped reading.
 const ERROR_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause after corruption was found. A repair can start only while no snapshot is being sent.
+/// The pause after a checkpoint could not be read. Collections and repairs of the value files can
+/// start only while no snapshot is being sent.
 const REPAIR_PAUSE: Duration = Duration::from_secs(2);
+
+const ABORT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Opens a new stream to the peer for each attempt.
 pub(crate) trait Streams: Send + Sync {
@@ -84,7 +87,12 @@ pub(crate) async fn send(source: Arc<SnapshotSource>, streams: &impl Streams, pe
         clock,
     };
     loop {
-        let step = match transfer.stream(streams).await {
+        let aborted = aborted(Arc::clone(&transfer.source));
+        let streamed = tokio::select! {
+            streamed = transfer.stream(streams) => streamed,
+            why = aborted => Err(StreamError::Unreadable(why)),
+        };
+        let step = match streamed {
             Ok(step) => step,
             Err(StreamError::Interrupted(why)) => {
                 info!(peer, %last, why, "outgoing snapshot interrupted");
@@ -113,6 +121,16 @@ pub(crate) async fn send(source: Arc<SnapshotSource>, streams: &impl Streams, pe
             drop(transfer);
             sleep(pause).await;
             return delivered;
+        }
+    }
+}
+
+/// Waits until `source` must be dropped, which cannot wait for a slow receiver to take a frame.
+async fn aborted(source: Arc<SnapshotSource>) -> String {
+    loop {
+        sleep(ABORT_CHECK_INTERVAL).await;
+        if let Err(why) = source.check_view() {
+            return why;
         }
     }
 }

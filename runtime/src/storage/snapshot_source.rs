@@ -142,6 +142,14 @@ impl SnapshotSource {
         self.view.values().note_corruption(None);
     }
 
+    /// Fails if the checkpoint thread waits for this view to be dropped.
+    pub(crate) fn check_view(&self) -> Result<(), String> {
+        match self.view.blocks_reopening() {
+            true => Err("the tables must be rewritten, for disk space or a purge".to_owned()),
+            false => Ok(()),
+        }
+    }
+
     pub(crate) const fn header(&self) -> &SnapshotHeader {
         &self.header
     }
@@ -243,19 +251,11 @@ impl Reader<'_> {
                 .extend(rest.pieces.next().ok_or("a value cannot be read")?);
         }
     }
-
-    /// Fails if the checkpoint thread waits for this view to be dropped.
-    fn check_view(&self) -> Result<(), String> {
-        match self.source.view.blocks_reopening() {
-            true => Err("the tables are being reopened".to_owned()),
-            false => Ok(()),
-        }
-    }
 }
 
 impl CheckpointReader for Reader<'_> {
     fn read_slice(&mut self, position: usize, offset: u64, length: usize) -> Result<Value, String> {
-        self.check_view()?;
+        self.source.check_view()?;
         let file = self.source.files.get(position).and_then(Option::as_ref);
         let file = file.ok_or_else(|| format!("there is no slice {position}"))?;
         let chunk = match file.is_packed {
@@ -272,7 +272,7 @@ impl CheckpointReader for Reader<'_> {
     }
 
     fn next_row(&mut self, after: Option<&[u8]>) -> Result<Option<(Value, Value)>, String> {
-        self.check_view()?;
+        self.source.check_view()?;
         if self.batch.is_empty() {
             self.read_batch(after)?;
         }

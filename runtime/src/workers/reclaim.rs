@@ -132,19 +132,18 @@ impl SpaceManager {
 
     /// The collection of the value files to start now, if any. `slices` are the last checkpoint's.
     pub(super) fn poll_collection(&mut self, slices: &[Arc<SliceInfo>]) -> Option<Collection> {
-        let mut usage = self.value_usage(slices);
-        let volume = self.space.volume(self.history.path());
-        usage.available_bytes = volume.map_or(u64::MAX, |volume| volume.available);
-        usage.is_short = self.policy.is_short();
-        self.collections.poll(usage)
+        self.collections.poll(self.value_usage(slices))
     }
 
-    fn value_usage(&self, slices: &[Arc<SliceInfo>]) -> ValueUsage {
+    pub(super) fn value_usage(&self, slices: &[Arc<SliceInfo>]) -> ValueUsage {
         let stored = slices.iter().filter(|slice| !self.policy.is_evicted(slice));
         let mut usage = ValueUsage::default();
         (usage.stored_bytes, usage.small_files) = self.driver.v3.history.values.load().usage();
         usage.row_bytes = self.row_bytes();
         usage.history_bytes = stored.map(|slice| slice.bytes).sum();
+        let volume = self.space.volume(self.history.path());
+        usage.available_bytes = volume.map_or(u64::MAX, |volume| volume.available);
+        usage.is_short = self.policy.is_short();
         usage
     }
 

@@ -343,9 +343,15 @@ impl Tables {
         Arc::strong_count(&self.closing) > 1
     }
 
-    /// Asks the holders of views to drop them. New views fail too, until the store is reopened.
+    /// Asks the holders of views to drop them. New views fail too, until that is undone or the
+    /// store is reopened.
     pub(crate) fn close_views(&self) {
         self.closing.store(true, Ordering::Relaxed);
+    }
+
+    /// Undoes [`close_views`](Self::close_views).
+    pub(crate) fn allow_views(&self) {
+        self.closing.store(false, Ordering::Relaxed);
     }
 
     /// Whether level 0 has grown so large that it needs a [catch-up](Self::start_catch_up).

@@ -60,6 +60,7 @@ impl Checkpointer {
         if self.take_collected()?.is_some() {
             self.maintenance.retry_at = None;
         }
+        self.abort_snapshots_if_needed();
         let is_waiting = (self.maintenance.retry_at).is_some_and(|at| Instant::now() < at);
         // An open view is of an earlier checkpoint, whose values may be garbage by now.
         let has_views = self.tables.as_ref().is_none_or(Tables::has_views);
@@ -74,6 +75,20 @@ impl Checkpointer {
         match due.or(repair) {
             Some(collection) => self.start_collection(collection),
             None => self.pack_step(),
+        }
+    }
+
+    /// Keeps a slow receiver from filling this member's disk with garbage.
+    fn abort_snapshots_if_needed(&self) {
+        let Some(tables) = &self.tables else {
+            return;
+        };
+        if !tables.has_views() {
+            tables.allow_views();
+        } else if !self.maintenance.is_collecting()
+            && (self.reclaimer.value_usage(self.summary.slices())).aborts_snapshots()
+        {
+            tables.close_views();
         }
     }
 
