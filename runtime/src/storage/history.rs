@@ -153,7 +153,7 @@ fn try_remove_others<'a>(
     result
 }
 
-/// What each slice file holds, or the error from reading it.
+/// The summary of each slice file, or the error from reading it.
 pub(crate) type Survey = BTreeMap<SliceId, Result<Surveyed, WalError>>;
 
 /// The summary of a slice file.

@@ -27,7 +27,7 @@ use repair::Repair;
 /// The live values of each file, with duplicates.
 type Marks = BTreeMap<u32, Vec<(Location, ValueRef)>>;
 
-/// What a collection has done.
+/// The result of a collection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Collected {
     pub(crate) copied_bytes: u64,

@@ -45,7 +45,7 @@ pub(crate) struct ValueId {
     hash: u64,
 }
 
-/// What a packed row has in place of a value.
+/// The reference that replaces a value in a packed row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ValueRef {
     id: ValueId,
