@@ -45,7 +45,7 @@ impl ValueUsage {
     }
 
     /// Whether outgoing snapshots must be aborted, because no collection can run while one is sent.
-    /// That happens once the garbage exceeds the free space, which is then still enough to collect it.
+    /// That happens once the garbage exceeds the free space, which is still enough to collect it.
     #[must_use]
     pub const fn aborts_snapshots(&self) -> bool {
         self.collectable_bytes() > self.available_bytes
