@@ -37,13 +37,17 @@ impl Site {
     };
 
     /// The command that runs each member. With `-D`, strace leaves the member its process ID.
+    ///
+    /// strace stops a thread at every system call until the thread has made a traced one. Threads
+    /// that never sync would stay slow, so it also traces `sigaltstack`, which every thread of a
+    /// Rust or Go program calls when it starts.
     fn wrapper(&self) -> Vec<String> {
         if self.sync_delay.is_zero() {
             return Vec::new();
         }
         let (calls, delay) = ("fdatasync,fsync", self.sync_delay.as_micros());
         let command = format!(
-            "strace -Dfqq --seccomp-bpf --output=/dev/null --trace={calls} \
+            "strace -Dfqq --seccomp-bpf --output=/dev/null --trace={calls},sigaltstack \
              --inject={calls}:delay_exit={delay}"
         );
         command.split(' ').map(str::to_owned).collect()
