@@ -32,15 +32,15 @@ def ticks(task: Path) -> int:
     return sum(map(int, (task / "stat").read_text().rpartition(")")[2].split()[11:13]))
 
 
-def sample(member: Member) -> Sample:
+def sample(member: Member, kinds: dict[str, str]) -> Sample:
     process = Path(f"/proc/{member.child.pid}")
     cpu: Counter[str] = Counter()
     for task in (process / "task").iterdir():
         with suppress(FileNotFoundError, ProcessLookupError):
             name = (task / "comm").read_text().strip()
             # Merges and collections have short-lived threads, which count only in the total.
-            if name in THREADS and name != "quorate-merge":
-                cpu[THREADS[name]] += ticks(task)
+            if name in kinds and name != "quorate-merge":
+                cpu[kinds[name]] += ticks(task)
     cpu["Other"] = ticks(process) - cpu.total()
     return Sample(time.monotonic(), cpu, process_field(member, "io", "write_bytes"))
 
@@ -54,9 +54,12 @@ def main() -> int:
     parser.add_argument("--seconds", type=int, default=60, help="how long the load lasts")
     parser.add_argument("bench", nargs="+", help="arguments of `quoratectl bench`, after --")
     options = parser.parse_args()
-    # With one worker, the threads have other jobs than their names suggest.
-    if options.seconds < 5 or options.workers < 2:
-        parser.error("--seconds must be at least 5, and --workers at least 2")
+    if options.seconds < 5 or options.workers < 1:
+        parser.error("--seconds must be at least 5, and --workers at least 1")
+    # With one worker, the main thread serves clients, and the peer thread runs the driver.
+    kinds = dict(THREADS)
+    if options.workers == 1:
+        kinds |= {"quorate": "Serving", "quorate-peers": "Driver"}
     flags = [f"--worker-threads={options.workers}"]
     with Cluster(options.server, options.members, flags) as cluster:
         leader = cluster.leader()
@@ -65,7 +68,7 @@ def main() -> int:
         samples = []
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as load:
             while load.poll() is None:
-                samples.append(sample(leader))
+                samples.append(sample(leader, kinds))
                 time.sleep(0.5)
             output = load.communicate()[0]
         if not output:
