@@ -84,7 +84,7 @@ fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<DecodedRow>>, St
     order.sort_unstable();
     let decoded = Vec::from_iter(rows.iter().map(|_| OnceLock::new()));
     let decode = |part: &[(_, usize)]| -> Result<(), String> {
-        let (mut sequential, mut random) = (Reader::sequential(values), Reader::new(values));
+        let (mut sequential, mut random) = (Reader::uncached(values), Reader::new(values));
         let (mut row, mut scratch) = (Vec::new(), Vec::new());
         for (_, position) in part {
             let (key, packed) = &rows[*position];

@@ -17,6 +17,8 @@ pub(crate) struct Reader<'a> {
     /// The open file, with its number and length.
     open: Option<(u32, File, u64)>,
     read_ahead: u64,
+    /// Whether what was read leaves the kernel's page cache.
+    is_uncached: bool,
     /// The part of the open file that is in `buffer`.
     buffered: Range<u64>,
     buffer: Vec<u8>,
@@ -29,6 +31,7 @@ impl<'a> Reader<'a> {
             values,
             open: None,
             read_ahead: 0,
+            is_uncached: false,
             buffered: 0..0,
             buffer: Vec::new(),
         }
@@ -39,6 +42,15 @@ impl<'a> Reader<'a> {
         Self {
             read_ahead: READ_AHEAD_BYTES,
             ..Self::new(values)
+        }
+    }
+
+    /// Like [`Self::sequential`], for values that stay in memory. Caching their files as well would
+    /// take as much memory again, and allocating that is most of the time that a start takes.
+    pub(crate) fn uncached(values: &'a Values) -> Self {
+        Self {
+            is_uncached: true,
+            ..Self::sequential(values)
         }
     }
 
@@ -89,6 +101,9 @@ impl<'a> Reader<'a> {
                 let file = File::open(self.values.path(location.file))?;
                 let bytes = file.metadata()?.len();
                 self.buffered = 0..0;
+                if let Some((_, finished, _)) = open.as_ref().filter(|_| self.is_uncached) {
+                    evict_from_cache(finished);
+                }
                 open.insert((location.file, file, bytes))
             }
         };
@@ -105,3 +120,12 @@ impl<'a> Reader<'a> {
         Ok(size(start - self.buffered.start)?..size(end - self.buffered.start)?)
     }
 }
+
+#[cfg(target_os = "linux")]
+fn evict_from_cache(file: &File) {
+    // A failure only costs time.
+    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn evict_from_cache(_: &File) {}
