@@ -66,6 +66,10 @@ use output::outln;
 use program::{OutputVersion, program_name};
 use select::Invocation;
 
+/// With the system's allocator, `bench` spends a sixth of its time allocating.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 impl Command {
     async fn run(self, options: &Options) -> Result<()> {
         match self {
