@@ -142,6 +142,12 @@ impl LargeResponse {
             match piece {
                 Piece::Encoded(bytes) => chunk.append(bytes),
                 Piece::Keys(tag, kvs) => {
+                    // A chunk that grows is copied each time.
+                    match kvs.as_slice().first().map(kv_length).map(field_length) {
+                        None | Some(CHUNK_BYTES..) => {}
+                        Some(length) if chunk.len() + length > CHUNK_BYTES => break,
+                        Some(_) => chunk.reserve_exact(CHUNK_BYTES - chunk.len()),
+                    }
                     if let Some(kv) = kvs.next() {
                         begin_kv(&mut chunk, *tag, &kv);
                         match kv.value.len() {
