@@ -382,11 +382,15 @@ impl Replica {
             self.notifying_at = Some(now);
             return Some(Output::WatchUpdate(notification));
         }
+        let views = self.v3.views.take_evicted();
+        if !views.is_empty() {
+            return Some(Output::FreeViews(views));
+        }
         let garbage = self.store.take_garbage();
         (!garbage.is_empty()).then_some(Output::Free(garbage))
     }
 
-    /// The next output, except for v3 watch updates and history to free.
+    /// The next output, except for v3 watch updates and memory to free.
     pub(crate) fn poll_action(&mut self, now: Instant) -> Option<Output> {
         self.begin_step_if_clock_moved(now);
         self.expiry.limit_clock(now, &mut self.raft, &self.store);

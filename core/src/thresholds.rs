@@ -21,9 +21,9 @@ pub struct Thresholds {
     pub cheap_read_keys: usize,
     /// Maximum cached views. A view holds the keys of one range at one revision, for paged reads.
     pub views_max: usize,
-    /// Maximum bytes that only cached views keep alive. The keys that the largest view has restored
-    /// from history do not count, or each page of a read from before a large delete would have to
-    /// undo that delete again.
+    /// Maximum bytes that only cached views keep alive, unless an eighth of the store is more. The
+    /// keys that the largest view has restored from history do not count, or each page of a read
+    /// from before a large delete would have to undo that delete again.
     pub view_bytes_max: u64,
     /// A cached view is dropped after this long without use.
     pub view_idle_max: Duration,

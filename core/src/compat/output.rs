@@ -96,6 +96,7 @@ impl Output {
             replica::Output::Fault { peer, fault } => Self::Fault { peer, fault },
             replica::Output::WatchUpdate(_)
             | replica::Output::Free(_)
+            | replica::Output::FreeViews(_)
             | replica::Output::PurgeLog { .. }
             | replica::Output::PurgeTables { .. }
             | replica::Output::Impairment(_) => return None,

@@ -97,6 +97,8 @@ pub enum Output {
     WatchUpdate(v3::Notification),
     /// Drop this history, which has left the store. That can take long, so use another thread.
     Free(Vec<SliceEvents>),
+    /// Like [`Output::Free`], for views that have left the cache.
+    FreeViews(Vec<v3::View>),
     /// With `Some`, send clients to other members from now on; with `None`, stop doing so. This
     /// output precedes the refusals that the impairment causes.
     Impairment(Option<Impairment>),

@@ -446,7 +446,7 @@ impl Member {
                     "correct peer n{peer} must not be reported: {fault}"
                 );
             }
-            Output::Free(_) => {}
+            Output::Free(_) | Output::FreeViews(_) => {}
             unexpected @ (Output::WatchUpdate(_) | _) => panic!("unexpected output {unexpected:?}"),
         }
         None

@@ -495,6 +495,7 @@ impl Driver {
             Output::WatchUpdate(notification) => self.streams.notify_v3(now, notification),
             Output::Impairment(impairment) => self.publish_impairment(impairment),
             Output::Free(garbage) => self.workers.free(garbage),
+            Output::FreeViews(views) => self.workers.free_views(views),
             Output::Fault { peer, fault } => self.on_fault(peer, &fault),
             unknown => error!(?unknown, "quorate-core is newer than quorate-runtime"),
         }

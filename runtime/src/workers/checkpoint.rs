@@ -16,6 +16,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use quorate_core::replica::Input;
+use quorate_core::store::v3::View;
 use quorate_core::store::{Changes, SliceEvents};
 use quorate_core::wal::WalError;
 use quorate_core::{Index, LogId, NodeId};
@@ -53,6 +54,8 @@ pub(crate) enum CheckpointMail {
     Discard(LogId),
     /// Drop this history here: freeing a large slice would stall the driver.
     Free(Vec<SliceEvents>),
+    /// Drop these views here, for the same reason.
+    FreeViews(Vec<View>),
     /// Erase what the last checkpoint does not contain, for the purge at this entry.
     Purge(Index),
 }
@@ -149,6 +152,7 @@ impl Checkpointer {
                     CheckpointMail::Replace(installed) => self.replace(*installed),
                     CheckpointMail::Discard(last) => self.incoming.discard(last),
                     CheckpointMail::Free(garbage) => drop(garbage),
+                    CheckpointMail::FreeViews(views) => drop(views),
                 }
             }
             self.flush_backup_log(false);

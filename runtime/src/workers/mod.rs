@@ -8,6 +8,7 @@ pub(crate) mod wal;
 
 use std::sync::Arc;
 
+use quorate_core::store::v3::View;
 use quorate_core::store::{Changes, SliceEvents, SliceId};
 use quorate_core::{Index, LogId, NodeId};
 
@@ -44,6 +45,10 @@ impl Workers {
 
     pub(crate) fn free(&self, garbage: Vec<SliceEvents>) {
         let _ = self.checkpoints.send(CheckpointMail::Free(garbage));
+    }
+
+    pub(crate) fn free_views(&self, views: Vec<View>) {
+        let _ = self.checkpoints.send(CheckpointMail::FreeViews(views));
     }
 
     pub(crate) fn purge(&self, index: Index) {

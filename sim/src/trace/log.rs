@@ -133,6 +133,7 @@ pub(crate) fn output_line(node_index: usize, output: &Output) -> String {
             )
         }
         Output::Free(slices) => format!("n{node_index} > free {} slices", slices.len()),
+        Output::FreeViews(views) => format!("n{node_index} > free {} views", views.len()),
         _ => format!("n{node_index} > {output:?}"),
     }
 }

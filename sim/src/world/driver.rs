@@ -441,7 +441,7 @@ impl Simulation {
                 self.checks.on_impairment(node_index, impairment);
                 Ok(())
             }
-            Output::Free(_) => Ok(()),
+            Output::Free(_) | Output::FreeViews(_) => Ok(()),
             Output::PurgeLog { index, below } => self.purge_log(node_index, index, below),
             Output::PurgeTables { index } => self.purge_tables(node_index, index),
             unknown => unreachable!("the simulator does not carry out {unknown:?}"),

@@ -2,12 +2,17 @@
 //! need not be rebuilt from history.
 
 use alloc::collections::VecDeque;
+use alloc::vec::Vec;
 
 use super::KeyRange;
 use crate::ids::V3Revision;
 use crate::store::Store;
 use crate::store::key::Keys;
 use crate::time::Instant;
+
+/// Views of a large store may keep this fraction of its size alive. Listing it takes longer, and
+/// a list that loses its view has to undo every write since its first page.
+const STORE_SHARE_DIVISOR: u64 = 8;
 
 /// The keys of one range at one revision.
 #[derive(Clone, Debug)]
@@ -46,6 +51,8 @@ pub(crate) struct ViewCache {
     valid_until: u64,
     /// No view is older than this revision, through which history was purged.
     purged: V3Revision,
+    /// Evicted views, from the first call of `take_evicted` on. Until then they are dropped here.
+    evicted: Option<Vec<View>>,
 }
 
 impl ViewCache {
@@ -65,6 +72,11 @@ impl ViewCache {
         self.views.len()
     }
 
+    /// The views that were evicted since the last call.
+    pub(crate) fn take_evicted(&mut self) -> Vec<View> {
+        self.evicted.replace(Vec::new()).unwrap_or_default()
+    }
+
     /// Enforces the limits. Costs O(1) if they hold.
     pub(crate) fn trim(&mut self, now: Instant, store: &Store) {
         let purged = store.purged_revision();
@@ -78,7 +90,10 @@ impl ViewCache {
                 || now.since(*used) > store.thresholds.view_idle_max
                 || store.keyspace.all().displaced_bytes() >= self.valid_until)
         {
-            self.views.pop_front();
+            let view = self.views.pop_front().map(|(_, view)| view);
+            if let Some(evicted) = &mut self.evicted {
+                evicted.extend(view);
+            }
             self.measure(store);
         }
     }
@@ -110,8 +125,8 @@ impl ViewCache {
         let own = views.clone().map(|view| view.own_bytes);
         let own = own.clone().sum::<u64>() - own.max().unwrap_or(0);
         let oldest = views.map(|view| view.taken_at).min().unwrap_or(0);
-        self.valid_until = oldest
-            .saturating_add(store.thresholds.view_bytes_max)
-            .saturating_sub(own);
+        let share = store.keyspace.all().bytes() / STORE_SHARE_DIVISOR;
+        let limit = store.thresholds.view_bytes_max.max(share);
+        self.valid_until = oldest.saturating_add(limit).saturating_sub(own);
     }
 }

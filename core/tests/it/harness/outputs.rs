@@ -25,6 +25,7 @@ pub(crate) struct Outputs {
     pub(crate) v2_events: Vec<(WatchId, V2Index)>,
     pub(crate) ended_watches: Vec<EndedWatch>,
     pub(crate) v3_updates: Vec<WatchUpdate>,
+    pub(crate) freed_views: usize,
     /// The protocol violations of peers.
     pub(crate) faults: Vec<PeerFault>,
 }
@@ -82,6 +83,7 @@ impl Outputs {
                 });
             }
             Output::WatchUpdate(notification) => self.v3_updates.push(notification.update),
+            Output::FreeViews(views) => self.freed_views += views.len(),
             Output::Fault { fault, .. } => self.faults.push(fault),
             Output::ReadHistory { slice } => {
                 panic!("no test expects a history read, but slice {slice} was requested")

@@ -301,6 +301,34 @@ fn later_pages_are_served_from_a_cached_view() {
 }
 
 #[test]
+fn a_view_lasts_until_an_eighth_of_a_large_store_is_overwritten() {
+    let mut cluster = Cluster::new(1);
+    let [leader] = cluster.leader_first();
+    let value = "x".repeat(10_000);
+    cluster
+        .member(leader)
+        .update_policy(|policy| policy.thresholds.view_bytes_max = 1);
+    cluster.put_100_keys(leader, &value);
+    let page = |revision| {
+        Request::Kv(Op::Range(Range {
+            revision,
+            limit: 1,
+            ..keys("k", "l").into()
+        }))
+    };
+    cluster.call(leader, page(0)).unwrap();
+    for (overwritten, is_cached) in [(0..5, true), (5..15, false)] {
+        let puts = overwritten.map(|number| put(&format!("k{number:02}"), &value));
+        cluster.call(leader, Request::Kv(txn(puts))).unwrap();
+        cluster.run_for(millis(500));
+        let request = cluster.submit_v3(leader, page(2));
+        assert_eq!(cluster.outcome(request).is_cheap(), is_cached);
+        let freed = cluster.member(leader).outputs.freed_views;
+        assert_eq!(freed, usize::from(!is_cached));
+    }
+}
+
+#[test]
 fn cleanup_works_on_a_full_disk_and_over_the_quota() {
     // The member has either a full disk or a quota of one byte.
     for is_disk_full in [true, false] {

@@ -349,7 +349,7 @@ impl Member {
                 witness.on_finish(request.0);
                 Ok(())
             }
-            Output::Reply { .. } | Output::Free(_) => Ok(()),
+            Output::Reply { .. } | Output::Free(_) | Output::FreeViews(_) => Ok(()),
             Output::Fault { peer, fault } => {
                 let description = format!(
                     "n{node_index} reports a protocol violation by n{}: {fault}",
