@@ -142,7 +142,7 @@ impl LargeResponse {
             match piece {
                 Piece::Encoded(bytes) => chunk.append(bytes),
                 Piece::Keys(tag, kvs) => {
-                    // A chunk that grows is copied each time.
+                    // Allocate the chunk once and never exceed it, since growing copies it.
                     match kvs.as_slice().first().map(kv_length).map(field_length) {
                         None | Some(CHUNK_BYTES..) => {}
                         Some(length) if chunk.len() + length > CHUNK_BYTES => break,

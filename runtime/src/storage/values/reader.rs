@@ -46,7 +46,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Like [`Self::sequential`], for values that stay in memory. Caching their files as well would
-    /// take as much memory again, and allocating that is most of the time that a start takes.
+    /// take as much memory again, and allocating it slows down the start.
     pub(crate) fn uncached(values: &'a Values) -> Self {
         Self {
             is_uncached: true,
