@@ -14,6 +14,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate_client::tcp::connect as connect_tcp;
 use quorate_runtime::{DnsCache, LogThrottle};
 use quorate_util::random;
@@ -97,6 +98,15 @@ impl Gateway {
     ///
     /// See [`GatewayError`].
     pub async fn start(options: Options) -> Result<Self, GatewayError> {
+        Self::start_boxed(options).await
+    }
+
+    /// A plain function, so that the future is compiled here and not in each crate that awaits it.
+    fn start_boxed(options: Options) -> BoxFuture<'static, Result<Self, GatewayError>> {
+        Box::pin(Self::bind_and_find_endpoints(options))
+    }
+
+    async fn bind_and_find_endpoints(options: Options) -> Result<Self, GatewayError> {
         let listener = bind(&options.listen).await.map_err(|error| {
             let address = options.listen.clone();
             GatewayError::Bind { address, error }
@@ -141,6 +151,14 @@ impl Gateway {
     /// Relays up to `connections_max` connections at a time; further clients wait. Never returns.
     /// Dropping the future closes all connections.
     pub async fn run(self, connections_max: usize) {
+        self.run_boxed(connections_max).await;
+    }
+
+    fn run_boxed(self, connections_max: usize) -> BoxFuture<'static, ()> {
+        Box::pin(self.relay_connections(connections_max))
+    }
+
+    async fn relay_connections(self, connections_max: usize) {
         let Self {
             listener,
             relay,
