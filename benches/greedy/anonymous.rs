@@ -20,6 +20,13 @@ use crate::rig::{Measured, Rig};
 /// How long a case waits for a member that may rightly never read or respond.
 const WAIT: Duration = Duration::from_secs(5);
 
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const END_STREAM: u8 = 1;
+const END_HEADERS: u8 = 4;
+
 /// Two connections to each member present a chain of `size` untrusted CAs, for 15 s.
 pub(crate) async fn certificate_chains(rig: &mut Rig, size: usize) -> Result<Measured> {
     rig.enable_auth().await?;
@@ -87,7 +94,7 @@ pub(crate) async fn split_json(rig: &mut Rig, size: usize) -> Result<Measured> {
     }
     request.extend(b"0\r\n\r\n");
     let case = async {
-        let streams = send_on_connections(rig.port(), 1, &request).await?;
+        let streams = send_on(|| rig.port().http1(), 1, &request).await?;
         sleep(WAIT).await;
         Ok((format!("{} chunks", json.len().div_ceil(8)), streams))
     };
@@ -98,7 +105,7 @@ pub(crate) async fn split_json(rig: &mut Rig, size: usize) -> Result<Measured> {
 pub(crate) async fn idle_metrics(rig: &mut Rig, size: usize) -> Result<Measured> {
     rig.enable_auth().await?;
     let case = async {
-        let streams = send_on_connections(&rig.metrics_port, size, b"").await?;
+        let streams = send_on(|| rig.metrics_port.http1(), size, b"").await?;
         Ok((probe(&rig.metrics_port).await?, streams))
     };
     rig.measure(case).await
@@ -162,6 +169,74 @@ pub(crate) async fn unfinished_headers(rig: &mut Rig, size: usize) -> Result<Mea
     hold_connections(rig, size, request.as_bytes()).await
 }
 
+/// `size` connections send requests with trailers, which h2 keeps while it cannot respond.
+pub(crate) async fn trailers(rig: &mut Rig, size: usize) -> Result<Measured> {
+    rig.enable_auth().await?;
+    // SETTINGS_INITIAL_WINDOW_SIZE is 0.
+    let mut bytes = [PREFACE, &frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0])].concat();
+    for stream in (1..).step_by(2).take(30) {
+        bytes.extend(frame(
+            HEADERS,
+            END_HEADERS,
+            stream,
+            &head("/v2/keys/a?wait=true"),
+        ));
+        // The field `a: b` enters the dynamic table, and each further byte repeats it.
+        let fields = [&b"\x40\x01a\x01b"[..], &[0xbe; 1799]].concat();
+        bytes.extend(frame(HEADERS, END_HEADERS | END_STREAM, stream, &fields));
+    }
+    let case = async {
+        let streams = send_on(|| rig.port().connect(b"h2"), size, &bytes).await?;
+        sleep(Duration::from_secs(2)).await;
+        Ok((format!("{} sent", streams.len()), streams))
+    };
+    rig.measure(case).await
+}
+
+/// `size` requests for the metrics on a client port are canceled once they have begun.
+pub(crate) async fn abandoned_metrics(rig: &mut Rig, size: usize) -> Result<Measured> {
+    rig.enable_auth().await?;
+    let mut connection = rig.port().connect(b"h2").await?;
+    let case = async {
+        connection
+            .write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat())
+            .await?;
+        let streams: Vec<u32> = (1..).step_by(2).take(size).collect();
+        for batch in streams.chunks(50) {
+            let open = |&it: &u32| frame(HEADERS, END_HEADERS | END_STREAM, it, &head("/metrics"));
+            let cancel = |&it: &u32| frame(RST_STREAM, 0, it, &8_u32.to_be_bytes());
+            for frames in [
+                batch.iter().map(open).collect::<Vec<_>>(),
+                batch.iter().map(cancel).collect(),
+            ] {
+                connection.write_all(&frames.concat()).await?;
+                connection.flush().await?;
+                sleep(Duration::from_millis(2)).await;
+            }
+        }
+        let start = Instant::now();
+        rig.login("root").await?;
+        Ok((check_latency("root's login", start.elapsed())?, connection))
+    };
+    rig.measure(case).await
+}
+
+/// `size` connections send the first byte of HTTP/2's preface, and close.
+pub(crate) async fn partial_prefaces(rig: &mut Rig, size: usize) -> Result<Measured> {
+    rig.enable_auth().await?;
+    let case = async {
+        let port = Port::plain(rig.port().address);
+        drop(send_on(|| port.http1(), size, b"P").await?);
+        sleep(Duration::from_secs(1)).await;
+        let files = rig.leader_metric("process_open_fds")?;
+        if files > 200.0 {
+            return Err(format!("the member still has {files} open files").into());
+        }
+        Ok((format!("{files} open files"), ()))
+    };
+    rig.measure(case).await
+}
+
 /// `size` refused puts have keys of 32 KiB, which are several times as long in the audit log.
 pub(crate) async fn audited_puts(rig: &mut Rig, size: usize) -> Result<Measured> {
     rig.enable_auth().await?;
@@ -178,7 +253,7 @@ pub(crate) async fn audited_puts(rig: &mut Rig, size: usize) -> Result<Measured>
 
 async fn hold_connections(rig: &Rig, count: usize, request: &[u8]) -> Result<Measured> {
     let case = async {
-        let streams = send_on_connections(rig.port(), count, request).await?;
+        let streams = send_on(|| rig.port().http1(), count, request).await?;
         let outcome = format!("{} sent; {}", streams.len(), probe(rig.port()).await?);
         Ok((outcome, streams))
     };
@@ -186,13 +261,13 @@ async fn hold_connections(rig: &Rig, count: usize, request: &[u8]) -> Result<Mea
 }
 
 /// Opens `count` connections, and returns those on which the member did not cut `bytes` short.
-async fn send_on_connections(
-    port: &Port,
+async fn send_on<F: Future<Output = io::Result<Box<dyn Stream>>>>(
+    connect: impl Fn() -> F,
     count: usize,
     bytes: &[u8],
 ) -> Result<Vec<Box<dyn Stream>>> {
     let send = |_| async {
-        let mut stream = port.http1().await?;
+        let mut stream = connect().await?;
         stream.write_all(bytes).await?;
         stream.flush().await?;
         io::Result::Ok(stream)
@@ -223,6 +298,17 @@ async fn get(port: &Port, path: &str) -> io::Result<String> {
     stream.write_all(request.as_bytes()).await?;
     stream.read_to_string(&mut response).await?;
     Ok(response)
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = &(payload.len() as u64).to_be_bytes()[5..];
+    [length, &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// The HPACK block of a GET request with a short target.
+fn head(target: &str) -> Vec<u8> {
+    let length = &(target.len() as u64).to_be_bytes()[7..];
+    [b"\x82\x86\x04", length, target.as_bytes(), b"\x01\x01a"].concat()
 }
 
 fn grpc(port: &Port, path: &str, body: Body) -> Result<Request<Body>> {

@@ -145,6 +145,12 @@ const CASES: &[Case] = &[
     case!("websockets", 2_000, None, anonymous::websockets, SMALL),
     // 3,000 connections, each with 120 KB of unfinished headers. `/livez` takes under 250 ms.
     case!("unfinished-headers", 3_000, None, anonymous::unfinished_headers, SMALL),
+    // 120 connections, each with 30 unread responses whose requests have trailers of 1,800 fields.
+    case!("trailers", 120, None, anonymous::trailers, SMALL),
+    // 5,000 `/metrics` requests on the client port that are canceled at once.
+    case!("abandoned-metrics", 5_000, None, anonymous::abandoned_metrics, SMALL),
+    // 3,000 connections that send `P` and close. The member is idle a second later.
+    case!("partial-prefaces", 3_000, None, anonymous::partial_prefaces, SMALL),
     // With the audit log, 300 refused puts with keys of 32 KiB.
     case!("audited-puts", 300, None, anonymous::audited_puts, AUDITED),
     // With the audit log, a user's refused transaction of 1.4 MB.

@@ -80,7 +80,8 @@ impl Port {
         Ok(sender)
     }
 
-    async fn connect(&self, protocol: &[u8]) -> io::Result<Box<dyn Stream>> {
+    /// A connection on which the caller writes this ALPN protocol itself.
+    pub(crate) async fn connect(&self, protocol: &[u8]) -> io::Result<Box<dyn Stream>> {
         let stream = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
         let Some(mut tls) = self.tls.clone() else {

@@ -143,6 +143,10 @@ impl Rig {
         self.port().grpc()
     }
 
+    pub(crate) fn leader_metric(&self, name: &str) -> io::Result<f64> {
+        self.cluster.members[self.leader].metric(name)
+    }
+
     /// The size of the leader's audit log.
     pub(crate) fn audit_log_bytes(&self) -> io::Result<u64> {
         Ok(fs::metadata(audit_log(self.files.path(), self.leader))?.len())

@@ -12,7 +12,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::http::budget::Account;
+use crate::admission::{Account, ChargeKind};
 use crate::http::reply::Reply;
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
 use crate::state::App;
@@ -60,7 +60,8 @@ pub(crate) async fn respond_as_etcd(
     age: Option<Duration>,
     permit: OwnedSemaphorePermit,
 ) -> Option<Reply> {
-    account.hold(SORTED_KEY_BYTES * snapshot.key_count()).ok()?;
+    let bytes = SORTED_KEY_BYTES * snapshot.key_count();
+    account.hold(ChargeKind::Brief, bytes).await.ok()?;
     // The keys are sorted when the first chunk is requested, which happens on a blocking thread.
     let encode = |header, snapshot| {
         let chunks = iter::once(snapshot).flat_map(move |it| etcd::encode(header, &it));
@@ -87,7 +88,7 @@ async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
         unsent: Bytes::new(),
         taken: (Instant::now(), age.unwrap_or_default()),
     };
-    let reply = app.intake.streamer.respond_charged(source, account).await?;
+    let reply = app.intake.streamer.respond(source, account).await?;
     let Header { index, keys, .. } = header;
     match age {
         None => info!(index, keys, "sending a backup"),

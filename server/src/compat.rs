@@ -28,8 +28,8 @@ pub mod access {
     pub use crate::http::access::{AccessPolicy as Gatekeeper, OverTls};
 }
 
-#[doc(hidden)]
-pub mod admission {
+/// What `quorate::admission` held before it became the admission layer.
+pub(crate) mod authorization {
     pub use crate::auth::authorize::{Denied, Permit as Leave, claimed, is_outdated};
 }
 

@@ -14,7 +14,8 @@
 //! | `peer_probe` | Finds out which peers are down while there is no leader |
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
 //! | [`http`], [`tls`] | Listeners, bodies, the HTTP client; certificates |
-//! | [`telemetry`], [`config`], [`net`] | Logs and metrics; flags; sockets and DNS |
+//! | [`telemetry`], `admission` | Logs and metrics; the limits on clients |
+//! | [`config`], [`net`] | Flags; sockets and DNS |
 //!
 //! The protobuf messages, the client and the backup formats are in internal crates. The default
 //! feature `ctl` adds the program `quoratectl`, with the load generator, S3, age and zstd. A
@@ -33,6 +34,8 @@
 #![forbid(unsafe_code)]
 
 pub mod admin;
+#[doc(hidden)]
+pub mod admission;
 pub mod auth;
 mod backup_stream;
 pub mod bootstrap;

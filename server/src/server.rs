@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate_core::Config;
 use quorate_core::RequestError;
 use quorate_core::store::{Command, Operation, Publish};
@@ -20,8 +21,6 @@ use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::{BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Options, UsageError};
 use crate::etcd_swap;
 use crate::history_size;
-use crate::http::budget::Budget;
-use crate::http::slots::Slots;
 use crate::http::{BindError, Listeners, http3};
 use crate::probes::Probes;
 use crate::proxy::{self, Proxy, ProxyError};
@@ -141,6 +140,18 @@ impl Server {
     /// See [`ServeError`]. Nothing has changed then, except that bootstrap may have begun, or even
     /// finished if only generating a certificate failed.
     pub async fn start(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
+        Self::start_boxed(options, log_level).await
+    }
+
+    /// A plain function, so that the future is compiled here and not in each crate that awaits it.
+    fn start_boxed(
+        options: &Options,
+        log_level: LogLevel,
+    ) -> BoxFuture<'_, Result<Self, ServeError>> {
+        Box::pin(Self::start_backend(options, log_level))
+    }
+
+    async fn start_backend(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
         let is_proxy = options.proxy.is_wanted;
         let state = (!is_proxy).then(|| DirectoryState::read(&options.data_dir));
         let mut state = state.transpose()?.unwrap_or_default();
@@ -292,10 +303,25 @@ impl Server {
     ///
     /// The member's fatal error.
     pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
+        let (stopping, stopped) = oneshot::channel();
+        let mut running = self.run_boxed(stopped);
+        tokio::select! {
+            biased;
+            result = &mut running => return result,
+            () = stop => drop(stopping),
+        }
+        running.await
+    }
+
+    fn run_boxed(self, stop: oneshot::Receiver<()>) -> BoxFuture<'static, Result<(), ServeError>> {
+        Box::pin(self.run_until_dropped(stop))
+    }
+
+    async fn run_until_dropped(self, stop: oneshot::Receiver<()>) -> Result<(), ServeError> {
         let endpoints = self.serving.http3.clone();
         let pod = self.pod.clone();
         let stop = async {
-            stop.await;
+            let _ = stop.await;
             if let Some(pod) = &pod {
                 pod.delay_stop().await;
             }
@@ -386,12 +412,12 @@ impl Serving {
         let metrics = probes.serve(metrics, router, Arc::clone(&tls), stopped.clone(), GRACE);
         let task = tokio::spawn(async move {
             let (_probes, stopping) = (probes, stopped.clone());
-            let slots = Slots::new(connections_max, client_router.budget());
-            let peer_slots = Slots::new(PEER_CONNECTIONS_MAX, Budget::new(PEER_BYTES_MAX));
+            let budget = client_router.budget();
+            let peer_budget = budget.sibling(PEER_BYTES_MAX, PEER_CONNECTIONS_MAX);
             tokio::join!(
-                clients.serve_within(slots, &client_router, &tls, stopping, GRACE),
+                clients.serve_within(budget, &client_router, &tls, stopping, GRACE),
                 metrics,
-                peers.serve_within(peer_slots, &peer_router, &peer_tls, stopped, GRACE)
+                peers.serve_within(peer_budget, &peer_router, &peer_tls, stopped, GRACE)
             );
             client_router.flush_audit_log().await;
         });

@@ -11,14 +11,15 @@
 //! | [`WatchGuard`] | When a v2 watch has lost its permission |
 //! | [`WatchSet`] | Credit and progress requests for the v3 watches that share a queue |
 //! | [`WatchSession`] | The responses of one v3 Watch call: IDs, order and revocation |
-//! | [`MemoryBudget`] | How much memory a connection or user may hold |
+//! | [`Admission`] | When a client gets memory, and which clients lose theirs |
 //! | [`Contender`], [`Observer`] | Locks and elections |
 //! | [`Credit`], [`Outbox`], [`Pacer`] | Flow control and pacing of the events of both APIs |
 
+mod admission;
 mod authorization;
+mod compat;
 mod contender;
 mod delivery;
-mod memory;
 mod observer;
 mod permit;
 mod queue;
@@ -28,10 +29,15 @@ mod watch_session;
 mod watch_set;
 mod windows;
 
+pub use admission::{
+    AccountId, Admission, AdmissionOutput, Cause, ChargeKind, Eviction, Measure, QueuePlace,
+    UPLOAD_WINDOW_BYTES, Vacancy,
+};
 pub use authorization::{Authorization, Completion, Step};
+#[doc(hidden)]
+pub use compat::{Class, Holder, MemoryBudget};
 pub use contender::{Contender, ContenderStep};
 pub use delivery::{Credit, Outbox, Pacer};
-pub use memory::{Class, Holder, MemoryBudget};
 pub use observer::{Observer, ObserverStep};
 pub use permit::{Credentials, Denial, Identity, Need, Permit};
 pub use queue::{Queue, QueueError, QueueReply, Ticket};

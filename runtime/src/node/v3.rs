@@ -65,6 +65,28 @@ impl Node {
         call: Call,
         admitted: Option<Index>,
     ) -> Result<V3Response, V3Error> {
+        let reader = || {
+            let (owner, reserve) = reader();
+            (owner, |bytes| async move { reserve(bytes) })
+        };
+        Ok(self.v3_reserving(reader, call, admitted).await?.0)
+    }
+
+    /// Like [`Node::v3_for`], but the reservation may wait, and is returned with the response.
+    ///
+    /// # Errors
+    /// As [`Node::v3`].
+    pub async fn v3_reserving<R, F, C>(
+        &self,
+        reader: impl FnOnce() -> (Owner, R),
+        call: Call,
+        admitted: Option<Index>,
+    ) -> Result<(V3Response, Option<C>), V3Error>
+    where
+        R: FnOnce(usize) -> F + Send + 'static,
+        F: Future<Output = Option<C>> + Send + 'static,
+        C: Send + 'static,
+    {
         if self.v3_header().revision == 0 {
             Box::pin(self.v3_ready()).await?;
         }
@@ -82,8 +104,8 @@ impl Node {
             revision: outcome.revision(),
             term: term.0,
         };
-        let reply = match outcome.is_cheap() {
-            true => evaluate(&self.shared, outcome, &|| true)?,
+        let (reply, reservation) = match outcome.is_cheap() {
+            true => (evaluate(&self.shared, outcome, &|| true)?, None),
             false => {
                 let evaluation = Box::pin(self.evaluate_blocking(reader(), outcome, is_write));
                 match has_timeout {
@@ -94,7 +116,7 @@ impl Node {
                 }
             }
         };
-        Ok(V3Response { header, reply })
+        Ok((V3Response { header, reply }, reservation))
     }
 
     /// The revision that this member has applied, and its term.
@@ -123,12 +145,12 @@ impl Node {
         is_active().then_some(()).ok_or(Error::NotCapable.into())
     }
 
-    async fn evaluate_blocking<C: Send + 'static>(
+    async fn evaluate_blocking<C: Send + 'static, F: Future<Output = Option<C>> + Send>(
         &self,
-        (owner, reserve): (Owner, impl FnOnce(usize) -> Option<C> + Send + 'static),
+        (owner, reserve): (Owner, impl FnOnce(usize) -> F + Send + 'static),
         outcome: Outcome,
         is_write: bool,
-    ) -> Result<Reply, V3Error> {
+    ) -> Result<(Reply, Option<C>), V3Error> {
         let limits = &self.shared.v3;
         let slots = if outcome.reads_disk() {
             &limits.history_scans
@@ -143,24 +165,29 @@ impl Node {
         let (mut reply, evaluation) = oneshot::channel();
         // In a task, so that a caller that is no longer polled cannot keep a slot.
         tokio::spawn(async move {
-            let slot = tokio::select! {
-                slot = slots.acquire(owner, 1) => slot,
+            let admission = async {
+                let slot = slots.acquire(owner, 1).await;
+                let measure = move || (outcome.evaluation_bytes(), outcome);
+                let (bytes, outcome) = spawn_blocking(measure).await.ok()?;
+                Some((slot, reserve(bytes).await, outcome))
+            };
+            let (slot, reservation, outcome) = tokio::select! {
+                Some(admitted) = admission => admitted,
                 () = reply.closed() => return,
             };
             spawn_blocking(move || {
                 let _slot = slot;
-                let charge = reserve(outcome.evaluation_bytes());
-                let result = match charge {
+                let result = match reservation {
                     Some(_) => {
                         evaluate(&shared, outcome, &|| !reply.is_closed()).map_err(Into::into)
                     }
                     None if is_write => Err(Error::ResultLost.into()),
                     None => Err(RequestError::Busy.into()),
                 };
-                let _ = reply.send((result, charge));
+                let _ = reply.send(result.map(|it| (it, reservation)));
             });
         });
-        evaluation.await.map_err(|_| RequestError::Dropped)?.0
+        evaluation.await.map_err(|_| RequestError::Dropped)?
     }
 }
 

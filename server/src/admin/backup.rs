@@ -11,10 +11,10 @@ use quorate_core::store::{Command, Operation};
 use quorate_core::{RequestError, V2Index};
 use serde::Deserialize;
 
+use crate::admission::Account;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
-use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 

@@ -17,8 +17,8 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tracing::info;
 
+use crate::admission::Account;
 use crate::backup_stream::reaches_quorum;
-use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
 use crate::state::App;
@@ -60,10 +60,7 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
     };
     let spawned = thread::Builder::new().name("quorate-image".into());
     spawned.spawn(encode).map_err(|_| busy())?;
-    let reply = app
-        .intake
-        .streamer
-        .respond_charged(source, Account::of(head));
+    let reply = app.intake.streamer.respond(source, Account::of(head));
     let mut reply = reply.await.ok_or_else(busy)?;
     info!(revision = mark.revision, "sending a full backup");
     reply.headers_mut().insert(header::CONTENT_TYPE, BINARY);

@@ -18,9 +18,9 @@ use quorate_core::store::v3::{
 use quorate_runtime::{History, UnknownRevision, V3Error};
 use serde_json::json;
 
+use crate::admission::Account;
 use crate::auth::owner;
 use crate::calendar::write_rfc3339;
-use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
@@ -44,7 +44,14 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let (authorizer, keys) = (app.authorizer(head), query.keys.clone());
     let permit = authorizer.admit_any(Need::Range(&keys)).await?;
     let is_root = permit.user().is_none();
-    let account = Account::of(head).cloned();
+    query.bytes_max = match Account::of(head).is_none_or(Account::is_plentiful) {
+        true => PAGE_BYTES,
+        false => SCARCE_PAGE_BYTES,
+    };
+    let _charge = match Account::of(head) {
+        Some(account) => Some(account.wait_for(query.bytes_max / 3 * 4).await),
+        None => None,
+    };
     let owner = owner::of_permit(&permit, None);
     let read = app.node.read_history_for(owner, move |history| {
         let view = history.view();
@@ -58,18 +65,11 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
             let is_retained = query.from.revision >= view.oldest;
             return Ok(gone(query.from.revision, oldest, is_retained));
         }
-        query.bytes_max = match account.as_ref().is_none_or(Account::is_plentiful) {
-            true => PAGE_BYTES,
-            false => SCARCE_PAGE_BYTES,
-        };
         let page = match history.page(&query) {
             Ok(page) => page,
             Err(lost) => return Ok(gone(query.from.revision, lost.oldest, false)),
         };
         let capacity = 128 + page.bytes / 3 * 4;
-        // The router charges the response again until it is sent.
-        let charge = account.map(|it| it.try_charge(capacity)).transpose();
-        let _charge = charge.map_err(|error| Failure::busy(error.to_string()))?;
         let mut out = Vec::with_capacity(capacity);
         write_page(&mut out, history, &page, oldest, &query);
         out.shrink_to_fit();

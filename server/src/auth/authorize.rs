@@ -17,7 +17,7 @@ use quorate_runtime::Node;
 use super::caller::{Caller, certificate_name, token_user};
 use super::driver::{self, Verifier};
 use super::passwords::{PasswordError, Passwords};
-use crate::http::budget::Account;
+use crate::admission::Account;
 use crate::http::reply::Failure;
 use crate::parse_work;
 

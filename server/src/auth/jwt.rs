@@ -21,8 +21,8 @@ use serde_json::json;
 use tracing::warn;
 
 use super::token;
+use crate::admission::address_key;
 use crate::config::JwtKey;
-use crate::http::budget::address_key;
 
 /// Longer tokens are refused without being decoded.
 const TOKEN_BYTES_MAX: usize = 16 << 10;

@@ -1,7 +1,6 @@
 //! Authentication and authorization, independent of any API.
 
 pub mod authorize;
-pub(crate) mod budget;
 pub(crate) mod caller;
 pub(crate) mod driver;
 pub(crate) mod guests;

@@ -18,7 +18,6 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::mem;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -38,11 +37,9 @@ const GENERATION_SIZE: usize = 8192;
 /// The number of queues that user names are hashed into. A collision only causes extra waiting.
 const QUEUE_COUNT: usize = 64;
 
-/// Checks that may wait in one queue, per address. Further ones fail with [`PasswordError::Busy`].
-const WAITING_MAX: usize = 256;
-
-/// How long a check may wait in its queue before it fails as busy.
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a check may wait in its queue before it fails as busy. The number of waiting checks
+/// needs no limit here, because each request is charged to the client budget.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// After a wrong password, its queue pauses for this multiple of the time that the check took.
 const PENALTY_FACTOR: u32 = 9;
@@ -61,7 +58,7 @@ const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$\
 /// Why a password could not be checked or hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PasswordError {
-    /// Too many checks are waiting. The client may retry.
+    /// The check has waited too long. The client may retry.
     #[error("quorate: too many pending password checks")]
     Busy,
     /// The password is itself a hash, but a malformed one or one that is too expensive to check.
@@ -108,7 +105,6 @@ struct HashWorker {
 #[derive(Debug)]
 struct Queue {
     head: Arc<Semaphore>,
-    waiting: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -161,7 +157,7 @@ impl Passwords {
     ///
     /// # Errors
     ///
-    /// Too many checks are waiting.
+    /// The check has waited too long.
     pub async fn is_right(
         &self,
         name: &str,
@@ -297,7 +293,6 @@ impl Default for Queue {
     fn default() -> Self {
         Self {
             head: Arc::new(Semaphore::new(1)),
-            waiting: AtomicUsize::new(0),
         }
     }
 }
@@ -305,7 +300,6 @@ impl Default for Queue {
 impl Queue {
     /// Waits to reach the head of the queue.
     async fn wait(&self) -> Result<OwnedSemaphorePermit, PasswordError> {
-        let _place = QueueSlot::take(&self.waiting)?;
         let head = Arc::clone(&self.head).acquire_owned();
         let head = tokio::time::timeout(TIMEOUT, head).await;
         let head = head.map_err(|_| PasswordError::Busy)?;
@@ -365,26 +359,6 @@ impl LruSet {
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Counts one waiter in a queue, until dropped.
-struct QueueSlot<'a>(&'a AtomicUsize);
-
-impl<'a> QueueSlot<'a> {
-    fn take(waiting: &'a AtomicUsize) -> Result<Self, PasswordError> {
-        let place = Self(waiting);
-        if waiting.fetch_add(1, Ordering::Relaxed) < WAITING_MAX {
-            Ok(place)
-        } else {
-            Err(PasswordError::Busy)
-        }
-    }
-}
-
-impl Drop for QueueSlot<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 fn hash(password: &[u8]) -> String {
@@ -488,13 +462,15 @@ mod tests {
         assert!(!cache.touch(&cache_key(1)));
     }
 
-    #[test]
-    fn a_full_queue_refuses_more_checks() {
-        let waiting = AtomicUsize::new(WAITING_MAX - 1);
-        let place = QueueSlot::take(&waiting);
-        assert!(place.is_ok() && QueueSlot::take(&waiting).is_err());
-        drop(place);
-        assert!(QueueSlot::take(&waiting).is_ok());
+    #[tokio::test]
+    async fn a_thousand_clients_behind_one_address_log_in_at_once() {
+        let (passwords, address) = (Passwords::default(), Some([10, 0, 0, 1].into()));
+        let hash = bcrypt::hash("rp", 4).expect("a valid cost");
+        let logins = (0..1000).map(|_| passwords.is_right_from(address, "a", b"rp", Some(&hash)));
+        assert_eq!(
+            futures_util::future::join_all(logins).await,
+            [Ok(true); 1000]
+        );
     }
 
     #[tokio::test]
@@ -531,10 +507,10 @@ mod tests {
             let (address, password) = (Some([10, 0, 0, host].into()), password.as_bytes());
             (passwords.is_right_from(address, "root", password, Some(&hash))).await
         };
-        let guesses = (0..2 * WAITING_MAX).map(|number| Box::pin(check(1, number.to_string())));
+        let guesses = (0..500).map(|number| Box::pin(check(1, number.to_string())));
         let mut guesses: Vec<_> = guesses.collect();
         guesses.retain_mut(|guess| guess.now_or_never().is_none());
-        assert!(guesses.len() > WAITING_MAX, "their queue is full");
+        assert_eq!(guesses.len(), 500);
         let guessing = async {
             for guess in guesses.iter_mut().take(10) {
                 assert_eq!(guess.await, Ok(false));

@@ -71,7 +71,7 @@ fn default_bytes(limit: Option<u64>) -> u64 {
 }
 
 /// The memory that this process may use, if the system reports it.
-fn memory_limit() -> Option<u64> {
+pub(crate) fn memory_limit() -> Option<u64> {
     lowest_limit(physical_bytes(), |path| fs::read_to_string(path).ok())
 }
 

@@ -21,7 +21,7 @@ mod help;
 mod hints;
 mod jwt_key;
 mod logs;
-mod memory;
+pub(crate) mod memory;
 mod options;
 mod proxy;
 mod statefulset;

@@ -9,10 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::EXPECT;
 use http::request::Parts;
+use http_body_util::BodyExt as _;
+use http_body_util::combinators::UnsyncBoxBody;
 use tokio::time::Instant;
 
-use super::budget::Account;
 use super::streaming::Streamer;
+use crate::admission::{Account, ChargeKind};
 
 /// How long to wait for the next frame of a body.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,13 +33,23 @@ const DISCARD_BYTES_MAX: usize = 256 << 10;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request holds this many copies of its body: as received, as decoded, and as queued.
-pub(crate) const BODY_COPIES: usize = 3;
+const BODY_COPIES: usize = 3;
+
+/// A larger body takes turns with other uploads.
+const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
 
 /// The limit for a JSON body that has only a few fields.
 pub(crate) const SMALL_DOCUMENT_BYTES_MAX: usize = 64 << 10;
 
 /// A tree of JSON values can be about this much larger than its text.
 const TREE_FACTOR: usize = 32;
+
+/// The one type of request body for which the routes are compiled.
+pub(crate) type BoxedBody = UnsyncBoxBody<Bytes, BodyError>;
+
+pub(crate) fn boxed(body: impl http_body::Body<Data = Bytes> + Send + 'static) -> BoxedBody {
+    body.map_err(|_| BodyError::Broken).boxed_unsync()
+}
 
 /// Why a request body could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -89,7 +101,7 @@ impl BodyReader {
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        self.read_charged(body, waits, None).await
+        self.read_charged(body, waits, None, |_| None).await
     }
 
     /// Reads the body of `head`. It is charged to the request's [`Account`], if there is one.
@@ -101,7 +113,8 @@ impl BodyReader {
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        self.read_charged(body, head.headers.contains_key(EXPECT), Account::of(head))
+        let expects_continue = head.headers.contains_key(EXPECT);
+        self.read_charged(body, expects_continue, Account::of(head), |_| None)
     }
 
     /// Like [`Self::read_for`], for JSON of up to `bytes_max` bytes that is parsed into a tree.
@@ -118,25 +131,26 @@ impl BodyReader {
         if body.len() > bytes_max {
             return Err(BodyError::TooLarge);
         }
-        let held = Account::of(head).map(|it| it.hold(TREE_FACTOR * body.len()));
-        held.transpose().map_err(|_| BodyError::Busy)?;
+        if let Some(account) = Account::of(head) {
+            let held = account.hold(ChargeKind::Brief, TREE_FACTOR * body.len());
+            held.await.or(Err(BodyError::Busy))?;
+        }
         Ok(body)
     }
 
-    /// Charges the body to `account`, or else to this reader's own limit.
+    /// Charges the body to `account`, or else to this reader's own limit. `declared_length` finds
+    /// the length of the body in its first frame.
     pub(crate) async fn read_charged<B>(
         &self,
         mut body: B,
         expects_continue: bool,
         account: Option<&Account>,
+        declared_length: fn(&[u8]) -> Option<usize>,
     ) -> Result<Bytes, BodyError>
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        let hold = |account: &Account, bytes: &Bytes| {
-            let held = account.hold(BODY_COPIES * bytes.len());
-            held.map_err(|_| BodyError::Busy)
-        };
+        let length = body.size_hint().exact().and_then(|it| it.try_into().ok());
         let mut rate_check = RateCheck::begin();
         if body.size_hint().lower() > self.body_bytes_max as u64 {
             if !expects_continue {
@@ -148,10 +162,15 @@ impl BodyReader {
             return Ok(Bytes::new());
         };
         if body.is_end_stream() && first.len() <= self.body_bytes_max {
-            account.map(|it| hold(it, &first)).transpose()?;
+            if let Some(account) = account {
+                hold_body(account, first.len(), first.len()).await?;
+            }
             return Ok(first);
         }
-        let mut share = Share::of(self);
+        // All at once, or uploads that each hold a part would wait for each other.
+        let length = length.or_else(|| declared_length(&first));
+        let length = length.filter(|&it| it <= self.body_bytes_max).unwrap_or(0);
+        let (mut share, mut held) = (Share::of(self), 0);
         let mut data = Vec::new();
         let mut next = Some(first);
         while let Some(bytes) = next {
@@ -161,7 +180,14 @@ impl BodyReader {
                 return Err(BodyError::TooLarge);
             }
             match account {
-                Some(account) => hold(account, &bytes)?,
+                Some(_) if data.len() + bytes.len() <= held => {}
+                Some(account) => {
+                    let total = length.max(data.len() + bytes.len());
+                    let began = Instant::now();
+                    hold_body(account, total - held, total).await?;
+                    (held, rate_check.began) = (total, rate_check.began + began.elapsed());
+                    data.reserve(total - data.len());
+                }
                 None => share.add(bytes.len())?,
             }
             crate::parse_work::count(bytes.len());
@@ -171,6 +197,23 @@ impl BodyReader {
         let _share = share;
         Ok(Bytes::from_owner(AssembledBody { data, _share }))
     }
+}
+
+/// Waits for the memory of `bytes` more of a body that then has `total` bytes.
+pub(crate) async fn hold_body(
+    account: &Account,
+    bytes: usize,
+    total: usize,
+) -> Result<(), BodyError> {
+    // An upload of unknown length does not wait for a turn in the middle.
+    let is_upload = bytes == total && total > SMALL_BODY_BYTES_MAX;
+    let kind = if is_upload {
+        ChargeKind::Upload
+    } else {
+        ChargeKind::Brief
+    };
+    let held = account.hold(kind, BODY_COPIES * bytes).await;
+    held.or(Err(BodyError::Busy))
 }
 
 /// An assembled body, which holds its share of the memory limit until dropped.

@@ -3,39 +3,51 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::pin::pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::ALT_SVC;
-use http::{HeaderValue, Request};
-use http_body::{Frame, SizeHint};
+use http::{HeaderValue, Request, Response};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use quorate_core::session::UPLOAD_WINDOW_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::authority::LenientAuthority;
-use super::body::{Aborted, Body};
-use super::buffers::Buffers;
 use super::cross_site::{Certified, OverTls};
+use super::exchange::Exchange;
 use super::handle::Connection;
 use super::lenient::LenientStream;
-use super::meter::{Exchange, Meter};
+use super::meter::Meter;
 use super::pacing::{PacedStream, TURN_BYTES};
 use super::reply::{self, Reply};
-use super::streaming::AbortHook;
+use super::streaming::Streamed;
 use super::websocket::{Messages, Upgrade};
+use crate::admission::{Action, Limit};
 use crate::config::Http2Options;
 use crate::net::socket::Stream;
 use crate::tls::{CommonName, DeferredTls};
+
+/// The buffers and state of a new TCP connection, and what each further protocol adds.
+const CONNECTION_BYTES: usize = 16 << 10;
+const TLS_BYTES: usize = 16 << 10;
+const HTTP2_BYTES: usize = 8 << 10;
+const WEBSOCKET_BYTES: usize = 16 << 10;
+
+/// How long a connection without requests stays open after GOAWAY, unless its client confirms.
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// In effect, no timeout. hyper takes only a pong as a sign of life, which a download can delay.
+const PONG_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// How long a connection may wait for a complete request head, whether it is idle or the head is
 /// arriving slowly.
@@ -60,7 +72,8 @@ const ERROR_RESETS_MAX: usize = 32_768;
 
 /// Receive windows. h2 closes a connection whose unread small frames, counted as 256 bytes each,
 /// exceed half its window. At this ratio, flow control stops a stream of keepalives before that.
-const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+#[expect(clippy::cast_possible_truncation, reason = "a small constant")]
+const STREAM_WINDOW_BYTES: u32 = UPLOAD_WINDOW_BYTES as u32;
 const CONNECTION_WINDOW_BYTES: u32 = 80 * STREAM_WINDOW_BYTES;
 
 /// HTTP/2's send buffer for one response.
@@ -123,14 +136,11 @@ pub(super) async fn connection(
     service: Service<impl Handler>,
     _slot: OwnedSemaphorePermit,
 ) {
-    tokio::select! {
-        biased;
-        () = handle.closed() => {}
-        () = serve(stream, &handle, service) => {}
-    }
+    let serve = || serve(stream, &handle, service);
+    handle.run(CONNECTION_BYTES, serve).await;
 }
 
-async fn serve(stream: Stream, handle: &Connection, service: Service<impl Handler>) {
+async fn serve(mut stream: Stream, handle: &Connection, service: Service<impl Handler>) {
     let Service {
         handler,
         http,
@@ -141,7 +151,7 @@ async fn serve(stream: Stream, handle: &Connection, service: Service<impl Handle
     } = service;
     let detected = until_shutdown(
         stop.clone(),
-        timeout(HEAD_TIMEOUT, detect_protocol(&stream)),
+        timeout(HEAD_TIMEOUT, detect_protocol(&mut stream)),
     )
     .await;
     let Some(Ok(Ok(protocol))) = detected else {
@@ -175,6 +185,7 @@ async fn serve_tls(
     session: Session<impl Handler>,
     stop: watch::Receiver<bool>,
 ) -> hyper::Result<()> {
+    session.meter.update(|it| it.layer_bytes += TLS_BYTES);
     stream.observe(Arc::<Meter>::clone(&session.meter));
     let accepted = async {
         let tls = timeout(HEAD_TIMEOUT, tls.wait()).await.ok()?;
@@ -209,7 +220,7 @@ pub(super) async fn until_shutdown<T>(
 ) -> Option<T> {
     let shutdown = async {
         let _ = stop.wait_for(|&stop| stop).await;
-        tokio::time::sleep(SHUTDOWN_GRACE).await;
+        sleep(SHUTDOWN_GRACE).await;
     };
     tokio::select! {
         output = future => Some(output),
@@ -224,28 +235,20 @@ enum Protocol {
     Tls,
 }
 
-/// Detects the protocol by peeking, so that an idle connection needs no buffer.
-async fn detect_protocol(stream: &Stream) -> io::Result<Protocol> {
-    let mut first = [0; PREFACE.len()];
+/// Detects the protocol from the first bytes, so that an idle connection needs no buffer.
+async fn detect_protocol(stream: &mut Stream) -> io::Result<Protocol> {
     loop {
-        let seen = stream.peek(&mut first).await?;
-        if seen == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        if first[0] == TLS_HANDSHAKE_BYTE {
+        let first = stream.read_ahead(PREFACE.len()).await?;
+        if first.starts_with(&[TLS_HANDSHAKE_BYTE]) {
             return Ok(Protocol::Tls);
         }
-        let same = first[..seen] == PREFACE[..seen];
-        if !same && first[..seen.min(PREFACE_PREFIX_LEN)] != PREFACE[..seen.min(PREFACE_PREFIX_LEN)]
-        {
+        if !PREFACE.starts_with(&first[..first.len().min(PREFACE_PREFIX_LEN)]) {
             return Ok(Protocol::Http1);
         }
         // Wait for the whole preface here, because the HTTP/2 server has no timeout for it.
-        if !same || seen == PREFACE.len() {
+        if !PREFACE.starts_with(first) || first.len() == PREFACE.len() {
             return Ok(Protocol::Http2);
         }
-        // Peeked bytes keep the socket readable, so sleep to avoid a busy loop.
-        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
@@ -284,14 +287,18 @@ impl<H: Handler> Session<H> {
         }
     }
 
-    /// Runs the handler for a request. `request` and `exchange` come from [`Meter::begin`].
+    /// Runs the handler for a request. `request` and `exchange` come from [`Exchange::begin`].
     pub(super) async fn respond(
         &self,
-        mut request: Request<impl RequestBody>,
-        exchange: &mut Exchange,
-    ) -> Reply {
+        request: Request<impl RequestBody>,
+        exchange: Exchange,
+    ) -> Response<Exchange> {
+        exchange.respond(pin!(self.handle(request))).await
+    }
+
+    async fn handle(&self, mut request: Request<impl RequestBody>) -> Reply {
         if self.needs_tls {
-            return exchange.respond(reply::bad_request(": this port requires TLS; use https://"));
+            return reply::bad_request(": this port requires TLS; use https://");
         }
         if self.speaks_tls {
             request.extensions_mut().insert(OverTls);
@@ -308,7 +315,7 @@ impl<H: Handler> Session<H> {
         {
             reply.headers_mut().insert(ALT_SVC, alt_svc.clone());
         }
-        exchange.respond(reply)
+        reply
     }
 }
 
@@ -320,7 +327,7 @@ async fn serve_http1<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let socket = LenientStream::new(session.meter.observe(stream));
+    let socket = LenientStream::new(session.meter.observe_http1(stream));
     let phase = socket.turn();
     let session = Arc::new(session);
     let accepted = Arc::new(Mutex::new(None));
@@ -331,9 +338,9 @@ where
         let phase = phase.clone();
         let cancels_on_eof = session.handler.cancels_on_eof(request.uri().path());
         let request_guard = (!cancels_on_eof).then(|| phase.answer());
-        let (request, mut exchange) = session.meter.begin(request.map(|body| phase.hear(body)));
+        let (request, exchange) = Exchange::begin(&session.meter, request.map(|it| phase.hear(it)));
         async move {
-            let reply = session.respond(request, &mut exchange).await;
+            let reply = session.respond(request, exchange).await;
             if let Some((upgrade, accepted)) = upgrade
                 && let Some(&messages) = reply.extensions().get::<Messages>()
             {
@@ -344,17 +351,19 @@ where
             // A client that has half-closed may still be waiting for its response. For a watch,
             // though, the end of input is the only sign that the client has gone.
             let is_open_ended = http_body::Body::size_hint(reply.body()).exact().is_none();
-            let hook = reply.extensions().get::<AbortHook>();
-            if let Some(hook) = hook {
-                hook.register(Arc::clone(&session.connection.0.close));
-            }
-            let request_guard = if is_open_ended && hook.is_none() {
+            let is_streamed = reply.extensions().get::<Streamed>().is_some();
+            let request_guard = if is_open_ended && !is_streamed {
                 request_guard.let_go();
                 None
             } else {
                 Some(request_guard)
             };
-            Ok::<_, Infallible>(reply.map(|body| GuardedBody::new(body, (request_guard, exchange))))
+            // The body keeps the guard.
+            let keep_guard = move |error| {
+                let _guard = &request_guard;
+                error
+            };
+            Ok::<_, Infallible>(reply.map(|body| body.map_err(keep_guard)))
         }
     });
     let connection = http1::Builder::new()
@@ -371,6 +380,7 @@ where
         biased;
         served = connection.as_mut() => served.map(|()| false)?,
         _ = stop.wait_for(|&stop| stop) => true,
+        () = session.connection.draining() => true,
     };
     if is_stopping {
         connection.as_mut().graceful_shutdown();
@@ -381,7 +391,7 @@ where
         .unwrap_or_else(PoisonError::into_inner)
         .take();
     if let Some((upgrade, messages)) = accepted {
-        session.meter.update(Buffers::begin_websocket);
+        session.meter.update(|it| it.layer_bytes += WEBSOCKET_BYTES);
         Box::pin(upgrade.serve(messages, &session)).await;
     }
     Ok(())
@@ -396,28 +406,22 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     if let Some(delay) = session.handler.handshake_delay() {
-        tokio::time::sleep(delay).await;
+        sleep(delay).await;
     }
-    let requests = Requests::default();
-    let begun = requests.clone();
-    let (handle, options) = (session.connection.clone(), session.http2);
-    session.meter.update(Buffers::begin_http2);
-    let stream = PacedStream::new(session.meter.observe(stream));
+    let (meter, options) = (Arc::clone(&session.meter), session.http2);
+    meter.update(|it| it.layer_bytes += HTTP2_BYTES);
+    let stream = PacedStream::new(meter.observe_http2(stream));
     let session = Arc::new(session);
     let service = service_fn(move |request: Request<Incoming>| {
         let session = Arc::clone(&session);
-        let open = begun.begin();
-        let (request, mut exchange) = session.meter.begin(request);
+        let (request, exchange) = Exchange::begin(&session.meter, request);
         // Boxed, because spawning and finishing a task copies its future about ten times.
-        Box::pin(async move {
-            let reply = session.respond(request, &mut exchange).await;
-            Ok::<_, Infallible>(reply.map(|body| GuardedBody::new(body, (open, exchange))))
-        })
+        Box::pin(async move { Ok::<_, Infallible>(session.respond(request, exchange).await) })
     });
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .keep_alive_interval(options.ping_interval)
-        .keep_alive_timeout(options.ping_timeout)
+        .keep_alive_timeout(PONG_TIMEOUT)
         .max_concurrent_streams(options.streams_max)
         .max_pending_accept_reset_streams(EARLY_RESETS_MAX)
         .max_local_error_reset_streams(ERROR_RESETS_MAX)
@@ -427,89 +431,56 @@ where
         .max_send_buf_size(SEND_BYTES)
         .serve_connection(TokioIo::new(LenientAuthority::new(stream.share())), service);
     let mut connection = pin!(connection);
-    let has_several_requests = || requests.open.load(Ordering::Relaxed) > 1;
+    let has_several_requests = || meter.open.load(Relaxed) > 1;
+    let serve = async {
+        tokio::select! {
+            served = stream.drive(connection.as_mut(), has_several_requests) => return served,
+            _ = stop.wait_for(|&stop| stop) => {}
+            () = meter.connection.draining() => {}
+            () = idle(&meter, HEAD_TIMEOUT, || !meter.connection.stays_open()) => {}
+        }
+        connection.as_mut().graceful_shutdown();
+        tokio::select! {
+            served = stream.drive(connection.as_mut(), has_several_requests) => served,
+            () = idle(&meter, GOAWAY_TIMEOUT, || true) => Ok(()),
+        }
+    };
     tokio::select! {
-        served = stream.drive(connection.as_mut(), has_several_requests) => return served,
-        _ = stop.wait_for(|&stop| stop) => {}
-        () = handle.draining() => {}
-        () = requests.idle(&handle) => {}
-    }
-    connection.as_mut().graceful_shutdown();
-    let connection = stream.drive(connection, has_several_requests);
-    if requests.begun.load(Ordering::Relaxed) > 0 {
-        return connection.await;
-    }
-    // A TLS client that never sends the preface would otherwise block shutdown forever.
-    timeout(HEAD_TIMEOUT, connection).await.unwrap_or(Ok(()))
-}
-
-/// Counts the requests of an HTTP/2 connection: all so far, and those still open.
-#[derive(Clone, Debug, Default)]
-struct Requests {
-    begun: Arc<AtomicU64>,
-    open: Arc<AtomicU64>,
-}
-
-/// Counts a request as open until it is dropped.
-struct Open(Arc<AtomicU64>);
-
-impl Requests {
-    fn begin(&self) -> Open {
-        self.begun.fetch_add(1, Ordering::Relaxed);
-        self.open.fetch_add(1, Ordering::Relaxed);
-        Open(Arc::clone(&self.open))
-    }
-
-    /// Waits until the connection has had no open request for about the HTTP/1 idle timeout.
-    async fn idle(&self, connection: &Connection) {
-        let mut before = None;
-        loop {
-            let begun = self.begun.load(Ordering::Relaxed);
-            let open = self.open.load(Ordering::Relaxed);
-            if open == 0 && before == Some(begun) && !connection.stays_open() {
-                return;
-            }
-            before = (open == 0).then_some(begun);
-            tokio::time::sleep(HEAD_TIMEOUT).await;
+        biased;
+        served = serve => served,
+        () = silent(&meter, options) => {
+            (meter.connection.account()).record(Limit::Silence, Action::Closed);
+            Ok(())
         }
     }
 }
 
-impl Drop for Open {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+/// Waits until the connection has had no request for `period` to twice that, while it `may_close`.
+async fn idle(meter: &Meter, period: Duration, may_close: impl Fn() -> bool) {
+    let mut before = None;
+    loop {
+        let begun = meter.is_idle().then(|| meter.begun.load(Relaxed));
+        if begun.is_some() && begun == before && may_close() {
+            return;
+        }
+        before = begun;
+        sleep(period).await;
     }
 }
 
-/// A response body that keeps its request counted as open until it is dropped.
-pub(super) struct GuardedBody<T> {
-    body: Body,
-    _open: T,
-}
+/// Waits until the client has neither sent nor read anything, although it was sent a ping.
+async fn silent(meter: &Meter, options: Http2Options) {
+    /// Counting checks keeps a pause of this process from counting as the client's silence.
+    const CHECKS: u32 = 4;
 
-impl<T> GuardedBody<T> {
-    pub(super) const fn new(body: Body, open: T) -> Self {
-        Self { body, _open: open }
-    }
-}
-
-impl<T: Unpin> http_body::Body for GuardedBody<T> {
-    type Data = Bytes;
-    type Error = Aborted;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
-        Pin::new(&mut self.body).poll_frame(context)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+    let Some(interval) = options.ping_interval else {
+        return std::future::pending().await;
+    };
+    let mut silent_checks = 0;
+    while silent_checks < CHECKS {
+        sleep(interval.saturating_add(options.ping_timeout) / CHECKS).await;
+        let is_heard = meter.is_heard.swap(false, Relaxed);
+        silent_checks = if is_heard { 0 } else { silent_checks + 1 };
     }
 }
 
@@ -520,7 +491,7 @@ mod tests {
     use tokio::task::{JoinSet, yield_now};
 
     use super::*;
-    use crate::http::budget::Budget;
+    use crate::admission::Budget;
 
     /// Keeps each request without reading its body.
     #[derive(Clone)]
@@ -540,8 +511,9 @@ mod tests {
     async fn data_in_the_windows_of_stalled_streams_is_charged_until_they_end() {
         const BODY_BYTES: usize = 200_000;
 
-        let (budget, handle) = (Budget::new(64 << 20), Connection::default());
-        budget.accept(&handle, 0).expect("free memory");
+        let handle = Connection::new(&Budget::new(64 << 20, 1), None);
+        let account = handle.account().clone();
+        let used = || account.update(|core, _, _| core.used());
         let (client, server) = UnixStream::pair().expect("sockets");
         let session = Session {
             handler: Arc::new(Stalled),
@@ -567,11 +539,11 @@ mod tests {
             requests.spawn(sender.send_request(request.expect("a request")));
         }
         let test = async {
-            while budget.used() < 20 * BODY_BYTES {
+            while used() < 20 * BODY_BYTES {
                 yield_now().await;
             }
             drop(requests);
-            while budget.used() > BODY_BYTES {
+            while used() > BODY_BYTES {
                 yield_now().await;
             }
         };

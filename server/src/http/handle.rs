@@ -1,24 +1,26 @@
-//! Lets request handlers account for the memory of their connection, and control its lifetime.
+//! Lets request handlers and the budget control the lifetime of a connection.
 
 use std::net::SocketAddr;
 use std::panic::RefUnwindSafe;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use tokio::sync::Notify;
 
-use super::budget::ConnectionShare;
+use crate::admission::{Account, Budget, ChargeKind, Limit, Measure, Victim};
+
+/// The task and socket of a connection that waits for its memory.
+const WAITING_BYTES: usize = 2 << 10;
 
 /// A handle to the client connection that carries a request.
-#[derive(Clone, Debug, Default)]
-pub struct Connection(pub(super) Arc<State>);
+#[derive(Clone, Debug)]
+pub struct Connection(Arc<State>);
 
-#[derive(Debug, Default)]
-pub(super) struct State {
-    pub(super) close: Arc<Notify>,
-    pub(super) share: ConnectionShare,
+#[derive(Debug)]
+struct State {
+    account: Account,
     stays_open: AtomicBool,
-    client: Option<SocketAddr>,
+    close: Notify,
     drain: Notify,
 }
 
@@ -26,16 +28,49 @@ pub(super) struct State {
 impl RefUnwindSafe for State {}
 
 impl Connection {
-    pub(super) fn new(client: Option<SocketAddr>) -> Self {
-        Self(Arc::new(State {
-            client: client.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port())),
-            ..State::default()
+    pub(super) fn new(budget: &Arc<Budget>, client: Option<SocketAddr>) -> Self {
+        let client = client.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()));
+        Self(Arc::new_cyclic(|state: &Weak<State>| State {
+            account: Account::for_connection(budget, client, state.clone()),
+            stays_open: AtomicBool::new(false),
+            close: Notify::new(),
+            drain: Notify::new(),
         }))
+    }
+
+    /// Waits for the `bytes` of a new connection, and then serves it until it ends or is closed.
+    pub(super) async fn run<F: Future<Output = ()>>(
+        &self,
+        bytes: usize,
+        serve: impl FnOnce() -> F,
+    ) {
+        let serve = async {
+            let waiting = self.account().charge(WAITING_BYTES);
+            if self
+                .account()
+                .hold(ChargeKind::Lasting, bytes)
+                .await
+                .is_ok()
+            {
+                drop(waiting);
+                Box::pin(serve()).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.0.close.notified() => {}
+            () = serve => {}
+        }
+        self.account().update(|core, now, id| core.finish(now, id));
+    }
+
+    pub(crate) fn account(&self) -> &Account {
+        &self.0.account
     }
 
     /// The client's address; `None` on a Unix socket.
     pub(crate) fn client(&self) -> Option<SocketAddr> {
-        self.0.client
+        self.0.client()
     }
 
     /// Exempts the connection from the idle timeout.
@@ -48,20 +83,36 @@ impl Connection {
         self.0.drain.notify_one();
     }
 
-    pub(super) async fn draining(&self) {
-        self.0.drain.notified().await;
+    /// Drops the connection, together with its buffers.
+    pub(super) fn close(&self) {
+        self.0.close.notify_one();
     }
 
-    pub(super) fn share(&self) -> &ConnectionShare {
-        &self.0.share
+    pub(super) async fn draining(&self) {
+        self.0.drain.notified().await;
     }
 
     pub(super) fn stays_open(&self) -> bool {
         self.0.stays_open.load(Ordering::Relaxed)
     }
+}
 
-    /// Completes when the connection must be dropped, together with its buffers.
-    pub(super) async fn closed(&self) {
-        self.0.close.notified().await;
+impl Default for Connection {
+    fn default() -> Self {
+        Self::new(&Budget::for_connections(1), None)
+    }
+}
+
+impl Victim for State {
+    fn client(&self) -> Option<SocketAddr> {
+        self.account.client()
+    }
+
+    fn evict(self: Arc<Self>, measure: Measure, _: Limit) {
+        if measure == Measure::Drain {
+            self.drain.notify_one();
+        } else {
+            self.close.notify_one();
+        }
     }
 }

@@ -14,11 +14,10 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::budget::{Budget, CONNECTION_BYTES};
 use super::connection::{Handler, Service, connection};
 use super::handle::Connection;
 use super::http3;
-use super::slots::Slots;
+use crate::admission::Budget;
 use crate::config::{Http2Options, Listen};
 use crate::net::socket::{Acceptor, Stream};
 use crate::net::tcp;
@@ -207,23 +206,22 @@ impl Listeners {
         stop: watch::Receiver<bool>,
         grace: Duration,
     ) {
-        let slots = Slots::new(connections_max, Budget::unlimited());
-        self.serve_within(slots, handler, tls, stop, grace).await;
+        let budget = Budget::for_connections(connections_max);
+        self.serve_within(budget, handler, tls, stop, grace).await;
     }
 
-    /// Like [`Listeners::serve`], and charges the connections to the budget of `slots`.
+    /// Like [`Listeners::serve`], and charges the connections to `budget`.
     pub(crate) async fn serve_within(
         self,
-        slots: Slots,
+        budget: Arc<Budget>,
         handler: &Arc<impl Handler>,
         tls: &DeferredTls,
         stop: watch::Receiver<bool>,
         grace: Duration,
     ) {
-        let (budget, slots) = (Arc::clone(&slots.budget), Arc::new(slots));
         // The task ends when the set is dropped.
-        let mut enforcing = JoinSet::new();
-        enforcing.spawn(async move { budget.enforce().await });
+        let (mut running, driven) = (JoinSet::new(), Arc::clone(&budget));
+        running.spawn(async move { driven.run().await });
         let mut tasks = Vec::new();
         for bound in self.0 {
             let (endpoint, alt_svc) = bound.http3.unzip();
@@ -236,19 +234,19 @@ impl Listeners {
                 stop: stop.clone(),
             };
             if let Some(endpoint) = endpoint {
-                tokio::spawn(http3::serve(endpoint, service.clone(), Arc::clone(&slots)));
+                tokio::spawn(http3::serve(endpoint, service.clone(), Arc::clone(&budget)));
             }
             tasks.push(tokio::spawn(accept(
                 bound.listener,
                 service,
-                Arc::clone(&slots),
+                Arc::clone(&budget),
             )));
         }
         for task in tasks {
             // The panic hook has already reported any panic.
             let _ = task.await;
         }
-        if timeout(grace, slots.drained()).await.is_err() {
+        if timeout(grace, budget.drained()).await.is_err() {
             warn!("shutdown grace period expired; closing the remaining client connections");
         }
     }
@@ -313,7 +311,7 @@ fn get_or_bind<'a>(
     Ok(listeners.last_mut().expect("just added"))
 }
 
-async fn accept(listener: Acceptor, service: Service<impl Handler>, slots: Arc<Slots>) {
+async fn accept(listener: Acceptor, service: Service<impl Handler>, budget: Arc<Budget>) {
     let throttle = LogThrottle::default();
     let mut stop = service.stop.clone();
     loop {
@@ -325,12 +323,12 @@ async fn accept(listener: Acceptor, service: Service<impl Handler>, slots: Arc<S
             Ok(stream) => {
                 // A connection that is already reset has no address, and could not be traced.
                 if let Ok(client) = stream.remote()
-                    && let Some(slot) = slots.acquire(client.map(|it| it.ip())).await
+                    && let Some(slot) = budget.acquire_slot(client).await
                 {
-                    start(stream, client, slot, &service, &slots);
+                    start(stream, client, slot, &service, &budget);
                 }
                 // Let the new connection read its request before a later one can evict it.
-                if !slots.budget.is_plentiful() {
+                if !budget.is_plentiful() {
                     yield_now().await;
                 }
             }
@@ -345,24 +343,22 @@ async fn accept(listener: Acceptor, service: Service<impl Handler>, slots: Arc<S
     }
     // Drain the backlog, because those clients may already have sent a whole request.
     while let Ok(Ok(stream)) = timeout(Duration::ZERO, listener.accept()).await
-        && let Some(slot) = slots.try_acquire()
+        && let Some(slot) = budget.try_acquire_slot()
     {
         if let Ok(client) = stream.remote() {
-            start(stream, client, slot, &service, &slots);
+            start(stream, client, slot, &service, &budget);
         }
     }
 }
 
-/// Serves a connection in its own task, or closes it if there is no memory for it.
+/// Serves a connection in its own task.
 fn start(
     stream: Stream,
     client: Option<SocketAddr>,
     slot: OwnedSemaphorePermit,
     service: &Service<impl Handler>,
-    slots: &Slots,
+    budget: &Arc<Budget>,
 ) {
-    let handle = Connection::new(client);
-    if slots.budget.accept(&handle, CONNECTION_BYTES).is_ok() {
-        tokio::spawn(connection(stream, handle, service.clone(), slot));
-    }
+    let handle = Connection::new(budget, client);
+    tokio::spawn(connection(stream, handle, service.clone(), slot));
 }

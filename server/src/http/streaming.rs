@@ -5,7 +5,7 @@
 //! snapshot that they come from.
 
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,27 +15,20 @@ use http_body::Frame;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use quorate_runtime::{FairSemaphore, LogThrottle, Owner};
-use tokio::sync::{Notify, Semaphore, mpsc};
+use quorate_runtime::{FairSemaphore, Owner};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
-use tracing::warn;
 
 use super::body::{Aborted, Body};
-use super::budget::Account;
 use super::reply::Reply;
+use crate::admission::{Account, ChargeKind, Limit};
 
 /// The approximate size of a chunk.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 
-/// The memory for the chunks of all responses that are not charged to an [`Account`].
-const BUFFER_BYTES_MAX: usize = 128 << 20;
-
-/// The most chunks that one response holds in its queue and its connection.
-const CHUNKS_PER_RESPONSE: usize = 4;
-
-/// How long a response waits for its share of that memory.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most chunks that one response holds before its connection takes them.
+const CHUNKS_PER_RESPONSE: usize = 2;
 
 /// How long a client may leave a chunk unread.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,40 +61,28 @@ pub(crate) trait ChunkSource: Send + 'static {
     }
 }
 
-/// The extension that marks a streamed response. An HTTP/1 connection registers here to be closed
-/// on an abort, which it cannot notice while it is blocked on a write.
-#[derive(Clone, Debug, Default)]
-pub(super) struct AbortHook(Arc<OnceLock<Arc<Notify>>>);
-
-impl AbortHook {
-    pub(super) fn register(&self, close: Arc<Notify>) {
-        let _ = self.0.set(close);
-    }
-}
+/// The extension that marks a streamed response, which ends by itself, unlike a watch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Streamed;
 
 /// The budgets that all streamed responses of a server share.
 #[derive(Debug)]
 pub(crate) struct Streamer {
-    responses: Arc<Semaphore>,
     stale_bytes: Semaphore,
     /// Leaves half of the cores to Raft and other clients.
     encoders: FairSemaphore,
     active: Gauge,
     aborted: Counter,
-    warnings: LogThrottle,
 }
 
 impl Streamer {
     pub(super) fn new() -> Arc<Self> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let responses = BUFFER_BYTES_MAX / (CHUNKS_PER_RESPONSE * CHUNK_BYTES);
         Arc::new(Self {
-            responses: Arc::new(Semaphore::new(responses)),
             stale_bytes: Semaphore::new(STALE_BYTES_MAX as usize),
             encoders: FairSemaphore::new(cores.div_ceil(2), 1),
             active: Gauge::default(),
             aborted: Counter::default(),
-            warnings: LogThrottle::new(1, Duration::from_secs(10)),
         })
     }
 
@@ -116,27 +97,6 @@ impl Streamer {
             "Large responses aborted because the client was too slow",
             self.aborted.clone(),
         );
-    }
-
-    async fn respond(self: &Arc<Self>, source: impl ChunkSource) -> Option<Reply> {
-        let admission = Arc::clone(&self.responses).acquire_owned();
-        let permit = timeout(ADMISSION_TIMEOUT, admission).await.ok()?.ok()?;
-        self.start(source, permit).await
-    }
-
-    /// A response that streams `source`, with memory from the client's share of the budget if it
-    /// has an account; `None` if none became free in time.
-    pub(crate) async fn respond_charged(
-        self: &Arc<Self>,
-        source: impl ChunkSource,
-        account: Option<&Account>,
-    ) -> Option<Reply> {
-        let Some(account) = account else {
-            return self.respond(source).await;
-        };
-        let admission = account.wait_for(CHUNKS_PER_RESPONSE * CHUNK_BYTES);
-        let charge = timeout(ADMISSION_TIMEOUT, admission).await.ok()?;
-        self.start(source, (charge, account.clone())).await
     }
 
     /// Runs `work` on another thread. `None` if the runtime is shutting down.
@@ -156,27 +116,32 @@ impl Streamer {
         spawn_blocking(work).await.ok()
     }
 
-    /// Keeps `permit` until the response has ended.
-    async fn start(
+    /// A response that streams `source`; `None` if the memory for it did not become free in time.
+    pub(crate) async fn respond(
         self: &Arc<Self>,
         source: impl ChunkSource,
-        permit: impl Send + 'static,
+        account: Option<&Account>,
     ) -> Option<Reply> {
+        let (account, bytes) = (account.cloned(), CHUNKS_PER_RESPONSE * CHUNK_BYTES);
+        let charge = match &account {
+            Some(account) => Some(account.reserve(ChargeKind::Brief, bytes).await.ok()?),
+            None => None,
+        };
         let (length, source) = self
             .offload_for(source.owner(), move || (source.length(), source))
             .await?;
         let (sender, receiver) = mpsc::channel(1);
-        let (streamer, hook) = (Arc::clone(self), AbortHook::default());
+        let streamer = Arc::clone(self);
         let mut reply = Reply::new(Body::streamed(Chunks(Some(receiver))));
         if let Some(length) = length {
             reply.headers_mut().insert(CONTENT_LENGTH, length.into());
         }
-        reply.extensions_mut().insert(hook.clone());
+        reply.extensions_mut().insert(Streamed);
         tokio::spawn(async move {
             streamer.active.inc();
-            let source = streamer.pump(source, sender, &hook).await;
+            let source = streamer.pump(source, sender, account.as_ref()).await;
             // The last owner of a snapshot may have much to free.
-            let _ = spawn_blocking(move || drop((source, permit))).await;
+            let _ = spawn_blocking(move || drop((source, charge))).await;
             streamer.active.dec();
         });
         Some(reply)
@@ -187,11 +152,11 @@ impl Streamer {
         &self,
         mut source: S,
         sender: mpsc::Sender<Option<Bytes>>,
-        hook: &AbortHook,
+        account: Option<&Account>,
     ) -> Option<S> {
         let (mut waited, mut last_chunk) = (Duration::ZERO, Instant::now());
         let mut stale_permit = None;
-        let reason = loop {
+        loop {
             let began = Instant::now();
             let slot = timeout(SLOW_AFTER / 4, sender.reserve()).await;
             waited += began.elapsed();
@@ -203,14 +168,14 @@ impl Streamer {
                     .try_acquire_many(bytes.min(STALE_BYTES_MAX))
                 {
                     Ok(permit) => stale_permit = Some(permit),
-                    Err(_) => break "slow clients hold too much outdated data",
+                    Err(_) => break,
                 }
             }
             let slot = match slot {
                 Ok(Ok(slot)) => slot,
                 Ok(Err(_closed)) => return Some(source),
                 Err(_) if last_chunk.elapsed() < WRITE_TIMEOUT => continue,
-                Err(_) => break "write timeout",
+                Err(_) => break,
             };
             let chunk;
             (chunk, source) = self
@@ -222,13 +187,10 @@ impl Streamer {
                 return Some(source);
             }
             last_chunk = Instant::now();
-        };
-        self.aborted.inc();
-        if let Some(suppressed) = self.warnings.admit(std::time::Instant::now()) {
-            warn!(reason, suppressed, "aborted a response to a slow client");
         }
-        if let Some(close) = hook.0.get() {
-            close.notify_one();
+        self.aborted.inc();
+        if let Some(account) = account {
+            account.end(Limit::SlowClient);
         }
         Some(source)
     }
@@ -289,44 +251,29 @@ mod tests {
     }
 
     async fn respond(streamer: &Arc<Streamer>, stale_bytes: u64) -> Option<Reply> {
+        let chunks = 5;
         streamer
-            .respond(Source {
-                chunks: 5,
-                stale_bytes,
-            })
+            .respond(
+                Source {
+                    chunks,
+                    stale_bytes,
+                },
+                None,
+            )
             .await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_client_is_disconnected_and_a_slow_one_is_not() {
+    async fn the_response_to_a_stalled_client_is_aborted_and_that_to_a_slow_one_is_not() {
         let streamer = Streamer::new();
         let stalled = respond(&streamer, 0).await.unwrap();
-        let close = Arc::new(Notify::new());
-        stalled
-            .extensions()
-            .get::<AbortHook>()
-            .unwrap()
-            .register(Arc::clone(&close));
         let mut slow = respond(&streamer, 0).await.unwrap();
         for _ in 0..5 {
             sleep(WRITE_TIMEOUT / 2).await;
             assert!(matches!(slow.frame().await, Some(Ok(_))));
         }
         assert!(slow.frame().await.is_none());
-        assert!(timeout(Duration::ZERO, close.notified()).await.is_ok());
         assert!(stalled.collect().await.is_err());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn responses_beyond_the_budget_wait_and_are_then_refused() {
-        let streamer = Streamer::new();
-        let mut stalled = Vec::new();
-        for _ in 0..256 {
-            stalled.push(respond(&streamer, 0).await.unwrap());
-        }
-        assert!(respond(&streamer, 0).await.is_none());
-        stalled.pop();
-        assert!(respond(&streamer, 0).await.is_some());
     }
 
     #[tokio::test(start_paused = true)]

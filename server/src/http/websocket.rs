@@ -26,7 +26,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_websockets::{Error, Limits, Message, ServerBuilder, WebSocketStream};
 
-use super::connection::{GuardedBody, Handler, Session};
+use super::connection::{Handler, Session};
+use super::exchange::Exchange;
 use super::reply::{self, Reply};
 
 /// The largest message from a client.
@@ -156,12 +157,12 @@ async fn relay(
         } else {
             usize::MAX
         });
-    let (request, mut exchange) = session
-        .meter
-        .begin(request.map(|()| StreamBody::new(frames)));
+    let request = request.map(|()| StreamBody::new(frames));
+    let (request, exchange) = Exchange::begin(&session.meter, request);
+    let account = exchange.account().clone();
     let response = async move {
-        let reply = session.respond(request, &mut exchange).await;
-        GuardedBody::new(reply.into_body(), exchange).into_data_stream()
+        let reply = session.respond(request, exchange).await;
+        reply.into_body().into_data_stream()
     };
     let mut chunks = pin!(response.flatten_stream());
     let mut unread: Option<Bytes> = None;
@@ -183,7 +184,7 @@ async fn relay(
                 Some(message) if message.is_text() || message.is_binary() => {
                     // A copy, so that a message does not keep the read buffer alive.
                     let payload = Bytes::copy_from_slice(message.as_payload());
-                    unread = Some(session.meter.charged(payload));
+                    unread = Some(account.charge(payload.len()).attach(payload));
                 }
                 Some(message) if !message.is_close() => {}
                 _ => return Ok(()),

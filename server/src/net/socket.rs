@@ -10,8 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use rustix::net::{RecvFlags, recv};
-use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tracing::debug;
 
@@ -62,6 +61,7 @@ impl Acceptor {
                 return Ok(Stream {
                     socket: Socket::Unix(listener.accept().await?.0),
                     observer: None,
+                    ahead: Vec::new(),
                 });
             }
         };
@@ -92,6 +92,8 @@ impl Drop for Acceptor {
 pub(crate) struct Stream {
     socket: Socket,
     observer: Option<Arc<dyn ReadObserver>>,
+    /// What [`Stream::read_ahead`] has taken from the socket.
+    ahead: Vec<u8>,
 }
 
 #[derive(Debug)]
@@ -110,6 +112,7 @@ impl From<TcpStream> for Stream {
         Self {
             socket: Socket::Tcp(stream),
             observer: None,
+            ahead: Vec::new(),
         }
     }
 }
@@ -119,15 +122,19 @@ impl Stream {
         self.observer = Some(observer);
     }
 
-    /// Waits for data and copies it without consuming it.
-    pub(crate) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        match &self.socket {
-            Socket::Tcp(stream) => stream.peek(buffer).await,
-            Socket::Unix(stream) => {
-                let peek = || Ok(recv(stream, &mut *buffer, RecvFlags::PEEK)?.0);
-                stream.async_io(Interest::READABLE, peek).await
-            }
+    /// Waits for more of the first `bytes_max` bytes, and returns all so far. Reads yield them
+    /// again. Peeking instead would hide the end of the input behind them.
+    pub(crate) async fn read_ahead(&mut self, bytes_max: usize) -> io::Result<&[u8]> {
+        let mut more = vec![0; bytes_max - self.ahead.len()];
+        let length = match &mut self.socket {
+            Socket::Tcp(stream) => stream.read(&mut more).await?,
+            Socket::Unix(stream) => stream.read(&mut more).await?,
+        };
+        if length == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
+        self.ahead.extend_from_slice(&more[..length]);
+        Ok(&self.ahead)
     }
 
     /// The remote address of a TCP connection.
@@ -157,6 +164,11 @@ impl AsyncRead for Stream {
     ) -> Poll<io::Result<()>> {
         let (this, before) = (self.get_mut(), buffer.filled().len());
         ready!(match &mut this.socket {
+            _ if !this.ahead.is_empty() => {
+                let length = this.ahead.len().min(buffer.remaining());
+                buffer.put_slice(this.ahead.drain(..length).as_slice());
+                Poll::Ready(Ok(()))
+            }
             Socket::Tcp(stream) => Pin::new(stream).poll_read(context, buffer),
             Socket::Unix(stream) => Pin::new(stream).poll_read(context, buffer),
         })?;

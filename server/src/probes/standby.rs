@@ -120,7 +120,7 @@ async fn respond(router: Arc<Router>, request: &[u8]) -> io::Result<Vec<u8>> {
     client.shutdown().await?;
     let service = service_fn(move |request: Request<Incoming>| {
         let router = Arc::clone(&router);
-        async move { Ok::<_, Infallible>(Box::pin(router.respond(request)).await) }
+        async move { Ok::<_, Infallible>(router.respond_boxed(request).await) }
     });
     let connection = http1::Builder::new()
         .half_close(true)

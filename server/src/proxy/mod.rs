@@ -19,8 +19,8 @@ use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use quorate_client::{Connector, Failover, is_discovery};
+use quorate_runtime::LogThrottle;
 use quorate_runtime::tls::Reloader;
-use quorate_runtime::{CONTENT_TYPE, LogThrottle};
 use quorate_util::random;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -28,13 +28,15 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tracing::{info, warn};
 
+use crate::admission::Budget;
 use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX};
 use crate::config::{Options, Trust};
 use crate::http::access::{AccessPolicy, Route};
+use crate::http::body::Body;
 use crate::http::body_reader::BodyReader;
-use crate::http::budget::Budget;
 use crate::http::client::ApiClient;
 use crate::http::reply::{self, Failure, Reply};
+use crate::telemetry::scrape::Scraper;
 use crate::v2::error::{Code, Error};
 use crate::v2::watch::{self, Form};
 use crate::v2::{self, keys};
@@ -88,6 +90,7 @@ pub struct Proxy {
     via: HeaderValue,
     watches: Watches,
     counts: Counts,
+    scraper: Scraper,
     throttle: LogThrottle<String>,
 }
 
@@ -153,6 +156,7 @@ impl Proxy {
             via,
             watches: Watches::default(),
             counts: Counts::new(options.data_dir.clone()),
+            scraper: Scraper::default(),
             throttle: LogThrottle::default(),
         })
     }
@@ -281,9 +285,8 @@ impl Proxy {
 
     async fn metrics(self: &Arc<Self>) -> Reply {
         let proxy = Arc::clone(self);
-        let text = spawn_blocking(move || proxy.counts.text()).await;
-        let text = text.expect("writing numbers does not panic");
-        reply::full(StatusCode::OK, HeaderValue::from_static(CONTENT_TYPE), text)
+        let scrape = self.scraper.scrape(async {}, move || proxy.counts.text());
+        scrape.await.map(Body::Full)
     }
 
     /// The clients for the proxy's own requests: one for client URLs, one for peer URLs.

@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Proxy;
 use super::watches::{Topic, WatchRequest, index};
+use crate::admission::Budget;
 use crate::http::body::{Aborted, Body, EventSource};
-use crate::http::budget::{Budget, Charge};
 use crate::http::reply::Reply;
 use crate::v2::event_stream;
 use crate::v2::heartbeat::Heartbeat;
@@ -45,26 +45,28 @@ pub(super) struct BufferedBytes(Mutex<Buffered>);
 #[derive(Debug, Default)]
 struct Buffered {
     bytes: usize,
-    /// The charge for these bytes in the client memory budget, and the most that it may reach.
-    budget: Option<(Charge, usize)>,
+    /// These bytes count against it, and may take a quarter of it.
+    budget: Option<Arc<Budget>>,
 }
 
 impl BufferedBytes {
     pub(super) fn charge_to(&self, budget: &Arc<Budget>) {
-        self.lock().budget = Some((budget.shared_charge(), budget.total() / 4));
+        let mut buffered = self.lock();
+        budget.resize_shared(0, buffered.bytes);
+        buffered.budget = Some(Arc::clone(budget));
     }
 
     fn change(&self, change: impl FnOnce(usize) -> usize) {
         let Buffered { bytes, budget } = &mut *self.lock();
-        *bytes = change(*bytes);
-        if let Some((charge, _)) = budget {
-            charge.resize(*bytes);
+        let old = std::mem::replace(bytes, change(*bytes));
+        if let Some(budget) = budget {
+            budget.resize_shared(old, *bytes);
         }
     }
 
     fn is_excessive(&self) -> bool {
         let Buffered { bytes, budget } = &*self.lock();
-        *bytes > TOTAL_BYTES_MAX || budget.as_ref().is_some_and(|(_, limit)| bytes > limit)
+        *bytes > TOTAL_BYTES_MAX || budget.as_ref().is_some_and(|it| *bytes > it.total() / 4)
     }
 
     fn lock(&self) -> MutexGuard<'_, Buffered> {

@@ -6,10 +6,10 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
+use crate::admission::Account;
 use crate::auth::authorize::{claimed_by_any_credential, has_valid_credentials};
 use crate::auth::caller::certificate_name;
 use crate::http::body::Body;
-use crate::http::budget::Account;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::telemetry::security::{Details, Event, Kind, Outcome, SecurityLog, Stalled, shorten};

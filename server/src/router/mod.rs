@@ -1,7 +1,7 @@
 //! Dispatches requests to the member or proxy, and queues them while the server is starting.
 
+mod admit;
 mod audit;
-mod budget;
 mod cross_site;
 mod routes;
 mod starting;
@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderValue, Request, StatusCode, header};
 use quorate_runtime::Node;
@@ -19,15 +20,17 @@ use tokio::time::{timeout, timeout_at};
 
 use crate::admin::health;
 use crate::admin::metrics;
+use crate::admission::Budget;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
-use crate::http::budget::Budget;
+use crate::http::body_reader::{BoxedBody, boxed};
 use crate::http::cross_site::is_cross_site;
 use crate::http::reply::{self, Failure, Reply};
 use crate::http::{Connection, Handler, RequestBody};
 use crate::proxy::Proxy;
 use crate::state::App;
 use crate::statefulset::{Pod, REPORT_PATH};
+use crate::telemetry::scrape::Scraper;
 use crate::telemetry::security::SecurityLog;
 use crate::tls::CommonName;
 use crate::v2::members;
@@ -42,6 +45,9 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most of the memory budget that is set aside for the metrics ports.
 const METRICS_BYTES_MAX: usize = 8 << 20;
 
+/// The connection limit of the metrics ports, in addition to that for clients.
+const METRICS_CONNECTIONS_MAX: usize = 64;
+
 /// The entry point for requests. Until it is opened, it responds to probes and queues the rest.
 #[derive(Clone, Debug)]
 pub struct Router {
@@ -53,6 +59,8 @@ pub struct Router {
     budget: Arc<Budget>,
     /// The metrics ports have their own budget, so that other clients cannot make a probe fail.
     metrics_budget: Arc<Budget>,
+    /// For the metrics ports, whose thread must not wait for a scrape on a client port.
+    scraper: Scraper,
 }
 
 /// What serves a router's requests.
@@ -96,8 +104,9 @@ impl Router {
             starting: None,
             security_log: Arc::default(),
             pod: None,
-            budget: Budget::unlimited(),
-            metrics_budget: Budget::unlimited(),
+            budget: Budget::for_connections(1),
+            metrics_budget: Budget::for_connections(1),
+            scraper: Scraper::default(),
         }
     }
 
@@ -108,12 +117,13 @@ impl Router {
         let limit = options.extended().client_memory_bytes;
         let for_metrics = METRICS_BYTES_MAX.min(limit / 8);
         let set_aside = for_metrics * usize::from(!options.listen_metrics.is_empty());
+        let budget = Budget::new(limit - set_aside, options.connections_max);
         Ok(Self {
             starting: Some(Arc::new(Starting::new(options))),
             security_log: Arc::new(SecurityLog::open(audit_file)?),
             pod,
-            budget: Budget::with_set_aside(limit, set_aside),
-            metrics_budget: Budget::new(for_metrics),
+            metrics_budget: budget.sibling(for_metrics, METRICS_CONNECTIONS_MAX),
+            budget,
             ..Self::new()
         })
     }
@@ -171,6 +181,7 @@ impl Router {
             },
             Backend::Proxy(proxy) => {
                 proxy.charge_events_to(&self.budget);
+                self.budget.enable_backstop(None);
                 Opened::Proxy(proxy)
             }
         });
@@ -189,9 +200,10 @@ impl Router {
         let log = Arc::clone(&self.security_log);
         app.node.metrics().register(|registry| {
             log.register_metrics(registry);
-            self.budget.register_metrics(registry);
+            (self.budget).register_metrics(registry, extended.client_memory_bytes);
         });
-        let v3 = Some(v3::start(Arc::clone(&app), options, log, self.budget()));
+        self.budget.enable_backstop(Some(app.node.clone()));
+        let v3 = Some(v3::start(Arc::clone(&app), options, log));
         self.set(Opened::Member { app, enabled, v3 });
     }
 
@@ -206,6 +218,11 @@ impl Router {
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         self.respond_to(request, None).await
+    }
+
+    /// Like [`Router::respond`], without compiling the routes for one more type of body.
+    pub(crate) fn respond_boxed(&self, request: Request<impl RequestBody>) -> BoxFuture<'_, Reply> {
+        Box::pin(self.respond_to(request.map(boxed), None))
     }
 
     async fn respond_to<B>(&self, request: Request<B>, connection: Option<&Connection>) -> Reply
@@ -241,7 +258,7 @@ impl Router {
     }
 
     /// The rare paths are boxed, because every request allocates and copies this future.
-    async fn dispatch<B>(&self, mut head: Parts, body: B, connection: Option<&Connection>) -> Reply
+    async fn dispatch<B>(&self, head: Parts, body: B, connection: Option<&Connection>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
@@ -274,14 +291,7 @@ impl Router {
         };
         match (backend, &self.audience) {
             (Opened::Member { app, .. }, Audience::Scrapers) => match head.uri.path() {
-                "/metrics" => {
-                    if let Some(connection) = connection
-                        && budget::admit(&self.budget, Some(app), &mut head, connection).is_err()
-                    {
-                        return budget::refusal(&app.gatekeeper, &head);
-                    }
-                    budget::charge_reply(&head, Box::pin(metrics::serve(app)).await)
-                }
+                "/metrics" => Box::pin(metrics::serve_charged(app, &head, &self.scraper)).await,
                 _ => Box::pin(app.probe(&head)).await,
             },
             (Opened::Member { app, enabled, .. }, Audience::Peers(_)) => reply::signed(match head
@@ -292,10 +302,8 @@ impl Router {
                 _ => Box::pin(members::for_peers(app, &head)).await,
             }),
             (Opened::Member { app, enabled, .. }, Audience::Clients) => {
-                if let Some(connection) = connection
-                    && budget::admit(&self.budget, Some(app), &mut head, connection).is_err()
-                {
-                    return budget::refusal(&app.gatekeeper, &head);
+                if let Some(refusal) = admit::for_member(app, &head).await {
+                    return refusal;
                 }
                 let client = connection.and_then(Connection::client);
                 let mut record = PendingRecord::begin(&self.security_log, app, &head, client);
@@ -304,15 +312,13 @@ impl Router {
                     None => app.respond_with(&head, body, *enabled).await,
                 };
                 record.finish(&reply);
-                budget::charge_reply(&head, reply)
+                reply
             }
             (Opened::Proxy(proxy), _) => {
-                if let Some(connection) = connection
-                    && budget::admit(&self.budget, None, &mut head, connection).is_err()
-                {
-                    return budget::refusal(&proxy.gatekeeper, &head);
+                if let Some(refusal) = admit::for_proxy(&proxy.gatekeeper, &head).await {
+                    return refusal;
                 }
-                budget::charge_relayed(&head, Box::pin(proxy.respond_to(&head, body)).await)
+                Box::pin(proxy.respond_to(&head, body)).await
             }
         }
     }
@@ -354,8 +360,9 @@ impl Audience {
     }
 }
 
-impl Handler for Router {
-    async fn handle(&self, request: Request<impl RequestBody>, connection: &Connection) -> Reply {
+impl Router {
+    /// Every listener enters here with the same type of body, so the routes are compiled once.
+    async fn route_api(&self, request: Request<BoxedBody>, connection: &Connection) -> Reply {
         let (mut head, mut body) = request.into_parts();
         if is_cross_site(&head)
             && let Some(refusal) = Box::pin(self.check_cross_site(&mut head, &mut body)).await
@@ -375,6 +382,12 @@ impl Handler for Router {
         }
         // Both futures are boxed, because an idle HTTP/1 connection keeps memory for this one.
         Box::pin(self.respond_to(Request::from_parts(head, body), Some(connection))).await
+    }
+}
+
+impl Handler for Router {
+    async fn handle(&self, request: Request<impl RequestBody>, connection: &Connection) -> Reply {
+        self.route_api(request.map(boxed), connection).await
     }
 
     /// A client that disconnects while it waits for a v3 lock must leave the queue.

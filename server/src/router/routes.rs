@@ -146,7 +146,7 @@ impl App {
             b"/new" => token::serve(self, head, timer).await,
             b"/version" => Versions::of(&self.node, enabled.version).serve(&head.method),
             b"/health" => self.probe(head).await,
-            b"/metrics" => metrics::serve_charged(self, head).await,
+            b"/metrics" => metrics::serve_charged(self, head, &self.process.scraper).await,
             b"/admin/status" => status::serve(self, head, enabled.v2).await,
             b"/admin/backup" => backup::download(self, head)
                 .await

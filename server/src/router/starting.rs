@@ -4,15 +4,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::request::Parts;
-use http::{HeaderValue, StatusCode};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use quorate_runtime::{CONTENT_TYPE, Node, encode_metrics};
+use quorate_runtime::{Node, encode_metrics};
 use tokio::time::Instant;
 
 use crate::config::Options;
 use crate::http::access::AccessPolicy;
-use crate::http::reply::{self, Reply};
+use crate::http::body::Body;
+use crate::http::reply::Reply;
 use crate::telemetry;
 use crate::telemetry::process::ProcessMetrics;
 use crate::version::Versions;
@@ -29,7 +29,7 @@ pub(super) struct Starting {
     pub(super) node: OnceLock<Node>,
     versions: Versions,
     pub(super) access: AccessPolicy,
-    registry: Registry,
+    registry: Arc<Registry>,
     process: Arc<ProcessMetrics>,
 }
 
@@ -46,7 +46,7 @@ impl Starting {
             access: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
             versions: Versions::in_format(extended.cluster_format, extended.v3.etcd_version),
             node: OnceLock::new(),
-            registry,
+            registry: Arc::new(registry),
             process: Arc::new(process),
         }
     }
@@ -63,14 +63,13 @@ impl Starting {
         let mut reply = if head.uri.path() == "/version" {
             self.versions.serve(&head.method)
         } else {
-            let process = Arc::clone(&self.process);
-            // On failure the previous values are reported.
-            let _ = tokio::task::spawn_blocking(move || process.look()).await;
-            reply::full(
-                StatusCode::OK,
-                HeaderValue::from_static(CONTENT_TYPE),
-                encode_metrics(&self.registry),
-            )
+            let (process, registry) = (Arc::clone(&self.process), Arc::clone(&self.registry));
+            let encode = move || {
+                process.look();
+                encode_metrics(&registry)
+            };
+            let scrape = self.process.scraper.scrape(async {}, encode);
+            scrape.await.map(Body::Full)
         };
         if is_client {
             self.access.allow(head, reply.headers_mut());

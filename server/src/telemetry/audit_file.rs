@@ -22,7 +22,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use tracing::error;
 
-use crate::http::budget::{Account, Charge};
+use crate::admission::{Account, Charge};
 
 /// Requests that need a record wait while this much is queued.
 const QUEUE_BYTES_MAX: usize = 4 << 20;

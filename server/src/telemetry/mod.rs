@@ -7,6 +7,7 @@ mod log_file;
 mod log_queue;
 pub mod logging;
 pub mod process;
+pub(crate) mod scrape;
 pub(crate) mod security;
 pub mod systemd;
 pub mod timing;

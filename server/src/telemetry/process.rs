@@ -12,9 +12,13 @@ use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
+use super::scrape::Scraper;
+
 /// Process metrics, read at each scrape. One that cannot be read keeps its last value.
 #[derive(Debug)]
 pub struct ProcessMetrics {
+    /// For `/metrics` on the client ports.
+    pub(crate) scraper: Scraper,
     data_dir: PathBuf,
     cpu_seconds: Counter<f64, AtomicU64>,
     resident: Gauge,
@@ -28,6 +32,7 @@ impl ProcessMetrics {
     /// Registers the metrics. Free disk space is reported for `data_dir`.
     pub fn registered(registry: &mut Registry, data_dir: PathBuf) -> Self {
         let metrics = Self {
+            scraper: Scraper::default(),
             data_dir,
             cpu_seconds: Counter::default(),
             resident: Gauge::default(),

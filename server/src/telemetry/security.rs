@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 pub(crate) use super::audit_file::Stalled;
 use super::audit_file::{AuditFile, now};
-use crate::http::budget::Account;
+use crate::admission::Account;
 
 const WINDOW: Duration = Duration::from_secs(10);
 

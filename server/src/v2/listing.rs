@@ -9,9 +9,9 @@ use quorate_runtime::{Node, Owner};
 
 use super::error::{Code, Error};
 use super::json;
+use crate::admission::Account;
 use crate::auth::owner;
 use crate::calendar::Calendar;
-use crate::http::budget::Account;
 use crate::http::json::string_content;
 use crate::http::reply::{self, Reply};
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
@@ -42,7 +42,7 @@ pub(super) async fn respond(
     // Start over, so that no buffer is held while waiting for the memory budget.
     drop((encoder, document));
     let source = Source {
-        owner: owner::of_request(&app.node, &app.passwords, head),
+        owner: owner::of_request(&app.node, &app.passwords, head).unwrap_or(Owner::Client(None)),
         snapshot_bytes: listing.as_ref().map_or(0, |it| it.snapshot().live_bytes()),
         encoder: Encoder::new(top, listing, now),
         calendar: app.calendar.frozen(),
@@ -51,7 +51,7 @@ pub(super) async fn respond(
     };
     let account = Account::of(head);
     let busy = || Error::new(Code::Busy, "quorate: too many large responses in progress");
-    let reply = Box::pin(app.intake.streamer.respond_charged(source, account)).await;
+    let reply = Box::pin(app.intake.streamer.respond(source, account)).await;
     let mut reply = reply.ok_or_else(busy)?;
     reply
         .headers_mut()

@@ -16,13 +16,12 @@ use super::error::{Code, Error};
 use super::heartbeat::Heartbeat;
 use super::params::Params;
 use super::{event_stream, headers, json};
+use crate::admission::Account;
 use crate::auth::authorize::Denied;
 use crate::auth::revocation::WatchAccess;
 use crate::calendar::{Calendar, unix_nanos};
 use crate::http::body::{Aborted, Body, EventBody, EventSource};
-use crate::http::budget::Account;
 use crate::http::reply::{self, Reply};
-use crate::http::unread_events;
 use crate::state::App;
 use crate::telemetry::counters::Open;
 
@@ -244,7 +243,7 @@ impl WatchStream {
         account: Option<&Account>,
     ) -> Self {
         if let Some(account) = account {
-            watcher.set_meter(unread_events::meter(account));
+            watcher.set_meter(account.unread_meter());
         }
         Self {
             opening: None,

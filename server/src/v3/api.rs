@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::NodeId;
-use quorate_runtime::{FairPermit, FairSemaphore, Owner};
+use quorate_runtime::{FairSemaphore, Owner};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tonic::Status;
@@ -15,21 +15,14 @@ use tonic::Status;
 use super::error;
 use super::large_requests::LargeRequests;
 use super::metrics::Metrics;
-use super::write_window::WriteWindow;
+use crate::admission::write_window::WriteWindow;
 use crate::config::{BODIES_BYTES_MAX, Options, V3Options};
 use crate::http::body_reader::BodyReader;
-use crate::http::budget::Budget;
 use crate::state::App;
 use crate::telemetry::security::SecurityLog;
 
 /// How far etcd's transport limit lies above `--max-request-bytes`.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
-
-/// The memory for the results of unlimited ranges that are not yet encoded.
-const SCAN_MEBIBYTES_MAX: usize = 1024;
-
-/// This many such ranges may always run together, however large the store is.
-const SCANS_MIN: usize = 16;
 
 /// Snapshots in etcd's format that may be sent at once. Each holds 32 bytes per key.
 const SNAPSHOTS_MAX: usize = 4;
@@ -43,7 +36,6 @@ pub(crate) struct Api {
     pub(super) cluster_id: u64,
     pub(super) message_bytes_max: usize,
     pub(super) bodies: BodyReader,
-    pub(super) budget: Arc<Budget>,
     pub(super) large_requests: LargeRequests,
     pub(super) write_window: WriteWindow,
     /// For each lock or election with a call in progress, the lease that joined last.
@@ -55,7 +47,6 @@ pub(crate) struct Api {
     pub(super) leader: watch::Receiver<Option<NodeId>>,
     pub(super) availability: watch::Sender<Availability>,
     workers: FairSemaphore,
-    scans: FairSemaphore,
     pub(super) snapshots: Arc<Semaphore>,
 }
 
@@ -74,7 +65,6 @@ impl Api {
         options: &Options,
         metrics: Metrics,
         security_log: Arc<SecurityLog>,
-        budget: Arc<Budget>,
     ) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let message_bytes_max = options.value_bytes_max + MESSAGE_OVERHEAD_BYTES;
@@ -85,7 +75,6 @@ impl Api {
             message_bytes_max,
             // JSON with base64 is larger than the message that it encodes.
             bodies: BodyReader::new(2 * message_bytes_max, BODIES_BYTES_MAX),
-            budget,
             large_requests: LargeRequests::default(),
             write_window: WriteWindow::new(),
             last_contenders: Mutex::default(),
@@ -95,7 +84,6 @@ impl Api {
             leader: app.node.leader_changes(),
             availability: watch::Sender::new(Availability::Serving),
             workers: FairSemaphore::new((cores / 2).clamp(2, 4), 1),
-            scans: FairSemaphore::new(SCAN_MEBIBYTES_MAX, 2 * SCAN_MEBIBYTES_MAX / SCANS_MIN),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             app,
         }
@@ -103,14 +91,6 @@ impl Api {
 
     pub(super) fn has_leader(&self) -> bool {
         self.leader.borrow().is_some()
-    }
-
-    /// Waits until there is memory for the result of a range over all keys. That result shares the
-    /// keys and values with the store, so it takes less than half of the live data.
-    pub(super) async fn reserve_scan(&self, owner: Owner) -> FairPermit {
-        let mebibytes = usize::try_from(self.app.node.live_bytes() >> 21).unwrap_or(usize::MAX);
-        let permits = mebibytes.min(SCAN_MEBIBYTES_MAX / SCANS_MIN);
-        self.scans.acquire(owner, permits).await
     }
 
     /// Runs work on a large message off the transport threads.

@@ -15,18 +15,14 @@ use tonic::Status;
 use super::api::Api;
 use super::large_response::LargeResponse;
 use super::{error, grpc, json};
+use crate::admission::{Account, Charge};
 use crate::auth::caller::{AuthError, Caller};
 use crate::auth::owner;
-use crate::http::budget::{Account, Charge};
-use crate::http::{Connection, unread_events};
+use crate::http::Connection;
 use crate::state::App;
 
 /// Larger messages are processed on a worker thread.
 pub(super) const INLINE_BYTES_MAX: usize = 64 << 10;
-
-/// The memory overhead of a frame that is queued in its connection, including a stream that stays
-/// open only for that frame.
-const FRAME_BYTES: usize = 2 << 10;
 
 /// A stream of requests or responses. The first error ends it.
 pub(super) type Messages<T> = BoxStream<'static, Result<T, Status>>;
@@ -65,7 +61,7 @@ pub(super) enum Unary {
 #[derive(Debug)]
 pub(super) struct Encoded {
     pub(super) bytes: Vec<u8>,
-    /// Large messages are charged before they are encoded.
+    /// Covers a large message from before it is encoded until its connection takes it.
     pub(super) charge: Option<Charge>,
 }
 
@@ -107,10 +103,8 @@ impl Call {
     /// The client that this call counts as when threads and memory for large messages are shared
     /// fairly.
     pub(super) fn owner(&self) -> Owner {
-        match self.caller.check(self.node().auth(), Need::User) {
-            Ok(permit) => owner::of_permit(&permit, self.connection.client()),
-            Err(_) => Owner::Client(None),
-        }
+        let owner = owner::of_caller(self.node(), &self.caller, self.connection.client());
+        owner.unwrap_or(Owner::Client(None))
     }
 
     /// Runs work on a large message off the transport threads, in turn with other owners.
@@ -124,7 +118,7 @@ impl Call {
     /// A channel whose unread events are charged to this call.
     pub(super) fn watch_channel(&self) -> WatchChannel {
         let mut channel = self.node().watch_channel();
-        channel.set_meter(unread_events::meter(&self.account));
+        channel.set_meter(self.account.unread_meter());
         channel
     }
 
@@ -190,22 +184,8 @@ impl Format {
 impl Encoded {
     /// Keeps the part of `charge` that the finished message needs.
     pub(super) fn with_charge(mut self, mut charge: Charge) -> Self {
-        charge.resize(FRAME_BYTES + self.bytes.capacity());
+        charge.resize(self.bytes.capacity());
         self.charge = Some(charge);
         self
-    }
-
-    /// A buffer that counts against the budget until the connection has written it.
-    pub(super) fn into_charged(mut self, call: &Call) -> Bytes {
-        let bytes = FRAME_BYTES + self.bytes.capacity();
-        self.charge
-            .get_or_insert_with(|| call.account.charge(bytes));
-        Bytes::from_owner(self)
-    }
-}
-
-impl AsRef<[u8]> for Encoded {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
     }
 }

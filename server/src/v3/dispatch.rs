@@ -18,11 +18,11 @@ use super::large_requests::count_operations;
 use super::methods::{Handler, METHOD_DESCRIPTORS, METHODS, Method, UnaryHandler};
 use super::metrics::{MethodMetrics, Metrics};
 use super::{error, failover, grpc, json, requests, response, tasks};
-use crate::auth::budget::{ESSENTIAL, of_caller};
+use crate::admission::{Account, ChargeKind};
 use crate::auth::caller::Caller;
+use crate::auth::owner;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
-use crate::http::budget::{Budget, Exhausted};
 use crate::http::reply::{self, Reply};
 use crate::http::{Connection, RequestBody, websocket};
 use crate::state::App;
@@ -37,18 +37,13 @@ const OPERATION_BYTES: usize = 512;
 const INLINE_OPERATIONS_MAX: usize = 1024;
 
 /// Creates the v3 API of a member and starts its background work.
-pub(crate) fn start(
-    app: Arc<App>,
-    options: &Options,
-    security_log: Arc<SecurityLog>,
-    budget: Arc<Budget>,
-) -> Arc<Api> {
+pub(crate) fn start(app: Arc<App>, options: &Options, security_log: Arc<SecurityLog>) -> Arc<Api> {
     let methods = METHODS.iter().map(Method::labels);
     let metrics = app
         .node
         .metrics()
         .register(|registry| Metrics::new(registry, methods));
-    let api = Arc::new(Api::new(app, options, metrics, security_log, budget));
+    let api = Arc::new(Api::new(app, options, metrics, security_log));
     tokio::spawn(tasks::run(Arc::clone(&api), options.extended().enable_v2));
     api
 }
@@ -79,7 +74,7 @@ pub(crate) async fn respond(
         let encoding = grpc::Encoding::of(&head.headers);
         let (mut reply, gzip_header) = match encoding {
             Ok(encoding) => (
-                admit(api, head, body, connection, Format::Grpc(encoding), method).await,
+                begin(api, head, body, connection, Format::Grpc(encoding), method).await,
                 (encoding == grpc::Encoding::Gzip).then_some("grpc-encoding"),
             ),
             Err(status) => (grpc::refusal(status), Some("grpc-accept-encoding")),
@@ -96,7 +91,7 @@ pub(crate) async fn respond(
         Ok(method) => {
             json::adopt_metadata(&mut head.headers);
             let format = Format::Json(&METHOD_DESCRIPTORS[method]);
-            admit(api, head, body, connection, format, method).await
+            begin(api, head, body, connection, format, method).await
         }
         Err(reply) => {
             pass_over(&mut body).await;
@@ -136,8 +131,7 @@ enum Output {
     Stream(Messages<Encoded>),
 }
 
-/// Serves a call, unless its client has reached its share of the memory budget.
-async fn admit(
+async fn begin(
     api: &Arc<Api>,
     head: Parts,
     body: impl RequestBody,
@@ -148,14 +142,7 @@ async fn admit(
     let node = &api.app.node;
     let address = connection.client().map(|client| client.ip());
     let caller = Caller::new(&head, address, node, &api.app.passwords);
-    let payer = match METHODS[method].path {
-        "/etcdserverpb.Auth/Authenticate" | "/grpc.health.v1.Health/Check" => ESSENTIAL,
-        path => of_caller(node, &caller, path == "/etcdserverpb.Lease/LeaseKeepAlive"),
-    };
-    let Ok(account) = api.budget.admit(connection, payer) else {
-        api.metrics.begin(method, &head.headers).code = Code::ResourceExhausted;
-        return response::failure(format, Exhausted.into());
-    };
+    let account = Account::of(&head).unwrap_or(connection.account()).clone();
     let call = Arc::new(Call {
         api: Arc::clone(api),
         caller,
@@ -176,9 +163,13 @@ async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
     let mut record = PendingRecord::begin(&call);
     let mut deadline = None;
     let impairment = call.node().impairment();
+    let timeout = grpc::timeout(&call.head.headers);
+    if let (Ok(Some(timeout)), Handler::Unary(_)) = (&timeout, method.handler) {
+        call.account.set_timeout(*timeout);
+    }
     let output = {
         let invocation = std::pin::pin!(invoke(&call, method, body, &metrics.method, &mut record));
-        match grpc::timeout(&call.head.headers) {
+        match timeout {
             Ok(None) => invocation.await,
             Ok(Some(timeout)) => {
                 let deadline = *deadline.insert(Instant::from_std(metrics.started + timeout));
@@ -203,6 +194,7 @@ async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
         }
         Err(status) => {
             let status = failover::redirect(&call, impairment, status);
+            error::report_overload(&call.account, &status);
             metrics.code = status.code();
             (
                 json::http_status(&status),
@@ -228,6 +220,7 @@ async fn invoke(
     metrics: &Arc<MethodMetrics>,
     record: &mut PendingRecord,
 ) -> Result<Output, Status> {
+    admit(call, method).await?;
     match method.handler {
         Handler::Unary(handler) => {
             let request = requests::read_one(call, &mut body).await?;
@@ -272,9 +265,23 @@ async fn invoke(
     }
 }
 
+async fn admit(call: &Call, method: &Method) -> Result<(), Status> {
+    let (needs_login, kind) = match (method.labels()[1], method.handler) {
+        ("Authenticate" | "Check", _) => (false, ChargeKind::Brief),
+        ("LeaseKeepAlive", _) => (true, ChargeKind::Keepalive),
+        ("Lock" | "Campaign" | "Observe", _) | (_, Handler::BidiStream(_)) => {
+            (true, ChargeKind::Lasting)
+        }
+        (_, Handler::Unary(_) | Handler::ServerStream(_)) => (true, ChargeKind::Brief),
+    };
+    let owner = || owner::of_caller(call.node(), &call.caller, None).filter(|_| needs_login);
+    Ok(call.account.admit(kind, owner).await?)
+}
+
 async fn handle(call: &Call, handler: UnaryHandler, request: Bytes) -> Result<Unary, Status> {
     if let count @ 1.. = operations(call, &request) {
-        call.account.hold(count * OPERATION_BYTES)?;
+        let bytes = count * OPERATION_BYTES;
+        call.account.hold(ChargeKind::Brief, bytes).await?;
     }
     handler(call, request).await
 }

@@ -5,7 +5,7 @@ use quorate_core::store::{Refusal, v3};
 use quorate_runtime::V3Error;
 use tonic::{Code, Status};
 
-use crate::http::budget::Exhausted;
+use crate::admission::{Account, Limit, Refused};
 
 /// An error with etcd's prefix.
 pub(super) fn etcd(code: Code, message: &str) -> Status {
@@ -44,10 +44,17 @@ fn no_space() -> Status {
     etcd(Code::ResourceExhausted, "mvcc: database space exceeded")
 }
 
-/// Clients recognize etcd's text for overload, so the details go to the member's log.
-impl From<Exhausted> for Status {
-    fn from(_: Exhausted) -> Self {
+/// Clients recognize etcd's text for overload, so the limit is named in a header instead.
+impl From<Refused> for Status {
+    fn from(_: Refused) -> Self {
         from_request(RequestError::Busy)
+    }
+}
+
+/// Attributes a refusal for overload to the member's queues, unless another limit has claimed it.
+pub(super) fn report_overload(account: &Account, status: &Status) {
+    if account.limit().is_none() && status.message() == from_request(RequestError::Busy).message() {
+        account.refuse(Limit::Pending);
     }
 }
 

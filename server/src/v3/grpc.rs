@@ -115,34 +115,26 @@ impl Encoding {
     }
 }
 
-/// Decompresses a message, and stops as soon as it exceeds `bytes_max`. `reserve` is asked for the
-/// memory of each step.
-pub(super) fn gunzip(
-    compressed: &[u8],
-    bytes_max: usize,
-    mut reserve: impl FnMut(usize) -> Result<(), Status>,
-) -> Result<Vec<u8>, Status> {
-    const STEP_BYTES: usize = 64 << 10;
-
-    parse_work::count(compressed.len());
-    let (mut decoder, mut message) = (MultiGzDecoder::new(compressed), Vec::new());
-    loop {
-        let step = STEP_BYTES.min(bytes_max + 1 - message.len());
-        reserve(step)?;
-        let read = (&mut decoder).take(step as u64).read_to_end(&mut message);
-        let read = read.map_err(|error| {
-            Status::internal(format!(
-                "grpc: failed to decompress the received message: {error}"
-            ))
-        })?;
-        parse_work::count(read);
-        if message.len() > bytes_max {
-            return Err(error::oversized(None, bytes_max));
-        }
-        if read < step {
-            return Ok(message);
-        }
+/// Decompresses a message, and stops as soon as it exceeds `bytes_max`.
+pub(super) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Status> {
+    let mut decoder = MultiGzDecoder::new(compressed).take(bytes_max as u64 + 1);
+    let mut message = Vec::new();
+    decoder.read_to_end(&mut message).map_err(|error| {
+        Status::internal(format!(
+            "grpc: failed to decompress the received message: {error}"
+        ))
+    })?;
+    parse_work::count(compressed.len() + message.len());
+    if message.len() > bytes_max {
+        return Err(error::oversized(None, bytes_max));
     }
+    Ok(message)
+}
+
+/// The length of a unary call's body that starts with these bytes.
+pub(super) fn body_length(start: &[u8]) -> Option<usize> {
+    let length = start.get(1..)?.first_chunk()?;
+    PREFIX_BYTES.checked_add(u32::from_be_bytes(*length) as usize)
 }
 
 /// Extracts the message from the body of a unary call.

@@ -5,19 +5,16 @@ use std::sync::atomic::Ordering;
 use quorate_core::store::v3::{Error, KeyValue, Op, OpResult, Reply, Request};
 use quorate_proto as pb;
 use quorate_proto::response_op::Response;
-use quorate_runtime::FairPermit;
 use tonic::Status;
 
 use super::call::{Call, Encoded, Format, INLINE_BYTES_MAX, Unary};
-use super::execute::execute;
+use super::execute::{execute, execute_charged};
 use super::grpc::Encoding;
 use super::large_response::LargeResponse;
 use super::metrics::Metrics;
 use super::{convert, error};
+use crate::admission::{Charge, ChargeKind};
 use crate::config::LocalReads;
-
-/// A range with at most this limit needs no reservation of memory.
-const PAGE_KEYS_MAX: i64 = 1000;
 
 /// The memory that encoding a key as JSON takes, besides its bytes.
 const TRANSCODED_KEY_BYTES: usize = 512;
@@ -27,8 +24,8 @@ pub(super) struct Evaluated {
     pub(super) result: OpResult,
     pub(super) header: Option<pb::ResponseHeader>,
     is_write: bool,
-    /// Covers the result's memory until that is charged to the client.
-    _reservation: Option<FairPermit>,
+    /// Covers the memory of a large result.
+    pub(super) charge: Option<Charge>,
 }
 
 /// Range, Put, DeleteRange and Txn.
@@ -37,12 +34,12 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
         result,
         header,
         is_write,
-        _reservation,
+        charge,
     } = evaluate(call, request).await?;
     if subtract_size(INLINE_BYTES_MAX, &result).is_some() {
         return encode(call.format, result, header).map(Unary::Encoded);
     }
-    Box::pin(respond_large(call, result, header, is_write)).await
+    Box::pin(respond_large(call, result, header, is_write, charge)).await
 }
 
 pub(super) async fn evaluate(
@@ -53,15 +50,9 @@ pub(super) async fn evaluate(
     if call.app().local_reads == LocalReads::Never {
         make_linearizable(&mut op);
     }
-    // Reserve before reading, so that many large reads at once cannot exhaust memory.
-    let reservation = if is_unbounded(&op) {
-        Some(call.api.reserve_scan(call.owner()).await)
-    } else {
-        None
-    };
     let request = Request::Kv(op);
     let is_write = request.is_write();
-    let response = execute(call, request).await?;
+    let (response, charge) = execute_charged(call, request).await?;
     let Reply::Kv(result) = response.reply else {
         return Err(error::unexpected_reply());
     };
@@ -76,7 +67,7 @@ pub(super) async fn evaluate(
         result,
         header: call.header(response.header),
         is_write,
-        _reservation: reservation,
+        charge,
     })
 }
 
@@ -86,28 +77,32 @@ async fn respond_large(
     result: OpResult,
     header: Option<pb::ResponseHeader>,
     is_write: bool,
+    charge: Option<Charge>,
 ) -> Result<Unary, Status> {
-    let (format, account, node) = (call.format, call.account.clone(), call.node().clone());
-    // `ResourceExhausted` would tell the client that its write was not applied.
-    let charge = move |bytes| match account.try_charge(bytes) {
-        Ok(charge) => Ok(charge),
+    let mut charge = charge.unwrap_or_else(|| call.account.charge(0));
+    let mut set_charge = async |bytes| match charge.set(ChargeKind::Brief, bytes).await {
+        Ok(()) => Ok(()),
+        // `ResourceExhausted` would tell the client that its write was not applied.
         Err(_) if is_write => Err(error::rejected(Error::ResultLost)),
-        Err(exhausted) => Err(Status::from(exhausted)),
+        Err(refused) => Err(Status::from(refused)),
     };
-    let respond = move || {
-        if matches!(format, Format::Grpc(Encoding::Identity)) {
-            let response = LargeResponse::new(result, header)?;
-            response.keep_charged(charge(response.own_bytes())?, node);
-            return Ok(Unary::Large(Box::new(response)));
-        }
+    let format = call.format;
+    if matches!(format, Format::Grpc(Encoding::Identity)) {
+        let response = call.offload(move || LargeResponse::new(result, header));
+        let mut response = Box::new(response.await?);
+        set_charge(response.own_bytes()).await?;
+        response.keep_charged(charge, call.node());
+        return Ok(Unary::Large(response));
+    }
+    let measure = move || {
         let length = usize::MAX - subtract_size(usize::MAX, &result).unwrap_or(0);
         let keys_bytes = count_keys(&result) * TRANSCODED_KEY_BYTES;
-        let charge = charge(format.encoding_bytes(length) + keys_bytes)?;
-        Ok(Unary::Encoded(
-            encode(format, result, header)?.with_charge(charge),
-        ))
+        Ok((format.encoding_bytes(length) + keys_bytes, result))
     };
-    call.offload(respond).await
+    let (bytes, result) = call.offload(measure).await?;
+    set_charge(bytes).await?;
+    let encode = move || Ok(encode(format, result, header)?.with_charge(charge));
+    call.offload(encode).await.map(Unary::Encoded)
 }
 
 fn encode(
@@ -143,19 +138,6 @@ fn make_linearizable(op: &mut Op) {
             .chain(&mut txn.failure)
             .for_each(make_linearizable),
         Op::Put(_) | Op::Delete(_) => {}
-    }
-}
-
-/// Whether an operation may read a large part of the store.
-fn is_unbounded(op: &Op) -> bool {
-    match op {
-        Op::Range(range) => {
-            !range.keys.end.is_empty()
-                && !range.count_only
-                && !(1..=PAGE_KEYS_MAX).contains(&range.limit)
-        }
-        Op::Txn(txn) => txn.success.iter().chain(&txn.failure).any(is_unbounded),
-        Op::Put(_) | Op::Delete(_) => false,
     }
 }
 

@@ -4,8 +4,7 @@
 //! keys. The small pieces also let the other streams of the connection take turns.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint};
@@ -15,23 +14,20 @@ use quorate_proto as pb;
 use quorate_proto::response_op::Response;
 use quorate_runtime::Node;
 use tokio::runtime::Handle;
-use tokio::time::sleep;
 use tonic::Status;
 
+use super::outdated::{Sample, Unsent};
 use super::{convert, grpc};
-use crate::http::budget::Charge;
+use crate::admission::Charge;
 
 /// The size of a chunk. Larger values are sent without a copy.
 pub(super) const CHUNK_BYTES: usize = 32 << 10;
 
-/// The memory for the chunks that one response has in its connection.
-const BUFFER_BYTES: usize = 5 * CHUNK_BYTES;
+/// Reserved for each response, so that a burst of them waits before their chunks fill the budget.
+const BUFFER_BYTES: usize = 4 * CHUNK_BYTES;
 
 /// More pieces or keys than this are freed on another thread.
 pub(super) const INLINE_FREES_MAX: usize = 4096;
-
-/// The time between updates of the charge for outdated values.
-const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A gRPC message, as an iterator over its chunks.
 #[derive(Debug)]
@@ -41,11 +37,9 @@ pub(super) struct LargeResponse {
     value: Bytes,
     length: usize,
     keys: usize,
-    /// Shared with the chunks, so that the charge lasts until the connection has written them all.
-    charge: SharedCharge,
+    sample: Sample,
+    unsent: Option<Arc<Unsent>>,
 }
-
-pub(super) type SharedCharge = Arc<Mutex<Option<Charge>>>;
 
 #[derive(Debug)]
 enum Piece {
@@ -65,12 +59,17 @@ impl LargeResponse {
             value: Bytes::new(),
             length: 0,
             keys: 0,
-            charge: Arc::default(),
+            sample: Sample::default(),
+            unsent: None,
         };
         let (_, length) = response.append(result, header);
         let prefix = grpc::prefix(length)?;
         response.pieces.push_front(Piece::Encoded(prefix.into()));
         response.length = grpc::PREFIX_BYTES + length;
+        response.sample = Sample::of(response.pieces.iter().flat_map(|piece| match piece {
+            Piece::Encoded(_) => &[],
+            Piece::Keys(_, kvs) => kvs.as_slice(),
+        }));
         Ok(response)
     }
 
@@ -86,10 +85,9 @@ impl LargeResponse {
     }
 
     /// Keeps `charge` until the response is sent.
-    pub(super) fn keep_charged(&self, charge: Charge, node: Node) {
-        *self.charge.lock().unwrap_or_else(PoisonError::into_inner) = Some(charge);
-        let length = self.length;
-        charge_outdated(&self.charge, self.own_bytes(), move || length, node);
+    pub(super) fn keep_charged(&mut self, charge: Charge, node: &Node) {
+        let sample = std::mem::take(&mut self.sample);
+        self.unsent = Some(Unsent::watch(charge, sample, node));
     }
 
     /// Appends a message. Returns its tag in a `ResponseOp`, and its length.
@@ -168,12 +166,14 @@ impl Iterator for LargeResponse {
     type Item = Bytes;
 
     fn next(&mut self) -> Option<Bytes> {
-        let bytes = match self.value.len() {
+        let bytes: Bytes = match self.value.len() {
             0 => self.encode_chunk().into(),
             length => self.value.split_to(length.min(CHUNK_BYTES)),
         };
-        let _charge = Arc::clone(&self.charge);
-        (!bytes.is_empty()).then(|| Bytes::from_owner(Chunk { bytes, _charge }))
+        if let Some(unsent) = &self.unsent {
+            unsent.on_sent(bytes.len());
+        }
+        (!bytes.is_empty()).then_some(bytes)
     }
 }
 
@@ -187,43 +187,6 @@ impl Drop for LargeResponse {
             runtime.spawn_blocking(move || drop(pieces));
         }
     }
-}
-
-struct Chunk {
-    bytes: Bytes,
-    _charge: SharedCharge,
-}
-
-impl AsRef<[u8]> for Chunk {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-/// Keeps `charge` up to date until it is dropped. Values that the store drops meanwhile may live
-/// only in the response, so the charge grows from `own_bytes` by up to the `held_bytes` that the
-/// response still refers to.
-///
-/// The store counts dropped bytes for all keys together, so this is an upper bound. The reference
-/// counts of the values cannot replace it: two responses may share a value that the store dropped.
-pub(super) fn charge_outdated(
-    charge: &SharedCharge,
-    own_bytes: usize,
-    held_bytes: impl Fn() -> usize + Send + 'static,
-    node: Node,
-) {
-    let (charge, start) = (Arc::downgrade(charge), node.displaced_bytes());
-    tokio::spawn(async move {
-        sleep(UPDATE_INTERVAL).await;
-        while let Some(shared) = charge.upgrade() {
-            let outdated = usize::try_from(node.displaced_bytes() - start).unwrap_or(usize::MAX);
-            if let Some(charge) = &mut *shared.lock().unwrap_or_else(PoisonError::into_inner) {
-                charge.resize(own_bytes + outdated.min(held_bytes()));
-            }
-            drop(shared);
-            sleep(UPDATE_INTERVAL).await;
-        }
-    });
 }
 
 /// The length of a length-delimited field with a tag below 16.

@@ -14,8 +14,8 @@ use tonic::Status;
 use super::call::{Call, Encoded, Messages};
 use super::execute::{completion, execute};
 use super::{convert, error};
+use crate::admission::Charge;
 use crate::auth::driver;
-use crate::http::budget::Charge;
 
 /// The keepalives of one stream that may wait for the log together. Core batches them.
 const KEEPALIVES_MAX: usize = 512;

@@ -31,6 +31,7 @@ mod lock;
 mod maintenance;
 mod methods;
 mod metrics;
+mod outdated;
 mod range_stream;
 mod request_summary;
 mod requests;
@@ -41,7 +42,6 @@ mod wake_filter;
 mod watch;
 mod watch_events;
 mod watch_ticks;
-mod write_window;
 
 pub(crate) use api::Api;
 pub(crate) use dispatch::{refuse_unavailable, respond, start};

@@ -4,8 +4,7 @@
 //! Its keys and values stay shared with the store, and are charged as in a large unary response
 //! until they are sent. The stream holds no snapshot of the store, so it keeps nothing else alive.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 use quorate_core::store::v3::{KeyValue, OpResult};
@@ -15,10 +14,10 @@ use tokio::runtime::Handle;
 use tonic::Status;
 
 use super::call::{Call, Messages};
-use super::large_response::{
-    CHUNK_BYTES, INLINE_FREES_MAX, SharedCharge, charge_outdated, kv_length,
-};
+use super::large_response::{CHUNK_BYTES, INLINE_FREES_MAX, kv_length};
+use super::outdated::{Sample, Unsent};
 use super::{convert, error, kv};
+use crate::admission::ChargeKind;
 
 pub(super) async fn range_stream(
     call: Arc<Call>,
@@ -31,27 +30,20 @@ pub(super) async fn range_stream(
     else {
         return Err(error::unexpected_reply());
     };
+    let mut charge = evaluated.charge.unwrap_or_else(|| call.account.charge(0));
     let own_bytes = kvs.capacity() * size_of::<KeyValue>();
-    let mut parts = Parts {
-        kvs: kvs.into_iter(),
-        last: Some(pb::RangeResponse {
-            header: evaluated.header,
-            kvs: Vec::new(),
-            more,
-            count,
-        }),
-        charge: SharedCharge::default(),
-        held_bytes: Arc::default(),
-        sending_bytes: 0,
-    };
-    parts.charge = Arc::new(Mutex::new(Some(call.account.try_charge(own_bytes)?)));
-    let (is_small, node) = (parts.kvs.len() <= INLINE_FREES_MAX, call.node().clone());
+    charge.set(ChargeKind::Brief, own_bytes).await?;
+    let (is_small, node) = (kvs.len() <= INLINE_FREES_MAX, call.node().clone());
+    let last = Some(pb::RangeResponse {
+        header: evaluated.header,
+        kvs: Vec::new(),
+        more,
+        count,
+    });
     let start = move || {
-        let length = parts.kvs.as_slice().iter().map(kv_length).sum();
-        let held = Arc::clone(&parts.held_bytes);
-        held.store(length, Relaxed);
-        charge_outdated(&parts.charge, own_bytes, move || held.load(Relaxed), node);
-        Ok(stream::iter(parts.map(Ok)).boxed())
+        let unsent = Unsent::watch(charge, Sample::of(kvs.iter()), &node);
+        let kvs = kvs.into_iter();
+        Ok(stream::iter(Parts { kvs, last, unsent }.map(Ok)).boxed())
     };
     if is_small {
         start()
@@ -65,11 +57,7 @@ struct Parts {
     kvs: std::vec::IntoIter<KeyValue>,
     /// The last message without its keys; `None` once it has been sent.
     last: Option<pb::RangeResponse>,
-    charge: SharedCharge,
-    /// The length of `kvs`, plus `sending_bytes`.
-    held_bytes: Arc<AtomicUsize>,
-    /// The length of the keys and values in the latest message, which may not be written yet.
-    sending_bytes: usize,
+    unsent: Arc<Unsent>,
 }
 
 impl Iterator for Parts {
@@ -83,8 +71,7 @@ impl Iterator for Parts {
             bytes += kv_length(&kv);
             kvs.push(convert::key_value(kv));
         }
-        let sent = std::mem::replace(&mut self.sending_bytes, bytes);
-        self.held_bytes.fetch_sub(sent, Relaxed);
+        self.unsent.on_sent(bytes);
         let others = match self.kvs.len() {
             0 => self.last.take()?,
             _ => pb::RangeResponse::default(),

@@ -19,9 +19,9 @@ use super::grpc::Payload;
 use super::json_stream::JsonScanner;
 use super::wake_filter::WakeFilter;
 use super::{error, grpc, import, json};
+use crate::admission::{Charge, ChargeKind};
 use crate::http::RequestBody;
-use crate::http::body_reader::{BODY_COPIES, BodyError};
-use crate::http::budget::Charge;
+use crate::http::body_reader::{BodyError, hold_body};
 
 /// The limit for a watch or keepalive request, which holds at most two keys.
 const STREAM_MESSAGE_BYTES_MAX: usize = 128 << 10;
@@ -43,10 +43,11 @@ const OPERATION_BYTES: usize = 256;
 pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result<Bytes, Status> {
     let limit = call.api.message_bytes_max;
     let expects_continue = call.head.headers.contains_key(EXPECT);
-    let body = call
-        .api
-        .bodies
-        .read_charged(body, expects_continue, Some(&call.account));
+    let length = match call.format {
+        Format::Grpc(_) => grpc::body_length,
+        Format::Json(_) => |_: &[u8]| None,
+    };
+    let body = (call.api.bodies).read_charged(body, expects_continue, Some(&call.account), length);
     let body = body.await.map_err(|error| body_error(error, limit))?;
     if body.len() > INLINE_BYTES_MAX {
         authenticate(call).await?;
@@ -56,7 +57,9 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
             Payload::Plain(message) => message,
             compressed @ Payload::Gzip(_) => {
                 let message = decode(call, compressed, limit).await?;
-                call.account.hold(BODY_COPIES * message.len())?;
+                let _decompressed = call.account.charge(message.len());
+                let held = hold_body(&call.account, message.len(), message.len()).await;
+                held.map_err(|error| body_error(error, limit))?;
                 message
             }
         },
@@ -96,19 +99,24 @@ async fn decode(call: &Call, payload: Payload, limit: usize) -> Result<Bytes, St
 
 async fn decode_offloaded(call: &Call, payload: Payload, limit: usize) -> Result<Bytes, Status> {
     authenticate(call).await?;
-    let (format, mut charge) = (call.format, call.account.charge(0));
-    let work = move || match (format, payload) {
+    match (call.format, payload) {
         (Format::Json(method), Payload::Plain(text)) => {
-            charge.try_add(json::tree_bytes(&text))?;
-            json::decode_request(method, &text)
+            let measure = move || Ok((json::tree_bytes(&text), text));
+            let (bytes, text) = call.offload(measure).await?;
+            let charge = call.account.reserve(ChargeKind::Brief, bytes).await?;
+            let decode = move || {
+                let _charge = charge;
+                json::decode_request(method, &text)
+            };
+            call.offload(decode).await
         }
         (Format::Grpc(_), Payload::Plain(message)) => Ok(message),
+        // The few worker threads bound what is being decompressed.
         (_, Payload::Gzip(compressed)) => {
-            let message = grpc::gunzip(&compressed, limit, |bytes| Ok(charge.try_add(bytes)?))?;
-            Ok(message.into())
+            let gunzip = move || Ok(grpc::gunzip(&compressed, limit)?.into());
+            call.offload(gunzip).await
         }
-    };
-    call.offload(work).await
+    }
 }
 
 /// Decodes a message on the current thread. `None` if that would take too much work.
@@ -121,7 +129,7 @@ fn decode_inline(format: Format, payload: &Payload) -> Option<Result<Bytes, Stat
         (_, Payload::Gzip(compressed)) if compressed.len() > INLINE_COMPRESSED_BYTES_MAX => None,
         (_, Payload::Gzip(compressed)) => {
             let limit = INLINE_ALLOWANCE_BYTES + INLINE_RATIO_MAX * compressed.len();
-            match grpc::gunzip(compressed, limit.min(INLINE_BYTES_MAX), |_| Ok(())) {
+            match grpc::gunzip(compressed, limit.min(INLINE_BYTES_MAX)) {
                 Err(status) if status.code() == Code::ResourceExhausted => None,
                 result => Some(result.map(Bytes::from)),
             }

@@ -48,7 +48,7 @@ pub(super) fn unary(call: &Call, response: Unary, metrics: &MethodMetrics) -> Re
         }
     };
     metrics.sent(message.bytes.len());
-    let bytes = message.into_charged(call);
+    let bytes = Bytes::from(message.bytes);
     match call.format {
         Format::Grpc(_) => {
             let frames = [Ok(Frame::data(bytes)), Ok(grpc::trailers(None))];
@@ -146,6 +146,7 @@ impl ResponseStream {
             Some(Ok(message)) => self.metrics.method.sent(message.bytes.len()),
             Some(Err(status)) => {
                 self.metrics.code = status.code();
+                error::report_overload(&self.call.account, status);
                 audit::record_stream_error(&self.call, status, None);
             }
             None => self.metrics.code = Code::Ok,
@@ -191,7 +192,7 @@ impl http_body::Body for StreamingBody {
                 if matches!(format, Format::Grpc(_)) {
                     stream.fill(&mut message.bytes, context);
                 }
-                return Poll::Ready(Some(Ok(Frame::data(message.into_charged(&stream.call)))));
+                return Poll::Ready(Some(Ok(Frame::data(message.bytes.into()))));
             }
             end => end.and_then(Result::err),
         };

@@ -14,6 +14,7 @@ use tonic::Status;
 use super::call::Call;
 use super::error::{from_request, stopped};
 use super::execute::execute;
+use crate::admission::ChargeKind;
 use crate::auth::caller::AuthError;
 
 type Acquired = Result<(V3Header, Ticket), Status>;
@@ -29,7 +30,8 @@ pub(super) async fn acquire(
     lease: i64,
     value: Option<Value>,
 ) -> Acquired {
-    call.account.hold(WAITER_BYTES + NAME_COPIES * name.len())?;
+    let bytes = WAITER_BYTES + NAME_COPIES * name.len();
+    call.account.hold(ChargeKind::Lasting, bytes).await?;
     let contender = Contender::new(Queue::new(name), lease, value, StreamLimits::default());
     let (mut sender, receiver) = oneshot::channel();
     let (call, name) = (call.clone(), Bytes::copy_from_slice(name));

@@ -22,9 +22,9 @@ use tonic::Status;
 use super::call::{Call, Encoded, INLINE_BYTES_MAX, Messages};
 use super::watch_ticks::{Tick, Ticks};
 use super::{audit, convert, error, watch_events};
+use crate::admission::{Charge, ChargeKind};
 use crate::auth::caller::AuthError;
 use crate::auth::driver::admit;
-use crate::http::budget::Charge;
 
 /// The most notifications that are combined without returning to the scheduler.
 const NOTIFICATIONS_PER_TURN: usize = 4096;
@@ -180,8 +180,8 @@ impl Session {
             audit::record_stream_error(call, &error.into(), Some(&filter.keys.key));
             Denial::from(error)
         });
-        let bytes = WatchSession::watch_bytes(&filter.keys);
-        if authorized.is_ok() && self.charge.try_add(bytes).is_err() {
+        let bytes = self.charge.bytes() + WatchSession::watch_bytes(&filter.keys);
+        if authorized.is_ok() && self.charge.set(ChargeKind::Lasting, bytes).await.is_err() {
             return self.machine.reject_busy();
         }
         let mut options = WatchOptions::default();

@@ -13,7 +13,7 @@ use quinn::{Dir, RecvStream};
 use quorate_client::quic::varint;
 
 use super::windows::Windows;
-use crate::http::budget::Charge;
+use crate::admission::Charge;
 use crate::parse_work;
 
 const DATA: u64 = 0;
@@ -38,7 +38,7 @@ pub(super) trait Source {
 pub(super) struct QuicSource {
     stream: RecvStream,
     windows: Arc<Windows>,
-    charge: Option<Charge>,
+    charge: Charge,
 }
 
 pub(super) struct FrameReader<S> {
@@ -135,7 +135,7 @@ impl QuicSource {
         Self {
             stream,
             windows: Arc::clone(windows),
-            charge: windows.connection.share().charge_input(STREAM_BYTES),
+            charge: windows.connection.account().charge(STREAM_BYTES),
         }
     }
 }
@@ -149,9 +149,7 @@ impl Source for QuicSource {
     }
 
     fn reserve(&mut self, bytes: usize) {
-        if let Some(charge) = &mut self.charge {
-            charge.resize_input(STREAM_BYTES + bytes);
-        }
+        self.charge.resize_input(STREAM_BYTES + bytes);
     }
 }
 

@@ -27,7 +27,7 @@ use super::connection::{
     HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Service, Session, until_shutdown,
 };
 use super::handle::Connection;
-use super::slots::Slots;
+use crate::admission::Budget;
 use transport::Transport;
 use windows::{CONNECTION_BYTES, FIRST_WINDOW_BYTES, Windows};
 
@@ -80,11 +80,11 @@ pub(crate) async fn close(endpoints: &[Endpoint]) {
     }
 }
 
-/// Serves clients until the server stops. Each connection holds one of `slots`.
-pub(super) async fn serve(endpoint: Endpoint, service: Service<impl Handler>, slots: Arc<Slots>) {
+/// Serves clients until the server stops. Each connection holds a slot of `budget`.
+pub(super) async fn serve(endpoint: Endpoint, service: Service<impl Handler>, budget: Arc<Budget>) {
     let mut stop = service.stop.clone();
     tokio::select! {
-        _ = accept(&endpoint, &service, &slots) => {}
+        _ = accept(&endpoint, &service, &budget) => {}
         _ = stop.wait_for(|&stop| stop) => {}
     }
     drop(service);
@@ -96,7 +96,11 @@ pub(super) async fn serve(endpoint: Endpoint, service: Service<impl Handler>, sl
     let _ = timeout(REFUSAL_PERIOD, refuse).await;
 }
 
-async fn accept(endpoint: &Endpoint, service: &Service<impl Handler>, slots: &Slots) -> Option<()> {
+async fn accept(
+    endpoint: &Endpoint,
+    service: &Service<impl Handler>,
+    budget: &Arc<Budget>,
+) -> Option<()> {
     /// quinn allocates state for every stream that a client may open.
     const STREAMS_MAX: u32 = 1024;
 
@@ -115,21 +119,18 @@ async fn accept(endpoint: &Endpoint, service: &Service<impl Handler>, slots: &Sl
         let incoming = endpoint.accept().await?;
         // Packets with forged source addresses must not use up the slots, or evict connections.
         let handshake = Arc::clone(&handshakes).try_acquire_owned();
-        let is_scarce = handshake.is_err()
-            || slots.available() <= UNVALIDATED_MAX
-            || !slots.budget.is_plentiful();
+        let is_scarce =
+            handshake.is_err() || budget.free_slots() <= UNVALIDATED_MAX || !budget.is_plentiful();
         if is_scarce && !incoming.remote_address_validated() {
             let _ = incoming.retry();
             continue;
         }
         let client = incoming.remote_address();
-        let handle = Connection::new(Some(client));
-        let slot = slots.acquire(Some(client.ip())).await;
-        let Some(slot) = slot.filter(|_| slots.budget.accept(&handle, CONNECTION_BYTES).is_ok())
-        else {
+        let Some(slot) = budget.acquire_slot(Some(client)).await else {
             incoming.refuse();
             continue;
         };
+        let handle = Connection::new(budget, Some(client));
         let (tls, config, service) = (Arc::clone(tls), config.clone(), service.clone());
         tokio::spawn(async move {
             let serve = async {
@@ -139,15 +140,13 @@ async fn accept(endpoint: &Endpoint, service: &Service<impl Handler>, slots: &Sl
                     return;
                 };
                 drop(handshake);
+                (handle.account()).update(|core, _, id| core.set_multiplexed(id));
                 let session = Arc::new(Session::over_quic(&service, name, handle.clone()));
                 if let Err(error) = connection(quic, &session, service.stop).await {
                     debug!(%error, "HTTP/3 connection ended");
                 }
             };
-            tokio::select! {
-                () = serve => {}
-                () = handle.closed() => {}
-            }
+            handle.run(CONNECTION_BYTES, || serve).await;
             drop(slot);
         });
     }
@@ -184,6 +183,7 @@ async fn connection(
             Some(result) = requests.join_next() => failed += u32::from(!matches!(result, Ok(true))),
             () = sleep(HEAD_TIMEOUT), if requests.is_empty() => break,
             _ = stop.wait_for(|&stop| stop) => break,
+            () = session.connection.draining() => break,
         }
     }
     // GOAWAY promises that later requests are not processed. h3 would still accept one of them.

@@ -11,15 +11,12 @@ use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{Method, Response, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
-use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::debug;
 
 use super::transport::{Ended, Stream, Transport};
-use crate::http::body::Body;
 use crate::http::connection::{HEAD_TIMEOUT, Handler, Session};
-use crate::http::reply::Reply;
-use crate::http::streaming::AbortHook;
+use crate::http::exchange::Exchange;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -41,21 +38,15 @@ pub(super) async fn serve(
             input: Some(input),
             remaining,
         });
-        let (request, mut exchange) = session.meter.begin(request);
-        let aborted = Arc::new(Notify::new());
+        let (request, exchange) = Exchange::begin(&session.meter, request);
         let respond = async {
-            let reply = session.respond(request, &mut exchange).await;
-            if let Some(hook) = reply.extensions().get::<AbortHook>() {
-                hook.register(Arc::clone(&aborted));
-            }
+            let reply = session.respond(request, exchange).await;
             send(&mut output, reply, is_head).await
         };
         tokio::select! {
             sent = respond => sent?,
             () = &mut ended => return Ok(()),
-            () = aborted.notified() => return Err("the client is too slow".into()),
         }
-        drop(exchange);
         // Closing the connection would discard unacknowledged data.
         ended.await;
         Ok(())
@@ -68,28 +59,26 @@ pub(super) async fn serve(
 
 async fn send(
     output: &mut RequestStream<Stream, Bytes>,
-    reply: Reply,
+    reply: Response<Exchange>,
     is_head: bool,
 ) -> Result<(), BoxError> {
     let (mut head, mut body) = reply.into_parts();
     // RFC 9114 §4.2 forbids these.
     head.headers.remove(CONNECTION);
     head.headers.remove(TRANSFER_ENCODING);
-    if is_head
-        || matches!(
-            head.status,
-            StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
-        )
-    {
-        body = Body::Empty;
+    let is_empty = matches!(
+        head.status,
+        StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
+    );
+    let has_body = !is_head && !is_empty;
+    if !has_body {
         // A length is allowed here, but aioquic closes the connection if no such body follows.
         head.headers.remove(CONTENT_LENGTH);
-    }
-    if let Some(length @ 1..) = body.size_hint().exact() {
+    } else if let Some(length @ 1..) = body.size_hint().exact() {
         head.headers.entry(CONTENT_LENGTH).or_insert(length.into());
     }
     output.send_response(Response::from_parts(head, ())).await?;
-    while let Some(frame) = body.frame().await {
+    while has_body && let Some(frame) = body.frame().await {
         match frame?.into_data().map_err(Frame::into_trailers) {
             // Clients built on h3 take an empty frame for the end of the body.
             Ok(data) if !data.is_empty() => output.send_data(data).await?,

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_client::quic::WINDOW_BYTES;
 
-use crate::http::budget::Charge;
+use crate::admission::{Charge, ChargeKind};
 use crate::http::handle::Connection;
 
 /// The initial size of the receive window and of the send window.
@@ -41,10 +41,10 @@ impl Windows {
         if self.charge.get().is_none()
             && self.traffic_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes
                 > FIRST_WINDOW_BYTES as usize
-            && let Some(charge) = self
-                .connection
-                .share()
-                .charge_optional(2 * WINDOW_BYTES as usize)
+            && let account = self.connection.account()
+            && account.is_plentiful()
+            && let Some(charge) =
+                account.try_reserve(ChargeKind::Lasting, 2 * WINDOW_BYTES as usize)
             && self.charge.set(charge).is_ok()
         {
             self.quic.set_receive_window(WINDOW_BYTES.into());

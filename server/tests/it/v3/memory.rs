@@ -235,13 +235,9 @@ async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
     let kvs = unread[0].message().await.unwrap().unwrap().kvs;
     assert!(kvs.len() == 24 && kvs.iter().all(|kv| kv.value == value));
 
-    // In one request, because the writer shares the reader's address: see the next test.
     client.txn(overwrite(24)).await.unwrap();
     let evictions = async || metric(&server, "quorate_client_memory_evictions_total").await;
-    eventually("the reader is disconnected", async || {
-        evictions().await == 1
-    })
-    .await;
+    eventually("the response is ended", async || evictions().await == 1).await;
     assert!(unread[1].message().await.is_err());
 }
 
@@ -274,7 +270,7 @@ async fn an_unread_range_stream_is_charged_and_ends_beyond_the_budget() {
     let unread = open().await.unwrap();
     writer.txn(overwrite(48)).await.unwrap();
     let is_evicted = async || metric(&server, "quorate_client_memory_evictions_total").await == 1;
-    eventually("the reader is disconnected", is_evicted).await;
+    eventually("the stream is ended", is_evicted).await;
     assert!(unread.try_collect::<Vec<_>>().await.is_err());
     eventually("memory is released", is_released).await;
 }
@@ -299,30 +295,6 @@ async fn a_range_stream_is_not_charged_for_what_it_has_sent() {
     }
     let is_halved = async || (8 * MIB..27 * MIB).contains(&used_bytes(&server).await);
     eventually("only the unsent half is charged", is_halved).await;
-}
-
-/// The reader holds 10 of the 12 shared MiB: more than its address may take, but too little to be
-/// disconnected.
-#[tokio::test]
-async fn an_unread_range_can_use_up_the_share_of_its_address() {
-    let server = TestServer::start(&[SMALL_BUDGET]).await;
-    let (writer, value) = (connect(server.address), "x".repeat(1 << 20));
-    for number in 0..24 {
-        put(&writer, &format!("a{number}"), &value).await;
-    }
-    let (reader, request) = (connect(server.address), range_request("a", "b"));
-    let unread = reader.streaming::<_, pb::RangeResponse>(RANGE, stream::iter(once(request)));
-    let mut unread = unread.await.unwrap();
-    writer.txn(overwrite(10)).await.unwrap();
-    let is_charged = async || used_bytes(&server).await > 10 * MIB;
-    eventually("the overwritten values are charged", is_charged).await;
-
-    let refused = writer.put(put_request("b", "small")).await;
-    assert_fails(refused, 8, "too many requests");
-    assert_eq!(unread.message().await.unwrap().unwrap().kvs.len(), 24);
-    let is_released = async || used_bytes(&server).await < MIB;
-    eventually("memory is released", is_released).await;
-    put(&writer, "b", "small").await;
 }
 
 #[tokio::test]

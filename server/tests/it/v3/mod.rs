@@ -1,6 +1,7 @@
 //! Tests of the v3 API over gRPC and JSON, and the helpers that they share.
 
 mod admin;
+mod admission;
 mod auth;
 mod codegen;
 mod compression;
@@ -17,6 +18,7 @@ mod mixed;
 mod monitoring;
 mod pauses;
 mod permissions;
+mod raw_http2;
 mod security_log;
 mod session;
 mod transport;

@@ -1,78 +1,301 @@
-//! Checks that the clients' memory budget leaks nothing (B11). After clients have released all
-//! their memory, the budget must treat the next clients exactly as a new budget does.
+//! Runs ordinary clients beside one kind of crowd on a small client budget.
+//!
+//! The ordinary clients are never refused or cut off, and the crowd neither exceeds the budget nor
+//! reconnects in a storm (B12). Once all have left, the budget holds nothing (B11).
 
-use quorate_core::session::{Class, Holder, MemoryBudget};
+use quorate_core::session::{
+    AccountId, Admission, AdmissionOutput, ChargeKind, Measure, QueuePlace,
+};
 use quorate_core::{Duration, Instant};
 
-use crate::check::{Verdict, Violation, ensure};
-use crate::rng::{Draw, Purpose, Seed};
+use crate::check::{Verdict, ensure};
+use crate::rng::Draw;
 
-const TOTAL: usize = 8_000;
-const STEPS: usize = 30;
+/// The smallest budget that a member accepts, and production's charges and times.
+const TOTAL: usize = 16 << 20;
+const GRACE: Duration = Duration::from_millis(250);
+const CONNECTION_BYTES: usize = 24 << 10;
+const WAIT_MAX: Duration = Duration::from_secs(10);
 
-pub(super) fn run(draw: &mut Draw) -> Verdict {
-    let (mut used, mut new) = (MemoryBudget::new(TOTAL), MemoryBudget::new(TOTAL));
-    run_clients(&mut used, Instant::default(), draw)?;
-    let later = Instant::default() + Duration::from_secs(3_600);
-    let seed = Seed::new(draw.next_u64());
-    let found = run_clients(&mut used, later, &mut seed.draw(Purpose::Options, 0, 0))?;
-    let expected = run_clients(&mut new, later, &mut seed.draw(Purpose::Options, 0, 0))?;
-    ensure(found == expected, "B11", &[], || {
-        format!("a memory budget that was used decides {found:?}, and a new one {expected:?}")
-    })
+const TICK: Duration = Duration::from_millis(50);
+const TICKS: u32 = 240;
+const FOREVER: Duration = Duration::from_secs(3600);
+
+/// A common deadline of clients.
+const ORDINARY_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// The pace of GOAWAY, and its burst. Each client that has waited 2 s may cause one more.
+const RECONNECTS_PER_SECOND: usize = 50;
+
+/// What a client does again and again.
+#[derive(Clone, Copy, Debug)]
+struct Role {
+    count: usize,
+    is_ordinary: bool,
+    has_login: bool,
+    user: Option<&'static str>,
+    kind: ChargeKind,
+    bytes: usize,
+    /// How long it holds a request, and then waits before the next.
+    hold: Duration,
+    pause: Duration,
+    /// Whether it neither sends nor reads during a request.
+    stalls: bool,
+    /// The bytes per tick that its request is charged, and that a library allocates without that.
+    growth: usize,
+    leak: usize,
 }
 
-/// Lets random clients take memory and return all of it. Returns, for each step, whether memory was
-/// granted and which connections were to be closed.
-fn run_clients(
-    budget: &mut MemoryBudget,
-    mut now: Instant,
-    draw: &mut Draw,
-) -> Result<Vec<(bool, Vec<u64>)>, Violation> {
-    let (mut held, mut decisions) = (Vec::<(Holder, usize)>::new(), Vec::new());
-    while decisions.len() < STEPS || !held.is_empty() {
-        let class = *draw.pick(&[
-            Class::Ordinary,
-            Class::Ordinary,
-            Class::Essential,
-            Class::Root,
-        ]);
-        let user = draw.pick(&[None, Some("a"), Some("b")]).map(Into::into);
-        let (holder, bytes) = (
-            Holder::new(class, user, draw.below(4)),
-            draw.index(TOTAL / 3),
-        );
-        let is_granted = match draw.below(8) {
-            action if !held.is_empty() && (action < 2 || decisions.len() >= STEPS) => {
-                let position = draw.index(held.len());
-                let (holder, bytes) = &mut held[position];
-                let part = if draw.percent(30) { *bytes / 2 } else { *bytes };
-                budget.release(holder, part);
-                *bytes -= part;
-                held.retain(|&(_, bytes)| bytes > 0);
-                false
-            }
-            2 => {
-                budget.force(&holder, bytes);
-                true
-            }
-            3 => budget.take_free(&holder, bytes),
-            _ => budget.take(&holder, bytes),
-        };
-        held.extend(is_granted.then_some((holder, bytes)));
-        now = now + Duration::from_secs(1);
-        let (evicted, sum) = (
-            budget.poll_evictions(now),
-            held.iter().map(|&(_, bytes)| bytes).sum::<usize>(),
-        );
-        let has_no_pressure = budget.is_plentiful() && !budget.is_scarce() && evicted.is_empty();
-        ensure(
-            budget.used() == sum && (has_no_pressure || sum > TOTAL / 4),
-            "B11",
-            &[],
-            || format!("clients hold {sum} bytes of {budget:?}"),
-        )?;
-        decisions.push((is_granted, evicted));
+const WRITER: Role = Role {
+    count: 4,
+    is_ordinary: true,
+    has_login: true,
+    user: None,
+    kind: ChargeKind::Brief,
+    bytes: 20 << 10,
+    hold: TICK,
+    pause: Duration::from_millis(500),
+    stalls: false,
+    growth: 0,
+    leak: 0,
+};
+
+const WATCHER: Role = Role {
+    kind: ChargeKind::Lasting,
+    hold: FOREVER,
+    ..WRITER
+};
+
+const GREEDY: Role = Role {
+    is_ordinary: false,
+    ..WATCHER
+};
+
+/// All share the address of the ordinary clients.
+#[rustfmt::skip]
+const CROWDS: [Role; 7] = [
+    // Watchers that stop reading.
+    Role { count: 8, stalls: true, growth: 30 << 10, ..GREEDY },
+    // Small and large requests without a login that never finish.
+    Role { count: 400, has_login: false, stalls: true, kind: ChargeKind::Brief, ..GREEDY },
+    Role { count: 100, has_login: false, stalls: true, growth: 20 << 10, ..GREEDY },
+    // A user who opens all the watches that it can.
+    Role { count: 60, user: Some("greedy"), bytes: 300 << 10, ..GREEDY },
+    // Input that leaks.
+    Role { count: 30, has_login: false, leak: 100 << 10, ..GREEDY },
+    // More uploads, and more connections, than fit at once.
+    Role { count: 30, kind: ChargeKind::Upload, bytes: 1 << 20, pause: TICK, ..WRITER },
+    Role { count: 700, pause: Duration::from_secs(3), ..WRITER },
+];
+
+#[derive(Debug)]
+struct Client {
+    role: Role,
+    connection: Option<AccountId>,
+    request: Option<AccountId>,
+    waiting: Option<(QueuePlace, Instant)>,
+    /// When it connects, or begins or ends its request.
+    due: Instant,
+    leaked: usize,
+}
+
+struct Drill {
+    /// Accounts and waiting charges are both named by the position of their client.
+    admission: Admission<usize, usize>,
+    clients: Vec<Client>,
+    now: Instant,
+    reconnects: usize,
+}
+
+pub(super) fn run(draw: &mut Draw) -> Verdict {
+    if !draw.one_in(4) {
+        return Ok(());
     }
-    Ok(decisions)
+    let (crowd, mut clients) = (*draw.pick(&CROWDS), Vec::new());
+    // The watchers are there first, and the writers arrive at any time.
+    for (role, earliest, latest) in [(WATCHER, 0, 1), (crowd, 100, 3000), (WRITER, 0, 8000)] {
+        clients.extend((0..role.count).map(|_| Client {
+            role,
+            connection: None,
+            request: None,
+            waiting: None,
+            due: Instant::default() + Duration::from_millis(draw.between(earliest, latest)),
+            leaked: 0,
+        }));
+    }
+    let mut drill = Drill {
+        admission: Admission::new(TOTAL, GRACE),
+        clients,
+        now: Instant::default(),
+        reconnects: 0,
+    };
+    for _ in 0..TICKS {
+        drill.tick()?;
+    }
+    let Drill { reconnects, .. } = drill;
+    let seconds = usize::try_from((TICK * TICKS).as_secs()).expect("a short time");
+    let reconnects_max = RECONNECTS_PER_SECOND * (seconds + 1) + crowd.count * seconds / 2;
+    ensure(reconnects <= reconnects_max, "B12", &[], || {
+        format!("{reconnects} reconnects beside {crowd:?}")
+    })?;
+    (0..drill.clients.len()).for_each(|it| drill.disconnect(it));
+    let admission = &drill.admission;
+    ensure(
+        admission.used() == 0 && !admission.is_strained(),
+        "B11",
+        &[],
+        || format!("without clients, the budget is {admission:?}"),
+    )
+}
+
+impl Drill {
+    fn tick(&mut self) -> Verdict {
+        self.now = self.now + TICK;
+        for position in 0..self.clients.len() {
+            self.step(position)?;
+            self.poll()?;
+        }
+        self.measure();
+        self.poll()?;
+        // Input and events are charged after they are allocated.
+        let resident = self.resident();
+        ensure(resident <= TOTAL + TOTAL / 16, "B12", &[], || {
+            format!("clients hold {resident} bytes of {TOTAL}")
+        })
+    }
+
+    fn step(&mut self, position: usize) -> Verdict {
+        let (now, client) = (self.now, &mut self.clients[position]);
+        let role = client.role;
+        if let Some((_, since)) = client.waiting {
+            let limit = if role.is_ordinary {
+                ORDINARY_WAIT_MAX
+            } else {
+                WAIT_MAX
+            };
+            if now.since(since) > limit {
+                return self.cut_off(position, "timed out");
+            }
+            return Ok(());
+        }
+        match (client.connection, client.request) {
+            (Some(connection), Some(request)) if now < client.due => {
+                self.admission.force_input(now, request, role.growth);
+                client.leaked += role.leak;
+                if (self.admission).set_stray_input(connection, client.leaked / 100) {
+                    self.measure();
+                }
+            }
+            _ if now < client.due => {}
+            (None, _) => {
+                let address = "address".into();
+                let connection = self.admission.open_connection(now, &address, position);
+                client.connection = Some(connection);
+                return self.charge(position, connection, ChargeKind::Lasting, CONNECTION_BYTES);
+            }
+            (Some(connection), None) => {
+                let request = self.admission.open_request(connection, position);
+                client.request = Some(request);
+                if role.has_login {
+                    let user = role.user.map(Into::into);
+                    self.admission.trust(request, user.as_ref());
+                }
+                return self.charge(position, request, role.kind, role.bytes);
+            }
+            (Some(_), Some(request)) => {
+                self.admission.close(now, request);
+                (client.request, client.due) = (None, now + role.pause);
+            }
+        }
+        Ok(())
+    }
+
+    fn charge(&mut self, client: usize, id: AccountId, kind: ChargeKind, bytes: usize) -> Verdict {
+        if self.admission.take(self.now, id, kind, bytes) {
+            self.on_granted(client);
+        } else if let Ok(place) = self.admission.wait(self.now, id, kind, bytes, client) {
+            self.clients[client].waiting = Some((place, self.now));
+        } else {
+            return self.cut_off(client, "was refused");
+        }
+        Ok(())
+    }
+
+    fn on_granted(&mut self, position: usize) {
+        let client = &mut self.clients[position];
+        client.waiting = None;
+        if let Some(request) = client.request {
+            client.due = self.now + client.role.hold;
+            if client.role.stalls {
+                self.admission.await_client(self.now, request);
+            }
+        } else if let Some(connection) = client.connection {
+            self.admission.set_multiplexed(connection);
+        }
+    }
+
+    fn poll(&mut self) -> Verdict {
+        if !self.admission.is_strained() {
+            return Ok(());
+        }
+        for output in self.admission.poll(self.now) {
+            match output {
+                AdmissionOutput::Granted(client) => self.on_granted(client),
+                AdmissionOutput::Refused(client) => self.cut_off(client, "was refused later")?,
+                AdmissionOutput::Evict(it) if it.measure == Measure::Drain => {
+                    let is_idle = self.clients[it.handle].request.is_none();
+                    ensure(is_idle, "B12", &[], || format!("{it:?} has a request"))?;
+                    self.reconnects += 1;
+                    self.disconnect(it.handle);
+                }
+                AdmissionOutput::Evict(it) => self.cut_off(it.handle, "was evicted")?,
+                _ => unreachable!("the drill knows every output"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the connection of a greedy client, which comes back after its pause.
+    fn cut_off(&mut self, position: usize, what: &str) -> Verdict {
+        let client = &mut self.clients[position];
+        ensure(!client.role.is_ordinary, "B12", &[], || {
+            format!("an ordinary client {what} at {}: {client:?}", self.now)
+        })?;
+        client.due = self.now + client.role.pause;
+        self.disconnect(position);
+        Ok(())
+    }
+
+    fn disconnect(&mut self, position: usize) {
+        let client = &mut self.clients[position];
+        if let Some((place, _)) = client.waiting.take() {
+            self.admission.cancel(self.now, place);
+        }
+        let accounts = [client.request.take(), client.connection.take()];
+        for account in accounts.into_iter().flatten() {
+            self.admission.close(self.now, account);
+        }
+        client.leaked = 0;
+    }
+
+    fn measure(&mut self) {
+        (self.admission).on_measurement(self.now, self.resident(), usize::MAX);
+    }
+
+    fn resident(&self) -> usize {
+        self.admission.used() + self.clients.iter().map(|it| it.leaked).sum::<usize>()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::rng::{Purpose, Seed};
+
+    #[test]
+    fn ordinary_clients_are_served_beside_every_crowd() {
+        for seed in 0..200 {
+            let verdict = super::run(&mut Seed::new(seed).draw(Purpose::Options, 0, 0));
+            assert!(verdict.is_ok(), "seed {seed}: {verdict:?}");
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Decides how much of a member's memory each client may hold.
+//! The predecessor of [`Admission`](super::Admission), which only released programs use.
 //!
 //! An eighth of the total is reserved for root, an eighth for essential requests, and the rest is
 //! shared. A connection or user may hold only a multiple of what is still free (dynamic thresholds,

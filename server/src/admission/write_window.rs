@@ -5,12 +5,15 @@
 //! Keepalives and expiry would wait behind them, cluster time (the replicated clock for TTLs) would
 //! stop as in an outage, and the member would spend its time on writes that have already timed out.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use quorate_core::RequestError;
 use quorate_core::store::v3::{Op, Request};
 use quorate_runtime::{FairSemaphore, Owner, V3Error};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Account, Limit};
 
 /// The most changes in flight. A slow member applies them in a quarter of a second.
 const CHANGES_MAX: usize = 8192;
@@ -18,28 +21,41 @@ const CHANGES_MAX: usize = 8192;
 /// Further changes for clients that have none in flight.
 const SPARE_CHANGES: usize = 1024;
 
-const WAIT_MAX: Duration = Duration::from_secs(5);
+/// A write waits no longer than this without a leader, so that its client tries another member.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct WriteWindow(FairSemaphore);
+pub(crate) struct WriteWindow(FairSemaphore);
 
 impl WriteWindow {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(FairSemaphore::new(CHANGES_MAX, SPARE_CHANGES))
     }
 
     /// Runs `write` once the window has capacity for its changes. The write keeps that capacity
-    /// even if the caller gives up, because it stays in the log. A write that waits too long fails
-    /// with `refusal`.
-    pub(super) async fn run<T: Send + 'static>(
+    /// even if the caller gives up, because it stays in the log.
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
+        account: &Account,
         owner: Owner,
         changes: usize,
-        refusal: impl FnOnce() -> RequestError,
+        has_leader: impl Fn() -> bool,
         write: impl Future<Output = Result<T, V3Error>> + Send + 'static,
     ) -> Result<T, V3Error> {
-        let permit = timeout(WAIT_MAX, self.0.acquire(owner, changes)).await;
-        let permit = permit.map_err(|_| refusal())?;
+        let (mut turn, deadline) = (pin!(self.0.acquire(owner, changes)), account.deadline());
+        let permit = loop {
+            let check = deadline.min(Instant::now() + LEADER_CHECK_INTERVAL);
+            if let Ok(permit) = timeout_at(check, &mut turn).await {
+                break permit;
+            }
+            if !has_leader() {
+                return Err(RequestError::NotLeader { leader: None }.into());
+            }
+            if check == deadline {
+                account.refuse(Limit::WriteWindow);
+                return Err(RequestError::Busy.into());
+            }
+        };
         let task = tokio::spawn(async move {
             let _permit = permit;
             write.await
@@ -50,7 +66,7 @@ impl WriteWindow {
 
 /// The most puts and deletes that a request can run. `None` if it does not count against the
 /// window.
-pub(super) fn changes(request: &Request) -> Option<usize> {
+pub(crate) fn changes(request: &Request) -> Option<usize> {
     let Request::Kv(op) = request else {
         return None;
     };
@@ -69,9 +85,10 @@ fn count(op: &Op) -> usize {
 #[cfg(test)]
 mod tests {
     use quorate_core::store::v3::{Put, Txn};
-    use tokio::time::{Instant, sleep};
+    use tokio::time::{sleep, timeout};
 
     use super::*;
+    use crate::http::Connection;
 
     #[test]
     fn only_a_branch_with_several_changes_counts() {
@@ -91,16 +108,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_abandoned_write_keeps_its_permits_and_a_long_wait_is_refused() {
         let (window, start) = (WriteWindow::new(), Instant::now());
+        let connection = Connection::default();
         let write = |changes, seconds| {
-            let busy = || RequestError::Busy;
-            window.run(Owner::Client(None), changes, busy, async move {
-                sleep(Duration::from_secs(seconds)).await;
-                Ok(start.elapsed().as_secs())
-            })
+            window.run(
+                connection.account(),
+                Owner::Client(None),
+                changes,
+                || true,
+                async move {
+                    sleep(Duration::from_secs(seconds)).await;
+                    Ok(start.elapsed().as_secs())
+                },
+            )
         };
-        let abandoned = timeout(Duration::from_secs(1), write(CHANGES_MAX, 7)).await;
+        let abandoned = timeout(Duration::from_secs(1), write(CHANGES_MAX, 12)).await;
         assert!(abandoned.is_err());
         assert_eq!(write(2, 0).await, Err(RequestError::Busy.into()));
-        assert_eq!(write(2, 0).await, Ok(7));
+        assert_eq!(write(2, 0).await, Ok(12));
+        assert_eq!(connection.account().limit(), Some(Limit::WriteWindow));
     }
 }

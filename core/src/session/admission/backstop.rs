@@ -1,0 +1,85 @@
+//! Bounds the memory that clients make a library allocate without a charge, by the measured memory
+//! of the process.
+//!
+//! That also grows with the store, so the backstop closes only *suspects*:
+//!
+//! - After growth by half of the budget: connections with *stray input*, which has reached no
+//!   request. An ordinary client sends none.
+//! - Above the most that the member should need: also guests and stalled requests.
+//!
+//! Those without a login go first.
+
+use alloc::vec::Vec;
+
+use super::eviction::{Cause, Measure, Tier};
+use super::{AccountId, Admission};
+use crate::time::{Duration, Instant};
+
+/// Less stray input does not make a suspect.
+const STRAY_BYTES_MIN: usize = 1 << 10;
+
+/// Growth is accepted as the store's once no suspect has appeared for this long. The allocator
+/// keeps the memory of closed suspects for a while, so it cannot tell sooner.
+const CALM_PERIOD: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct Backstop {
+    /// The resident memory beyond which suspects are closed.
+    mark: Option<usize>,
+    closed_at: Option<Instant>,
+}
+
+impl<H: Clone, W> Admission<H, W> {
+    /// Sets a connection's stray input. Returns whether to measure the memory right now, because
+    /// such input can make a library allocate a hundred times its size.
+    pub fn set_stray_input(&mut self, id: AccountId, bytes: usize) -> bool {
+        let old = core::mem::replace(&mut self.connection_mut(id).stray_bytes, bytes);
+        bytes > old && bytes >= STRAY_BYTES_MIN
+    }
+
+    /// Passes the `resident` memory of the process, and the most that it should need. Call this a
+    /// few times a second.
+    pub fn on_measurement(&mut self, now: Instant, resident: usize, needed_max: usize) {
+        let margin = self.level(8).saturating_sub(self.used());
+        let next_mark = resident.saturating_add(margin.max(self.small_bytes()));
+        let mark = self.backstop.mark.map_or(next_mark, |it| it.min(next_mark));
+        self.backstop.mark = Some(mark);
+        if resident <= mark.min(needed_max) {
+            return;
+        }
+        let connections = self.connections.iter().map(|(_, it)| it);
+        let suspects: Vec<_> = connections
+            .filter(|it| it.stray_bytes >= STRAY_BYTES_MIN)
+            .filter(|it| !self.accounts[it.account.0].is_finished)
+            .map(|it| (it.is_guest, it.account))
+            .collect();
+        let has_guest = suspects.iter().any(|&(is_guest, _)| is_guest);
+        for &(_, account) in suspects.iter().filter(|it| it.0 == has_guest) {
+            self.evict(now, account, Measure::Close, Cause::Backstop);
+        }
+        if !suspects.is_empty() {
+            self.backstop.closed_at = Some(now);
+            return;
+        }
+        if resident > needed_max {
+            let mut candidates = self.candidates(now).0;
+            let has_guest = candidates.iter().any(|it| it.tier == Tier::Guest);
+            candidates.retain(|it| match it.tier {
+                Tier::Guest => true,
+                Tier::Stalled | Tier::Unread => !has_guest,
+                Tier::Idle
+                | Tier::ServedGuest
+                | Tier::SmallStalled
+                | Tier::Waiting
+                | Tier::Active
+                | Tier::Busy => false,
+            });
+            for candidate in &candidates {
+                self.take_candidate(now, candidate, Cause::Backstop);
+            }
+        }
+        if (self.backstop.closed_at).is_none_or(|at| now.since(at) >= CALM_PERIOD) {
+            self.backstop.mark = Some(next_mark);
+        }
+    }
+}

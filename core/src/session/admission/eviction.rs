@@ -1,0 +1,471 @@
+//! Selects the connections and requests that lose their memory or their place.
+//!
+//! Nothing is evicted unless a client waits, or the use has passed 13 sixteenths. [`Tier`] gives
+//! the order. A client that has a login and makes progress loses memory only beyond the total.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use super::{AccountId, Admission, AdmissionOutput, Connection, OVERDUE, QueuePlace, Usage};
+use crate::time::{Duration, Instant};
+
+/// A request is stalled once it has waited this long for its client.
+const STALL: Duration = Duration::from_secs(2);
+
+/// A guest or a stalled request that holds more is large.
+const LARGE_BYTES: usize = 96 << 10;
+
+/// The memory of a victim counts as free for this long, so that no second one is taken for it.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// gRPC clients reconnect at once after GOAWAY, and then displace the next one. This pace, with
+/// bursts of a second's worth, keeps that from becoming a storm.
+const GOAWAY_INTERVAL: Duration = Duration::from_millis(20);
+const GOAWAY_BURST: Duration = Duration::from_secs(1);
+
+/// Once waiting for the grace period has not helped, no connection gets one for this long.
+const FLOOD_PERIOD: Duration = Duration::from_secs(4);
+
+/// A search visits every account, so the pause after it grows with their number.
+const PAUSE_PER_ACCOUNT: Duration = Duration::from_micros(10);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// A connection or request that must give up its memory.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Eviction<H> {
+    /// The driver's handle to it.
+    pub handle: H,
+    /// What to do with it.
+    pub measure: Measure,
+    /// The limit that was reached.
+    pub cause: Cause,
+    /// Its user or address.
+    pub owner: Arc<str>,
+    /// Whether it was idle or had no login.
+    pub is_displaced: bool,
+}
+
+/// How a victim gives up its memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Measure {
+    /// End the request, and keep its connection if the protocol allows that.
+    End,
+    /// Send GOAWAY, so that no request has an unknown outcome.
+    Drain,
+    /// Close the connection now.
+    Close,
+}
+
+/// The limit that causes an eviction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// The budget.
+    Memory,
+    /// The number of connections.
+    Connections,
+    /// The measured memory of the process.
+    Backstop,
+}
+
+/// The prospects of a new connection at the connection limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Vacancy {
+    /// Wait briefly for a place, and then try again.
+    Expected,
+    /// Close the new connection.
+    None,
+}
+
+/// The kinds of victims, in the order in which they are taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tier {
+    /// A connection without a login that is large, or has had its grace period and is not served.
+    Guest,
+    /// A large request, or one of a large connection, whose client neither sends nor reads.
+    Stalled,
+    /// A connection without requests.
+    Idle,
+    /// A connection that holds much in responses that are complete, but unread.
+    Unread,
+    /// Any other connection without a login.
+    ServedGuest,
+    /// Any other stalled request.
+    SmallStalled,
+    /// A large request that waits for more. It has had no effect, and is refused.
+    Waiting,
+    /// Any other request. Taken only beyond the total.
+    Active,
+    /// Any other connection. Taken only beyond the total, or for a place.
+    Busy,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate {
+    pub(super) tier: Tier,
+    /// Within a tier: the largest first, and then the oldest.
+    order: (Reverse<usize>, Instant),
+    pub(super) account: AccountId,
+    pub(super) bytes: usize,
+    place: Option<QueuePlace>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Timers {
+    next_search: Instant,
+    /// Runs ahead of the time by the GOAWAY frames that were sent lately.
+    goaway_clock: Instant,
+    flood_end: Instant,
+    /// The address for which no place was found, and when to search for it again.
+    no_vacancy: Option<(Arc<str>, Instant)>,
+}
+
+/// What the requests of one connection are doing.
+#[derive(Clone, Copy, Default)]
+struct Activity {
+    is_served: bool,
+    unread_bytes: usize,
+}
+
+impl<H: Clone, W> Admission<H, W> {
+    /// Like [`force`](Self::force) for input, which grows faster than a search can follow. A large
+    /// guest that does not fit is closed at once.
+    pub fn force_input(&mut self, now: Instant, id: AccountId, bytes: usize) {
+        self.force(id, bytes);
+        let connection = self.connection(id);
+        let is_over = self.usage.guests > self.level(13) || self.used() > self.level(15);
+        if is_over && connection.is_guest && connection.bytes > LARGE_BYTES {
+            self.evict(now, connection.account, Measure::Close, Cause::Memory);
+        }
+    }
+
+    /// Evicts for a connection from `address` that has `waited` at the connection limit.
+    pub fn vacate(&mut self, now: Instant, address: &Arc<str>, waited: Duration) -> Vacancy {
+        if waited >= self.grace && now >= self.timers.flood_end {
+            self.timers.flood_end = now + FLOOD_PERIOD;
+        }
+        let is_flood = now < self.timers.flood_end;
+        let cached = self.timers.no_vacancy.as_ref();
+        if is_flood && cached.is_some_and(|it| it.0 == *address && now < it.1) {
+            return Vacancy::None;
+        }
+        let count = |owner: usize| self.owners[owner].connections;
+        let own_count = self.owner_names.get(address).map_or(0, |&it| count(it));
+        let mut candidates = self.candidates(now).0;
+        candidates.retain(|it| self.connection(it.account).account == it.account);
+        candidates.sort_by_key(|it| {
+            let connection = self.connection(it.account);
+            let tier = if it.tier == Tier::Unread {
+                Tier::Busy
+            } else {
+                it.tier
+            };
+            (tier, Reverse(count(connection.owner)), connection.since)
+        });
+        // Guests go in batches, so that a flood does not cause a search for each connection.
+        let (mut batch, mut victims) = (1 + candidates.len() / 256, 0);
+        let mut vacancy = if is_flood {
+            Vacancy::None
+        } else {
+            Vacancy::Expected
+        };
+        for Candidate { tier, account, .. } in candidates {
+            let connection = self.connection(account);
+            let (is_guest, is_multiplexed) = (connection.is_guest, connection.is_multiplexed);
+            let is_larger = self.owners[connection.owner].connections > own_count + 1;
+            let measure = match tier {
+                Tier::Guest => Measure::Close,
+                // A flood may ignore GOAWAY.
+                Tier::Idle | Tier::ServedGuest if is_guest && is_flood => Measure::Close,
+                Tier::Idle if !is_multiplexed || is_larger || self.pace(now) => Measure::Drain,
+                // The new client backs off. Waiting for the pace would hold up other addresses.
+                Tier::Idle => {
+                    vacancy = Vacancy::None;
+                    break;
+                }
+                // One client's watches must not lock out all others.
+                Tier::Unread | Tier::Busy if is_flood && is_larger && self.pace(now) => {
+                    Measure::Close
+                }
+                Tier::Stalled
+                | Tier::Unread
+                | Tier::ServedGuest
+                | Tier::SmallStalled
+                | Tier::Waiting
+                | Tier::Active
+                | Tier::Busy => continue,
+            };
+            self.evict(now, account, measure, Cause::Connections);
+            victims += 1;
+            batch = if is_guest { batch - 1 } else { 0 };
+            if batch == 0 {
+                break;
+            }
+        }
+        if victims > 0 {
+            return Vacancy::Expected;
+        }
+        self.timers.no_vacancy = Some((Arc::clone(address), now + self.search_pause()));
+        vacancy
+    }
+
+    pub(super) fn is_search_due(&self, now: Instant) -> bool {
+        now >= self.timers.next_search
+    }
+
+    /// Evicts for an overdraft, and then for the head of each lane.
+    pub(super) fn reclaim(&mut self, now: Instant) {
+        self.timers.next_search = now + self.search_pause();
+        let (mut candidates, mut usage) = self.candidates(now);
+        candidates.sort_unstable_by_key(|it| (it.tier, it.order, it.account));
+        if usage.trusted > self.level(13) {
+            let excess = |this: &Self, it: Usage| it.trusted.saturating_sub(this.level(12));
+            let is_stalled = |_: &mut Self, it: &Candidate| it.tier == Tier::Stalled;
+            self.take_from(now, &candidates, &mut usage, excess, is_stalled);
+        }
+        if usage.all() > self.total {
+            let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.level(15));
+            // Small clients did not cause this, and would only come back.
+            let is_large = |_: &mut Self, it: &Candidate| it.bytes > LARGE_BYTES;
+            self.take_from(now, &candidates, &mut usage, excess, is_large);
+            let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.total);
+            self.take_from(now, &candidates, &mut usage, excess, |_, _| true);
+        }
+        for head in self.lane_heads().collect::<Vec<_>>() {
+            self.reclaim_for(now, head, &candidates, &mut usage);
+        }
+    }
+
+    fn reclaim_for(
+        &mut self,
+        now: Instant,
+        head: QueuePlace,
+        candidates: &[Candidate],
+        usage: &mut Usage,
+    ) {
+        let Some(waiter) = self.queue.get(&head) else {
+            return;
+        };
+        let (id, bytes, waited) = (waiter.account, waiter.bytes, now.since(waiter.since));
+        let lane = self.queue.range(head..).skip(1);
+        let lane = lane.take_while(|(place, _)| place.lane == head.lane);
+        let further: usize = lane.map(|(_, it)| it.bytes).sum();
+        // Room for the rest of the lane, as if it were in use.
+        let (further, is_guest) = (further.min(self.level(1)), self.connection(id).is_guest);
+        let shortfall = |this: &Self, mut usage: Usage| {
+            *usage.part(is_guest) += further;
+            this.shortfall(usage, id, head.lane.0, bytes)
+        };
+        let (is_modest, is_overdue) = (self.is_modest(id, bytes), waited >= OVERDUE);
+        // Requests that each hold a part of what they need would wait for each other forever.
+        let is_deadlock = is_overdue && now.since(self.granted_at) >= OVERDUE;
+        let is_flood = !is_guest || waited >= self.grace || now < self.timers.flood_end;
+        let own = self.connection(id).account;
+        let may_take = |it: &Candidate| match it.tier {
+            _ if it.account == id || it.account == own => false,
+            // Large guests would close each other in turn.
+            Tier::Guest => is_modest || !is_guest,
+            Tier::Stalled | Tier::Unread => true,
+            Tier::Idle => is_modest,
+            Tier::ServedGuest => is_flood && (is_modest || !is_guest),
+            Tier::SmallStalled => is_overdue,
+            Tier::Waiting => is_deadlock,
+            Tier::Active | Tier::Busy => false,
+        };
+        // Nothing is evicted in vain.
+        let victims = candidates.iter().filter(|it| may_take(it));
+        let least = victims.fold(*usage, |usage, it| self.usage_without(now, usage, it));
+        if self.shortfall(least, id, head.lane.0, bytes) > 0 {
+            return;
+        }
+        let takes = |this: &mut Self, it: &Candidate| {
+            if !may_take(it) {
+                return false;
+            }
+            if it.tier == Tier::ServedGuest && is_guest && now >= this.timers.flood_end {
+                this.timers.flood_end = now + FLOOD_PERIOD;
+            }
+            let is_paced = it.tier == Tier::Idle && this.connection(it.account).is_multiplexed;
+            !is_paced || is_overdue || this.pace(now)
+        };
+        self.take_from(now, candidates, usage, shortfall, takes);
+    }
+
+    /// Evicts the candidates that reduce `excess` and that `takes` accepts, until none is left.
+    fn take_from(
+        &mut self,
+        now: Instant,
+        candidates: &[Candidate],
+        usage: &mut Usage,
+        excess: impl Fn(&Self, Usage) -> usize,
+        mut takes: impl FnMut(&mut Self, &Candidate) -> bool,
+    ) {
+        for candidate in candidates {
+            let before = excess(self, *usage);
+            if before == 0 {
+                return;
+            }
+            let after = self.usage_without(now, *usage, candidate);
+            if excess(self, after) < before && takes(self, candidate) {
+                *usage = after;
+                self.take_candidate(now, candidate, Cause::Memory);
+            }
+        }
+    }
+
+    pub(super) fn take_candidate(&mut self, now: Instant, candidate: &Candidate, cause: Cause) {
+        let id = candidate.account;
+        if let Some(waiter) = candidate.place.and_then(|it| self.dequeue(it)) {
+            self.accounts[id.0].evicted_at = Some(now);
+            let refused = AdmissionOutput::Refused(waiter.handle);
+            self.outputs.push_back(refused);
+        } else if candidate.tier == Tier::Idle {
+            self.evict(now, id, Measure::Drain, cause);
+        } else if self.connection(id).account == id {
+            self.evict(now, id, Measure::Close, cause);
+        } else {
+            self.evict(now, id, Measure::End, cause);
+        }
+    }
+
+    pub(super) fn evict(&mut self, now: Instant, id: AccountId, measure: Measure, cause: Cause) {
+        let connection = self.connection(id);
+        let eviction = Eviction {
+            handle: self.accounts[id.0].handle.clone(),
+            measure,
+            cause,
+            owner: Arc::clone(self.owner(id)),
+            is_displaced: connection.is_guest || connection.requests == 0,
+        };
+        let account = &mut self.accounts[id.0];
+        if !account.is_finished {
+            (account.evicted_at, account.is_finished) = (Some(now), measure != Measure::Drain);
+            self.outputs.push_back(AdmissionOutput::Evict(eviction));
+        }
+    }
+
+    /// All possible victims, and the usage that remains once the earlier victims are gone.
+    pub(super) fn candidates(&self, now: Instant) -> (Vec<Candidate>, Usage) {
+        let (mut candidates, mut usage) = (Vec::new(), self.usage);
+        let mut activities = alloc::vec![Activity::default(); self.connections.end()];
+        let mut places = alloc::vec![None; self.accounts.end()];
+        for (&place, waiter) in &self.queue {
+            places[waiter.account.0] = Some(place);
+        }
+        for (position, account) in self.accounts.iter() {
+            let (id, connection) = (AccountId(position), &self.connections[account.connection]);
+            if id == connection.account || self.is_leaving(now, connection.account) {
+                continue;
+            }
+            if self.is_evicted(now, id) {
+                usage = usage.without(connection.is_guest, account.bytes);
+                continue;
+            }
+            let since = (account.stalled_since).map_or(now, |it| it.max(connection.read_at));
+            let activity = &mut activities[account.connection];
+            activity.is_served |= account.stalled_since.is_none();
+            let is_stalled = now.since(since) >= STALL;
+            let is_large = account.bytes > LARGE_BYTES;
+            let tier = if account.is_finished {
+                activity.unread_bytes += account.bytes * usize::from(is_stalled);
+                continue;
+            } else if is_stalled && (is_large || connection.bytes > self.small_bytes()) {
+                Tier::Stalled
+            } else if is_stalled {
+                Tier::SmallStalled
+            } else if is_large && places[position].is_some() {
+                Tier::Waiting
+            } else if is_large {
+                Tier::Active
+            } else {
+                continue;
+            };
+            candidates.push(Candidate {
+                tier,
+                order: (Reverse(account.bytes), since),
+                account: id,
+                bytes: account.bytes,
+                place: places[position].filter(|_| tier == Tier::Waiting),
+            });
+        }
+        for (position, connection) in self.connections.iter() {
+            if self.is_leaving(now, connection.account) {
+                usage = usage.without(connection.is_guest, connection.bytes);
+                continue;
+            }
+            let tier = self.tier(now, connection, activities[position]);
+            // A flood from one address goes before the connections of others.
+            let size = if connection.is_guest {
+                self.owners[connection.owner].bytes / self.small_bytes().max(1)
+            } else {
+                connection.bytes * usize::from(tier != Tier::Idle)
+            };
+            candidates.push(Candidate {
+                tier,
+                order: (Reverse(size), connection.since),
+                account: connection.account,
+                // A connection that still waits for its memory has none to give.
+                bytes: connection.bytes * usize::from(places[connection.account.0].is_none()),
+                place: None,
+            });
+        }
+        (candidates, usage)
+    }
+
+    fn tier(&self, now: Instant, connection: &Connection, activity: Activity) -> Tier {
+        let is_new = now.since(connection.since) < self.grace;
+        let is_idle = connection.requests == 0 && !is_new;
+        let ignores_goaway = self.accounts[connection.account.0].evicted_at.is_some();
+        if connection.is_guest && (connection.bytes > LARGE_BYTES || ignores_goaway) {
+            Tier::Guest
+        } else if is_idle && !ignores_goaway && (connection.is_multiplexed || !connection.is_guest)
+        {
+            Tier::Idle
+        } else if connection.is_guest && (is_new || activity.is_served) {
+            Tier::ServedGuest
+        } else if connection.is_guest {
+            Tier::Guest
+        } else if activity.unread_bytes > (connection.bytes / 2).max(LARGE_BYTES) {
+            Tier::Unread
+        } else {
+            Tier::Busy
+        }
+    }
+
+    fn usage_without(&self, now: Instant, usage: Usage, candidate: &Candidate) -> Usage {
+        let (id, connection) = (candidate.account, self.connection(candidate.account));
+        if self.is_leaving(now, id) || self.is_leaving(now, connection.account) {
+            return usage;
+        }
+        usage.without(connection.is_guest, candidate.bytes)
+    }
+
+    fn is_evicted(&self, now: Instant, id: AccountId) -> bool {
+        let evicted_at = self.accounts[id.0].evicted_at;
+        evicted_at.is_some_and(|at| now.since(at) < RELEASE_TIMEOUT)
+    }
+
+    /// Whether a connection or request has ended, or is expected to end soon.
+    fn is_leaving(&self, now: Instant, id: AccountId) -> bool {
+        self.accounts[id.0].is_finished || self.is_evicted(now, id)
+    }
+
+    /// Whether the pace allows one more reconnect.
+    fn pace(&mut self, now: Instant) -> bool {
+        let next = self.timers.goaway_clock.max(now) + GOAWAY_INTERVAL;
+        let is_allowed = next.since(now) <= GOAWAY_BURST;
+        if is_allowed {
+            self.timers.goaway_clock = next;
+        }
+        is_allowed
+    }
+
+    fn search_pause(&self) -> Duration {
+        let accounts = u32::try_from(self.accounts.end()).unwrap_or(u32::MAX);
+        (PAUSE_PER_ACCOUNT * accounts).min(PAUSE_MAX)
+    }
+}

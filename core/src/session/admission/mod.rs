@@ -1,0 +1,577 @@
+//! Decides when a client gets memory, and which clients lose theirs.
+//!
+//! Each connection and each request has an *account*. While a quarter of the budget is free, any
+//! charge is granted. After that, memory is *scarce*, and a charge may raise the use only to the
+//! level of its kind:
+//!
+//! | Sixteenths | Charge |
+//! |---|---|
+//! | 12 | Any |
+//! | 13 | A keepalive stream, or any charge of a user or address that holds less than half |
+//! | 14 | A new connection; a small request |
+//! | 15 | A login or probe; one upload |
+//! | 16 | A small request of a connection that holds little |
+//!
+//! What is returned soon has the higher levels, so watches cannot starve the writes that feed them.
+//! *Guests*, the connections without a login, do not count toward the first two levels, because
+//! they can be closed. Together they stay two sixteenths below their own levels.
+//!
+//! A charge that does not fit waits, while [`eviction`] takes memory from clients that make no
+//! progress. Memory that is already allocated cannot wait, so the budget can be overdrawn.
+
+mod backstop;
+mod eviction;
+mod slab;
+
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Bound;
+
+pub use eviction::{Cause, Eviction, Measure, Vacancy};
+use slab::Slab;
+
+use crate::time::{Duration, Instant};
+
+/// The most that a transport buffers for an upload while it waits.
+pub const UPLOAD_WINDOW_BYTES: usize = 256 << 10;
+
+/// Uploads take turns in a quarter of the budget, which leaves the rest to those that wait. Slow
+/// clients must not block that quarter, so another upload may start after this time.
+const UPLOAD_TURN: Duration = Duration::from_millis(250);
+
+/// A charge is overdue once it has waited this long. It is also the longest that a large client's
+/// charge yields to later ones.
+const OVERDUE: Duration = Duration::from_secs(2);
+
+/// After a lasting charge has waited in vain, further ones of its connection do not for this long.
+const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
+
+/// How long memory is held, which selects the level up to which it is granted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum ChargeKind {
+    /// Until a response or message is sent.
+    Brief,
+    /// A stream of lease keepalives.
+    Keepalive,
+    /// As long as the client wants: a connection, a watch or a lock.
+    Lasting,
+    /// Like `Brief`, for a large request body that has not arrived yet.
+    Upload,
+}
+
+/// The account of a connection or of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AccountId(usize);
+
+/// A place in the queue. Charges with the same levels form a lane, and are granted in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct QueuePlace {
+    lane: (ChargeKind, bool),
+    rank: (Instant, u64),
+}
+
+/// What the driver must do.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum AdmissionOutput<H, W> {
+    /// The charge of this waiter has been added to its account.
+    Granted(W),
+    /// The charge of this waiter is refused.
+    Refused(W),
+    /// A connection or request must give up its memory.
+    Evict(Eviction<H>),
+}
+
+/// The memory of the clients of one set of listeners. `H` is the driver's handle to a connection or
+/// request, and `W` its handle to a waiting charge.
+#[derive(Debug)]
+pub struct Admission<H, W> {
+    total: usize,
+    /// How long a new or just used connection is spared from eviction.
+    grace: Duration,
+    usage: Usage,
+    upload_bytes: usize,
+    /// The sum of [`Waiter::cost`].
+    waiting_bytes: usize,
+    owners: Slab<Owner>,
+    owner_names: BTreeMap<Arc<str>, usize>,
+    connections: Slab<Connection>,
+    accounts: Slab<Account<H>>,
+    queue: BTreeMap<QueuePlace, Waiter<W>>,
+    sequence: u64,
+    /// When a waiting charge, and when an upload, was last granted.
+    granted_at: Instant,
+    upload_at: Instant,
+    timers: eviction::Timers,
+    backstop: backstop::Backstop,
+    outputs: VecDeque<AdmissionOutput<H, W>>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Usage {
+    guests: usize,
+    trusted: usize,
+}
+
+/// A user, or the address of connections that have none.
+#[derive(Debug)]
+struct Owner {
+    name: Arc<str>,
+    bytes: usize,
+    connections: usize,
+}
+
+#[derive(Debug)]
+struct Connection {
+    account: AccountId,
+    owner: usize,
+    /// Including those of its requests.
+    bytes: usize,
+    requests: usize,
+    is_guest: bool,
+    /// HTTP/2 or 3: it has GOAWAY, and its client may reconnect without having a request.
+    is_multiplexed: bool,
+    /// When it was accepted or, unless it is a guest, when its last request ended.
+    since: Instant,
+    /// When its client last took output that had been blocked, unless it is multiplexed.
+    read_at: Instant,
+    refused_at: Option<Instant>,
+    /// See [`Admission::set_stray_input`].
+    stray_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Account<H> {
+    handle: H,
+    connection: usize,
+    bytes: usize,
+    upload_bytes: usize,
+    /// Since when it has waited for its client to send or to read.
+    stalled_since: Option<Instant>,
+    /// Only the transport still holds its memory, so ending it frees nothing.
+    is_finished: bool,
+    evicted_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Waiter<W> {
+    handle: W,
+    account: AccountId,
+    bytes: usize,
+    /// The memory that waiting takes.
+    cost: usize,
+    since: Instant,
+}
+
+impl<H: Clone, W> Admission<H, W> {
+    /// A budget of `total` bytes. Connections younger than `grace` are spared from eviction.
+    #[must_use]
+    pub fn new(total: usize, grace: Duration) -> Self {
+        Self {
+            total,
+            grace,
+            usage: Usage::default(),
+            upload_bytes: 0,
+            waiting_bytes: 0,
+            owners: Slab::default(),
+            owner_names: BTreeMap::new(),
+            connections: Slab::default(),
+            accounts: Slab::default(),
+            queue: BTreeMap::new(),
+            sequence: 0,
+            granted_at: Instant::default(),
+            upload_at: Instant::default(),
+            timers: eviction::Timers::default(),
+            backstop: backstop::Backstop::default(),
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// Opens the account of a connection, as a guest at `address`.
+    pub fn open_connection(&mut self, now: Instant, address: &Arc<str>, handle: H) -> AccountId {
+        let owner = self.join_owner(address);
+        let connection = self.connections.insert(Connection {
+            account: AccountId(0),
+            owner,
+            bytes: 0,
+            requests: 0,
+            is_guest: true,
+            is_multiplexed: false,
+            since: now,
+            read_at: now,
+            refused_at: None,
+            stray_bytes: 0,
+        });
+        let account = self.open(connection, handle);
+        self.connections[connection].account = account;
+        account
+    }
+
+    /// Opens the account of a request. It must be closed before that of its connection.
+    pub fn open_request(&mut self, connection: AccountId, handle: H) -> AccountId {
+        self.connection_mut(connection).requests += 1;
+        self.open(self.accounts[connection.0].connection, handle)
+    }
+
+    /// Releases all memory of an account, which must have no waiting charge.
+    pub fn close(&mut self, now: Instant, id: AccountId) {
+        self.release(id, usize::MAX);
+        let account = self.accounts.remove(id.0);
+        self.upload_bytes -= account.upload_bytes;
+        let connection = &mut self.connections[account.connection];
+        if connection.account == id {
+            assert_eq!(connection.requests, 0, "requests end before connections");
+            let owner = self.connections.remove(account.connection).owner;
+            return self.leave_owner(owner);
+        }
+        connection.requests -= 1;
+        // A guest must not outlast others by keeping busy.
+        if !connection.is_guest {
+            connection.since = now;
+        }
+    }
+
+    /// Records that a connection has carried a request of `user`, or a request for data while
+    /// authentication is off. It belongs to its first user from then on.
+    pub fn trust(&mut self, id: AccountId, user: Option<&Arc<str>>) {
+        let connection = self.connection_mut(id);
+        if !core::mem::take(&mut connection.is_guest) {
+            return;
+        }
+        let (bytes, old) = (connection.bytes, connection.owner);
+        self.usage.guests -= bytes;
+        self.usage.trusted += bytes;
+        if let Some(user) = user {
+            let new = self.join_owner(user);
+            self.connection_mut(id).owner = new;
+            self.owners[new].bytes += bytes;
+            self.owners[old].bytes -= bytes;
+            self.leave_owner(old);
+        }
+    }
+
+    /// Records that a connection speaks HTTP/2 or HTTP/3.
+    pub fn set_multiplexed(&mut self, id: AccountId) {
+        self.connection_mut(id).is_multiplexed = true;
+    }
+
+    /// Records that a request waits for its client to send or to read, unless it did so already.
+    pub fn await_client(&mut self, now: Instant, id: AccountId) {
+        self.accounts[id.0].stalled_since.get_or_insert(now);
+    }
+
+    /// Records that the client of a request, or of a whole HTTP/1 connection, has made progress.
+    pub fn record_progress(&mut self, now: Instant, id: AccountId) {
+        self.accounts[id.0].stalled_since = None;
+        let connection = self.connection_mut(id);
+        if !connection.is_multiplexed {
+            connection.read_at = now;
+        }
+    }
+
+    /// Records that a request has handed all of its response to the transport, or that a
+    /// connection's socket is closed.
+    pub fn finish(&mut self, now: Instant, id: AccountId) {
+        self.accounts[id.0].is_finished = true;
+        self.await_client(now, id);
+    }
+
+    /// Adds `bytes` to an account if they fit now.
+    #[must_use]
+    pub fn take(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
+        let is_behind = kind == ChargeKind::Upload && self.lane_heads().any(|it| it.lane.0 == kind);
+        !is_behind && self.grant(now, id, kind, bytes)
+    }
+
+    /// Queues a charge that [`take`](Self::take) did not grant.
+    ///
+    /// # Errors
+    /// Returns `handle` if the charge can never fit, or if waiting itself would exceed the budget.
+    pub fn wait(
+        &mut self,
+        now: Instant,
+        id: AccountId,
+        kind: ChargeKind,
+        bytes: usize,
+        handle: W,
+    ) -> Result<QueuePlace, W> {
+        let (account, connection) = (&self.accounts[id.0], self.connection(id));
+        let buffered = bytes.min(UPLOAD_WINDOW_BYTES) * usize::from(kind == ChargeKind::Upload);
+        let cost = account.bytes.min(self.small_bytes()) + buffered;
+        let waiting_max = self.level(if self.used() > self.total { 1 } else { 10 });
+        let is_hopeless = match kind {
+            ChargeKind::Brief | ChargeKind::Upload => {
+                bytes > self.small_bytes() && account.bytes + bytes > self.level(12)
+            }
+            ChargeKind::Lasting => {
+                let is_recent = |at| now.since(at) < REFUSAL_PERIOD;
+                connection.is_guest && connection.account != id
+                    || connection.refused_at.is_some_and(is_recent)
+                    || account.bytes + bytes > self.level(12)
+            }
+            ChargeKind::Keepalive => false,
+        };
+        if is_hopeless || self.waiting_bytes + cost > waiting_max {
+            return Err(handle);
+        }
+        let held = connection.bytes + self.owners[connection.owner].bytes;
+        let percent = u32::try_from(held / (self.total / 50).max(1)).map_or(100, |it| it.min(100));
+        let place = QueuePlace {
+            lane: (kind, connection.is_guest),
+            rank: (now + OVERDUE * percent / 100, self.sequence),
+        };
+        self.sequence += 1;
+        self.waiting_bytes += cost;
+        self.accounts[id.0].stalled_since = None;
+        let waiter = Waiter {
+            handle,
+            account: id,
+            bytes,
+            cost,
+            since: now,
+        };
+        self.queue.insert(place, waiter);
+        Ok(place)
+    }
+
+    /// Removes a charge from the queue. Returns its handle unless it has left the queue already.
+    pub fn cancel(&mut self, now: Instant, place: QueuePlace) -> Option<W> {
+        let waiter = self.dequeue(place)?;
+        if place.lane.0 == ChargeKind::Lasting && now.since(waiter.since) >= OVERDUE {
+            self.connection_mut(waiter.account).refused_at = Some(now);
+        }
+        Some(waiter.handle)
+    }
+
+    /// Adds memory that is already allocated.
+    pub fn force(&mut self, id: AccountId, bytes: usize) {
+        self.change(id, |held| held + bytes);
+    }
+
+    /// Changes the size of a cache that serves all clients, and belongs to no account.
+    pub const fn resize_shared(&mut self, old: usize, new: usize) {
+        self.usage.trusted = self.usage.trusted + new - old;
+    }
+
+    /// Releases `bytes`, or all that the account holds if that is less.
+    pub fn release(&mut self, id: AccountId, bytes: usize) {
+        let bytes = bytes.min(self.accounts[id.0].bytes);
+        self.change(id, |held| held - bytes);
+    }
+
+    /// Whether [`poll`](Self::poll) has work. While it has, call that after every other call, and
+    /// every few milliseconds.
+    #[must_use]
+    pub fn is_strained(&self) -> bool {
+        !self.queue.is_empty()
+            || !self.outputs.is_empty()
+            || self.usage.trusted > self.level(13)
+            || self.used() > self.total
+    }
+
+    /// Grants the waiting charges that fit, and evicts for those that do not.
+    pub fn poll(&mut self, now: Instant) -> VecDeque<AdmissionOutput<H, W>> {
+        loop {
+            let heads: Vec<_> = self.lane_heads().collect();
+            if !heads.into_iter().any(|it| self.grant_waiting(now, it)) {
+                break;
+            }
+        }
+        if self.is_search_due(now) {
+            // The head of a lane must not block smaller charges for long.
+            let is_overdue = |it: &Waiter<W>| now.since(it.since) >= OVERDUE;
+            let overdue = self.queue.iter().filter(|(_, it)| is_overdue(it));
+            for place in overdue.map(|(&place, _)| place).collect::<Vec<_>>() {
+                self.grant_waiting(now, place);
+            }
+            self.reclaim(now);
+        }
+        core::mem::take(&mut self.outputs)
+    }
+
+    /// The bytes that all clients hold.
+    #[must_use]
+    pub const fn used(&self) -> usize {
+        self.usage.all()
+    }
+
+    /// Whether so much memory is free that buffers may grow just to gain speed.
+    #[must_use]
+    pub const fn is_plentiful(&self) -> bool {
+        self.used() <= self.level(6)
+    }
+
+    /// Whether an account's connection has no request, not even one whose response is unsent.
+    #[must_use]
+    pub fn is_idle(&self, id: AccountId) -> bool {
+        self.connection(id).requests == 0
+    }
+
+    /// The user or address to which an account's connection belongs.
+    #[must_use]
+    pub fn owner(&self, id: AccountId) -> &Arc<str> {
+        &self.owners[self.connection(id).owner].name
+    }
+
+    fn grant(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
+        let is_upload = kind == ChargeKind::Upload;
+        let lacks_turn = is_upload
+            && self.upload_bytes > 0
+            && self.upload_bytes + bytes > self.level(4)
+            && now.since(self.upload_at) < UPLOAD_TURN;
+        if lacks_turn || self.shortfall(self.usage, id, kind, bytes) > 0 {
+            return false;
+        }
+        if is_upload {
+            self.accounts[id.0].upload_bytes += bytes;
+            (self.upload_bytes, self.upload_at) = (self.upload_bytes + bytes, now);
+        }
+        self.force(id, bytes);
+        true
+    }
+
+    fn grant_waiting(&mut self, now: Instant, place: QueuePlace) -> bool {
+        let Waiter { account, bytes, .. } = self.queue[&place];
+        let is_granted = self.grant(now, account, place.lane.0, bytes);
+        if is_granted && let Some(waiter) = self.dequeue(place) {
+            self.granted_at = now;
+            self.outputs
+                .push_back(AdmissionOutput::Granted(waiter.handle));
+        }
+        is_granted
+    }
+
+    /// How far a charge would exceed its levels at this `usage`. See the table at the top.
+    fn shortfall(&self, usage: Usage, id: AccountId, kind: ChargeKind, bytes: usize) -> usize {
+        let above = |used: usize, sixteenths| (used + bytes).saturating_sub(self.level(sixteenths));
+        let above_any = above(usage.all(), 12);
+        if above_any == 0 {
+            return 0;
+        }
+        let connection = self.connection(id);
+        let is_modest = self.is_modest(id, bytes);
+        let is_brief = kind == ChargeKind::Brief && bytes <= self.small_bytes();
+        let above_own = if connection.is_guest {
+            let level = if is_brief { 15 } else { 14 };
+            let above_own = above(usage.all(), level) + above(usage.guests, level - 2);
+            if is_modest { above_own } else { above_any }
+        } else if is_brief {
+            above(usage.all(), if is_modest { 16 } else { 14 })
+        } else if kind == ChargeKind::Upload && self.upload_bytes == 0 {
+            above(usage.all(), 15)
+        } else {
+            let is_minor = self.owners[connection.owner].bytes + bytes <= self.level(8);
+            let is_favored = is_minor || kind == ChargeKind::Keepalive;
+            above(usage.all(), 14) + above(usage.trusted, if is_favored { 13 } else { 12 })
+        };
+        above_any.min(above_own)
+    }
+
+    /// Whether an account's connection holds little, even with `bytes` more.
+    fn is_modest(&self, id: AccountId, bytes: usize) -> bool {
+        self.connection(id).bytes + bytes <= self.small_bytes()
+    }
+
+    const fn level(&self, sixteenths: usize) -> usize {
+        self.total / 16 * sixteenths
+    }
+
+    const fn small_bytes(&self) -> usize {
+        self.total / 32
+    }
+
+    fn lane_heads(&self) -> impl Iterator<Item = QueuePlace> {
+        core::iter::successors(self.queue.keys().next().copied(), |head| {
+            let end = QueuePlace {
+                lane: head.lane,
+                rank: (Instant(u64::MAX), u64::MAX),
+            };
+            let mut later = self.queue.range((Bound::Excluded(end), Bound::Unbounded));
+            later.next().map(|(&place, _)| place)
+        })
+    }
+
+    fn dequeue(&mut self, place: QueuePlace) -> Option<Waiter<W>> {
+        let waiter = self.queue.remove(&place)?;
+        self.waiting_bytes -= waiter.cost;
+        Some(waiter)
+    }
+
+    fn open(&mut self, connection: usize, handle: H) -> AccountId {
+        AccountId(self.accounts.insert(Account {
+            handle,
+            connection,
+            bytes: 0,
+            upload_bytes: 0,
+            stalled_since: None,
+            is_finished: false,
+            evicted_at: None,
+        }))
+    }
+
+    /// Applies the same change to an account and to each sum that includes it.
+    fn change(&mut self, id: AccountId, change: impl Fn(usize) -> usize) {
+        let account = &mut self.accounts[id.0];
+        let connection = &mut self.connections[account.connection];
+        for bytes in [
+            &mut account.bytes,
+            &mut connection.bytes,
+            &mut self.owners[connection.owner].bytes,
+            self.usage.part(connection.is_guest),
+        ] {
+            *bytes = change(*bytes);
+        }
+    }
+
+    fn connection(&self, id: AccountId) -> &Connection {
+        &self.connections[self.accounts[id.0].connection]
+    }
+
+    fn connection_mut(&mut self, id: AccountId) -> &mut Connection {
+        &mut self.connections[self.accounts[id.0].connection]
+    }
+
+    fn join_owner(&mut self, name: &Arc<str>) -> usize {
+        let entry = self.owner_names.entry(Arc::clone(name));
+        let owner = *entry.or_insert_with(|| {
+            self.owners.insert(Owner {
+                name: Arc::clone(name),
+                bytes: 0,
+                connections: 0,
+            })
+        });
+        self.owners[owner].connections += 1;
+        owner
+    }
+
+    fn leave_owner(&mut self, owner: usize) {
+        self.owners[owner].connections -= 1;
+        if self.owners[owner].connections == 0 {
+            let Owner { name, bytes, .. } = self.owners.remove(owner);
+            assert_eq!(bytes, 0, "only connections hold memory");
+            self.owner_names.remove(&name);
+        }
+    }
+}
+
+impl Usage {
+    const fn all(self) -> usize {
+        self.guests + self.trusted
+    }
+
+    const fn part(&mut self, is_guest: bool) -> &mut usize {
+        if is_guest {
+            &mut self.guests
+        } else {
+            &mut self.trusted
+        }
+    }
+
+    const fn without(mut self, is_guest: bool, bytes: usize) -> Self {
+        let part = self.part(is_guest);
+        *part = part.saturating_sub(bytes);
+        self
+    }
+}

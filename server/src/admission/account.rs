@@ -1,0 +1,363 @@
+//! The memory of one connection or request.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+use quorate_core::session::{AccountId, ChargeKind, Measure, QueuePlace};
+use quorate_runtime::{Owner, UnreadMeter};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::budget::{Budget, Core, address_key, address_name};
+use super::report::{Action, Limit};
+
+/// The memory of a request's or stream's handler, without its body and its transport's charge.
+const HANDLER_BYTES: usize = 12 << 10;
+
+/// How long a request without a deadline waits at one limit. etcd gives up on a write after 7 s.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The pause before a message that cannot be refused tries again to get into the queue.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A connection or request, as its transport lets the budget evict it.
+pub(crate) trait Victim: Send + Sync {
+    fn client(&self) -> Option<SocketAddr>;
+
+    /// May be called under any lock, so it must only signal.
+    fn evict(self: Arc<Self>, measure: Measure, limit: Limit);
+}
+
+/// The account of a connection or request. It closes with its last clone and its last [`Charge`].
+#[derive(Clone, Debug)]
+pub(crate) struct Account(Arc<State>);
+
+#[derive(Debug)]
+struct State {
+    budget: Arc<Budget>,
+    id: AccountId,
+    /// Of a request: the account of its connection.
+    connection: Option<Account>,
+    client: Option<SocketAddr>,
+    victim: Weak<dyn Victim>,
+    /// Of a connection: whether it is no longer a guest.
+    is_trusted: AtomicBool,
+    deadline: OnceLock<Instant>,
+    /// The first limit that has refused or ended it.
+    limit: OnceLock<Limit>,
+}
+
+/// Bytes that count against an account until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    account: Account,
+    bytes: usize,
+}
+
+/// A charge in core's queue. Dropping this refuses it.
+#[derive(Debug)]
+pub(crate) struct Waiter {
+    account: Account,
+    bytes: usize,
+    sender: oneshot::Sender<Charge>,
+}
+
+/// The memory did not become free in time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("quorate: this client has reached its share of --client-memory-bytes")]
+pub(crate) struct Refused;
+
+impl Account {
+    pub(crate) fn for_connection(
+        budget: &Arc<Budget>,
+        client: Option<SocketAddr>,
+        victim: Weak<dyn Victim>,
+    ) -> Self {
+        let (address, handle) = (address_name(client), Weak::clone(&victim));
+        let id = budget.update(|core, now| core.open_connection(now, &address, handle));
+        Self::new(budget, id, None, client, victim)
+    }
+
+    /// Opens the account of a request on this connection, for which `bytes` are allocated already.
+    pub(crate) fn for_request(&self, victim: Weak<dyn Victim>, bytes: usize) -> Self {
+        let id = self.update(|core, now, connection| {
+            let id = core.open_request(connection, Weak::clone(&victim));
+            core.force_input(now, id, bytes);
+            id
+        });
+        Self::new(&self.0.budget, id, Some(self), self.0.client, victim)
+    }
+
+    fn new(
+        budget: &Arc<Budget>,
+        id: AccountId,
+        connection: Option<&Self>,
+        client: Option<SocketAddr>,
+        victim: Weak<dyn Victim>,
+    ) -> Self {
+        Self(Arc::new(State {
+            budget: Arc::clone(budget),
+            id,
+            connection: connection.cloned(),
+            client,
+            victim,
+            is_trusted: AtomicBool::new(false),
+            deadline: OnceLock::new(),
+            limit: OnceLock::new(),
+        }))
+    }
+
+    /// The account of a request that a listener has received.
+    pub(crate) fn of(head: &Parts) -> Option<&Self> {
+        head.extensions.get()
+    }
+
+    pub(crate) fn client(&self) -> Option<SocketAddr> {
+        self.0.client
+    }
+
+    /// See [`address_key`].
+    pub(crate) fn address(&self) -> IpAddr {
+        address_key(self.0.client.map(|it| it.ip()))
+    }
+
+    /// Waits for the memory of a request's handler. `owner` is called only while the connection is
+    /// a guest, and returns `None` for a request without a login.
+    pub(crate) async fn admit(
+        &self,
+        kind: ChargeKind,
+        owner: impl FnOnce() -> Option<Owner>,
+    ) -> Result<(), Refused> {
+        let is_trusted = &self.0.connection.as_ref().unwrap_or(self).0.is_trusted;
+        if !is_trusted.load(Ordering::Relaxed)
+            && let Some(owner) = owner()
+        {
+            let user: Option<Arc<str>> = match owner {
+                Owner::Root => Some("root".into()),
+                Owner::User(name) => Some(format!("user {name}").into()),
+                Owner::Client(_) | _ => None,
+            };
+            self.update(|core, _, id| core.trust(id, user.as_ref()));
+            is_trusted.store(true, Ordering::Relaxed);
+        }
+        self.hold(kind, HANDLER_BYTES).await
+    }
+
+    /// Makes every wait end shortly before the client gives up, so that it learns the outcome.
+    pub(crate) fn set_timeout(&self, timeout: Duration) {
+        let margin = (timeout / 10).min(Duration::from_millis(250));
+        let _ = self.0.deadline.set(Instant::now() + (timeout - margin));
+    }
+
+    /// When a wait that begins now ends in a refusal.
+    pub(crate) fn deadline(&self) -> Instant {
+        let deadline = self.0.deadline.get().copied();
+        deadline.unwrap_or_else(|| Instant::now() + WAIT_MAX)
+    }
+
+    /// Waits for `bytes`, and keeps them until the account closes.
+    pub(crate) async fn hold(&self, kind: ChargeKind, bytes: usize) -> Result<(), Refused> {
+        self.reserve(kind, bytes).await?.bytes = 0;
+        Ok(())
+    }
+
+    /// Waits for the memory of a buffer that is yet to be allocated.
+    pub(crate) async fn reserve(&self, kind: ChargeKind, bytes: usize) -> Result<Charge, Refused> {
+        if let Some(charge) = self.try_reserve(kind, bytes) {
+            return Ok(charge);
+        }
+        // Boxed, because every request allocates and copies the future of this function.
+        let waited = Box::pin(timeout_at(self.deadline(), self.wait(kind, bytes))).await;
+        waited.ok().flatten().ok_or_else(|| {
+            self.refuse(Limit::Memory);
+            Refused
+        })
+    }
+
+    pub(crate) fn try_reserve(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
+        let is_taken = self.update(|core, now, id| core.take(now, id, kind, bytes));
+        is_taken.then(|| self.granted(bytes))
+    }
+
+    /// Waits for the memory of a message that cannot be refused. The charge may be smaller than
+    /// `bytes`, so that a huge message does not wait forever.
+    pub(crate) async fn wait_for(&self, bytes: usize) -> Charge {
+        let (kind, bytes) = (ChargeKind::Brief, bytes.min(self.0.budget.total() / 32));
+        loop {
+            if let Some(charge) = self.try_reserve(kind, bytes) {
+                return charge;
+            }
+            if let Some(charge) = self.wait(kind, bytes).await {
+                return charge;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Counts a buffer that already exists.
+    pub(crate) fn charge(&self, bytes: usize) -> Charge {
+        let mut charge = self.granted(0);
+        charge.resize(bytes);
+        charge
+    }
+
+    /// Returns the callback that charges the events which a watch's client has not read yet.
+    pub(crate) fn unread_meter(&self) -> UnreadMeter {
+        let charge = Mutex::new(self.charge(0));
+        Arc::new(move |bytes| {
+            let mut charge = charge.lock().unwrap_or_else(PoisonError::into_inner);
+            charge.resize(bytes);
+        })
+    }
+
+    /// See [`Budget::is_plentiful`].
+    pub(crate) fn is_plentiful(&self) -> bool {
+        self.0.budget.is_plentiful()
+    }
+
+    /// The limit to name in the response.
+    pub(crate) fn limit(&self) -> Option<Limit> {
+        self.0.limit.get().copied()
+    }
+
+    pub(crate) fn name_limit(&self, limit: Limit) {
+        let _ = self.0.limit.set(limit);
+    }
+
+    /// Counts and logs the refusal of this request, and names the limit in its response.
+    pub(crate) fn refuse(&self, limit: Limit) {
+        self.name_limit(limit);
+        self.record(limit, Action::Refused);
+    }
+
+    /// Ends this request, even if its client no longer reads.
+    pub(crate) fn end(&self, limit: Limit) {
+        self.record(limit, Action::Ended);
+        if let Some(victim) = self.0.victim.upgrade() {
+            victim.evict(Measure::End, limit);
+        }
+    }
+
+    pub(crate) fn record(&self, limit: Limit, action: Action) {
+        let owner = self.update(|core, _, id| Arc::clone(core.owner(id)));
+        self.0.budget.record(limit, action, self.0.client, &owner);
+    }
+
+    /// Reports what the transport has observed. See the methods of core's `Admission`.
+    pub(crate) fn update<T>(
+        &self,
+        change: impl FnOnce(&mut Core, quorate_core::Instant, AccountId) -> T,
+    ) -> T {
+        (self.0.budget).update(|core, now| change(core, now, self.0.id))
+    }
+
+    /// Reports the input of a connection that has reached no request.
+    pub(crate) fn set_stray_input(&self, bytes: usize) {
+        if self.update(|core, _, id| core.set_stray_input(id, bytes)) {
+            self.0.budget.measure();
+        }
+    }
+
+    async fn wait(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
+        let (account, (sender, receiver)) = (self.clone(), oneshot::channel());
+        let waiter = Waiter {
+            account,
+            bytes,
+            sender,
+        };
+        let place = self.update(|core, now, id| core.wait(now, id, kind, bytes, waiter));
+        let _place = Queued(self, place.ok()?);
+        self.0.budget.waits.inc();
+        receiver.await.ok()
+    }
+
+    fn granted(&self, bytes: usize) -> Charge {
+        let account = self.clone();
+        Charge { account, bytes }
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        self.budget.update(|core, now| core.close(now, self.id));
+    }
+}
+
+/// Leaves the queue when it is dropped.
+struct Queued<'a>(&'a Account, QueuePlace);
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        self.0.update(|core, now, _| core.cancel(now, self.1));
+    }
+}
+
+impl Waiter {
+    /// If the request has gone meanwhile, its charge is dropped and so released.
+    pub(super) fn grant(self) {
+        let _ = self.sender.send(self.account.granted(self.bytes));
+    }
+}
+
+impl Charge {
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Sets the size, and waits for any growth.
+    pub(crate) async fn set(&mut self, kind: ChargeKind, bytes: usize) -> Result<(), Refused> {
+        if bytes > self.bytes {
+            self.account.hold(kind, bytes - self.bytes).await?;
+            self.bytes = bytes;
+        }
+        self.resize(bytes);
+        Ok(())
+    }
+
+    /// Sets the size without waiting, which may overdraw the budget.
+    pub(crate) fn resize(&mut self, bytes: usize) {
+        let old = std::mem::replace(&mut self.bytes, bytes);
+        if bytes > old {
+            self.account
+                .update(|core, _, id| core.force(id, bytes - old));
+        } else if bytes < old {
+            self.account
+                .update(|core, _, id| core.release(id, old - bytes));
+        }
+    }
+
+    /// Like [`Self::resize`], for a buffer that the client fills.
+    pub(crate) fn resize_input(&mut self, bytes: usize) {
+        let Some(more @ 1..) = bytes.checked_sub(self.bytes) else {
+            return self.resize(bytes);
+        };
+        self.bytes = bytes;
+        self.account
+            .update(|core, now, id| core.force_input(now, id, more));
+    }
+
+    /// Keeps this charge until the last copy of `bytes` is dropped.
+    pub(crate) fn attach(self, bytes: Bytes) -> Bytes {
+        struct Charged {
+            bytes: Bytes,
+            _charge: Charge,
+        }
+        impl AsRef<[u8]> for Charged {
+            fn as_ref(&self) -> &[u8] {
+                &self.bytes
+            }
+        }
+        let _charge = self;
+        Bytes::from_owner(Charged { bytes, _charge })
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}

@@ -1,0 +1,288 @@
+//! Drives core's [`Admission`] for one set of listeners, and hands out their connection slots.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use quorate_core::session::{Admission, AdmissionOutput, Cause, Eviction, Measure, Vacancy};
+use quorate_runtime::Node;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::account::{Victim, Waiter};
+use super::report::{Action, Limit, Report};
+use super::resident::Resident;
+
+/// In a burst of new connections, clients must not evict each other before their first request.
+const GRACE: Duration = Duration::from_millis(250);
+
+/// The time between polls while clients wait, and between measurements of the process.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a new connection waits for a slot before it looks for a victim again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) type Core = Admission<Weak<dyn Victim>, Waiter>;
+
+/// The memory and the connections of all clients of some listeners.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    total: usize,
+    core: Mutex<Core>,
+    started: Instant,
+    is_plentiful: AtomicBool,
+    strained: Notify,
+    connections_max: usize,
+    slots: Arc<Semaphore>,
+    resident: OnceLock<Resident>,
+    report: Arc<Report>,
+    used: Gauge,
+    pub(super) waits: Counter,
+    refusals: Counter,
+    evictions: Counter,
+    displaced: Counter,
+}
+
+impl Budget {
+    pub(crate) fn new(total: usize, connections_max: usize) -> Arc<Self> {
+        Self::with(total, connections_max, GRACE, Arc::new(Report::new()))
+    }
+
+    /// A budget that limits only the number of connections.
+    pub(crate) fn for_connections(connections_max: usize) -> Arc<Self> {
+        Self::new(usize::MAX / 4, connections_max)
+    }
+
+    /// A separate budget for other ports, which is counted in the same metric. Its connections get
+    /// no grace period, because a probe would time out behind a flood.
+    pub(crate) fn sibling(&self, total: usize, connections_max: usize) -> Arc<Self> {
+        let report = Arc::clone(&self.report);
+        Self::with(total, connections_max, Duration::ZERO, report)
+    }
+
+    fn with(total: usize, connections: usize, grace: Duration, report: Arc<Report>) -> Arc<Self> {
+        let connections_max = connections.min(Semaphore::MAX_PERMITS);
+        Arc::new(Self {
+            total,
+            core: Mutex::new(Admission::new(total, grace)),
+            started: Instant::now(),
+            is_plentiful: AtomicBool::new(true),
+            strained: Notify::new(),
+            connections_max,
+            slots: Arc::new(Semaphore::new(connections_max)),
+            resident: OnceLock::new(),
+            report,
+            used: Gauge::default(),
+            waits: Counter::default(),
+            refusals: Counter::default(),
+            evictions: Counter::default(),
+            displaced: Counter::default(),
+        })
+    }
+
+    /// Turns on the backstop. A proxy has no `node`.
+    pub(crate) fn enable_backstop(&self, node: Option<Node>) {
+        if let Some(resident) = Resident::open(node) {
+            let _ = self.resident.set(resident);
+        }
+    }
+
+    pub(crate) const fn total(&self) -> usize {
+        self.total
+    }
+
+    /// `limit` is `--client-memory-bytes`, which includes the part for the metrics ports.
+    pub(crate) fn register_metrics(&self, registry: &mut Registry, limit: usize) {
+        let gauge: Gauge = Gauge::default();
+        gauge.set(limit as i64);
+        let help = "The memory budget for clients";
+        registry.register("quorate_client_memory_limit_bytes", help, gauge);
+        let help = "Memory that clients hold";
+        registry.register("quorate_client_memory_used_bytes", help, self.used.clone());
+        for (name, help, counter) in [
+            (
+                "quorate_client_memory_waits",
+                "Requests, messages and connections that had to wait for memory",
+                &self.waits,
+            ),
+            (
+                "quorate_client_memory_refusals",
+                "Requests, watches and connections refused for lack of memory",
+                &self.refusals,
+            ),
+            (
+                "quorate_client_memory_evictions",
+                "Streams ended and connections closed to free memory",
+                &self.evictions,
+            ),
+            (
+                "quorate_client_connections_displaced",
+                "Connections that were idle or had no login, and were closed to make room for \
+                 others",
+                &self.displaced,
+            ),
+        ] {
+            registry.register(name, help, counter.clone());
+        }
+        self.report.register_metrics(registry);
+    }
+
+    /// See [`Admission::is_plentiful`].
+    pub(crate) fn is_plentiful(&self) -> bool {
+        self.is_plentiful.load(Ordering::Relaxed)
+    }
+
+    /// See [`Admission::resize_shared`].
+    pub(crate) fn resize_shared(&self, old: usize, new: usize) {
+        self.update(|core, _| core.resize_shared(old, new));
+    }
+
+    pub(crate) fn free_slots(&self) -> usize {
+        self.slots.available_permits()
+    }
+
+    pub(crate) fn try_acquire_slot(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.slots).try_acquire_owned().ok()
+    }
+
+    /// A slot for a new connection, or `None` if no other may be evicted for it.
+    pub(crate) async fn acquire_slot(
+        &self,
+        client: Option<SocketAddr>,
+    ) -> Option<OwnedSemaphorePermit> {
+        if let Some(slot) = self.try_acquire_slot() {
+            return Some(slot);
+        }
+        let (address, began) = (address_name(client), Instant::now());
+        while self.update(|core, now| core.vacate(now, &address, began.elapsed())) != Vacancy::None
+        {
+            let slot = Arc::clone(&self.slots).acquire_owned();
+            if let Ok(slot) = timeout(RETRY_INTERVAL, slot).await {
+                return slot.ok();
+            }
+        }
+        self.record(Limit::Connections, Action::Refused, client, &address);
+        None
+    }
+
+    /// Waits until all connections have ended.
+    pub(crate) async fn drained(&self) {
+        let all = u32::try_from(self.connections_max).unwrap_or(u32::MAX);
+        let _ = self.slots.acquire_many(all).await;
+    }
+
+    /// Passes the time and the measured memory to core. Never returns.
+    pub(crate) async fn run(&self) {
+        loop {
+            let _ = timeout(MEASURE_INTERVAL, self.strained.notified()).await;
+            self.measure();
+            while self.update(|core, _| core.is_strained()) {
+                sleep(POLL_INTERVAL).await;
+                self.measure();
+            }
+        }
+    }
+
+    pub(super) fn measure(&self) {
+        if let Some(resident) = self.resident.get()
+            && let Some(bytes) = resident.bytes()
+        {
+            let needed_max = resident.needed_max(self.total);
+            self.update(|core, now| core.on_measurement(now, bytes, needed_max));
+        }
+    }
+
+    /// Changes core, and then carries out its decisions outside of the lock.
+    pub(super) fn update<T>(
+        &self,
+        change: impl FnOnce(&mut Core, quorate_core::Instant) -> T,
+    ) -> T {
+        let mut core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = quorate_core::Instant::default() + self.started.elapsed();
+        let result = change(&mut core, now);
+        let outputs = core.is_strained().then(|| core.poll(now));
+        self.used.set(core.used() as i64);
+        self.is_plentiful
+            .store(core.is_plentiful(), Ordering::Relaxed);
+        drop(core);
+        if let Some(outputs) = outputs {
+            self.strained.notify_one();
+            for output in outputs {
+                if let AdmissionOutput::Granted(waiter) = output {
+                    waiter.grant();
+                } else if let AdmissionOutput::Evict(eviction) = output {
+                    self.evict(&eviction);
+                }
+            }
+        }
+        result
+    }
+
+    pub(super) fn record(
+        &self,
+        limit: Limit,
+        action: Action,
+        client: Option<SocketAddr>,
+        owner: &str,
+    ) {
+        if (limit, action) == (Limit::Memory, Action::Refused) {
+            self.refusals.inc();
+        }
+        self.report.record(limit, action, client, owner);
+    }
+
+    fn evict(&self, eviction: &Eviction<Weak<dyn Victim>>) {
+        let Some(victim) = eviction.handle.upgrade() else {
+            return;
+        };
+        let limit = match eviction.cause {
+            Cause::Connections => Limit::Connections,
+            Cause::Backstop => Limit::Backstop,
+            Cause::Memory | _ => Limit::Memory,
+        };
+        let action = match eviction.measure {
+            Measure::End => Action::Ended,
+            Measure::Drain => Action::Drained,
+            Measure::Close | _ => Action::Closed,
+        };
+        if eviction.is_displaced {
+            self.displaced.inc();
+        } else if limit != Limit::Connections {
+            self.evictions.inc();
+        }
+        self.record(limit, action, victim.client(), &eviction.owner);
+        victim.evict(eviction.measure, limit);
+    }
+}
+
+/// The key under which a client address is counted. One host can use a whole IPv6 /64, so that is
+/// one key. All Unix socket clients share one key.
+pub(crate) fn address_key(address: Option<IpAddr>) -> IpAddr {
+    match address.map(|it| it.to_canonical()) {
+        Some(IpAddr::V6(address)) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        Some(address) => address,
+        None => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+pub(super) fn address_name(client: Option<SocketAddr>) -> Arc<str> {
+    format!("address {}", address_key(client.map(|it| it.ip()))).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ipv6_network_has_one_share() {
+        let of = |text: &str| address_key(text.parse().ok());
+        assert_eq!(of("2001:db8:0:1::1"), of("2001:db8:0:1:ffff::2"));
+        assert_ne!(of("2001:db8:0:1::1"), of("2001:db8:0:2::1"));
+        assert_ne!(of("::ffff:10.0.0.1"), of("::ffff:10.0.0.2"));
+    }
+}

@@ -1,0 +1,35 @@
+//! Decides who may use how much of a member or proxy.
+//!
+//! A request passes these limits, in this order:
+//!
+//! | | [`Limit`] | Bounds | Beyond it |
+//! |---|---|---|---|
+//! | 1 | `Connections` | Sockets | An idle connection gets GOAWAY, or a guest is closed |
+//! | 2 | `Memory` | The bytes of connections, requests and responses | The charge waits |
+//! | 3 | `Passwords` | One hash at a time, in `auth::passwords` | The login waits |
+//! | 4 | `WriteWindow` | The changes in flight from large transactions | The write waits |
+//! | 5 | `Pending` | The member's own queues, in core | The request is refused |
+//! | | `Backstop` | The measured memory of the process | Suspects are closed |
+//!
+//! - A request waits in a fair order until its deadline. It is refused sooner only if waiting would
+//!   exceed the budget.
+//! - Memory is taken only while it is scarce, and from the clients that make no progress.
+//! - A stream is ended rather than its connection, and an idle connection gets GOAWAY.
+//! - Each refusal and eviction is counted and logged with its limit and client, and the client gets
+//!   the limit's name in [`LIMIT_HEADER`].
+//!
+//! Core's [`Admission`](quorate_core::session::Admission) makes the decisions about memory and
+//! connections. [`Budget`] drives it, and each connection and request has an [`Account`] there.
+
+mod account;
+mod budget;
+mod report;
+mod resident;
+pub(crate) mod write_window;
+
+#[doc(hidden)]
+pub use crate::compat::authorization::*;
+pub(crate) use account::{Account, Charge, Refused, Victim};
+pub(crate) use budget::{Budget, address_key};
+pub(crate) use quorate_core::session::{ChargeKind, Measure};
+pub(crate) use report::{Action, LIMIT_HEADER, Limit};

@@ -1,0 +1,54 @@
+//! Measures the memory of the process, for the backstop.
+
+use std::fmt;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+
+use quorate_runtime::Node;
+
+use crate::config::memory::memory_limit;
+
+/// The log, history and snapshots of a member, besides the parts that grow with its data.
+const WORKING_BYTES: u64 = 1 << 30;
+
+pub(super) struct Resident {
+    /// Kept open, so that a measurement works without a free file descriptor.
+    statm: File,
+    /// `None` in a proxy.
+    node: Option<Node>,
+    limit: u64,
+}
+
+impl Resident {
+    /// `None` on a system without Linux's `/proc`.
+    pub(super) fn open(node: Option<Node>) -> Option<Self> {
+        Some(Self {
+            statm: File::open("/proc/self/statm").ok()?,
+            node,
+            limit: memory_limit().unwrap_or(u64::MAX),
+        })
+    }
+
+    pub(super) fn bytes(&self) -> Option<usize> {
+        let mut text = [0; 128];
+        let length = self.statm.read_at(&mut text, 0).ok()?;
+        let mut fields = str::from_utf8(&text[..length]).ok()?.split(' ');
+        let (resident, in_files) = (fields.nth(1)?, fields.next()?);
+        let pages = resident.parse::<usize>().ok()?;
+        Some(pages.saturating_sub(in_files.parse().ok()?) * rustix::param::page_size())
+    }
+
+    /// The most that the process should need, as docs/limits.md#sizing-memory adds it up, but a
+    /// little less than would get it killed.
+    pub(super) fn needed_max(&self, budget: usize) -> usize {
+        let data = (self.node.as_ref()).map_or(0, |it| 2 * it.live_bytes() + WORKING_BYTES);
+        let needed = (data + (budget as u64).max(64 << 20)) / 4 * 5;
+        usize::try_from(needed.min(self.limit / 20 * 19)).unwrap_or(usize::MAX)
+    }
+}
+
+impl fmt::Debug for Resident {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Resident").finish_non_exhaustive()
+    }
+}

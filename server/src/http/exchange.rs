@@ -1,0 +1,356 @@
+//! One request on any transport: opens its account, reports whether its client makes progress, and
+//! lets the budget end it.
+//!
+//! A transport does not poll a response while the client does not read. The response therefore
+//! lives in a slot, from which an eviction can drop it.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_util::task::AtomicWaker;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Version};
+use http_body::{Body as _, Frame, SizeHint};
+
+use super::body::{Aborted, Body};
+use super::meter::Meter;
+use super::reply::{self, Reply};
+use crate::admission::{Account, LIMIT_HEADER, Limit, Measure, Victim};
+
+/// The part of a request's memory that the transport allocates before any handler can refuse it.
+const STREAM_BYTES: usize = 4 << 10;
+
+/// The request's own charge covers a first chunk of this size.
+const COVERED_BYTES_MAX: usize = 4 << 10;
+
+/// The memory overhead of a chunk that is queued in its connection.
+const CHUNK_OVERHEAD_BYTES: usize = 512;
+
+/// A larger chunk of a multiplexed response is copied out in pieces. Each shows that the client
+/// reads, and the transport does not keep the whole chunk alive after an eviction.
+const CHUNK_BYTES_MAX: usize = 256 << 10;
+const PIECE_BYTES: usize = 64 << 10;
+
+/// Less of a request body does not count as progress.
+const PROGRESS_BYTES: usize = 16 << 10;
+
+/// A request, and then the body of its response.
+pub(super) struct Exchange {
+    shared: Arc<Shared>,
+    is_grpc: bool,
+    /// Whether the chunks are the encoded events that v2 watches share, and charge for themselves.
+    is_shared: bool,
+    has_sent: bool,
+    /// Whether the client has yet to take the last chunk.
+    is_awaited: bool,
+    is_done: bool,
+}
+
+/// The body of the request.
+pub(super) struct MeteredBody<B> {
+    body: B,
+    shared: Arc<Shared>,
+    /// The bytes since the client was last awaited, if it has been.
+    awaited: Option<usize>,
+    is_done: bool,
+}
+
+struct Shared {
+    meter: Arc<Meter>,
+    account: Account,
+    is_multiplexed: bool,
+    has_responded: AtomicBool,
+    is_evicted: AtomicBool,
+    waker: AtomicWaker,
+    /// The response, and the rest of its current chunk.
+    response: Mutex<(Body, Bytes)>,
+}
+
+impl Exchange {
+    /// Call this in the connection's task, before that task reads more input.
+    pub(super) fn begin<B: http_body::Body>(
+        meter: &Arc<Meter>,
+        mut request: Request<B>,
+    ) -> (Request<MeteredBody<B>>, Self) {
+        meter.begun.fetch_add(1, Relaxed);
+        meter.open.fetch_add(1, Relaxed);
+        meter.update(|it| it.input.on_delivery(0));
+        let (connection, bytes) = (meter.connection.account(), head_bytes(&request));
+        let shared = Arc::new_cyclic(|shared: &Weak<Shared>| Shared {
+            meter: Arc::clone(meter),
+            account: connection.for_request(shared.clone(), STREAM_BYTES + bytes),
+            is_multiplexed: request.version() >= Version::HTTP_2,
+            has_responded: AtomicBool::new(false),
+            is_evicted: AtomicBool::new(false),
+            waker: AtomicWaker::new(),
+            response: Mutex::new((Body::Empty, Bytes::new())),
+        });
+        request.extensions_mut().insert(shared.account.clone());
+        let exchange = Self {
+            shared: Arc::clone(&shared),
+            is_grpc: is_grpc(request.headers()),
+            is_shared: false,
+            has_sent: false,
+            is_awaited: false,
+            is_done: false,
+        };
+        let request = request.map(|body| MeteredBody {
+            is_done: body.is_end_stream(),
+            body,
+            shared,
+            awaited: None,
+        });
+        (request, exchange)
+    }
+
+    pub(super) fn account(&self) -> &Account {
+        &self.shared.account
+    }
+
+    /// Runs the handler, unless the request is evicted first.
+    pub(super) async fn respond(
+        mut self,
+        mut handler: Pin<&mut (impl Future<Output = Reply> + ?Sized)>,
+    ) -> http::Response<Self> {
+        let handled = poll_fn(|context| {
+            if self.shared.poll_evicted(context) {
+                return Poll::Ready(None);
+            }
+            handler.as_mut().poll(context).map(Some)
+        });
+        let mut reply = handled.await.unwrap_or_else(|| self.evicted_reply());
+        self.shared.has_responded.store(true, Relaxed);
+        self.name_limit(reply.headers_mut());
+        self.is_grpc = is_grpc(reply.headers());
+        self.is_shared = matches!(reply.body(), Body::Watch(_) | Body::Shared(_));
+        self.is_done = reply.body().is_end_stream();
+        reply.map(|body| {
+            self.shared.response().0 = body;
+            self
+        })
+    }
+
+    /// The outcome of a write is unknown, which both gRPC's code 14 and HTTP's 500 say.
+    fn evicted_reply(&self) -> Reply {
+        if !self.is_grpc {
+            return reply::empty(StatusCode::INTERNAL_SERVER_ERROR);
+        }
+        let mut reply = reply::empty(StatusCode::OK);
+        *reply.headers_mut() = evicted_status();
+        let grpc = HeaderValue::from_static("application/grpc");
+        reply.headers_mut().insert(CONTENT_TYPE, grpc);
+        reply
+    }
+
+    fn name_limit(&self, headers: &mut HeaderMap) {
+        if let Some(limit) = self.account().limit() {
+            headers.insert(LIMIT_HEADER, HeaderValue::from_static(limit.name()));
+        }
+    }
+
+    fn poll_response(
+        &self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+        let (body, rest) = &mut *self.shared.response();
+        if self.shared.poll_evicted(context) {
+            let trailers = self.is_grpc.then(|| Frame::trailers(evicted_status()));
+            return Poll::Ready(Some(trailers.ok_or(Aborted)));
+        }
+        if rest.is_empty() {
+            let frame = ready!(Pin::new(body).poll_frame(context)).transpose()?;
+            match frame.map(Frame::into_data) {
+                Some(Ok(chunk)) if self.is_shared => *rest = chunk,
+                Some(Ok(chunk)) => *rest = self.charged(chunk),
+                Some(Err(trailers)) => return Poll::Ready(Some(Ok(trailers))),
+                None => return Poll::Ready(None),
+            }
+        }
+        let is_split = self.shared.is_multiplexed && rest.len() > CHUNK_BYTES_MAX;
+        Poll::Ready(Some(Ok(Frame::data(match (is_split, self.is_shared) {
+            (false, _) => std::mem::take(rest),
+            (true, true) => rest.split_to(PIECE_BYTES),
+            (true, false) => self.charged(Bytes::copy_from_slice(&rest.split_to(PIECE_BYTES))),
+        }))))
+    }
+
+    /// Keeps a chunk charged, and the account open, until the connection has written it.
+    fn charged(&self, chunk: Bytes) -> Bytes {
+        let is_small = chunk.len() <= COVERED_BYTES_MAX;
+        if is_small && !self.shared.is_multiplexed {
+            return chunk;
+        }
+        let is_covered = is_small && !self.has_sent;
+        let bytes = (CHUNK_OVERHEAD_BYTES + chunk.len()) * usize::from(!is_covered);
+        self.account().charge(bytes).attach(chunk)
+    }
+}
+
+impl http_body::Body for Exchange {
+    type Data = Bytes;
+    type Error = Aborted;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+        if self.is_done {
+            return Poll::Ready(None);
+        }
+        let mut polled = self.poll_response(context);
+        let mut is_data = false;
+        if let Poll::Ready(Some(Ok(frame))) = &mut polled {
+            is_data = frame.is_data();
+            if let Some(trailers) = frame.trailers_mut() {
+                self.name_limit(trailers);
+            }
+        }
+        self.is_done = polled.is_ready() && !is_data;
+        self.has_sent |= is_data;
+        if is_data | std::mem::replace(&mut self.is_awaited, is_data) && !self.is_done {
+            self.account().update(|core, now, id| {
+                core.record_progress(now, id);
+                if is_data {
+                    core.await_client(now, id);
+                }
+            });
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let (body, rest) = &*self.shared.response();
+        let is_evicted = self.shared.is_evicted.load(SeqCst);
+        self.is_done || !is_evicted && rest.is_empty() && body.is_end_stream()
+    }
+
+    /// Transports call this before the first frame.
+    fn size_hint(&self) -> SizeHint {
+        let response = self.shared.response();
+        // An evicted response must not look complete.
+        if self.shared.is_evicted.load(SeqCst) && !self.is_done || !response.1.is_empty() {
+            return SizeHint::default();
+        }
+        response.0.size_hint()
+    }
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        self.shared.drop_response();
+        self.shared.meter.on_request_end(self.has_sent);
+        self.account().update(|core, now, id| core.finish(now, id));
+    }
+}
+
+impl Shared {
+    fn response(&self) -> MutexGuard<'_, (Body, Bytes)> {
+        self.response.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn drop_response(&self) {
+        let response = std::mem::replace(&mut *self.response(), (Body::Empty, Bytes::new()));
+        drop(response);
+    }
+
+    fn poll_evicted(&self, context: &Context<'_>) -> bool {
+        self.waker.register(context.waker());
+        self.is_evicted.load(SeqCst)
+    }
+}
+
+impl Victim for Shared {
+    fn client(&self) -> Option<SocketAddr> {
+        self.account.client()
+    }
+
+    fn evict(self: Arc<Self>, _: Measure, limit: Limit) {
+        self.account.name_limit(limit);
+        if !self.is_multiplexed {
+            return self.meter.connection.close();
+        }
+        self.is_evicted.store(true, SeqCst);
+        self.waker.wake();
+        let runtime = self.meter.runtime.clone();
+        runtime.spawn(async move { self.drop_response() });
+    }
+}
+
+impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for MeteredBody<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        let this = self.get_mut();
+        let (polled, shared) = (Pin::new(&mut this.body).poll_frame(context), &this.shared);
+        match &polled {
+            Poll::Ready(Some(Ok(frame))) => {
+                let bytes = frame.data_ref().map_or(0, Bytes::len);
+                shared.meter.update(|it| it.input.on_delivery(bytes));
+                this.awaited = this.awaited.map(|it| it + bytes);
+                this.is_done = this.body.is_end_stream();
+            }
+            Poll::Ready(end) => this.is_done = end.is_none(),
+            Poll::Pending => {}
+        }
+        // After the response has begun, this is a stream such as a watch, whose client may rest.
+        let is_awaited = polled.is_pending() && !shared.has_responded.load(Relaxed);
+        if is_awaited {
+            this.awaited.get_or_insert(0);
+            (shared.account).update(|core, now, id| core.await_client(now, id));
+        } else if (this
+            .awaited
+            .take_if(|it| this.is_done || *it >= PROGRESS_BYTES))
+        .is_some()
+        {
+            (shared.account).update(|core, now, id| core.record_progress(now, id));
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl<B> Drop for MeteredBody<B> {
+    fn drop(&mut self) {
+        if !self.is_done {
+            self.shared.meter.update(|it| it.input.on_discard());
+        }
+    }
+}
+
+/// Counts the target three times, because a v2 request copies its key.
+fn head_bytes<B>(request: &Request<B>) -> usize {
+    let target = request.uri().path_and_query();
+    let fields = request.headers().iter();
+    let fields = fields.map(|(name, value)| 128 + name.as_str().len() + value.len());
+    3 * target.map_or(0, |it| it.as_str().len()) + fields.sum::<usize>()
+}
+
+fn is_grpc(headers: &HeaderMap) -> bool {
+    let kind = headers.get(CONTENT_TYPE);
+    kind.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Code 14, after which the clients that can resume a stream do so.
+fn evicted_status() -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    headers.insert("grpc-status", HeaderValue::from_static("14"));
+    let message = HeaderValue::from_static("quorate: ended to free the memory that it held");
+    headers.insert("grpc-message", message);
+    headers
+}

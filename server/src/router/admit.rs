@@ -1,0 +1,59 @@
+//! Admits all requests of a proxy, and those of a member other than v3 calls.
+
+use http::request::Parts;
+use quorate_runtime::Owner;
+
+use crate::admin::health;
+use crate::admission::{Account, ChargeKind, Refused};
+use crate::auth::owner;
+use crate::http::access::AccessPolicy;
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
+use crate::v2::error::{Code, Error};
+use crate::v2::{event_stream, keys, watch};
+
+/// The memory of a proxy's connection to a member, for one request.
+const UPSTREAM_BYTES: usize = 16 << 10;
+
+/// Waits for the request's memory, or returns its refusal.
+pub(super) async fn for_member(app: &App, head: &Parts) -> Option<Reply> {
+    let owner = || owner::of_request(&app.node, &app.passwords, head).filter(|_| !is_probe(head));
+    let admitted = Account::of(head)?.admit(kind(head), owner).await;
+    admitted.is_err().then(|| refusal(&app.gatekeeper, head))
+}
+
+/// Like [`for_member`]. A proxy leaves authentication to the members.
+pub(super) async fn for_proxy(policy: &AccessPolicy, head: &Parts) -> Option<Reply> {
+    let (account, kind) = (Account::of(head)?, kind(head));
+    let owner = || (!is_probe(head)).then_some(Owner::Client(None));
+    let is_admitted = account.admit(kind, owner).await.is_ok()
+        && account.hold(kind, UPSTREAM_BYTES).await.is_ok();
+    (!is_admitted).then(|| refusal(policy, head))
+}
+
+fn is_probe(head: &Parts) -> bool {
+    let path = head.uri.path();
+    health::is_probe(path) || matches!(path, "/metrics" | "/version")
+}
+
+fn kind(head: &Parts) -> ChargeKind {
+    let mut query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+    if query.any(|(name, _)| name == "wait") || head.uri.path().ends_with("/watch") {
+        ChargeKind::Lasting
+    } else {
+        ChargeKind::Brief
+    }
+}
+
+fn refusal(policy: &AccessPolicy, head: &Parts) -> Reply {
+    let error = Error::new(Code::Busy, Refused.to_string());
+    let mut reply = if !head.uri.path().starts_with("/v2/keys") {
+        Failure::busy(Refused.to_string()).reply()
+    } else if event_stream::is_wanted(&head.headers) {
+        watch::put_off(&error)
+    } else {
+        keys::refusal(&error)
+    };
+    policy.allow(head, reply.headers_mut());
+    reply::signed(reply)
+}

@@ -1,0 +1,194 @@
+//! Tests that the limits on clients make an ordinary client wait at most, and name themselves.
+
+use std::iter::once;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::stream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+use tonic::Code;
+
+use super::raw_http2::{Connection, DATA, GOAWAY, HEADERS, RST_STREAM, begin_call, frame, message};
+use super::*;
+use crate::support::harness::TestServer;
+use crate::support::wait::eventually;
+
+const SMALL_BUDGET: &str = "--client-memory-bytes=16MiB";
+const WINDOW_UPDATE: u8 = 8;
+
+async fn metric(server: &TestServer, name: &str) -> u64 {
+    let metrics = server.ask("GET", "/metrics", "").await;
+    metrics.metric(name).expect(name).parse().expect("a count")
+}
+
+async fn limited(server: &TestServer, limit: &str, action: &str) -> u64 {
+    let labels = format!(r#"limit="{limit}",action="{action}""#);
+    metric(server, &format!("quorate_client_limited_total{{{labels}}}")).await
+}
+
+#[tokio::test]
+async fn stalled_watches_are_ended_and_their_neighbors_are_served() {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let (writer, value) = (connect(server.address), "x".repeat(1 << 20));
+    let mut stalled = Vec::new();
+    for number in 0..8 {
+        let client = connect(server.address);
+        let watches = Watches::open(&client, watch_request(&format!("a{number}"), "", 0)).await;
+        stalled.push((client, watches));
+    }
+    for round in 0..64 {
+        put(&writer, &format!("a{}", round % 8), &value).await;
+        put(&writer, "b", "small").await;
+    }
+    let is_ended = async || limited(&server, "client-memory", "ended").await > 0;
+    eventually("a stalled watch is ended", is_ended).await;
+    assert_eq!(limited(&server, "client-memory", "closed").await, 0);
+    let mut ended = 0;
+    for (_, watches) in &mut stalled {
+        let mut events = 0;
+        while events < 8 {
+            match watches.next().await {
+                Ok(response) => events += response.events.len(),
+                Err(status) => {
+                    assert_eq!(status.code(), Code::Unavailable, "{status:?}");
+                    assert_eq!(
+                        status.metadata().get("quorate-limit").unwrap(),
+                        "client-memory"
+                    );
+                    ended += 1;
+                    break;
+                }
+            }
+        }
+    }
+    assert!(ended > 0);
+}
+
+#[tokio::test]
+async fn more_large_puts_than_fit_the_budget_take_turns() {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let (client, value) = (connect(server.address), "x".repeat(1 << 20));
+    let client = client.with_metadata("grpc-timeout", "60S").unwrap();
+    let puts = (0..24).map(|_| client.put(put_request("a", &value)));
+    try_join_all(puts).await.unwrap();
+    assert!(metric(&server, "quorate_client_memory_waits_total").await > 0);
+}
+
+#[tokio::test]
+async fn connections_behind_one_address_may_fill_most_of_the_budget() {
+    assert!(quorate::server::raise_files() > 4096, "raise ulimit -n");
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let clients: Vec<_> = (0..450).map(|_| connect(server.address)).collect();
+    for client in clients.iter().chain(&clients) {
+        get(client, "a").await;
+    }
+    assert_eq!(
+        metric(&server, "quorate_client_connections_displaced_total").await,
+        0
+    );
+}
+
+#[tokio::test]
+async fn an_idle_connection_gets_goaway_at_the_connection_limit() {
+    let server = TestServer::start(&["--max-connections=1"]).await;
+    let mut idle = Connection::open(server.address).await;
+    idle.send(&frame(RST_STREAM, 0, 1, &8_u32.to_be_bytes()))
+        .await;
+    idle.ping().await;
+    let leave = async {
+        idle.wait_for(GOAWAY, 0).await;
+        drop(idle);
+    };
+    let (response, ()) = tokio::join!(server.ask("GET", "/metrics", ""), leave);
+    let name = r#"quorate_client_limited_total{limit="max-connections",action="drained"}"#;
+    assert_eq!(response.metric(name), Some("1"));
+}
+
+#[tokio::test]
+async fn a_slow_range_stream_is_not_charged_for_the_overwrites_of_another_key() {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let (writer, value) = (connect(server.address), "x".repeat(1 << 19));
+    for number in 0..48 {
+        put(&writer, &format!("a{number}"), &value).await;
+    }
+    let (reader, request) = (connect(server.address), range_request("a", "b"));
+    let path = "/etcdserverpb.KV/RangeStream";
+    let parts = reader.streaming::<_, pb::RangeStreamResponse>(path, stream::iter(once(request)));
+    let mut parts = parts.await.unwrap();
+    for _ in 0..48 {
+        put(&writer, "b", &value).await;
+    }
+    // The member updates the charge every second.
+    for _ in 0..48 {
+        parts.message().await.unwrap().expect("one key");
+        assert!(metric(&server, "quorate_client_memory_used_bytes").await < 4 << 20);
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test]
+async fn any_frame_shows_that_a_client_is_alive() {
+    let flags = [
+        "--grpc-keepalive-interval=1s",
+        "--grpc-keepalive-timeout=1s",
+    ];
+    let server = TestServer::start(&flags).await;
+    // A client whose download delays the ping keeps opening its window.
+    let mut connection = Connection::open(server.address).await;
+    for _ in 0..35 {
+        connection
+            .send(&frame(WINDOW_UPDATE, 0, 0, &1_u32.to_be_bytes()))
+            .await;
+        sleep(Duration::from_millis(100)).await;
+    }
+    connection.ping().await;
+    connection.wait_until_closed().await;
+    assert_eq!(limited(&server, "keepalive-timeout", "closed").await, 1);
+}
+
+#[tokio::test]
+async fn trailers_that_no_handler_reads_are_charged() {
+    const END_STREAM_AND_HEADERS: u8 = 5;
+
+    let server = TestServer::start(&[]).await;
+    let mut connection = Connection::open(server.address).await;
+    // Each byte is `accept-encoding: gzip, deflate`, from HPACK's static table.
+    let trailers = [0x90; 900];
+    for stream in (3..).step_by(2).take(30) {
+        connection.send(&begin_call(stream, "Watch/Watch")).await;
+        connection
+            .send(&frame(HEADERS, END_STREAM_AND_HEADERS, stream, &trailers))
+            .await;
+    }
+    connection.ping().await;
+    assert!(metric(&server, "quorate_client_memory_used_bytes").await > 30 * 900 * 100);
+}
+
+#[tokio::test]
+async fn a_stream_that_is_reset_as_malformed_is_counted() {
+    let server = TestServer::start(&[]).await;
+    let mut connection = Connection::open(server.address).await;
+    // `:method` without a path.
+    connection.send(&frame(HEADERS, 4, 3, &[0x83])).await;
+    connection.wait_for(RST_STREAM, 3).await;
+    assert_eq!(limited(&server, "protocol", "ended").await, 1);
+    connection.send(&begin_call(5, "KV/Range")).await;
+    connection
+        .send(&message(5, 1, &range_request("a", "")))
+        .await;
+    connection.wait_for(DATA, 5).await;
+}
+
+#[tokio::test]
+async fn a_client_that_leaves_within_the_preface_is_forgotten_at_once() {
+    let server = TestServer::start(&[]).await;
+    for sent in ["P", "PRI * HTTP/2.0\r\n"] {
+        let mut stream = TcpStream::connect(server.address).await.unwrap();
+        stream.write_all(sent.as_bytes()).await.unwrap();
+        stream.shutdown().await.unwrap();
+        let closed = timeout(TIMEOUT, stream.read(&mut [0])).await;
+        assert_eq!(closed.expect("no wait for the header timeout").unwrap(), 0);
+    }
+}
