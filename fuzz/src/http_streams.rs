@@ -13,8 +13,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEAD_BYTES: usize = 9;
-/// The type of a frame that starts a header block.
-const HEADERS: u8 = 1;
+/// The frame types HEADERS and CONTINUATION.
+const HEADER_BLOCK: [u8; 2] = [1, 9];
 
 /// Separates the requests in an input of [`http1`].
 const SEPARATOR: u8 = 0x1e;
@@ -86,7 +86,7 @@ fn check_that_eof_waits_for_the_response(stream: &mut LenientStream<Socket<'_, '
     assert!(buffer.filled().is_empty());
 }
 
-/// Checks that the HTTP/2 adapter only replaces invalid authorities, however its input is split.
+/// Checks that the HTTP/2 adapter changes only header blocks, however its input is split.
 ///
 /// The first two bytes of `data` choose the sizes of the client's writes and the server's reads.
 /// The rest is the frames that follow the connection preface.
@@ -108,16 +108,18 @@ pub fn http2(data: &[u8]) {
         "the result must not depend on how the input is split"
     );
 
-    let mut sent = frames;
-    let mut received = output
+    let received = output
         .strip_prefix(PREFACE)
         .expect("the preface is unchanged");
-    while let Some(frame) = take_frame(&mut sent) {
-        check_frame(frame, take_frame(&mut received).expect("no frame is lost"));
-    }
-    assert!(
-        sent.starts_with(received),
-        "an incomplete frame must be unchanged"
+    let [sent, received] = [frames, received].map(|mut frames| {
+        let frames = std::iter::from_fn(move || take_frame(&mut frames));
+        Vec::from_iter(frames.filter(|frame| !HEADER_BLOCK.contains(&frame[3])))
+    });
+    assert_eq!(sent, received, "only header blocks may change");
+    assert_eq!(
+        rewrite(&output, input.len(), input.len()),
+        output,
+        "no invalid authority may remain"
     );
 }
 
@@ -125,45 +127,6 @@ pub fn http2(data: &[u8]) {
 fn take_frame<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let &[a, b, c] = bytes.first_chunk()?;
     bytes.split_off(..FRAME_HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize)
-}
-
-/// A frame may differ only by one HPACK string in a header block, which becomes `-`.
-fn check_frame(sent: &[u8], received: &[u8]) {
-    if sent == received {
-        return;
-    }
-    assert_eq!(sent[3], HEADERS, "only a HEADERS frame may change");
-    assert!(received.len() <= sent.len(), "a frame must not grow");
-    // Skip the three bytes of the length.
-    let (sent, received) = (&sent[3..], &received[3..]);
-    let is_replaced_at = |start: usize| {
-        let (before, after) = received.split_at(start);
-        after.strip_prefix(b"\x01-").is_some_and(|after| {
-            let Some(rest) = sent.strip_prefix(before) else {
-                return false;
-            };
-            rest.strip_suffix(after).is_some_and(is_invalid_authority)
-        })
-    };
-    assert!(
-        (FRAME_HEAD_BYTES - 3..received.len()).any(is_replaced_at),
-        "{} became {}",
-        sent.escape_ascii(),
-        received.escape_ascii()
-    );
-}
-
-/// Whether `string` is one HPACK string that may be an invalid authority. The text is examined only
-/// if it is short and not Huffman-coded.
-fn is_invalid_authority(string: &[u8]) -> bool {
-    match string {
-        [] => false,
-        [0x7f | 0xff, rest @ ..] => rest.len() > 0x7f,
-        [length @ 0x80..=0xfe, text @ ..] => usize::from(length & 0x7f) == text.len(),
-        [length, text @ ..] => {
-            usize::from(*length) == text.len() && http::uri::Authority::try_from(text).is_err()
-        }
-    }
 }
 
 /// Reads until the input ends.

@@ -1,15 +1,19 @@
-//! Replaces an HTTP/2 `:authority` that gRPC servers accept and h2 refuses.
+//! Replaces an HTTP/2 `:authority` that gRPC servers accept and h2 0.4 refuses.
 //!
-//! Go's clientv3 sends a whole URL there for maintenance calls in 3.4, and `#initially=[URL;URL]`
-//! for all calls in 3.5.0. h2 resets such streams before a handler sees them, so the header is
-//! replaced in the byte stream. A connection whose first request is valid is not inspected further.
+//! gRPC's C core sends its whole list of addresses there, or the escaped path of a socket. Go's
+//! clientv3 sends a URL in 3.4, and `#initially=[URL;URL]` in 3.5.0. h2 resets such streams before
+//! a handler sees them, so the header is replaced in the byte stream.
+//!
+//! A proxy mixes the calls of many clients, so every header block is scanned. The scan reads only
+//! the lengths of other fields, and copies only a block that is incomplete or must change.
 
+use std::borrow::Cow;
 use std::io::{self, IoSlice};
-use std::ops::Range;
+use std::mem;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use httlib_huffman::DecoderSpeed;
 use http::uri::Authority;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -18,24 +22,38 @@ use crate::parse_work;
 
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
-/// h2 refuses a larger frame, so it is not buffered.
+/// h2 refuses a larger frame.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
+/// The frames of a longer header block are not held back. The server refuses such a request.
+const BLOCK_BYTES_MAX: usize = 65 << 10;
+
 const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+const END_HEADERS: u8 = 0x04;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
+const PRIORITY_BYTES: usize = 5;
 
-/// The index of `:authority` in HPACK's static table.
+/// The index of `:authority`, with an empty value, in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
+/// The index of the newest entry in the dynamic table.
+const DYNAMIC_INDEX: usize = 62;
+/// The dynamic table has 4,096 bytes, and an entry takes at least 32.
+const INDEX_END: usize = DYNAMIC_INDEX + 128;
+/// `:authority` in Huffman code, which has only one valid encoding of a text.
+const HUFFMAN_NAME: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 
-/// The HPACK string `-`, which names no host. It is never longer than the original, so the server's
-/// dynamic table keeps every entry that the client's has, at the same index.
+/// The HPACK string `-`, which names no host. An entry with it is no larger than the client's, so
+/// the server's dynamic table keeps every entry that the client's has, at the same index.
+///
+/// The exception is an empty value that a client adds to its table. If that client then fills the
+/// table to the last byte and uses the oldest entry, h2 closes the connection.
 const REPLACEMENT: [u8; 2] = [1, b'-'];
 
 /// The server's end of an HTTP/2 connection.
 pub(super) struct LenientAuthority<S> {
     stream: S,
-    /// `None` once the client has shown that it needs no rewriting.
-    rewriter: Option<Rewriter>,
+    rewriter: Rewriter,
     output: Bytes,
 }
 
@@ -47,7 +65,7 @@ impl<S> LenientAuthority<S> {
         };
         Self {
             stream,
-            rewriter: Some(rewriter),
+            rewriter,
             output: Bytes::new(),
         }
     }
@@ -55,98 +73,193 @@ impl<S> LenientAuthority<S> {
 
 #[derive(Default)]
 struct Rewriter {
-    /// The start of a frame head, or of a HEADERS frame.
-    incomplete: Vec<u8>,
+    /// The start of a frame head, or of a header block.
+    held: Vec<u8>,
+    /// Where the next frame of that header block starts.
+    examined: usize,
     /// The bytes to pass on before the next frame.
     skip: usize,
-    has_replaced: bool,
+    /// Bit `n` is set if the `n`th newest entry of the dynamic table is named `:authority`.
+    /// Evictions need no tracking, as they move no other entry.
+    authorities: u128,
 }
 
 impl Rewriter {
-    /// Returns the bytes to pass on, and whether later input needs rewriting too.
-    fn rewrite(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
-        self.incomplete.extend_from_slice(input);
-        let (mut rest, mut output) = (&self.incomplete[..], Vec::new());
-        loop {
-            let skipped = self.skip.min(rest.len());
-            parse_work::count(1 + skipped);
-            output.extend_from_slice(&rest[..skipped]);
-            rest.advance(skipped);
-            self.skip -= skipped;
-            let Some(&[a, b, c, kind, ..]) = rest.first_chunk::<FRAME_HEAD_BYTES>() else {
-                break;
-            };
-            let length = u32::from_be_bytes([0, a, b, c]) as usize;
-            if kind == HEADERS && length <= PAYLOAD_BYTES_MAX {
-                let Some(frame) = rest.get(..FRAME_HEAD_BYTES + length) else {
-                    break;
-                };
-                if let Some(value) = find_invalid_authority(frame) {
-                    let length = (length - value.len() + REPLACEMENT.len()) as u64;
-                    output.extend_from_slice(&length.to_be_bytes()[5..]);
-                    output.extend_from_slice(&frame[3..value.start]);
-                    output.extend_from_slice(&REPLACEMENT);
-                    self.skip = frame.len() - value.end;
-                    self.has_replaced = true;
-                    rest.advance(value.end);
-                    continue;
-                }
-                if !self.has_replaced {
-                    output.extend_from_slice(rest);
-                    return (output, false);
-                }
-            }
-            self.skip = FRAME_HEAD_BYTES + length;
+    /// Returns how many bytes at the start of `input` pass unchanged, and the bytes to follow them.
+    fn rewrite(&mut self, input: &[u8]) -> (usize, Vec<u8>) {
+        let mut held = mem::take(&mut self.held);
+        let mut rest = input;
+        if !held.is_empty() {
+            parse_work::count(input.len());
+            held.extend_from_slice(input);
+            rest = &held;
         }
-        let consumed = self.incomplete.len() - rest.len();
-        self.incomplete.drain(..consumed);
-        parse_work::count(input.len() + usize::from(consumed > 0) * self.incomplete.len());
-        (output, true)
-    }
-}
-
-/// Locates the encoded value of an invalid `:authority` in a HEADERS frame (RFC 7541 §6).
-fn find_invalid_authority(frame: &[u8]) -> Option<Range<usize>> {
-    parse_work::count(frame.len());
-    let has = |flag| usize::from(frame[4] & flag != 0);
-    let padding = has(PADDED) * usize::from(*frame.get(FRAME_HEAD_BYTES)?);
-    let end = frame.len().checked_sub(padding)?;
-    let mut block = frame.get(FRAME_HEAD_BYTES + has(PADDED) + 5 * has(PRIORITY)..end)?;
-    loop {
-        let (mask, is_literal) = match block.first()? {
-            0x80.. => (0x7f, false),
-            0x40..0x80 => (0x3f, true),
-            0x20..0x40 => (0x1f, false),
-            ..0x20 => (0x0f, true),
+        let (mut unchanged, mut output) = (0, Vec::new());
+        while let Some(part) = self.take_part(&mut rest) {
+            if matches!(part, Cow::Borrowed(_)) && held.is_empty() && output.is_empty() {
+                unchanged += part.len();
+            } else {
+                parse_work::count(part.len());
+                output.extend_from_slice(&part);
+            }
+        }
+        self.held = if !held.is_empty() && output.is_empty() {
+            held
+        } else {
+            parse_work::count(rest.len());
+            rest.to_vec()
         };
-        let index = take_integer(&mut block, mask)?;
-        if !is_literal {
-            continue;
-        }
-        if index == 0 {
-            take_string(&mut block)?;
-        }
-        let (start, is_huffman) = (end - block.len(), *block.first()? >= 0x80);
-        let mut value = take_string(&mut block)?;
-        if index == AUTHORITY_INDEX {
-            let mut decoded = Vec::new();
-            if is_huffman {
-                httlib_huffman::decode(value, &mut decoded, DecoderSpeed::OneBit).ok()?;
-                value = &decoded;
+        (unchanged, output)
+    }
+
+    /// Splits off the next bytes to pass on, unless more input is needed.
+    fn take_part<'a>(&mut self, input: &mut &'a [u8]) -> Option<Cow<'a, [u8]>> {
+        while self.skip == 0 {
+            parse_work::count(1);
+            let head = input
+                .get(self.examined..)?
+                .first_chunk::<FRAME_HEAD_BYTES>()?;
+            let &[_, _, _, kind, flags, ..] = head;
+            let is_in_block = match self.examined {
+                0 => kind == HEADERS,
+                _ => kind == CONTINUATION && head[5..] == input[5..FRAME_HEAD_BYTES],
+            };
+            let length = payload_length(head);
+            let end = self.examined + FRAME_HEAD_BYTES + length;
+            if !is_in_block || length > PAYLOAD_BYTES_MAX || end > BLOCK_BYTES_MAX {
+                if is_in_block {
+                    // The block may add unknown entries to the table.
+                    self.authorities = 0;
+                }
+                (self.examined, self.skip) = (0, end);
+            } else if flags & END_HEADERS != 0 {
+                let frames = input.split_off(..end)?;
+                self.examined = 0;
+                return Some(self.repair(frames).map_or(frames.into(), Cow::Owned));
+            } else {
+                self.examined = end;
             }
-            let is_invalid = !value.is_empty() && Authority::try_from(value).is_err();
-            return is_invalid.then_some(start..end - block.len());
+        }
+        let part = input.split_off(..self.skip.min(input.len()))?;
+        self.skip -= part.len();
+        (!part.is_empty()).then_some(part.into())
+    }
+
+    /// The frames to replace those of one header block. `None` if the block needs no change, or is
+    /// malformed, in which case h2 closes the connection.
+    fn repair(&mut self, mut frames: &[u8]) -> Option<Vec<u8>> {
+        parse_work::count(frames.len());
+        let head = *frames.first_chunk::<FRAME_HEAD_BYTES>()?;
+        let mut first = take_payload(&mut frames)?;
+        if head[4] & PADDED != 0 {
+            let padding = usize::from(*first.split_off_first()?);
+            first = &first[..first.len().checked_sub(padding)?];
+        }
+        let start = usize::from(head[4] & PRIORITY != 0) * PRIORITY_BYTES;
+        first.get(start..)?;
+        let mut payload = Cow::Borrowed(first);
+        while let Some(more) = take_payload(&mut frames) {
+            payload.to_mut().extend_from_slice(more);
+        }
+        let payload = self.replace_authorities(&payload, start)?;
+
+        let (mut rest, mut output) = (&payload[..], Vec::new());
+        let (mut kind, mut flags) = (HEADERS, head[4] & !(PADDED | END_HEADERS));
+        while flags & END_HEADERS == 0 {
+            let part = rest.split_off(..rest.len().min(PAYLOAD_BYTES_MAX))?;
+            if rest.is_empty() {
+                flags |= END_HEADERS;
+            }
+            output.extend_from_slice(&(part.len() as u64).to_be_bytes()[5..]);
+            output.extend_from_slice(&[kind, flags]);
+            output.extend_from_slice(&head[5..]);
+            output.extend_from_slice(part);
+            (kind, flags) = (CONTINUATION, flags & END_HEADERS);
+        }
+        Some(output)
+    }
+
+    /// Scans the fields from `start` on (RFC 7541 §6). Returns a copy of `payload` if it changes.
+    fn replace_authorities(&mut self, payload: &[u8], start: usize) -> Option<Vec<u8>> {
+        let (mut rest, mut output, mut copied) = (&payload[start..], Vec::new(), 0);
+        let mut replace = |from: &[u8], until: &[u8], with: &[u8]| {
+            output.extend_from_slice(&payload[copied..payload.len() - from.len()]);
+            output.extend_from_slice(with);
+            copied = payload.len() - until.len();
+        };
+        while let field @ [first, ..] = rest {
+            let (mask, is_literal) = match first {
+                0x80.. => (0x7f, false),
+                0x40..0x80 => (0x3f, true),
+                0x20..0x40 => (0x1f, false),
+                ..0x20 => (0x0f, true),
+            };
+            let index = take_integer(&mut rest, mask)?;
+            if !is_literal {
+                if mask == 0x7f && index == AUTHORITY_INDEX {
+                    // h2 refuses an empty authority, but does not require one.
+                    replace(field, rest, &[]);
+                }
+                continue;
+            }
+            let is_authority = match index {
+                0 => matches!(
+                    take_string(&mut rest)?,
+                    Text::Plain(b":authority") | Text::Huffman(HUFFMAN_NAME)
+                ),
+                1..DYNAMIC_INDEX => index == AUTHORITY_INDEX,
+                DYNAMIC_INDEX..INDEX_END => (self.authorities >> (index - DYNAMIC_INDEX)) & 1 == 1,
+                _ => false,
+            };
+            if mask == 0x3f {
+                self.authorities = (self.authorities << 1) | u128::from(is_authority);
+            }
+            let from = rest;
+            let value = take_string(&mut rest)?;
+            if is_authority && Authority::try_from(&*value.decode()?).is_err() {
+                replace(from, rest, &REPLACEMENT);
+            }
+        }
+        (copied > 0).then(|| [&output, &payload[copied..]].concat())
+    }
+}
+
+/// An HPACK string.
+enum Text<'a> {
+    Plain(&'a [u8]),
+    Huffman(&'a [u8]),
+}
+
+impl Text<'_> {
+    fn decode(&self) -> Option<Cow<'_, [u8]>> {
+        match *self {
+            Self::Plain(text) => Some(text.into()),
+            Self::Huffman(code) => {
+                let mut text = Vec::new();
+                httlib_huffman::decode(code, &mut text, DecoderSpeed::OneBit).ok()?;
+                Some(text.into())
+            }
         }
     }
 }
 
-/// Reads an HPACK integer that starts in the `mask` bits of a byte, if it has at most four bytes.
+const fn payload_length(&[a, b, c, ..]: &[u8; FRAME_HEAD_BYTES]) -> usize {
+    u32::from_be_bytes([0, a, b, c]) as usize
+}
+
+fn take_payload<'a>(frames: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = payload_length(frames.first_chunk()?);
+    let frame = frames.split_off(..FRAME_HEAD_BYTES + length)?;
+    frame.get(FRAME_HEAD_BYTES..)
+}
+
+/// Reads an HPACK integer that starts in the `mask` bits of a byte, if it has at most five bytes.
 fn take_integer(block: &mut &[u8], mask: u8) -> Option<usize> {
     let mut value = usize::from(block.split_off_first()? & mask);
     if value < mask.into() {
         return Some(value);
     }
-    for shift in [0, 7, 14] {
+    for shift in [0, 7, 14, 21] {
         let byte = *block.split_off_first()?;
         value += usize::from(byte & 0x7f) << shift;
         if byte < 0x80 {
@@ -156,9 +269,15 @@ fn take_integer(block: &mut &[u8], mask: u8) -> Option<usize> {
     None
 }
 
-fn take_string<'a>(block: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn take_string<'a>(block: &mut &'a [u8]) -> Option<Text<'a>> {
+    let is_huffman = *block.first()? >= 0x80;
     let length = take_integer(block, 0x7f)?;
-    block.split_off(..length)
+    let bytes = block.split_off(..length);
+    bytes.map(if is_huffman {
+        Text::Huffman
+    } else {
+        Text::Plain
+    })
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for LenientAuthority<S> {
@@ -167,18 +286,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for LenientAuthority<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        while this.output.is_empty() {
-            let before = buffer.filled().len();
+        let (this, before) = (self.get_mut(), buffer.filled().len());
+        while this.output.is_empty() && buffer.filled().len() == before {
             ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
             let input = &buffer.filled()[before..];
-            let Some(rewriter) = this.rewriter.as_mut().filter(|_| !input.is_empty()) else {
-                return Poll::Ready(Ok(()));
-            };
-            let (output, is_needed) = rewriter.rewrite(input);
-            this.rewriter.take_if(|_| !is_needed);
+            if input.is_empty() {
+                break;
+            }
+            let (unchanged, output) = this.rewriter.rewrite(input);
             this.output = output.into();
-            buffer.set_filled(before);
+            buffer.set_filled(before + unchanged);
         }
         let length = this.output.len().min(buffer.remaining());
         buffer.put_slice(&this.output.split_to(length));
@@ -218,88 +335,225 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LenientAuthority<S> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt as _;
+    use std::collections::VecDeque;
+    use std::convert::Infallible;
+    use std::time::Duration;
+
+    use http::{Request, Response};
+    use hyper::server::conn::http2;
+    use hyper::service::service_fn;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::sync::mpsc;
 
     use super::*;
+    use crate::parse_work::Random;
 
-    /// A frame with a table size update, `:method`, `:path`, the authority and another field.
-    fn frame(kind: u8, authority: &[u8]) -> Vec<u8> {
-        let block = [
-            b"\x3f\xe1\x1f\x83\x44\x02/a\x41",
-            authority,
-            b"\0\x01k\x01v",
-        ]
-        .concat();
-        let [high, low] = u16::try_from(block.len()).expect("short").to_be_bytes();
-        [vec![0, high, low, kind, 4, 0, 0, 0, 1], block].concat()
+    /// What clients send, and the authority that the handler sees.
+    const AUTHORITIES: [(&str, &str); 7] = [
+        ("[::1]:2379", "[::1]:2379"),
+        ("kv.test", "kv.test"),
+        ("127.0.0.1:2379,127.0.0.2:2379", "-"),
+        ("run%2Fkv.sock", "-"),
+        ("/run/kü.sock", "-"),
+        ("http://127.0.0.1:2379", "-"),
+        ("#initially=[a:1;b:2]", "-"),
+    ];
+
+    fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+        let length = &(payload.len() as u64).to_be_bytes()[5..];
+        [length, &[kind, flags], &stream.to_be_bytes(), payload].concat()
     }
 
-    fn huffman(text: &str) -> Vec<u8> {
-        let mut encoded = Vec::new();
-        httlib_huffman::encode(text.as_bytes(), &mut encoded).expect("any text encodes");
-        encoded.insert(0, 0x80 | u8::try_from(encoded.len()).expect("short"));
-        encoded
+    fn integer(prefix: u8, mask: u8, value: usize) -> Vec<u8> {
+        let byte = |value: usize| value.to_le_bytes()[0];
+        let Some(mut rest) = value.checked_sub(mask.into()) else {
+            return vec![prefix | byte(value)];
+        };
+        let mut bytes = vec![prefix | mask];
+        while rest >= 0x80 {
+            bytes.push(byte(rest) | 0x80);
+            rest >>= 7;
+        }
+        bytes.push(byte(rest));
+        bytes
+    }
+
+    fn string(text: &str, is_huffman: bool) -> Vec<u8> {
+        let mut bytes = text.as_bytes().to_vec();
+        if is_huffman {
+            bytes.clear();
+            httlib_huffman::encode(text.as_bytes(), &mut bytes).expect("any text encodes");
+        }
+        [integer(u8::from(is_huffman) << 7, 0x7f, bytes.len()), bytes].concat()
+    }
+
+    /// A client that chooses at random among the encodings that HPACK and HTTP/2 allow.
+    struct Encoder {
+        random: Random,
+        table: VecDeque<(&'static str, String)>,
+    }
+
+    impl Encoder {
+        fn flip(&mut self) -> bool {
+            self.random.below(2) == 0
+        }
+
+        fn field(&mut self, name: &'static str, value: &str) -> Vec<u8> {
+            let known = self
+                .table
+                .iter()
+                .rposition(|it| *it == (name, value.into()));
+            if let Some(position) = known.filter(|_| self.flip()) {
+                return integer(0x80, 0x7f, DYNAMIC_INDEX + position);
+            }
+            let named = self.table.iter().rposition(|it| it.0 == name);
+            let index = match (self.random.below(3), named) {
+                (0, Some(position)) => DYNAMIC_INDEX + position,
+                (1, _) if name == ":authority" => AUTHORITY_INDEX,
+                _ => 0,
+            };
+            let (prefix, mask) = [(0x40, 0x3f), (0, 0x0f), (0x10, 0x0f)][self.random.below(3)];
+            let mut bytes = integer(prefix, mask, index);
+            if index == 0 {
+                bytes.extend(string(name, self.flip()));
+            }
+            bytes.extend(string(value, self.flip()));
+            if prefix == 0x40 {
+                self.table.push_front((name, value.into()));
+                let size = |it: &(&str, String)| it.0.len() + it.1.len() + 32;
+                while self.table.iter().map(size).sum::<usize>() > 4096 {
+                    self.table.pop_back();
+                }
+            }
+            bytes
+        }
+
+        /// The frames of a GET request, which end the stream.
+        fn request(&mut self, stream: u32, authority: &[u8], tag: &str) -> Vec<u8> {
+            let block = [b"\x82\x86\x84", authority, &self.field("tag", tag)].concat();
+            let (mut rest, mut frames) = (&block[..], Vec::new());
+            for number in 0.. {
+                let length = if number < 2 && self.flip() {
+                    40
+                } else {
+                    12_000
+                };
+                let length = rest.len().min(length - self.random.below(40) - 1);
+                let mut payload = rest.split_off(..length).expect("enough").to_vec();
+                let kind = if number == 0 { HEADERS } else { CONTINUATION };
+                let mut flags = u8::from(number == 0) | (u8::from(rest.is_empty()) * END_HEADERS);
+                if number == 0 && self.flip() {
+                    (flags, payload) = (flags | PRIORITY, [&[0; 5], &payload[..]].concat());
+                }
+                if number == 0 && self.flip() {
+                    (flags, payload) = (flags | PADDED, [&[2], &payload[..], &[0; 2]].concat());
+                }
+                frames.extend(frame(kind, flags, stream, &payload));
+                if rest.is_empty() {
+                    break;
+                }
+            }
+            frames
+        }
     }
 
     #[tokio::test]
-    async fn only_invalid_authorities_change_wherever_the_input_is_split() {
-        let valid = huffman("[::1]:2379");
-        for (sent, expected) in [
-            (valid.clone(), &valid[..]),
-            (huffman("http://127.0.0.1:2379"), &REPLACEMENT),
-            (huffman("#initially=[a:1;b:2]"), &REPLACEMENT),
-            ([&[0x7f, 73][..], &[b'/'; 200]].concat(), &REPLACEMENT),
-        ] {
-            let connection = |authority| {
-                let frames = [
-                    frame(0, &sent),
-                    frame(HEADERS, authority),
-                    frame(HEADERS, &valid),
-                ];
-                [vec![HEADERS; PREFACE_BYTES], frames.concat().repeat(2)].concat()
-            };
-            let input = connection(&sent);
-            for split in 0..input.len() {
-                let mut stream = LenientAuthority::new(tokio::io::AsyncReadExt::chain(
-                    &input[..split],
-                    &input[split..],
-                ));
-                let mut output = Vec::new();
-                stream
-                    .read_to_end(&mut output)
-                    .await
-                    .expect("memory is readable");
-                assert_eq!(output, connection(expected));
-                assert_eq!(stream.rewriter.is_none(), sent == valid);
+    async fn h2_serves_every_call_however_its_authority_is_encoded() {
+        for seed in 0..4 {
+            let (mut client, server) = tokio::io::duplex(1 << 16);
+            let (seen, mut requests) = mpsc::unbounded_channel();
+            let service = service_fn(move |request: Request<_>| {
+                let _ = seen.send(request.into_parts().0);
+                async { Ok::<_, Infallible>(Response::new(String::new())) }
+            });
+            let server = TokioIo::new(LenientAuthority::new(server));
+            let mut builder = http2::Builder::new(TokioExecutor::new());
+            builder.max_header_list_size(64 << 10);
+            tokio::spawn(builder.serve_connection(server, service));
+            let preface = [
+                b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+                &frame(4, 0, 0, &[])[..],
+            ];
+            client.write_all(&preface.concat()).await.expect("open");
+            let (random, table) = (Random(seed), VecDeque::new());
+            let mut encoder = Encoder { random, table };
+            for call in 0..300 {
+                let (sent, expected) = AUTHORITIES[encoder.random.below(AUTHORITIES.len())];
+                let (authority, expected) = match call {
+                    // A valid first call says nothing about later ones.
+                    0 => (encoder.field(":authority", "first"), Some("first")),
+                    1 => (vec![0x81], None),
+                    2 => (vec![1, 0], Some("-")),
+                    3 => (encoder.field(":authority", &"a:1,".repeat(5000)), Some("-")),
+                    _ => (encoder.field(":authority", sent), Some(expected)),
+                };
+                let length = if call == 4 {
+                    30_000
+                } else {
+                    encoder.random.below(20) * 5
+                };
+                let tag = "/".repeat(length);
+                let frames = encoder.request(2 * call + 1, &authority, &tag);
+                client.write_all(&frames).await.expect("open");
+                let head = tokio::time::timeout(Duration::from_secs(20), requests.recv()).await;
+                let head = head.ok().flatten();
+                let head = head.unwrap_or_else(|| panic!("seed {seed}: call {call} was refused"));
+                assert_eq!(head.uri.authority().map(Authority::as_str), expected);
+                assert_eq!(head.headers["tag"], tag);
             }
         }
     }
 
     #[test]
-    fn malformed_frames_never_grow() {
-        let intact = frame(HEADERS, &huffman("#\n\nhttp://a"));
-        for position in 0..intact.len() {
-            for byte in 0..=u8::MAX {
-                let mut input = intact.clone();
-                input[position] = byte;
-                assert!(Rewriter::default().rewrite(&input).0.len() <= input.len());
-            }
+    fn ordinary_input_is_not_copied() {
+        let block = [b"\x3f\xe1\x1f\x83\x41", &string("[::1]:2379", true)[..]].concat();
+        let data = frame(HEADERS, END_HEADERS, 1, b"\x41\x01/");
+        let input = [
+            frame(HEADERS, END_HEADERS, 1, &block),
+            frame(0, 1, 1, &data),
+        ]
+        .concat();
+        let mut rewriter = Rewriter::default();
+        assert_eq!(rewriter.rewrite(&input), (input.len(), Vec::new()));
+        assert_eq!(rewriter.held.capacity(), 0);
+    }
+
+    #[test]
+    fn an_endless_block_is_passed_on_for_h2_to_refuse() {
+        for length in [0, PAYLOAD_BYTES_MAX] {
+            let mut rewriter = Rewriter::default();
+            rewriter.rewrite(&frame(HEADERS, 0, 1, &[]));
+            let more = frame(CONTINUATION, 0, 1, &vec![0; length]);
+            let mut frames = 0..=BLOCK_BYTES_MAX / more.len();
+            assert!(frames.any(|_| !rewriter.rewrite(&more).1.is_empty()));
+            assert!(rewriter.held.is_empty());
         }
     }
 
     #[test]
     fn rewriting_is_linear() {
-        let invalid = frame(HEADERS, &huffman("http://a"));
-        let long = [&[0x7f, 0x81, 0x3f][..], &[b'/'; 8192]].concat();
-        let frames = [invalid.clone(), frame(HEADERS, &long), frame(0, &long)];
-        let grammar = parse_work::Grammar::new(&invalid, &frames, b"");
+        let block = |text: &str| [&[0x41], &string(text, false)[..]].concat();
+        let invalid = block("http://a");
+        let split = [
+            frame(HEADERS, 0, 1, &invalid[..4]),
+            frame(CONTINUATION, 0, 1, &[]).repeat(500),
+            frame(CONTINUATION, END_HEADERS, 1, &invalid[4..]),
+        ];
+        let frames = [
+            frame(HEADERS, END_HEADERS, 1, &invalid),
+            frame(HEADERS, END_HEADERS, 1, &block("a")),
+            frame(HEADERS, END_HEADERS, 1, &block(&"/".repeat(8192))),
+            frame(0, 0, 1, &[0; 1000]),
+            split.concat(),
+        ];
+        let grammar = parse_work::Grammar::new(b"", &frames, b"");
         parse_work::assert_linear(&grammar, 6, |pieces| {
-            let (mut rewriter, mut output) = (Some(Rewriter::default()), Vec::new());
+            let (mut rewriter, mut output) = (Rewriter::default(), Vec::new());
             for piece in pieces {
-                let rewritten = rewriter.as_mut().map(|it| it.rewrite(piece));
-                let (bytes, is_needed) = rewritten.unwrap_or_else(|| (piece.to_vec(), false));
-                rewriter.take_if(|_| !is_needed);
-                output.extend(bytes);
+                let (unchanged, rest) = rewriter.rewrite(piece);
+                output.extend(&piece[..unchanged]);
+                output.extend(rest);
             }
             output
         });
