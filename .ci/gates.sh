@@ -226,8 +226,10 @@ gate_networks() {
     need tc iproute2
     need nft nftables
     need curl curl
+    need openssl openssl
     isolate
     server/tests/network/run "$quorate"
+    server/tests/server_names.py "$quorate"
 }
 
 gate_small_disks() {

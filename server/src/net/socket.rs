@@ -62,6 +62,7 @@ impl Acceptor {
                     socket: Socket::Unix(listener.accept().await?.0),
                     observer: None,
                     ahead: Vec::new(),
+                    filter: None,
                 });
             }
         };
@@ -94,6 +95,7 @@ pub(crate) struct Stream {
     observer: Option<Arc<dyn ReadObserver>>,
     /// What [`Stream::read_ahead`] has taken from the socket.
     ahead: Vec<u8>,
+    filter: Option<Box<dyn ReadFilter>>,
 }
 
 #[derive(Debug)]
@@ -107,12 +109,18 @@ pub(crate) trait ReadObserver: Debug + Send + Sync {
     fn on_read(&self, bytes: usize);
 }
 
+/// Edits what is read from a [`Stream`] after another layer has taken it over.
+pub(crate) trait ReadFilter: Debug + Send + Sync {
+    fn edit(&mut self, bytes: &mut [u8]);
+}
+
 impl From<TcpStream> for Stream {
     fn from(stream: TcpStream) -> Self {
         Self {
             socket: Socket::Tcp(stream),
             observer: None,
             ahead: Vec::new(),
+            filter: None,
         }
     }
 }
@@ -135,6 +143,10 @@ impl Stream {
         }
         self.ahead.extend_from_slice(&more[..length]);
         Ok(&self.ahead)
+    }
+
+    pub(crate) fn filter(&mut self, filter: Box<dyn ReadFilter>) {
+        self.filter = Some(filter);
     }
 
     /// The remote address of a TCP connection.
@@ -174,6 +186,9 @@ impl AsyncRead for Stream {
         })?;
         if let Some(observer) = &this.observer {
             observer.on_read(buffer.filled().len() - before);
+        }
+        if let Some(filter) = &mut this.filter {
+            filter.edit(&mut buffer.filled_mut()[before..]);
         }
         Poll::Ready(Ok(()))
     }

@@ -7,10 +7,12 @@ use quorate_runtime::tls::{NameRule, PemFile, Source, Verifier, provider, verify
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::server::NoServerSessionStorage;
-use rustls::{ServerConfig, SupportedProtocolVersion};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::{ServerConfig, SupportedCipherSuite, SupportedProtocolVersion};
 use tracing::warn;
 
 use super::H2;
+use super::server_name::{RestoringVerifier, restoring_suite};
 use crate::config::ClientTls;
 
 /// Whether a listener is configured by the client or the peer flags.
@@ -58,6 +60,8 @@ pub(super) struct Read {
 /// The configuration for new handshakes.
 pub(super) struct Serving {
     pub(super) config: Arc<ServerConfig>,
+    /// For a client whose invalid server name is hidden from rustls.
+    pub(super) config_for_hidden_name: Arc<ServerConfig>,
     /// The certificate that clients see.
     pub(super) cert: CertificateDer<'static>,
 }
@@ -71,6 +75,33 @@ impl Files {
         let verifier = Verifier::new(trusted_ca)?.with_crls(read.revoked.as_ref())?;
         let host = self.tls.allowed_host.clone().map(NameRule::Host);
         Ok(Some(verifier.with_names(host)))
+    }
+
+    fn config(
+        &self,
+        read: &Read,
+        cipher_suites: Vec<SupportedCipherSuite>,
+        verifier: Option<Arc<dyn ClientCertVerifier>>,
+    ) -> Result<Arc<ServerConfig>, String> {
+        let provider = CryptoProvider {
+            cipher_suites,
+            ..Arc::unwrap_or_clone(provider())
+        };
+        let builder = ServerConfig::builder_with_provider(Arc::new(provider));
+        let builder = builder.with_protocol_versions(&self.versions);
+        let builder = builder.map_err(|e| format!("--cipher-suites and --tls-max-version: {e}"))?;
+        let verifies_clients = verifier.is_some();
+        let builder = match verifier {
+            Some(verifier) => builder.with_client_cert_verifier(verifier),
+            None => builder.with_no_client_auth(),
+        };
+        let mut config = builder.with_cert_resolver(read.cert.with_key(&read.key)?);
+        config.alpn_protocols = vec![H2.to_vec(), b"http/1.1".to_vec()];
+        if verifies_clients {
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
+        }
+        Ok(Arc::new(config))
     }
 
     /// Warns about defects that clients may reject. The certificate is still used, because some
@@ -132,28 +163,20 @@ impl Source for Files {
     fn make(&self, read: &Read) -> Result<Serving, String> {
         let certs = read.cert.certificates()?;
         let cert = certs[0].clone();
-        let provider = CryptoProvider {
-            cipher_suites: self.tls.cipher_suites.clone(),
-            ..Arc::unwrap_or_clone(provider())
-        };
-        let builder = ServerConfig::builder_with_provider(Arc::new(provider));
-        let builder = builder.with_protocol_versions(&self.versions);
-        let builder = builder.map_err(|e| format!("--cipher-suites and --tls-max-version: {e}"))?;
-        let verifier = self.verifier(read)?.map(Arc::new);
-        let verifies_clients = verifier.is_some();
-        let builder = match verifier {
-            Some(verifier) => builder.with_client_cert_verifier(verifier),
-            None => builder.with_no_client_auth(),
-        };
-        let mut config = builder.with_cert_resolver(read.cert.with_key(&read.key)?);
-        config.alpn_protocols = vec![H2.to_vec(), b"http/1.1".to_vec()];
-        if verifies_clients {
-            config.session_storage = Arc::new(NoServerSessionStorage {});
-            config.send_tls13_tickets = 0;
-        }
+        let verifier = self
+            .verifier(read)?
+            .map(|it| Arc::new(it) as Arc<dyn ClientCertVerifier>);
+        let suites = &self.tls.cipher_suites;
+        let config = self.config(read, suites.clone(), verifier.clone())?;
+        let config_for_hidden_name = self.config(
+            read,
+            suites.iter().filter_map(restoring_suite).collect(),
+            verifier.map(|it| Arc::new(RestoringVerifier(it)) as _),
+        )?;
         self.warn_about_defects(&read.cert, &cert);
         Ok(Serving {
-            config: Arc::new(config),
+            config,
+            config_for_hidden_name,
             cert,
         })
     }

@@ -7,8 +7,8 @@ mod files;
 mod quic;
 mod refusal;
 mod self_signed;
+mod server_name;
 
-use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,15 +17,13 @@ use std::time::Duration;
 use quorate_runtime::LogThrottle;
 use quorate_runtime::tls::{Reloader, common_name};
 use rustls::pki_types::CertificateDer;
-use rustls::server::Acceptor;
 use rustls::{ALL_VERSIONS, SupportedProtocolVersion};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Semaphore, SetOnce};
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{MissedTickBehavior, interval, timeout};
-use tokio_rustls::LazyConfigAcceptor;
-use tokio_rustls::server::TlsStream;
+use tokio_rustls::server::{StartHandshake, TlsStream};
 use tracing::{debug, warn};
 
 use crate::config::ClientTls;
@@ -33,6 +31,7 @@ use crate::net::socket::Stream;
 pub(crate) use files::Audience;
 use files::Files;
 use refusal::Refusal;
+use server_name::Hello;
 
 /// The time allowed from a client's first byte to the end of its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -166,11 +165,16 @@ impl Tls {
         None
     }
 
-    async fn handshake(&self, stream: Stream, local_ip: IpAddr) -> Result<Secured, Refusal> {
+    async fn handshake(&self, mut stream: Stream, local_ip: IpAddr) -> Result<Secured, Refusal> {
         let audience = self.files.source().audience;
-        let broken = |error: io::Error| Refusal::new(&error, audience, None);
-        let started = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
-        let started = started.map_err(broken)?;
+        let hello = match Hello::read(&mut stream).await {
+            Ok(hello) => hello,
+            Err(error) => {
+                close_after_alert(stream).await;
+                return Err(Refusal::new(&error, audience, None));
+            }
+        };
+        let started = StartHandshake::from_parts(hello.accepted, stream);
         // SNI never carries an IP address, so without it the client expects the local address.
         let server_name = started.client_hello().server_name().map(str::to_owned);
         let server_name = server_name.unwrap_or_else(|| local_ip.to_string());
@@ -180,11 +184,17 @@ impl Tls {
         // client therefore never holds one.
         drop(permit);
         let serving = self.files.current();
-        let finishing = started.into_stream(Arc::clone(&serving.config));
+        let config = if hello.is_name_hidden {
+            &serving.config_for_hidden_name
+        } else {
+            &serving.config
+        };
+        let finishing = started.into_stream(Arc::clone(config));
         let stream = match finishing.into_fallible().await {
             Ok(stream) => stream,
             Err((error, stream)) => {
-                let refusal = Refusal::new(&error, audience, Some((&server_name, &serving.cert)));
+                let served = (!hello.is_name_hidden).then_some((&*server_name, &serving.cert));
+                let refusal = Refusal::new(&error, audience, served);
                 close_after_alert(stream).await;
                 return Err(refusal);
             }
@@ -243,23 +253,22 @@ mod tests {
     use rcgen::{CertificateParams, DnType, KeyPair};
     use rustls::pki_types::pem::PemObject as _;
     use rustls::pki_types::{PrivateKeyDer, ServerName};
-    use rustls::{ClientConfig, RootCertStore};
+    use rustls::{ClientConfig, ClientConnection, RootCertStore};
     use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::TlsConnector;
 
     use super::*;
 
-    /// The common name that the server derives from alice's client certificate.
-    async fn name_of_alice(client_cert_auth: bool) -> Option<CommonName> {
+    /// A server that trusts alice's certificate, and alice as its client.
+    fn server_and_alice(client_cert_auth: bool) -> (Tls, ClientConfig) {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
         params.distinguished_name.push(DnType::CommonName, "alice");
         let key = KeyPair::generate().expect("a key");
         // One self-signed certificate serves as the server's, the client's and the CA's.
         let cert = params.self_signed(&key).expect("signed").pem();
         let key = key.serialize_pem();
-        let name = format!("quorate-tls-{}-{client_cert_auth}", std::process::id());
-        let directory = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&directory).expect("a directory");
+        let scratch = tempfile::tempdir().expect("a directory");
+        let directory = scratch.path();
         let (cert_file, key_file) = (directory.join("cert"), directory.join("key"));
         std::fs::write(&cert_file, &cert).expect("written");
         std::fs::write(&key_file, &key).expect("written");
@@ -272,8 +281,7 @@ mod tests {
             revoked: None,
             cipher_suites: rustls::crypto::ring::ALL_CIPHER_SUITES.to_vec(),
         };
-        let tls = Tls::load(&tls, &directory);
-        std::fs::remove_dir_all(&directory).expect("removed");
+        let tls = Tls::load(&tls, directory).expect("good files");
 
         let cert = CertificateDer::from_pem_slice(cert.as_bytes()).expect("a certificate");
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
@@ -285,13 +293,23 @@ mod tests {
             .with_root_certificates(roots)
             .with_client_auth_cert(vec![cert], key)
             .expect("a pair");
+        (tls, config)
+    }
+
+    async fn sockets() -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let client = TcpStream::connect(address).await.expect("a connection");
         let (server, _) = listener.accept().await.expect("the same");
+        (client, server)
+    }
+
+    /// The common name that the server derives from alice's client certificate.
+    async fn name_of_alice(client_cert_auth: bool) -> Option<CommonName> {
+        let (tls, config) = server_and_alice(client_cert_auth);
+        let (client, server) = sockets().await;
         let host = ServerName::try_from("localhost").expect("a name");
         let connecting = TlsConnector::from(Arc::new(config)).connect(host, client);
-        let tls = tls.expect("good files");
         let (connected, secured) = tokio::join!(connecting, tls.accept(server.into()));
         connected.expect("TLS");
         secured.expect("TLS").name
@@ -302,5 +320,34 @@ mod tests {
         let alice = Some(CommonName("alice".into()));
         assert_eq!(name_of_alice(true).await, alice);
         assert_eq!(name_of_alice(false).await, None);
+    }
+
+    /// rustls sends only valid names, so `tests/server_names.py` checks the rest of the handshake.
+    #[tokio::test]
+    async fn a_hello_is_answered_whatever_its_server_name() {
+        let (tls, config) = server_and_alice(false);
+        let host = ServerName::try_from("placeholder.x").expect("a name");
+        let mut hello = Vec::new();
+        let mut rustls_client = ClientConnection::new(Arc::new(config), host).expect("a client");
+        rustls_client.write_tls(&mut hello).expect("a hello");
+        let at = hello.windows(13).position(|it| it == b"placeholder.x");
+        let at = at.expect("the name");
+        for name in [b"kv.test.x:443", b"members.kv.12", b"[::1234]:2379"] {
+            hello[at..][..name.len()].copy_from_slice(name);
+            for record_bytes in [7, 1 << 14] {
+                let records = hello[5..].chunks(record_bytes).flat_map(|part| {
+                    let length = u16::try_from(part.len()).expect("short");
+                    [&hello[..3], &length.to_be_bytes(), part].concat()
+                });
+                let (mut client, server) = sockets().await;
+                client
+                    .write_all(&Vec::from_iter(records))
+                    .await
+                    .expect("sent");
+                let answer = async move { client.read_u8().await.expect("a record") };
+                let (kind, _) = tokio::join!(answer, tls.accept(server.into()));
+                assert_eq!(kind, 22, "a handshake record, not an alert");
+            }
+        }
     }
 }

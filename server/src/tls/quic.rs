@@ -46,7 +46,15 @@ impl Tls {
             Err(error) => {
                 // A timeout is not worth a warning, because the address may be forged.
                 let reason = (error != ConnectionError::TimedOut).then_some("quic");
-                let description = explain(&error.to_string()).to_owned();
+                let text = error.to_string();
+                // quinn keeps only the text of the error from rustls.
+                let description = if text.contains("ServerNameMustContainOneHostName") {
+                    "HTTP/3 needs a TLS server name (SNI) that is a DNS name without a port; \
+                     correct or remove it in the client or load balancer, or use TCP"
+                        .to_owned()
+                } else {
+                    explain(&text).to_owned()
+                };
                 self.log_failure(
                     client,
                     &Refusal {
