@@ -21,6 +21,17 @@ const API_VERSIONS: [&str; 9] = [
     "unknown", "3.0", "3.1", "3.2", "3.3", "3.4", "3.5", "3.6", "3.7",
 ];
 
+/// These services have a series for every status code from the start, because `rate` misses the
+/// failures that create a series. Other methods start with only `OK` and `Unavailable`.
+const USUAL_SERVICES: [&str; 3] = [
+    "etcdserverpb.KV",
+    "etcdserverpb.Watch",
+    "etcdserverpb.Lease",
+];
+
+/// The methods of other services for which the same holds.
+const USUAL_METHODS: [&str; 3] = ["Authenticate", "MemberList", "Status"];
+
 /// A range that takes longer counts as slow. etcd repeats its read index request after this time.
 const SLOW_READ: Duration = Duration::from_millis(500);
 
@@ -162,6 +173,11 @@ impl Metrics {
                 ("grpc_service", service.to_owned()),
                 ("grpc_type", kind.to_owned()),
             ];
+            let is_usual = USUAL_SERVICES.contains(&service) || USUAL_METHODS.contains(&method);
+            let codes = (Code::Cancelled as i32..=Code::Unauthenticated as i32).map(Code::from);
+            for code in codes.filter(|&code| is_usual || code == Code::Unavailable) {
+                handled.get_or_create_owned(&with_code(&labels, code));
+            }
             Arc::new(MethodMetrics {
                 is_unary: kind == "unary",
                 by_version: Default::default(),

@@ -36,6 +36,8 @@ async fn health_unknown_methods_and_metrics() {
     for line in [
         &format!("grpc_server_started_total{{{labels}}} 2"),
         &format!("grpc_server_handled_total{{grpc_code=\"InvalidArgument\",{labels}}} 1"),
+        &format!("grpc_server_handled_total{{grpc_code=\"Unavailable\",{labels}}} 0"),
+        &format!("grpc_server_handled_total{{grpc_code=\"Unauthenticated\",{labels}}} 0"),
         &format!("grpc_server_handling_seconds_count{{{labels}}} 2"),
         "etcd_mvcc_put_total 1",
         "etcd_debugging_mvcc_watcher_total 1",
