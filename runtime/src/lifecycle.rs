@@ -1,6 +1,7 @@
 //! Starts a member's threads and shuts them down in order.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::mem;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, mpsc};
@@ -40,7 +41,7 @@ use crate::storage::recovery::RecoveredState;
 use crate::storage::reserve::Reserve;
 use crate::storage::snapshot_source::Summary;
 use crate::storage::times;
-use crate::transport::Transport;
+use crate::transport::{StartingPort, Transport};
 use crate::util::clock::Clock;
 use crate::util::runtime_thread::RuntimeThread;
 use crate::workers::Workers;
@@ -259,6 +260,7 @@ fn prepare(
 ) -> Result<Option<(DataDir, RecoveredState, Peers)>, StartError> {
     let mut options = options.clone();
     options.format |= extended.join && cluster::can_join(&options);
+    let port = StartingPort::open(&options.peer_listen);
     let data_dir = DataDir::open(&options, space)?;
     let (identity, state) = data_dir.identity()?;
     let context = StartContext {
@@ -270,6 +272,7 @@ fn prepare(
         metrics,
         runtime,
         clock,
+        port: Cell::new(port),
     };
     let initialized = cluster::initialize_and_recover(&context, state)?;
     Ok(initialized.map(|(recovered, peers)| (data_dir, recovered, peers)))

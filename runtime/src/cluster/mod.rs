@@ -5,6 +5,7 @@ mod bootstrap;
 mod join;
 mod peers;
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use quorate_core::{BootstrapState, MemberIdentity};
@@ -20,7 +21,7 @@ use crate::metrics::Metrics;
 use crate::storage::directory::DataDir;
 use crate::storage::force_new;
 use crate::storage::recovery::{RecoveredState, recover};
-use crate::transport::{Arrival, Receiver};
+use crate::transport::{Arrival, Receiver, StartingPort};
 use crate::util::clock::Clock;
 pub(crate) use join::can_join;
 pub(crate) use peers::Peers;
@@ -35,6 +36,8 @@ pub(crate) struct StartContext<'a> {
     pub(crate) metrics: &'a Metrics,
     pub(crate) runtime: &'a Handle,
     pub(crate) clock: Clock,
+    /// Until [`Peers`] takes it.
+    pub(crate) port: Cell<Option<StartingPort>>,
 }
 
 /// Initializes the member if necessary, recovers its state and opens its peer port. Returns `None`

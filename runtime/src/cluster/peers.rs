@@ -18,7 +18,7 @@ use crate::identity::Identity;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::PeerMetrics;
-use crate::transport::{Arrival, Transport, TransportOptions};
+use crate::transport::{Arrival, StartingPort, Transport, TransportOptions};
 
 /// How often a running member retries opening its peer port.
 const LISTEN_RETRY: Duration = Duration::from_secs(1);
@@ -33,6 +33,8 @@ pub(crate) struct Peers {
     runtime: Handle,
     /// `None` as long as the cluster has never had another member.
     transport: Option<Transport>,
+    /// Until the transport starts, or proves to be unnecessary.
+    starting_port: Option<StartingPort>,
     listen_retry_at: Option<Instant>,
     listen_errors: LogThrottle,
     /// The list of peers that the transport was last given.
@@ -62,6 +64,7 @@ impl Peers {
             metrics: Arc::clone(&context.metrics.peers),
             runtime: context.runtime.clone(),
             transport: None,
+            starting_port: context.port.take(),
             listen_retry_at: None,
             listen_errors: LogThrottle::default(),
             directory: None,
@@ -84,6 +87,7 @@ impl Peers {
         initial: BTreeMap<String, Vec<String>>,
     ) -> Result<&Transport, StartError> {
         let transport = Transport::start(
+            self.starting_port.take(),
             TransportOptions {
                 peers: initial,
                 ..self.options.clone()
@@ -105,6 +109,7 @@ impl Peers {
         if self.transport.is_none() && has_others {
             self.listen(BTreeMap::new())?;
         }
+        self.starting_port = None;
         Ok(())
     }
 

@@ -264,6 +264,40 @@ async fn peers_follow_a_new_url_and_explain_its_failure() {
 }
 
 #[tokio::test]
+async fn a_member_that_waits_for_its_disk_is_not_taken_for_a_firewall() {
+    let [a, _b, mut c] = three().await;
+    let id = c.node().id();
+    c.kill().await;
+    // A pipe in place of this file blocks the start until the test opens it.
+    let [file, saved] = ["version", "saved"].map(|name| c.scratch.path().join(name));
+    fs::rename(&file, &saved).expect("renamed");
+    let made = std::process::Command::new("mkfifo").arg(&file).status();
+    assert!(made.expect("mkfifo runs").success());
+    let _tcp = std::net::TcpListener::bind(c.options.peer_listen[0]).expect("the TCP port");
+    let observe = async {
+        eventually("the peer to be reported as starting", async || {
+            let error = a
+                .node()
+                .diagnostics()
+                .await
+                .ok()?
+                .peers
+                .remove(&id)?
+                .error?;
+            assert_ne!(error.kind, PeerErrorKind::UdpBlocked);
+            error.message.contains("is still starting").then_some(())
+        })
+        .await;
+        fs::File::create(&file).expect("the member opens the pipe");
+    };
+    let (started, ()) = tokio::join!(c.try_start(), observe);
+    assert!(started.is_err(), "the pipe was empty");
+    fs::rename(&saved, &file).expect("renamed");
+    c.start().await;
+    c.write("/started").await;
+}
+
+#[tokio::test]
 async fn leadership_moves_to_the_named_member() {
     let hosts = three().await;
     let target = hosts[0].node().member_named("b").expect("a member");

@@ -22,9 +22,10 @@ use crate::identity;
 /// Keeps `peer` connected for as long as it is in the roster.
 pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
     let (min, max) = (network.limits.dial_pause_min, network.limits.dial_pause_max);
-    let mut pause = min;
+    let (mut pause, mut last_failure) = (min, None);
     loop {
         let mut began = Instant::now();
+        last_failure.take_if(|_| peer.is_connected());
         peer.wait_until_disconnected().await;
         if !peer.is_listed() {
             // A peer that the membership does not list was admitted by proving that it knows the
@@ -36,7 +37,7 @@ pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
             continue;
         }
         let mut lasted = began.elapsed();
-        if let Some(link) = dial_all(&network, &peer).await {
+        if let Some(link) = dial_all(&network, &peer, &mut last_failure).await {
             began = Instant::now();
             link.run().await;
             lasted = began.elapsed();
@@ -51,7 +52,12 @@ pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
 }
 
 /// Tries each address of each peer URL, until one connects or the peer connects to this member.
-async fn dial_all(network: &Arc<Network>, peer: &Arc<Peer>) -> Option<Arc<Link>> {
+async fn dial_all(
+    network: &Arc<Network>,
+    peer: &Arc<Peer>,
+    last_failure: &mut Option<PeerErrorKind>,
+) -> Option<Arc<Link>> {
+    let previous = last_failure.take();
     let (mut errors, mut is_duplicate) = (Vec::new(), false);
     for url in &peer.urls() {
         let (host, addresses) = match resolve(network, url).await {
@@ -82,10 +88,18 @@ async fn dial_all(network: &Arc<Network>, peer: &Arc<Peer>) -> Option<Arc<Link>>
     let error = errors.into_iter().reduce(PeerError::merge)?;
     if peer.is_listed() && !peer.is_connected() && !is_duplicate {
         peer.counts.dials_failed.inc();
-        network
-            .refusals
-            .unreachable(&peer.name, error.kind.as_str(), &error.message);
-        peer.slots().error = Some(error);
+        *last_failure = Some(error.kind);
+        // One timeout does not suggest a firewall: the peer may have started as the dial ended.
+        let is_timeout = matches!(
+            error.kind,
+            PeerErrorKind::NoResponse | PeerErrorKind::UdpBlocked
+        );
+        if !is_timeout || previous == Some(error.kind) {
+            network
+                .refusals
+                .unreachable(&peer.name, error.kind.as_str(), &error.message);
+            peer.slots().error = Some(error);
+        }
         network.unreachable(peer);
     }
     None

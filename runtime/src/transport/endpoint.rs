@@ -75,7 +75,7 @@ pub(super) fn server_config(tls: Arc<QuicServerConfig>, limits: &Limits) -> Serv
     config
 }
 
-fn endpoint(
+pub(super) fn endpoint(
     socket: UdpSocket,
     server: Option<ServerConfig>,
     runtime: Arc<dyn Runtime>,

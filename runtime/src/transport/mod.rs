@@ -28,6 +28,7 @@ mod refusal;
 mod rendezvous;
 mod roster;
 mod socket;
+mod starting;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -61,6 +62,7 @@ pub(crate) use options::TransportOptions;
 pub use options::{PeerTls, PeerTlsOptions};
 use refusal::CODE_SHUTDOWN;
 pub use rendezvous::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};
+pub(crate) use starting::StartingPort;
 use tls::Credentials;
 
 /// How long to wait, per endpoint, for peers to receive the connection close.
@@ -185,13 +187,17 @@ impl Transport {
     ///
     /// `Listen` or `PeerTls`, which the operator must fix.
     pub(crate) fn start(
+        port: Option<StartingPort>,
         options: TransportOptions,
         identity: Arc<Identity>,
         receiver: Arc<dyn Receiver>,
         metrics: Arc<PeerMetrics>,
         runtime: Handle,
     ) -> Result<Self, StartError> {
-        let sockets = socket::listen(&options.listen)?;
+        let sockets = match port {
+            Some(port) => port.into_sockets(),
+            None => socket::listen(&options.listen)?,
+        };
         Self::start_on(sockets, options, identity, receiver, metrics, runtime)
     }
 
@@ -207,6 +213,7 @@ impl Transport {
         let credentials = Credentials::load(options.tls.clone(), options.tls_options.clone());
         let credentials = credentials.map_err(|what| StartError::PeerTls { what })?;
         warn_of_open_network(&options);
+        socket::report_small_buffer(&sockets);
         let configs = credentials.configs();
         let handshake_thread = RuntimeThread::start("quorate-accept").map_err(|error| {
             let what = format!("cannot start a thread for handshakes: {error}");

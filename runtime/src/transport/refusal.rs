@@ -200,6 +200,11 @@ impl From<ConnectionError> for Failure {
                     None => Self::Lost(error.to_string()),
                 }
             }
+            ConnectionError::ConnectionClosed(close)
+                if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
+            {
+                Self::Lost("the peer is still starting, or busy with other handshakes".to_owned())
+            }
             ConnectionError::ConnectionClosed(close) => {
                 let text = String::from_utf8_lossy(&close.reason);
                 match Reason::of_alert(close.error_code, &text) {

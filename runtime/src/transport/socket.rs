@@ -51,17 +51,8 @@ pub(super) fn listen(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, StartEr
             }
         }
     }
-    let Some(first) = sockets.first() else {
+    if sockets.is_empty() {
         return skipped.map_or(Ok(sockets), Err);
-    };
-    if let Ok(bytes) = SockRef::from(first).recv_buffer_size()
-        && bytes < RECEIVE_BUFFER_BYTES
-    {
-        info!(
-            bytes,
-            "the UDP receive buffer is small, which slows large transfers; set the sysctl \
-             net.core.rmem_max to {RECEIVE_BUFFER_BYTES}"
-        );
     }
     // This fails harmlessly if the host has no IPv6, or an IPv6 address was listed as well.
     let ipv6: Vec<_> = sockets
@@ -72,6 +63,20 @@ pub(super) fn listen(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, StartEr
         .collect();
     sockets.extend(ipv6);
     Ok(sockets)
+}
+
+/// Logs advice if the system has limited the receive buffer.
+pub(super) fn report_small_buffer(sockets: &[UdpSocket]) {
+    if let Some(first) = sockets.first()
+        && let Ok(bytes) = SockRef::from(first).recv_buffer_size()
+        && bytes < RECEIVE_BUFFER_BYTES
+    {
+        info!(
+            bytes,
+            "the UDP receive buffer is small, which slows large transfers; set the sysctl \
+             net.core.rmem_max to {RECEIVE_BUFFER_BYTES}"
+        );
+    }
 }
 
 #[cfg(all(test, target_os = "linux"))]

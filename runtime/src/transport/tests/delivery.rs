@@ -471,6 +471,7 @@ async fn hosts_are_names_or_addresses_of_either_family() {
         "[::1]:0".parse().expect("an address"),
     ];
     let started = Transport::start(
+        None,
         b.options.clone(),
         Arc::clone(&b.identity),
         Arc::new(Inbox(b.arrival_sender.clone())),
@@ -500,6 +501,7 @@ async fn an_address_in_use_is_named() {
     let mut options = a.options.clone();
     options.listen = vec![address];
     let started = Transport::start(
+        None,
         options,
         Arc::clone(&a.identity),
         Arc::new(Inbox(a.arrival_sender.clone())),
