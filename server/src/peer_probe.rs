@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use http::Uri;
 use quorate_core::NodeId;
 use quorate_runtime::Node;
+use quorate_util::zones::resolvable;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -55,7 +56,8 @@ async fn refuses_all(peer: NodeId, urls: Vec<&String>) -> Option<NodeId> {
         let uri = url.parse::<Uri>().ok().filter(|uri| uri.port().is_some());
         // A Unix socket cannot be probed from here.
         if let Some(authority) = uri.as_ref().and_then(Uri::authority) {
-            let attempt = timeout(CONNECT_TIMEOUT, TcpStream::connect(authority.as_str())).await;
+            let address = resolvable(authority.as_str());
+            let attempt = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
             if !matches!(attempt, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused) {
                 return None;
             }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use quinn::ClientConfig;
 use quorate_util::DnsCache;
+use quorate_util::zones::bare_host;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -187,13 +188,13 @@ pub(super) async fn resolve_with<'a>(
     };
     let lookup = names.addresses(&address);
     let description = match timeout(limits.dial_timeout, lookup).await {
-        Ok(Ok(found)) => return Ok((host, found)),
+        Ok(Ok(found)) => return Ok((bare_host(host), found)),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "DNS lookup timed out".to_owned(),
     };
     match names.known(&address) {
         known if known.is_empty() => Err(error(&description)),
-        known => Ok((host, known)),
+        known => Ok((bare_host(host), known)),
     }
 }
 
@@ -235,6 +236,15 @@ mod tests {
         ] {
             assert_eq!(host_and_port(url), expected, "{url}");
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_zone_selects_the_interface_and_is_not_part_of_the_certificates_host() {
+        let url = "https://[fe80::1%25lo]:2380";
+        let found = resolve_with(&DnsCache::default(), &Limits::default(), url).await;
+        let address = "[fe80::1%1]:2380".parse().expect("an address");
+        assert_eq!(found, Ok(("fe80::1", vec![address])));
     }
 
     #[test]

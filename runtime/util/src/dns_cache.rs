@@ -13,6 +13,8 @@ use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::zones::resolvable;
+
 /// How long to wait for a lookup before falling back to the cached addresses.
 const STALE_FALLBACK: Duration = Duration::from_secs(1);
 
@@ -38,7 +40,7 @@ impl DnsCache {
     ///
     /// The lookup failed.
     pub async fn addresses(&self, authority: &str) -> io::Result<Vec<SocketAddr>> {
-        let owned_authority = authority.to_owned();
+        let owned_authority = resolvable(authority);
         let query = async move { Ok(lookup_host(owned_authority).await?.collect()) };
         self.resolve(authority, query, STALE_FALLBACK).await
     }

@@ -11,6 +11,7 @@ pub mod files;
 mod log_throttle;
 pub mod random;
 pub mod values;
+pub mod zones;
 
 pub use dns_cache::DnsCache;
 pub use log_throttle::LogThrottle;

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use quorate_util::zones::resolvable;
 use tokio::net::lookup_host;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -186,7 +187,7 @@ async fn own_address(urls: &[String], host_ports: &BTreeSet<String>) -> Result<S
 }
 
 async fn resolve(address: &str) -> Result<Vec<SocketAddr>, SrvError> {
-    match lookup_host(address).await {
+    match lookup_host(resolvable(address)).await {
         Ok(addresses) => Ok(addresses.collect()),
         Err(error) => Err(SrvError::Temporary(format!(
             "{address} cannot be resolved: {error}"

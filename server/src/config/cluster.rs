@@ -5,6 +5,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 use quorate_runtime::PeerTls;
+use quorate_util::zones::resolvable;
 
 use super::UsageError;
 use super::discovery::{DiscoveryOptions, METHOD_FLAGS};
@@ -257,7 +258,7 @@ type ResolvedUrl = (bool, BTreeSet<SocketAddr>);
 
 fn resolve(url: &str) -> ResolvedUrl {
     let host = url.split_once("://").map_or(url, |(_, host)| host);
-    let found = host.to_socket_addrs().map(Iterator::collect);
+    let found = resolvable(host).to_socket_addrs().map(Iterator::collect);
     (is_https(url), found.unwrap_or_default())
 }
 

@@ -401,6 +401,16 @@ fn printed(arg: &str) -> String {
     }
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_listen_url_may_have_a_zone() {
+    let listen = options(&["--listen-client-urls=http://[fe80::1%25lo]:1"], &[]).listen;
+    assert_eq!(listen[0].addresses[0].to_string(), "[fe80::1%1]:1");
+    let error = parse_args(&["--listen-peer-urls=http://[fe80::1%25absent]:1"], &[]);
+    let error = error.expect_err("no such interface").to_string();
+    assert!(error.contains("network interface"), "{error}");
+}
+
 #[test]
 fn the_version_is_printed_in_etcds_format() {
     let expected = concat!(

@@ -1,7 +1,9 @@
 //! Parses and validates listen and advertise URLs.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::Path;
+
+use quorate_util::zones::{bare_host, resolvable};
 
 use super::UsageError;
 
@@ -91,13 +93,9 @@ pub(super) fn is_https(url: &str) -> bool {
     url.starts_with("https://") || url.starts_with("unixs://")
 }
 
-/// The host of a validated URL, without the brackets around an IPv6 address.
+/// The host of a validated URL, without the brackets and zone of an IPv6 address.
 pub(super) fn host(url: &str) -> &str {
-    let host = parse("", url).map_or("", |url| url.host);
-    let bare = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'));
-    bare.unwrap_or(host)
+    bare_host(parse("", url).map_or("", |url| url.host))
 }
 
 /// Resolves validated listen URLs, and refuses two that would bind the same address.
@@ -127,9 +125,13 @@ pub(super) fn listens(flag: &str, urls: Vec<String>) -> Result<Vec<Listen>, Usag
 fn overlap(one: &SocketAddr, other: &SocketAddr) -> bool {
     let (a, b) = (one.ip(), other.ip());
     let is_wildcard = a.is_unspecified() || b.is_unspecified();
+    let zone = |address: &SocketAddr| match address {
+        SocketAddr::V4(_) => 0,
+        SocketAddr::V6(address) => address.scope_id(),
+    };
     one.port() == other.port()
         && one.port() != 0
-        && (a == b || is_wildcard && a.is_ipv4() == b.is_ipv4())
+        && (a == b && zone(one) == zone(other) || is_wildcard && a.is_ipv4() == b.is_ipv4())
 }
 
 /// Returns a warning if clients could not reach an advertised URL.
@@ -226,6 +228,13 @@ pub(super) fn addresses(flag: &str, url: &str) -> Result<Vec<SocketAddr>, UsageE
         return Ok(Vec::new());
     }
     let Url { host, port, .. } = parse(flag, url)?;
+    if host.contains('%') && host_address(host).is_some() {
+        // This only looks up the interface, and sends no DNS query.
+        let found = resolvable(&format!("{host}:{port}")).to_socket_addrs();
+        let why = "the zone must name a network interface, and follow a link-local address";
+        let invalid = |_| UsageError::new(format!("--{flag}: {url}: {why}"));
+        return found.map(Iterator::collect).map_err(invalid);
+    }
     let hosts = if host == "localhost" {
         vec![
             IpAddr::from(Ipv4Addr::LOCALHOST),
@@ -245,10 +254,7 @@ pub(super) fn addresses(flag: &str, url: &str) -> Result<Vec<SocketAddr>, UsageE
         .collect())
 }
 
-/// Parses `host` as an IP address, with or without brackets.
+/// Parses `host` as an IP address, with or without brackets and zone.
 fn host_address(host: &str) -> Option<IpAddr> {
-    let bare = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'));
-    bare.unwrap_or(host).parse().ok()
+    bare_host(host).parse().ok()
 }

@@ -18,6 +18,7 @@ use futures_util::future::BoxFuture;
 use quorate_client::tcp::connect as connect_tcp;
 use quorate_runtime::{DnsCache, LogThrottle};
 use quorate_util::random;
+use quorate_util::zones::resolvable;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
@@ -180,7 +181,7 @@ async fn bind(address: &str) -> io::Result<TcpListener> {
         Some(port) => format!("[::]:{port}"),
         None => address.to_owned(),
     };
-    let found = lookup_host(&address).await?.next();
+    let found = lookup_host(resolvable(&address)).await?.next();
     let address = found.ok_or_else(|| io::Error::from(io::ErrorKind::AddrNotAvailable))?;
     tcp::listen(address)
 }
@@ -375,7 +376,7 @@ async fn addresses(
 ///
 /// The lookup or the connection failed or timed out.
 async fn connect(address: &str) -> Result<TcpStream, String> {
-    let connecting = async { connect_tcp(lookup_host(address).await?).await };
+    let connecting = async { connect_tcp(lookup_host(resolvable(address)).await?).await };
     with_timeout(connecting).await
 }
 
