@@ -7,6 +7,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use quorate_tls::{PemFile, Source, Verifier};
 use rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 
+use crate::dial::Dialer;
 use crate::http1::{self, Hosts, HttpClient, carrier};
 use crate::tcp::{KEEPALIVE, KEEPALIVE_RETRIES};
 
@@ -89,6 +90,11 @@ impl Source for Connector {
         // Disable Nagle's algorithm, which would delay small requests.
         http.set_nodelay(true);
         let verifier = verifier.transpose()?.unwrap_or_default();
-        carrier(http, verifier, pair.transpose()?, &self.tls_versions)
+        carrier(
+            Dialer::for_members(http),
+            verifier,
+            pair.transpose()?,
+            &self.tls_versions,
+        )
     }
 }

@@ -26,6 +26,7 @@ use tonic_prost::ProstCodec;
 use tower_service::Service;
 
 use crate::connector::Trust;
+use crate::dial;
 use crate::http1::{Hosts, causes, tls_config};
 use crate::unverified::AnyServer;
 
@@ -72,7 +73,7 @@ struct Dialer {
     has_dialed: Arc<AtomicBool>,
 }
 
-type Inner = HttpsConnector<HttpConnector<Hosts>>;
+type Inner = HttpsConnector<dial::Dialer>;
 
 impl Service<Uri> for Dialer {
     type Response = <Inner as Service<Uri>>::Response;
@@ -105,7 +106,7 @@ impl GrpcClient {
     /// Part of the error of a call that was not sent; see [`GrpcSettings::reconnects`].
     pub const CLOSED: &str = "the connection has closed";
 
-    /// Creates a client for an `http` or `https` URL.
+    /// Creates a client for an `http`, `https`, `unix` or `unixs` URL.
     ///
     /// # Errors
     /// The URL or one of the TLS files is invalid.
@@ -118,17 +119,15 @@ impl GrpcClient {
     /// # Errors
     /// The URL or one of the TLS files is invalid.
     pub fn with_settings(url: &str, trust: &Trust, settings: GrpcSettings) -> Result<Self, String> {
-        let origin: Uri = url
-            .trim_end_matches('/')
-            .parse()
-            .map_err(|error| format!("{url}: {error}"))?;
+        let origin =
+            dial::uri(url.trim_end_matches('/')).map_err(|error| format!("{url}: {error}"))?;
         let verifier = match origin.scheme_str() {
             Some("http") => Verifier::default(),
             Some("https") if settings.skips_verification => Verifier::default(),
             Some("https") => {
                 Verifier::new(&PemFile::read_ca(trust.trusted_ca.as_deref(), "--ca-file")?)?
             }
-            _ => return Err(format!("{url}: expected an http or https URL")),
+            _ => return Err(format!("{url}: expected an http, https or unix URL")),
         };
         let pair = match &trust.pair {
             Some((cert, key)) => Some(PemFile::read(cert)?.with_key(&PemFile::read(key)?)?),
@@ -137,7 +136,6 @@ impl GrpcClient {
         let mut http = HttpConnector::new_with_resolver(Hosts::default());
         http.set_connect_timeout(Some(settings.connect_timeout));
         http.set_nodelay(true);
-        http.enforce_http(false);
         let mut tls = tls_config(verifier, pair, ALL_VERSIONS)?;
         if settings.skips_verification {
             let verifier = Arc::new(AnyServer::default());
@@ -146,8 +144,9 @@ impl GrpcClient {
         let https = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
             .https_or_http()
+            .with_server_name_resolver(dial::server_name)
             .enable_http2()
-            .wrap_connector(http);
+            .wrap_connector(dial::Dialer::for_members(http));
         let client = Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
             .http2_only(true)

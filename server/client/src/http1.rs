@@ -11,7 +11,6 @@ use http::header::{HeaderMap, SERVER};
 use http_body_util::Full;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use quorate_tls::{Verifier, provider};
@@ -21,8 +20,10 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, SupportedProtocolVersion};
 use tower_service::Service;
 
+use crate::dial::{Dialer, server_name};
+
 /// An HTTP/1 client with a connection pool.
-pub type HttpClient = Client<HttpsConnector<HttpConnector<Hosts>>, Full<Bytes>>;
+pub type HttpClient = Client<HttpsConnector<Dialer>, Full<Bytes>>;
 
 /// A caching DNS resolver for hyper.
 #[derive(Clone, Debug, Default)]
@@ -50,18 +51,18 @@ impl Service<Name> for Hosts {
 /// # Errors
 /// The cryptography provider supports no TLS version.
 pub fn carrier(
-    mut http: HttpConnector<Hosts>,
+    dialer: impl Into<Dialer>,
     verifier: Verifier,
     pair: Option<Arc<SingleCertAndKey>>,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<HttpClient, String> {
     let tls = tls_config(verifier, pair, versions)?;
-    http.enforce_http(false);
     let https = HttpsConnectorBuilder::new()
         .with_tls_config(tls)
         .https_or_http()
+        .with_server_name_resolver(server_name)
         .enable_http1()
-        .wrap_connector(http);
+        .wrap_connector(dialer.into());
     Ok(Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .build(https))

@@ -18,11 +18,13 @@ use http_body::Frame;
 use http_body_util::{BodyExt as _, Full};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Endpoint};
+use quorate_util::zones::{bare_host, resolvable};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use crate::attempt::{AttemptError, ResponseBody};
 use crate::connector::{Trust, tls_config};
+use crate::dial::socket_path;
 use crate::quic::{WINDOW_BYTES, transport_config, varint};
 
 /// How long dropping the client waits for its last packets to be sent.
@@ -90,16 +92,16 @@ impl Http3Client {
     }
 
     async fn connection(&self, url: &Uri, address: &str) -> io::Result<Connection> {
-        if url.scheme_str() != Some("https") {
+        if url.scheme_str() != Some("https") || socket_path(url).is_some() {
             return Err(io::Error::other("HTTP/3 needs an https URL"));
         }
         let known = self.connections().get(address).cloned();
         if let Some(open) = known.filter(|known| known.quic.close_reason().is_none()) {
             return Ok(open);
         }
-        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let host = bare_host(url.host().unwrap_or_default());
         // A wrong address gives no error in UDP, so all are tried at once.
-        let attempts = lookup_host(address)
+        let attempts = lookup_host(resolvable(address))
             .await?
             .map(|to| Box::pin(self.dial(to, host)));
         let attempts: Vec<_> = attempts.collect();

@@ -13,6 +13,7 @@
 mod attempt;
 mod backoff;
 mod connector;
+pub mod dial;
 mod endpoints;
 pub mod event_stream;
 mod failover;

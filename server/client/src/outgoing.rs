@@ -9,6 +9,7 @@ use http::{HeaderMap, Method, Request, Uri};
 use http_body_util::Full;
 use percent_encoding::percent_decode_str;
 
+use crate::dial;
 use crate::request_ids::RequestId;
 
 /// A request without a destination.
@@ -69,7 +70,7 @@ impl Outgoing {
 
     /// Addresses the request. A path in `endpoint` becomes a prefix.
     pub(super) fn to(&self, endpoint: &str) -> Result<Request<Full<Bytes>>, http::Error> {
-        let endpoint: Uri = endpoint.parse()?;
+        let endpoint = dial::uri(endpoint)?;
         let target = match endpoint.path().trim_end_matches('/') {
             "" => self.target.clone(),
             prefix => format!("{prefix}{}", self.target).parse()?,

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method, StatusCode};
 use http_body_util::BodyExt as _;
+use quorate_client::dial::uses_tls;
 use quorate_client::{
     Backoff, Failover, Outgoing, ResponseBody, ResumingWatch, SendError, etcd_index,
 };
@@ -197,9 +198,9 @@ impl Client {
         Ok(())
     }
 
-    /// Whether `url` is unencrypted although the user gave only https endpoints.
+    /// Whether `url` is unencrypted although the user gave only endpoints with TLS.
     pub(crate) fn is_downgrade(&self, url: &str) -> bool {
-        !url.starts_with("https:") && self.seeds.iter().all(|seed| seed.starts_with("https:"))
+        !uses_tls(url) && self.seeds.iter().all(|seed| uses_tls(seed))
     }
 
     pub(crate) fn options(&self) -> &Options {

@@ -12,6 +12,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use http::{HeaderValue, Uri};
 use quorate::net::dns::Dns;
+use quorate_client::dial::uses_tls;
 use quorate_client::{GrpcSettings, Trust, parse_bool, parse_duration};
 use serde::Serialize;
 
@@ -211,10 +212,17 @@ impl Options {
     pub(crate) fn implied_https(&self) -> Option<String> {
         let has_tls = self.ca_file.is_some() || self.cert_file.is_some();
         let list = self.endpoints.as_ref();
-        let list = list.filter(|it| has_tls && !it.contains("://"))?;
+        let list =
+            list.filter(|it| has_tls && !it.contains("://") && socket_endpoint(it).is_none())?;
         let hosts = list.trim_matches(',').split(',');
         let urls: Vec<_> = hosts.map(|it| format!("https://{}", it.trim())).collect();
         Some(urls.join(","))
+    }
+
+    /// Whether one of the given endpoints uses TLS.
+    pub(crate) fn has_tls_endpoint(&self) -> bool {
+        let mut urls = self.endpoints.iter().flat_map(|list| list.split(','));
+        urls.any(|url| uses_tls(url.trim()))
     }
 
     /// Options with which connecting fails with [`Error::needs_v3`] if the server has v2 off.
@@ -377,6 +385,9 @@ pub(crate) fn parse_timeout(text: &str) -> std::result::Result<Duration, String>
 
 fn endpoint_url(text: &str) -> Result<String> {
     let text = text.trim().trim_end_matches('/');
+    if let Some((scheme, path)) = socket_endpoint(text) {
+        return Ok(format!("{scheme}://{path}"));
+    }
     let url = if text.contains("://") {
         text.to_owned()
     } else {
@@ -399,6 +410,15 @@ fn endpoint_url(text: &str) -> Result<String> {
     Ok(url)
 }
 
+/// The scheme and path of `unix://PATH` or `unix:PATH`, or the same with `unixs`.
+pub(crate) fn socket_endpoint(text: &str) -> Option<(&str, &str)> {
+    let (scheme, rest) = text.split_once(':')?;
+    // `unix:2379` is a host and a port.
+    let is_socket = matches!(scheme, "unix" | "unixs") && rest.parse::<u16>().is_err();
+    let path = rest.strip_prefix("//").unwrap_or(rest);
+    (is_socket && !path.is_empty()).then_some((scheme, path))
+}
+
 fn is_in_domain(host: &str, domain: &str) -> bool {
     let dotted = |name: &str| format!(".{}", name.trim_matches('.').to_ascii_lowercase());
     dotted(host).ends_with(&dotted(domain))
@@ -409,18 +429,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_http_urls() {
+    fn endpoints_become_urls() {
         assert_eq!(endpoint_url("a:1").expect("valid"), "http://a:1");
         assert_eq!(
             endpoint_url(" https://[::1]:1/").expect("valid"),
             "https://[::1]:1"
         );
-        for (port, url) in [
+        for (given, url) in [
+            ("unix:kv.sock", "unix://kv.sock"),
+            ("unixs:///run/kv.sock", "unixs:///run/kv.sock"),
+            ("unix:1", "http://unix:1"),
             (":1", "http://127.0.0.1:1"),
             ("http://:1", "http://127.0.0.1:1"),
             ("https://:1", "https://localhost:1"),
         ] {
-            assert_eq!(endpoint_url(port).expect("valid"), url);
+            assert_eq!(endpoint_url(given).expect("valid"), url);
         }
         for invalid in ["", "ftp://a", "http://a b", "http://user:password@a"] {
             assert!(endpoint_url(invalid).is_err(), "{invalid}");

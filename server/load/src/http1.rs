@@ -9,10 +9,12 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BytesMut};
 use http::Uri;
 use httparse::Status;
+use quorate_client::dial::{self, Socket};
 use quorate_client::{tcp, tls_config};
+use quorate_util::DnsCache;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::lookup_host;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 
 use crate::plan::Target;
@@ -20,13 +22,11 @@ use crate::plan::Target;
 const BUFFER_BYTES: usize = 8 << 10;
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-trait Socket: AsyncRead + AsyncWrite + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
-
 /// A resolved client URL.
 pub(super) struct Endpoint {
-    url: Uri,
+    url: String,
+    uri: Uri,
+    /// Empty for a Unix socket.
     addresses: Vec<SocketAddr>,
     tls: Option<(TlsConnector, ServerName<'static>)>,
     /// The header lines that every request has.
@@ -35,28 +35,32 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     pub(super) async fn resolve(url: &str, target: &Target) -> io::Result<Self> {
-        let url: Uri = url.parse().map_err(io::Error::other)?;
-        let authority = url
-            .authority()
+        let uri = dial::uri(url).map_err(io::Error::other)?;
+        let host = uri
+            .host()
             .ok_or_else(|| io::Error::other("the URL has no host"))?;
-        let host = authority.host().trim_matches(['[', ']']);
-        let (tls, default_port) = if url.scheme_str() == Some("https") {
+        let (tls, default_port) = if dial::uses_tls(url) {
             let config = tls_config(&target.trust).map_err(io::Error::other)?;
-            let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-            (Some((Arc::new(config).into(), name)), 443)
+            (
+                Some((Arc::new(config).into(), dial::server_name(&uri)?)),
+                443,
+            )
         } else {
             (None, 80)
         };
+        let authority = format!("{host}:{}", uri.port_u16().unwrap_or(default_port));
         let mut headers = format!("Host: {authority}\r\n");
         if let Some((user, password)) = &target.credentials {
             let encoded = STANDARD.encode(format!("{user}:{password}"));
             headers += &format!("Authorization: Basic {encoded}\r\n");
         }
-        let addresses = lookup_host((host, url.port_u16().unwrap_or(default_port)))
-            .await?
-            .collect();
+        let addresses = match dial::socket_path(&uri) {
+            Some(_) => Vec::new(),
+            None => DnsCache::default().addresses(&authority).await?,
+        };
         Ok(Self {
-            url,
+            url: url.to_owned(),
+            uri,
             addresses,
             tls,
             headers,
@@ -65,13 +69,17 @@ impl Endpoint {
 
     pub(super) async fn connect(&self) -> io::Result<Connection> {
         let failed = |error| io::Error::other(format!("cannot connect to {}: {error}", self.url));
-        let stream = tcp::connect(self.addresses.iter().copied())
-            .await
-            .map_err(failed)?;
-        stream.set_nodelay(true)?;
+        let stream: Box<dyn Socket> = if let Some(path) = dial::socket_path(&self.uri) {
+            Box::new(UnixStream::connect(path).await.map_err(failed)?)
+        } else {
+            let stream = tcp::connect(self.addresses.iter().copied()).await;
+            let stream = stream.map_err(failed)?;
+            stream.set_nodelay(true)?;
+            Box::new(stream)
+        };
         let socket: Box<dyn Socket> = match &self.tls {
             Some((tls, name)) => Box::new(tls.connect(name.clone(), stream).await.map_err(failed)?),
-            None => Box::new(stream),
+            None => stream,
         };
         Ok(Connection {
             socket,
@@ -88,7 +96,7 @@ impl Endpoint {
         form: &[&[u8]],
     ) -> io::Result<()> {
         output.clear();
-        let base = self.url.path().trim_end_matches('/');
+        let base = self.uri.path().trim_end_matches('/');
         write!(output, "{method} {base}{path} HTTP/1.1\r\n{}", self.headers)?;
         if !form.is_empty() {
             let length: usize = form.iter().map(|part| part.len()).sum();

@@ -9,7 +9,7 @@ use quorate_client::parse_bool;
 
 use super::print::{Format, Printer};
 use crate::error::{Error, Result, exit};
-use crate::options::{Options, parse_timeout, path_or_empty, variable};
+use crate::options::{Options, parse_timeout, path_or_empty, socket_endpoint, variable};
 use crate::program::OutputVersion;
 use crate::v3_client::Client;
 
@@ -171,9 +171,13 @@ impl Globals {
             || self.cert_file.is_some()
             || self.insecure_skip_tls_verify
             || self.insecure_transport == Some(false);
-        let url = |name: &String| match name.contains("://") {
-            true => name.clone(),
-            false => format!("{}://{name}", if uses_tls { "https" } else { "http" }),
+        let url = |name: &String| match socket_endpoint(name) {
+            // As in etcdctl, TLS flags apply to `unix` too.
+            Some((_, path)) if uses_tls => format!("unixs://{path}"),
+            None if !name.contains("://") => {
+                format!("{}://{name}", if uses_tls { "https" } else { "http" })
+            }
+            Some(_) | None => name.clone(),
         };
         let mut options = Options {
             endpoints: Some(names.iter().map(url).collect::<Vec<_>>().join(",")),

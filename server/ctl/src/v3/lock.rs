@@ -5,6 +5,7 @@ use std::ffi::{OsStr, OsString};
 
 use clap::Args;
 use futures_util::future::join_all;
+use quorate_client::dial::uses_tls;
 use quorate_proto::MemberListRequest;
 
 use super::context::Context;
@@ -145,9 +146,9 @@ async fn v2_queue(
 /// A client for a member that still serves v2, while v2 is being turned off one member at a time.
 async fn other_v2_member(v3_client: &v3_client::Client, options: &Options) -> Option<Client> {
     let members = v3_client.call(MemberListRequest::default()).await.ok()?;
-    let is_secure = options.endpoints.iter().any(|it| it.contains("https://"));
+    let is_secure = options.has_tls_endpoint();
     let urls = members.members.into_iter().flat_map(|it| it.client_ur_ls);
-    let urls = urls.filter(|url| !is_secure || url.starts_with("https://"));
+    let urls = urls.filter(|url| !is_secure || uses_tls(url));
     let attempts = urls.map(async |url| {
         let mut options = options.clone();
         (options.endpoints, options.discovery_srv) = (Some(url), None);

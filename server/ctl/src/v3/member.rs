@@ -1,6 +1,7 @@
 //! `member` and `move-leader` through the v3 API, with etcdctl's arguments and output.
 
 use clap::{Args, Subcommand};
+use quorate_client::dial::uses_tls;
 use quorate_proto as pb;
 
 use super::context::Context;
@@ -284,10 +285,8 @@ impl MoveLeader {
         let leader = members.filter(|member| member.id == status.leader);
         let advertised: Vec<_> = leader.flat_map(|member| member.client_ur_ls).collect();
         // Credentials that were meant for TLS must not travel without it.
-        let allows_http = client.urls().iter().any(|url| url.starts_with("http:"));
-        let advertised = advertised
-            .iter()
-            .filter(|url| allows_http || url.starts_with("https:"));
+        let allows_http = client.urls().iter().any(|url| !uses_tls(url));
+        let advertised = advertised.iter().filter(|url| allows_http || uses_tls(url));
         for url in client.urls().iter().chain(advertised) {
             let member = client.at(url).without_retries();
             let Ok(status) = member.call(pb::StatusRequest {}).await else {

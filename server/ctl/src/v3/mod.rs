@@ -108,8 +108,7 @@ impl Cli {
         let Ok(Context { options, .. }) = globals.and_then(Globals::into_context) else {
             return false;
         };
-        let has_https = |it: &Options| it.endpoints.iter().any(|urls| urls.contains("https://"));
-        has_https(&options) && !has_https(v2)
+        options.has_tls_endpoint() && !v2.has_tls_endpoint()
             || options.ca_file.is_some() && v2.ca_file.is_none()
             || options.cert_file.is_some() && v2.cert_file.is_none()
     }

@@ -105,6 +105,23 @@ async fn exec_watch_passes_each_change_as_text() {
 }
 
 #[tokio::test]
+async fn a_unix_socket_is_an_endpoint() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let socket = scratch.path().join("kv:0").display().to_string();
+    let listen =
+        format!("--listen-client-urls=http://127.0.0.1:0,unix://{socket},unixs://{socket}");
+    let _server = TestServer::start(&[&listen, "--auto-tls"]).await;
+    let ctl = Ctl(format!("unix://{socket}"));
+    ctl.ok("--no-sync set /key value").await;
+    ctl.ok("--no-sync bench --api v2 --requests 1 --keys 1")
+        .await;
+    for flags in ["", "--insecure-skip-tls-verify "] {
+        let read = ctl.ok(&format!("--api v3 {flags}get /key")).await;
+        assert_eq!(read, "/key\nvalue\n");
+    }
+}
+
+#[tokio::test]
 async fn dev_runs_a_cluster_and_cleans_up() {
     let mut dev = Running::start(Command::new(PROGRAM).args(["dev", "--port=0", "--json"]));
     let cluster: Value = serde_json::from_str(&dev.line().await).expect("JSON");
