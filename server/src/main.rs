@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-use quorate::config::{self, Invocation, Options};
+use quorate::config::{self, Invocation, Options, Program};
 use quorate::gateway::{self, Gateway, GatewayError};
 use quorate::server::{self, ServeError, Server};
 use quorate::telemetry::logging::{self, LogLevel};
@@ -29,13 +29,21 @@ const TOOLS: [&str; 3] = ["quoratectl", "etcdctl", "etcdutl"];
 fn main() -> ExitCode {
     // etcd's image has no entry point, so commands written for it start with a program. This
     // server is the entry point of quorate's image, and receives that program as an argument.
-    let mut args = std::env::args_os().skip(1).peekable();
+    let mut args = std::env::args_os().peekable();
+    let own_name = args.next();
     if let Some(tool) = args.next_if(|first| is_program(first, &TOOLS)) {
         let error = Command::new(&tool).args(args).exec();
         return fail(&format_args!("cannot run {}: {error}", tool.display()));
     }
-    args.next_if(|first| is_program(first, &SERVERS));
-    let options = match config::parse(args, std::env::vars_os()) {
+    let name = args
+        .next_if(|first| is_program(first, &SERVERS))
+        .or(own_name);
+    let program = if name.is_some_and(|name| is_program(&name, &["etcd"])) {
+        Program::Etcd
+    } else {
+        Program::Quorate
+    };
+    let options = match config::parse_as(program, args, std::env::vars_os()) {
         Ok(Invocation::Serve(options)) => *options,
         Ok(Invocation::Gateway(options)) => {
             return match run_gateway(*options) {

@@ -62,7 +62,6 @@ use std::process::ExitCode;
 use cli::Command;
 use error::{Error, Result};
 use options::{Options, V3Fallback};
-use output::outln;
 use program::{OutputVersion, program_name};
 use select::Invocation;
 
@@ -133,15 +132,13 @@ async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
     };
     if let Some(cli) = v2 {
         if cli.version {
-            outln!("{name} version: {}", env!("CARGO_PKG_VERSION"));
-            outln!(
-                "API version: {}",
-                if selection.is_v3() {
-                    OutputVersion::current()?.name()
-                } else {
-                    "2"
-                }
-            );
+            if selection.is_v3() {
+                OutputVersion::current()?.print(None);
+            } else {
+                // v2 commands ignore an invalid output version.
+                let version = OutputVersion::current().unwrap_or(OutputVersion::V3_5);
+                version.print(Some("2"));
+            }
             return Ok(());
         }
         let Some(command) = cli.command else {
@@ -166,7 +163,7 @@ async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
         }
     }
     match v3 {
-        Some(cli) => cli.run(name, &options).await,
+        Some(cli) => cli.run(&options).await,
         None => Ok(()),
     }
 }

@@ -7,8 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::{env, iter};
 
+use quorate::config::{ETCD_3_5_VERSION, ETCD_VERSION};
+
 use crate::error::{Error, Result};
 use crate::options::variable;
+use crate::output::outln;
 
 /// `etcdctl` or `etcdutl` when started through a link of that name.
 pub(crate) fn program_name() -> &'static str {
@@ -90,11 +93,19 @@ impl OutputVersion {
         }
     }
 
-    /// The API version that `version` prints.
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::V3_5 => "3.5",
-            Self::V3_7 => "3.7",
+    /// Prints the program's version, and `api` or else this release's. Under etcd's names, the
+    /// first line has etcd's version, because installers compare it with the one that they want.
+    pub(crate) fn print(self, api: Option<&str>) {
+        let (name, own) = (program_name(), env!("CARGO_PKG_VERSION"));
+        let (etcd, own_api) = match self {
+            Self::V3_5 => (ETCD_3_5_VERSION, "3.5"),
+            Self::V3_7 => (ETCD_VERSION, "3.7"),
+        };
+        let api = api.unwrap_or(own_api);
+        if name == "quoratectl" {
+            outln!("{name} version: {own}\nAPI version: {api}");
+        } else {
+            outln!("{name} version: {etcd}\nAPI version: {api}\nquorate: {own}");
         }
     }
 }

@@ -8,6 +8,10 @@ use super::table::{self, Flag, GROUPS, State};
 /// The etcd version that is reported to clients and scripts by default.
 pub const ETCD_VERSION: &str = "3.7.1";
 
+/// The version for `--report-etcd-version 3.5`. For quoratectl; not a stable interface.
+#[doc(hidden)]
+pub const ETCD_3_5_VERSION: &str = "3.5.33";
+
 const VERSION_FLAG: &str = "report-etcd-version";
 
 /// The etcd release that a member reports itself as.
@@ -24,10 +28,19 @@ impl EtcdVersion {
 
     pub(crate) const fn server(self) -> &'static str {
         match self {
-            Self::V3_5 => "3.5.33",
+            Self::V3_5 => ETCD_3_5_VERSION,
             Self::V3_7 => ETCD_VERSION,
         }
     }
+}
+
+/// The name under which the server was started. For the executable; not a stable interface.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Program {
+    Quorate,
+    Etcd,
 }
 
 /// The width of the help text.
@@ -101,8 +114,8 @@ fn describe(flag: &Flag) -> String {
     }
 }
 
-/// The output of `--version`. The second line is for scripts that parse etcd's version.
-pub(super) fn version(given: impl Iterator<Item = Setting>) -> String {
+/// The output of `--version`. Scripts for etcd read its first line, or all of it as YAML.
+pub(super) fn version(program: Program, given: impl Iterator<Item = Setting>) -> String {
     let mut flags = Flags::default();
     let mut given = given.filter(|setting| setting.flag.name == VERSION_FLAG);
     let is_valid = given.all(|setting| flags.add(setting).is_ok()) && flags.validate().is_ok();
@@ -112,7 +125,10 @@ pub(super) fn version(given: impl Iterator<Item = Setting>) -> String {
         ETCD_VERSION
     };
     let own = env!("CARGO_PKG_VERSION");
-    format!("quorate {own}\netcd Version: {etcd}\n")
+    match program {
+        Program::Quorate => format!("quorate {own}\netcd Version: {etcd}\n"),
+        Program::Etcd => format!("etcd Version: {etcd}\nquorate: {own}\n"),
+    }
 }
 
 /// Wraps `text` at spaces.

@@ -42,6 +42,8 @@ pub use extended::Extended;
 pub(crate) use hash_check::HashCheckOptions;
 pub use help::ETCD_VERSION;
 pub(crate) use help::EtcdVersion;
+#[doc(hidden)]
+pub use help::{ETCD_3_5_VERSION, Program};
 pub(crate) use jwt_key::JwtKey;
 pub(crate) use logs::{LogOptions, LogOutput, Rotation};
 pub(crate) use options::BODIES_BYTES_MAX;
@@ -88,6 +90,16 @@ pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Invocation, UsageError> {
+    parse_as(Program::Quorate, args, environment)
+}
+
+/// Like [`parse`], under either name. For the executable; not a stable interface.
+#[doc(hidden)]
+pub fn parse_as(
+    program: Program,
+    args: impl IntoIterator<Item = OsString>,
+    environment: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Result<Invocation, UsageError> {
     let mut args = args.into_iter().peekable();
     if args.next_if(|first| first == "gateway").is_some() {
         return Ok(match gateway::parse(args)? {
@@ -105,7 +117,7 @@ pub fn parse(
         Some(_) => {
             let (variables, _) = environment::read(environment).unwrap_or_default();
             let given = variables.into_iter().chain(from_command_line);
-            return Ok(Invocation::Print(help::version(given)));
+            return Ok(Invocation::Print(help::version(program, given)));
         }
         None => {}
     }

@@ -170,17 +170,17 @@ fn version_and_help_are_printed_under_the_name_of_etcd_too() {
     let scratch = Scratch::new();
     let etcd = scratch.join("etcd");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_quorate"), &etcd).expect("a link");
-    for (flag, expected) in [
-        ("--version", "\netcd Version: "),
-        ("-help", "--listen-client-urls"),
-    ] {
-        let printed = [Path::new(env!("CARGO_BIN_EXE_quorate")), &etcd].map(|program| {
-            let output = Command::new(program).arg(flag).output();
-            let output = output.expect("the program runs");
-            assert_eq!(output.status.code(), Some(0));
-            String::from_utf8(output.stdout).expect("UTF-8")
-        });
-        assert!(printed[0].contains(expected), "{}", printed[0]);
-        assert_eq!(printed[0], printed[1]);
-    }
+    let quorate = Path::new(env!("CARGO_BIN_EXE_quorate"));
+    let printed = |program: &Path, args: &[&str]| {
+        let output = Command::new(program).args(args).output();
+        let output = output.expect("the program runs");
+        assert_eq!(output.status.code(), Some(0));
+        String::from_utf8(output.stdout).expect("UTF-8")
+    };
+    let own = env!("CARGO_PKG_VERSION");
+    let as_etcd = format!("etcd Version: 3.7.1\nquorate: {own}\n");
+    assert_eq!(printed(&etcd, &["--version"]), as_etcd);
+    assert_eq!(printed(quorate, &["etcd", "--version"]), as_etcd);
+    assert!(printed(quorate, &["--version"]).starts_with("quorate "));
+    assert!(printed(&etcd, &["-help"]).contains("--listen-client-urls"));
 }

@@ -21,7 +21,6 @@ use clap::{Args, CommandFactory as _, Parser, Subcommand};
 
 use crate::error::{Error, Result};
 use crate::options::Options;
-use crate::output::outln;
 use context::{Context, Globals};
 pub(crate) use etcdutl::Etcdutl;
 
@@ -114,21 +113,21 @@ impl Cli {
     }
 
     /// Runs the command. `outer` has the selection, and a password that was already typed.
-    pub(crate) async fn run(self, program: &str, outer: &Options) -> Result<()> {
+    pub(crate) async fn run(self, outer: &Options) -> Result<()> {
         let run = async {
             let mut context = self.globals.with_environment()?.into_context()?;
             context.options.selection = outer.selection;
             if context.options.username == outer.username {
                 context.options.prompted.clone_from(&outer.prompted);
             }
-            self.command.run(program, &context).await
+            self.command.run(&context).await
         };
         run.await.map_err(Error::in_v3_form)
     }
 }
 
 impl Command {
-    async fn run(self, program: &str, context: &Context) -> Result<()> {
+    async fn run(self, context: &Context) -> Result<()> {
         match self {
             Self::Kv(command) => command.run(context).await,
             Self::Txn(command) => command.run(context).await,
@@ -150,8 +149,7 @@ impl Command {
             Self::Check(command) => command.run(context).await,
             Self::FileHash(command) => command.run(context.printer),
             Self::Version => {
-                outln!("{program} version: {}", env!("CARGO_PKG_VERSION"));
-                outln!("API version: {}", context.printer.version.name());
+                context.printer.version.print(None);
                 Ok(())
             }
             Self::Options => Ok(Cli::command().print_help()?),

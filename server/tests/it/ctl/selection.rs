@@ -141,7 +141,7 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
             ("endpoint status -w table", "│ PERCENTAGE NOT IN USE │"),
             ("endpoint status -w fields", "DBSizeQuota"),
             ("endpoint hashkv", ", 2\n"),
-            ("version", "API version: 3.7"),
+            ("version", "version: 3.7.1\nAPI version: 3.7\nquorate: "),
         ] {
             let output = run(&format!("{program} {arguments}"), 0).await;
             assert_eq!(output.contains(addition), is_3_7, "{program}: {output}");
@@ -165,7 +165,7 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
         ("backup --data-dir restored --backup-dir copy", 4, ""),
         ("check v2store --data-dir restored", 4, ""),
         ("completion bash", 0, "hashkv"),
-        ("version", 0, "etcdutl version: "),
+        ("version", 0, "etcdutl version: 3.7.1\n"),
         ("get /a", 1, ""),
     ] {
         let output = run(&format!("pair/etcdutl {arguments}"), code).await;
