@@ -15,6 +15,7 @@ mod command;
 mod entry;
 mod error;
 mod header;
+mod kept_revision;
 mod message;
 mod path;
 mod peer_message;
@@ -30,6 +31,7 @@ pub use command::{
 pub use entry::{Entries, Entry, Payload};
 pub use error::{EndReason, PeerFault, Refusal, RequestError, StoreError};
 pub use header::Header;
+pub(crate) use kept_revision::KeptRevision;
 pub use message::{AppendOutcome, Forwarded, Message, MessageBody};
 pub use path::{Path, hidden};
 pub use peer_message::PeerMessage;

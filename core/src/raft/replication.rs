@@ -288,7 +288,7 @@ impl Raft {
         Entry {
             id,
             stamp: self.cluster_time(now),
-            payload,
+            payload: payload.appended_at(id.index),
         }
     }
 

@@ -22,7 +22,7 @@ pub(super) use ranges::End;
 use super::row::{Row, RowKey};
 use super::tracker::ChangeTracker;
 use crate::ids::Index;
-use crate::protocol::{AuthEdit, Grant, Role, User};
+use crate::protocol::{AuthEdit, Grant, KeptRevision, Role, User};
 use permissions::Coverage;
 use v3_state::V3State;
 
@@ -90,6 +90,16 @@ impl Auth {
     #[must_use]
     pub const fn changed(&self) -> Index {
         self.head.changed
+    }
+
+    /// etcd's auth revision, below which tokens are outdated. It is [`Auth::changed`] and at least
+    /// one, unless the last change was [`AuthEdit::token_secret_keeping`].
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        let kept = self.token_secret().and_then(KeptRevision::parse);
+        kept.filter(|kept| kept.entry == self.changed())
+            .map_or(self.changed().0, |kept| kept.revision)
+            .max(1)
     }
 
     /// Users by name.

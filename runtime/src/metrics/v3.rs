@@ -86,8 +86,7 @@ impl V3Metrics {
         ] {
             counter.inner().store(count, Ordering::Relaxed);
         }
-        self.auth_revision
-            .set(gauge(store.auth().changed().0.max(1)));
+        self.auth_revision.set(gauge(store.auth().revision()));
         let mut next_scan = self
             .next_watch_scan
             .lock()

@@ -98,7 +98,7 @@ impl Claims {
 
     /// Whether another issuer signed the token for older users and roles than `auth`.
     pub(super) fn is_outdated(&self, auth: &Auth) -> bool {
-        self.quorate_login.is_none() && self.revision < auth.changed().0 as f64
+        self.quorate_login.is_none() && self.revision < auth.revision() as f64
     }
 
     pub(super) fn identify(&self, auth: &Auth) -> Identity<'_> {

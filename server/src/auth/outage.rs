@@ -17,7 +17,7 @@ pub(crate) async fn local_auth(node: &Node) -> Result<Arc<Auth>, RequestError> {
 /// needs a quorum. Until then, this process uses a key of its own. Only a backup without a quorum
 /// accepts those tokens.
 pub(crate) fn with_signing_key(auth: &Arc<Auth>) -> Arc<Auth> {
-    static OWN_KEY: LazyLock<[AuthEdit; 1]> = LazyLock::new(|| [token::new_secret()]);
+    static OWN_KEY: LazyLock<[AuthEdit; 1]> = LazyLock::new(|| [token::new_secret(0)]);
     match auth.token_secret() {
         Some(_) => Arc::clone(auth),
         None => auth.edited(&*OWN_KEY),

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use quorate_core::store::{Auth, AuthEdit, Value};
+use quorate_core::store::{Auth, AuthEdit};
 use quorate_runtime::Node;
 use quorate_util::random;
 use ring::hmac;
@@ -145,9 +145,9 @@ pub(crate) fn issue(auth: &Auth, user: &str, ttl: Duration) -> Option<String> {
     Some(format!("{}.{expiry}.{signature}", BASE64.encode(user)))
 }
 
-/// An edit that installs a random signing key.
-pub(crate) fn new_secret() -> AuthEdit {
-    AuthEdit::TokenSecret(Value::new(&random::bytes::<32>()))
+/// An edit that installs a random signing key, and keeps the auth revision at `revision`.
+pub(crate) fn new_secret(revision: u64) -> AuthEdit {
+    AuthEdit::token_secret_keeping(revision, &random::bytes::<32>())
 }
 
 pub(super) fn signing_input(auth: &Auth, user: &str, expiry: u64) -> Option<(hmac::Key, String)> {

@@ -1,5 +1,6 @@
 //! Tests of the whole replica, through `handle_input` and `poll_output`.
 
+mod auth_revision;
 mod availability;
 mod checkpoints;
 mod compat;

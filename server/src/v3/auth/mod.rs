@@ -4,13 +4,11 @@ pub(super) mod roles;
 pub(super) mod users;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::session::{Credentials as _, Identity, Need, Permit};
-use quorate_core::store::{Auth, AuthEdit, Command, Operation};
+use quorate_core::store::{Auth, AuthEdit};
 use quorate_proto as pb;
-use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::api::Availability;
@@ -28,9 +26,6 @@ const WRONG_PASSWORD: &str = "authentication failed, invalid user ID or password
 const NO_PASSWORD_USER: &str =
     "auth: authentication failed, password was given for no password user";
 
-/// How long AuthStatus waits for the token secret to commit. It must also respond without a quorum.
-const SECRET_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Turns authentication on. It also turns v2 guest access off, even if authentication is already
 /// on.
 pub(super) async fn enable(
@@ -45,7 +40,9 @@ pub(super) async fn enable(
             return Err(precondition("root user does not have root role"));
         }
         let mut edits = vec![AuthEdit::Enabled(true), AuthEdit::GuestAccess(false)];
-        edits.extend(auth.token_secret().is_none().then(token::new_secret));
+        if auth.token_secret().is_none() {
+            edits.push(token::new_secret(auth.revision()));
+        }
         Ok(edits)
     })
     .await?;
@@ -73,34 +70,11 @@ pub(super) async fn status(
     } else {
         read(call, |_, _| true).await?
     };
-    let auth = with_token_secret(call, auth).await;
     Ok(pb::AuthStatusResponse {
         header: call.local_header(),
         enabled: auth.is_enabled(),
-        auth_revision: auth.changed().0.max(1),
+        auth_revision: auth.revision(),
     })
-}
-
-/// Creates the token secret if it is missing and JWTs are in use. Other issuers sign the revision
-/// that AuthStatus reports, so their tokens would be revoked if the first login created the secret.
-///
-/// That entry has to raise the revision: a lagging member checks a refused token again only if
-/// catching up has changed [`Auth::changed`].
-async fn with_token_secret(call: &Call, auth: Arc<Auth>) -> Arc<Auth> {
-    let node = call.node();
-    let is_needed =
-        call.api.options.jwt_key.is_some() && auth.is_enabled() && auth.token_secret().is_none();
-    if !is_needed || !call.api.has_leader() || node.membership().format() < ClusterFormat::V3 {
-        return auth;
-    }
-    let command = Command {
-        client: None,
-        // The entry is refused if another request has created a secret meanwhile.
-        admitted: Some(auth.changed()),
-        operation: Operation::Authorize(vec![token::new_secret()]),
-    };
-    let _ = timeout(SECRET_TIMEOUT, node.propose(command)).await;
-    node.recovered_auth().unwrap_or_else(|| node.auth())
 }
 
 /// Checks a password and issues a token. This works without a quorum, so that operators can request
@@ -142,10 +116,9 @@ pub(super) async fn authenticate(
         }
         // There is no secret yet after a restore, or if authentication was enabled through v2.
         call.node().v3_ready().await.map_err(from_v3)?;
+        let secret = token::new_secret(auth.revision());
         let permit = Permit::new(auth, Identity::User(&request.name), Need::User);
-        let command = permit
-            .map_err(AuthError::from)?
-            .edit(vec![token::new_secret()]);
+        let command = permit.map_err(AuthError::from)?.edit(vec![secret]);
         match call.node().propose(command).await {
             Err(error) if !is_outdated(&error) => return Err(from_request(error)),
             Ok(_) | Err(_) => {}
@@ -159,7 +132,7 @@ fn issue_token(call: &Call, auth: &Auth, user: &str) -> Result<Option<String>, S
     match &options.jwt_key {
         // In a lower format, the client's next request may reach a member that cannot read a JWT.
         Some(key) if node.membership().format() >= ClusterFormat::V5 => {
-            let revision = node.auth_version().0.max(1);
+            let revision = node.auth().revision();
             jwt::issue(key, auth, revision, user, options.token_ttl)
                 .map_err(|error| Status::unknown(error.to_string()))
         }
@@ -197,8 +170,8 @@ async fn read_latest(call: &Call) -> Result<Arc<Auth>, Status> {
 type Edits = Result<Vec<AuthEdit>, Status>;
 
 /// Computes a change from the current users and roles and commits it. `decide` runs again if
-/// another change commits first. A change without an effect is not logged, because every entry
-/// raises the auth revision, which revokes the JWTs of other issuers.
+/// another change commits first. A change without an effect is not logged, because it would
+/// raise the auth revision, which revokes the JWTs of other issuers.
 async fn change(
     call: &Call,
     decide: &(dyn Fn(&Auth) -> Edits + Sync),

@@ -17,6 +17,7 @@ const KEYS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/jwt");
 const ETCD_TOKENS: &str = include_str!("../../../testdata/jwt/etcd-tokens.txt");
 const PUT: &str = r#"{"key":"<a>"}"#;
 const INVALID: &str = "invalid auth token";
+const OUTDATED: &str = "revision of auth store is old";
 
 fn flag(method: &str, option: &str, file: &str) -> String {
     format!("--auth-token=jwt,sign-method={method},{option}={KEYS}/{file}")
@@ -138,7 +139,6 @@ async fn the_claims_of_another_issuer_count_as_in_etcd() {
         claims[name] = value;
         with_token(&root, &sign("HS256", "secret.key", &claims))
     };
-    let outdated = "revision of auth store is old";
     for (name, value, error) in [
         ("aud", json!(["other"]), None),
         ("exp", json!(1e10 + 0.5), None),
@@ -148,7 +148,7 @@ async fn the_claims_of_another_issuer_count_as_in_etcd() {
         ("nbf", json!(now() + 600), Some(INVALID)),
         ("iat", json!(now() + 600), None),
         ("revision", json!(u64::MAX), None),
-        ("revision", json!(revision - 1), Some(outdated)),
+        ("revision", json!(revision - 1), Some(OUTDATED)),
         ("revision", Value::Null, Some(INVALID)),
         ("username", json!("unknown"), Some("permission denied")),
         ("username", json!(1), Some(INVALID)),
@@ -163,7 +163,7 @@ async fn the_claims_of_another_issuer_count_as_in_etcd() {
     let client = connect(app.address).with_metadata("token", &app.token);
     let mut watches = Watches::open(&client.unwrap(), watch_request("a", "", 0)).await;
     admin.add_user("other", &[]).await;
-    app.fails("kv/put", PUT, outdated).await;
+    app.fails("kv/put", PUT, OUTDATED).await;
     root.ok("kv/put", PUT).await;
     assert_eq!(watches.next().await.unwrap().events.len(), 1);
     let create = RequestUnion::CreateRequest(watch_request("a", "", 0));
@@ -174,7 +174,7 @@ async fn the_claims_of_another_issuer_count_as_in_etcd() {
             .await
             .unwrap()
             .cancel_reason
-            .ends_with(outdated)
+            .ends_with(OUTDATED)
     );
 }
 
@@ -208,18 +208,30 @@ async fn a_change_without_an_effect_keeps_the_revision() {
 }
 
 #[tokio::test]
-async fn the_first_login_keeps_the_reported_revision() {
+async fn enabling_and_the_first_login_keep_the_revision_and_disabling_raises_it() {
     let server = TestServer::start(&[&flag("HS256", "priv-key", "secret.key")]).await;
     let guest = Session::anonymous(server.address);
     guest.add_user("root", &[]).await;
-    // Like a restore or a migration, this leaves the cluster without a token secret.
-    assert_eq!(server.ask("PUT", "/v2/auth/enable", "").await.status, 200);
-    let revision = auth_revision(&guest).await;
-    let claims = json!({"username": "root", "revision": revision});
-    let issued = with_token(&guest, &sign("HS256", "secret.key", &claims));
-    let root = guest.login("root").await;
-    assert_eq!(auth_revision(&root).await, revision);
-    issued.ok("kv/put", PUT).await;
+    let mut outdated: Option<Session> = None;
+    for api in ["v3", "v3", "v2"] {
+        if api == "v2" {
+            // Like a restore or a migration, this leaves the cluster without a token secret.
+            guest.v2_ok("PUT", "auth/enable", "").await;
+        }
+        let revision = auth_revision(&guest).await;
+        let claims = json!({"username": "root", "revision": revision});
+        let issued = with_token(&guest, &sign("HS256", "secret.key", &claims));
+        if api == "v3" {
+            guest.ok("auth/enable", "{}").await;
+        }
+        let root = guest.login("root").await;
+        assert_eq!(auth_revision(&root).await, revision);
+        issued.ok("kv/put", PUT).await;
+        if let Some(earlier) = outdated.replace(issued) {
+            earlier.fails("kv/put", PUT, OUTDATED).await;
+        }
+        root.ok("auth/disable", "{}").await;
+    }
 }
 
 #[tokio::test]

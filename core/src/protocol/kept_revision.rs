@@ -1,0 +1,83 @@
+//! Lets the entry that creates the token secret keep [`Auth::revision`] as it was.
+//!
+//! Every entry that edits users or roles sets [`Auth::changed`] to its own index, and released
+//! versions must compute the same state. The earlier revision is therefore a suffix of the secret,
+//! which they store as opaque bytes. The leader adds the index of the entry when it appends it.
+//!
+//! A token that a change has outdated must stay outdated. The kept revision counts only while
+//! [`Auth::changed`] equals that index, so any later change ends it for good, whichever version
+//! proposes it. A leader of an older version leaves the index at zero, and the revision rises.
+//!
+//! [`Auth::revision`]: crate::store::Auth::revision
+//! [`Auth::changed`]: crate::store::Auth::changed
+
+use alloc::sync::Arc;
+
+use super::{AuthEdit, Operation, Payload, Value};
+use crate::ids::Index;
+
+/// Separates the random bytes of a secret from the suffix.
+const TAG: &[u8] = b"revision";
+
+/// The parts of a token secret that keeps a revision.
+#[derive(Clone, Copy)]
+pub(crate) struct KeptRevision<'a> {
+    random: &'a [u8],
+    pub(crate) revision: u64,
+    /// The entry that created the secret.
+    pub(crate) entry: Index,
+}
+
+impl<'a> KeptRevision<'a> {
+    /// `None` if the secret has no suffix.
+    pub(crate) fn parse(secret: &'a [u8]) -> Option<Self> {
+        let (rest, entry) = secret.split_last_chunk()?;
+        let (rest, revision) = rest.split_last_chunk()?;
+        Some(Self {
+            random: rest.strip_suffix(TAG)?,
+            revision: u64::from_be_bytes(*revision),
+            entry: Index(u64::from_be_bytes(*entry)),
+        })
+    }
+
+    fn to_edit(self) -> AuthEdit {
+        let (revision, entry) = (self.revision.to_be_bytes(), self.entry.0.to_be_bytes());
+        let secret = [self.random, TAG, &revision, &entry].concat();
+        AuthEdit::TokenSecret(Value::new(&secret))
+    }
+}
+
+impl AuthEdit {
+    /// Sets the token secret, and keeps [`Auth::revision`](crate::store::Auth::revision) at
+    /// `revision`. The command must be [admitted](super::Command::admitted) under the users and
+    /// roles that have this revision, and must not change them.
+    #[must_use]
+    pub fn token_secret_keeping(revision: u64, random: &[u8]) -> Self {
+        let entry = Index::ZERO;
+        KeptRevision {
+            random,
+            revision,
+            entry,
+        }
+        .to_edit()
+    }
+}
+
+impl Payload {
+    /// The payload as a leader appends it at `entry`.
+    pub(crate) fn appended_at(mut self, entry: Index) -> Self {
+        if let Self::Command(command) = &mut self
+            && matches!(command.operation, Operation::Authorize(_))
+            && let Operation::Authorize(edits) = &mut Arc::make_mut(command).operation
+        {
+            for edit in edits {
+                if let AuthEdit::TokenSecret(secret) = &*edit
+                    && let Some(kept) = KeptRevision::parse(secret)
+                {
+                    *edit = KeptRevision { entry, ..kept }.to_edit();
+                }
+            }
+        }
+        self
+    }
+}
