@@ -17,6 +17,7 @@ use quorate_core::store::Auth;
 use quorate_runtime::LogThrottle;
 use ring::{digest, hmac};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::json;
 use tracing::warn;
 
@@ -50,6 +51,8 @@ pub(super) struct UnverifiedJwt<'a> {
 #[derive(Deserialize)]
 struct Header {
     alg: String,
+    /// Extensions that the recipient must understand. quorate supports none (RFC 7515 §4.1.11).
+    crit: Option<IgnoredAny>,
 }
 
 /// Numbers may have a fraction (RFC 7519 §2). Times are seconds since the Unix epoch.
@@ -71,10 +74,11 @@ impl<'a> UnverifiedJwt<'a> {
         }
         let (message, signature) = text.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
-        Some(Self {
+        let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
+        header.crit.is_none().then_some(Self {
             text,
             message,
-            header: serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?,
+            header,
             claims: serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?,
             signature: BASE64.decode(signature).ok()?,
         })
@@ -261,6 +265,23 @@ mod tests {
             FAILURES_MAX
         );
         assert_eq!(checks.failures(forger, start + FAILURE_WINDOW), 0);
+    }
+
+    #[test]
+    fn rfc_7515_4_1_11_only_a_critical_extension_is_refused() {
+        let claims = json!({"username": "a", "revision": 1});
+        for (header, is_parsed) in [
+            (json!({"alg": "HS256", "scope": 1}), true),
+            (
+                json!({"alg": "HS256", "scope": 1, "crit": ["scope"]}),
+                false,
+            ),
+            (json!({"alg": "HS256", "crit": []}), false),
+        ] {
+            let parts = [&header, &claims].map(|it| BASE64.encode(it.to_string()));
+            let text = parts.join(".") + ".";
+            assert_eq!(UnverifiedJwt::parse(&text).is_some(), is_parsed, "{header}");
+        }
     }
 
     #[test]
