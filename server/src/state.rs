@@ -68,6 +68,7 @@ impl App {
         node.metrics()
             .register(|registry| intake.streamer.register_metrics(registry));
         let v3 = &options.extended().v3;
+        let jwts = JwtVerifier::new(v3, node.cluster_id());
         Self {
             gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
             name: options.cluster.name.clone(),
@@ -84,7 +85,7 @@ impl App {
             log_level,
             passwords: Passwords::new(
                 TokenLifetimes::new(v3.extends_tokens.then_some(v3.token_ttl)),
-                v3.jwt_key.clone().map(JwtVerifier::new),
+                jwts,
             ),
         }
     }

@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_core::session::Identity;
 use quorate_core::store::Auth;
-use quorate_runtime::LogThrottle;
+use quorate_runtime::{LogThrottle, Node};
 use ring::{digest, hmac};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -23,7 +23,7 @@ use tracing::warn;
 
 use super::token;
 use crate::admission::address_key;
-use crate::config::JwtKey;
+use crate::config::{JwtKey, V3Options};
 
 /// Longer tokens are refused without being decoded.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
@@ -64,6 +64,8 @@ pub(super) struct Claims {
     nbf: Option<f64>,
     /// A MAC of the user's password hash, under the cluster's token secret.
     quorate_login: Option<String>,
+    /// The ID of the cluster that checked the password. Tokens of 0.2.0 have none.
+    quorate_cluster: Option<String>,
 }
 
 impl<'a> UnverifiedJwt<'a> {
@@ -128,6 +130,8 @@ impl Claims {
 /// Checks tokens with the configured key, and limits the work that this takes.
 pub(crate) struct JwtVerifier {
     key: Arc<JwtKey>,
+    /// This cluster's `quorate_cluster`, if the member accepts the logins of other clusters.
+    own_cluster: Option<String>,
     checks: Mutex<Checks>,
 }
 
@@ -141,11 +145,15 @@ struct Checks {
 }
 
 impl JwtVerifier {
-    pub(crate) fn new(key: Arc<JwtKey>) -> Self {
-        Self {
-            key,
+    /// `None` if there is no usable key.
+    pub(crate) fn new(options: &V3Options, cluster_id: u64) -> Option<Self> {
+        Some(Self {
+            key: options.jwt_key.clone()?,
+            // A restore changes the cluster's ID, so on a member that signs, the logins of another
+            // cluster could be its own revoked ones.
+            own_cluster: options.is_verify_only.then(|| cluster_claim(cluster_id)),
             checks: Mutex::default(),
-        }
+        })
     }
 
     /// The claims of a token that is current and has a valid signature.
@@ -162,7 +170,7 @@ impl JwtVerifier {
         let digest: [u8; 32] = digest.as_ref().try_into().ok()?;
         let (address, mut checks) = (address_key(address), self.checks());
         if checks.verified.contains(&digest) {
-            return Some(jwt.claims.clone());
+            return Some(self.trusted_claims(jwt));
         }
         let is_throttled = checks.failures(address, Instant::now()) >= FAILURES_MAX;
         drop(checks);
@@ -189,7 +197,20 @@ impl JwtVerifier {
             checks.verified.clear();
         }
         checks.verified.insert(digest);
-        Some(jwt.claims.clone())
+        Some(self.trusted_claims(jwt))
+    }
+
+    /// The claims of a verified token. Another cluster's login has no tie to a password here, and
+    /// its revision is an index in another log, so only its expiry ends it.
+    fn trusted_claims(&self, jwt: &UnverifiedJwt<'_>) -> Claims {
+        let mut claims = jwt.claims.clone();
+        if let (Some(own), Some(issuer)) = (&self.own_cluster, &claims.quorate_cluster)
+            && own != issuer
+        {
+            claims.quorate_login = None;
+            claims.revision = f64::INFINITY;
+        }
+        claims
     }
 
     fn checks(&self) -> MutexGuard<'_, Checks> {
@@ -223,7 +244,7 @@ pub(crate) struct VerifyOnly;
 pub(crate) fn issue(
     key: &JwtKey,
     auth: &Auth,
-    revision: u64,
+    node: &Node,
     user: &str,
     ttl: Duration,
 ) -> Result<Option<String>, VerifyOnly> {
@@ -234,14 +255,20 @@ pub(crate) fn issue(
     let end = Duration::from_millis(token::now_millis()).saturating_add(ttl);
     let claims = json!({
         "exp": end.as_secs(),
-        "revision": revision,
+        "revision": node.auth().revision(),
         "username": user,
+        "quorate_cluster": cluster_claim(node.cluster_id()),
         "quorate_login": BASE64.encode(hmac::sign(&secret, login.as_bytes())),
     });
     let message = [header, claims].map(|part| BASE64.encode(part.to_string()));
     let message = message.join(".");
     let signature = BASE64.encode(key.sign(message.as_bytes()).ok_or(VerifyOnly)?);
     Ok(Some(format!("{message}.{signature}")))
+}
+
+/// A string, because many JSON parsers round large numbers.
+fn cluster_claim(cluster_id: u64) -> String {
+    format!("{cluster_id:x}")
 }
 
 /// The input of a token that expired in 1970, so that the claim cannot be used as a token.

@@ -32,6 +32,8 @@ pub struct V3Options {
     /// Whether each use of a token restarts its lifetime.
     pub extends_tokens: bool,
     pub(crate) jwt_key: Option<Arc<JwtKey>>,
+    /// Whether `--auth-token` names only a public key, even an unusable one.
+    pub(crate) is_verify_only: bool,
     /// Whether the Snapshot call returns etcd's format instead of a quorate backup.
     pub etcd_snapshots: bool,
     pub(crate) etcd_version: EtcdVersion,
@@ -52,11 +54,18 @@ impl V3Options {
         let txn_ops_max = flags.read_nonzero("max-txn-ops", values::count)?;
         let token_ttl = flags.read_nonzero("auth-token-ttl", values::duration)?;
         let token_ttl = flags.read("auth-token", ttl_option)?.unwrap_or(token_ttl);
+        let is_jwt = flags.text("auth-token").starts_with("jwt");
+        let keys = key_options(flags.text("auth-token"));
+        let is_verify_only = is_jwt && keys.public.is_some() && keys.private.is_none();
         // Not an error, because a member that ran 0.1 with these options must still start.
-        let jwt_key = jwt_key(flags.text("auth-token")).unwrap_or_else(|error| {
+        let jwt_key = jwt_key(is_jwt, keys).unwrap_or_else(|error| {
+            let logins = if is_verify_only {
+                "v3 logins"
+            } else {
+                "signs tokens with the cluster's secret"
+            };
             warnings.push(format!(
-                "ignoring the keys in --auth-token: {error}; this member refuses JWTs, and signs \
-                 tokens with the cluster's secret"
+                "ignoring the keys in --auth-token: {error}; this member refuses JWTs, and {logins}"
             ));
             None
         });
@@ -70,6 +79,7 @@ impl V3Options {
             token_ttl: token_ttl.min(INTERVAL_MAX),
             extends_tokens: flags.text("auth-token").starts_with("simple"),
             jwt_key: jwt_key.map(Arc::new),
+            is_verify_only,
             etcd_snapshots: flags.one_of("snapshot-format", [true, false]),
             etcd_version: EtcdVersion::new(flags),
         })
@@ -118,21 +128,25 @@ fn ttl_option(text: &str) -> Result<Option<Duration>, String> {
         .filter(|ttl| !ttl.is_zero()))
 }
 
-/// The key that the options of `--auth-token` name, if any.
-fn jwt_key(text: &str) -> Result<Option<JwtKey>, String> {
+/// The options of `--auth-token` that concern its key.
+fn key_options(text: &str) -> KeyOptions {
     let option = |name: &str| {
         let value = text.split(',').find_map(|it| it.strip_prefix(name));
         value.filter(|value| !value.is_empty()).map(str::to_owned)
     };
-    let options = KeyOptions {
+    KeyOptions {
         method: option("sign-method="),
         public: option("pub-key="),
         private: option("priv-key="),
-    };
+    }
+}
+
+/// The key that the options name, if any.
+fn jwt_key(is_jwt: bool, options: KeyOptions) -> Result<Option<JwtKey>, String> {
     if options == KeyOptions::default() {
         return Ok(None);
     }
-    if !text.starts_with("jwt") {
+    if !is_jwt {
         return Err("only jwt uses them".to_owned());
     }
     JwtKey::load(options).map(Some)

@@ -129,15 +129,14 @@ pub(super) async fn authenticate(
 /// `None` if the cluster has no token secret yet.
 fn issue_token(call: &Call, auth: &Auth, user: &str) -> Result<Option<String>, Status> {
     let (node, options) = (call.node(), &call.api.options);
-    match &options.jwt_key {
-        // In a lower format, the client's next request may reach a member that cannot read a JWT.
-        Some(key) if node.membership().format() >= ClusterFormat::V5 => {
-            let revision = node.auth().revision();
-            jwt::issue(key, auth, revision, user, options.token_ttl)
-                .map_err(|error| Status::unknown(error.to_string()))
-        }
+    // In a lower format, the client's next request may reach a member that cannot read a JWT.
+    let is_jwt_readable = node.membership().format() >= ClusterFormat::V5;
+    let token = match &options.jwt_key {
+        _ if is_jwt_readable && options.is_verify_only => Err(jwt::VerifyOnly),
+        Some(key) if is_jwt_readable => jwt::issue(key, auth, node, user, options.token_ttl),
         _ => Ok(token::issue(auth, user, options.token_ttl)),
-    }
+    };
+    token.map_err(|error| Status::unknown(error.to_string()))
 }
 
 /// Whether an error of [`authenticate`] refuses the credentials.

@@ -75,6 +75,23 @@ async fn with_secret() -> (TestServer, Session, Session) {
     (server, root, guest.login("app").await)
 }
 
+/// A member with authentication on and only a public key, and an anonymous session.
+async fn with_public_key(file: &str) -> (TestServer, Session) {
+    let server = TestServer::start(&[&flag("RS256", "pub-key", file)]).await;
+    let guest = Session::anonymous(server.address);
+    guest.add_user("root", &[]).await;
+    guest.ok("auth/enable", "{}").await;
+    (server, guest)
+}
+
+async fn assert_refuses_logins(guest: &Session) {
+    let login = json!({"name": "root", "password": "secret"});
+    assert_eq!(
+        guest.call("auth/authenticate", login).await["message"],
+        "auth: token signing attempted with verify-only key"
+    );
+}
+
 #[tokio::test]
 async fn each_method_signs_and_accepts_only_its_own_tokens_of_etcd() {
     for [method, key, token] in etcd_tokens() {
@@ -108,15 +125,8 @@ async fn each_method_signs_and_accepts_only_its_own_tokens_of_etcd() {
 
 #[tokio::test]
 async fn a_public_key_only_verifies_and_is_never_a_secret() {
-    let server = TestServer::start(&[&flag("RS256", "pub-key", "rsa.pub")]).await;
-    let guest = Session::anonymous(server.address);
-    guest.add_user("root", &[]).await;
-    guest.ok("auth/enable", "{}").await;
-    let login = json!({"name": "root", "password": "secret"});
-    assert_eq!(
-        guest.call("auth/authenticate", login).await["message"],
-        "auth: token signing attempted with verify-only key"
-    );
+    let (_server, guest) = with_public_key("rsa.pub").await;
+    assert_refuses_logins(&guest).await;
     let [.., token] = etcd_tokens().next().unwrap();
     with_token(&guest, token).ok("kv/put", PUT).await;
     for method in ["HS256", "RS256", "none"] {
@@ -128,6 +138,23 @@ async fn a_public_key_only_verifies_and_is_never_a_secret() {
                 .await;
         }
     }
+}
+
+#[tokio::test]
+async fn a_missing_public_key_does_not_allow_logins() {
+    let (_server, guest) = with_public_key("missing.pub").await;
+    assert_refuses_logins(&guest).await;
+}
+
+#[tokio::test]
+async fn a_public_key_accepts_the_logins_of_another_cluster() {
+    let issuer = TestServer::start(&[&flag("RS256", "priv-key", "rsa.key")]).await;
+    let token = Session::anonymous(issuer.address).enable_auth().await.token;
+    let (_server, guest) = with_public_key("rsa.pub").await;
+    let root = with_token(&guest, &token);
+    // The revisions of two clusters are unrelated.
+    root.add_user("other", &[]).await;
+    root.ok("kv/put", PUT).await;
 }
 
 #[tokio::test]
@@ -266,7 +293,7 @@ async fn forged_tokens_lock_out_neither_logins_nor_tokens_in_use() {
 async fn jwts_are_issued_only_once_every_member_can_read_them() {
     let key = flag("ES256", "priv-key", "p256.key");
     let mut cluster = Cluster::new(2, &[]);
-    cluster.set_flags(0, vec![key.clone()]);
+    cluster.set_flags(0, vec![key]);
     cluster.set_flags(1, vec!["--cluster-format=3".to_owned()]);
     (0..2).for_each(|index| cluster.run(index));
     cluster.leader().await;
@@ -275,12 +302,19 @@ async fn jwts_are_issued_only_once_every_member_can_read_them() {
     with_token(&second, &old.token).ok("kv/put", PUT).await;
 
     cluster.stop(1).await;
-    cluster.set_flags(1, vec![key]);
+    cluster.set_flags(1, vec![flag("ES256", "pub-key", "p256.pub")]);
     cluster.run(1);
     cluster.leader().await;
     let is_jwt = async || first.login("root").await.token.starts_with("eyJ");
     eventually("logins return JWTs", is_jwt).await;
-    for token in [old.token, first.login("root").await.token] {
-        with_token(&second, &token).ok("kv/put", PUT).await;
+    let logins = [old.token, first.login("root").await.token].map(|it| with_token(&second, &it));
+    for login in &logins {
+        login.ok("kv/put", PUT).await;
+    }
+    // A member that only verifies does not take its own cluster's logins for another's.
+    let change = r#"{"name":"root","password":"new"}"#;
+    logins[0].ok("auth/user/changepw", change).await;
+    for login in &logins {
+        login.fails("kv/put", PUT, INVALID).await;
     }
 }
