@@ -125,13 +125,9 @@ impl Account {
         address_key(self.0.client.map(|it| it.ip()))
     }
 
-    /// Waits for the memory of a request's handler. `owner` is called only while the connection is
-    /// a guest, and returns `None` for a request without a login.
-    pub(crate) async fn admit(
-        &self,
-        kind: ChargeKind,
-        owner: impl FnOnce() -> Option<Owner>,
-    ) -> Result<(), Refused> {
+    /// Records the `owner` of a request, who is `None` without a login. It is looked up only while
+    /// the connection is a guest.
+    pub(crate) fn trust(&self, owner: impl FnOnce() -> Option<Owner>) {
         let is_trusted = &self.0.connection.as_ref().unwrap_or(self).0.is_trusted;
         if !is_trusted.load(Ordering::Relaxed)
             && let Some(owner) = owner()
@@ -144,6 +140,10 @@ impl Account {
             self.update(|core, _, id| core.trust(id, user.as_ref()));
             is_trusted.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Waits for the memory of a request's handler.
+    pub(crate) async fn admit(&self, kind: ChargeKind) -> Result<(), Refused> {
         self.hold(kind, HANDLER_BYTES).await
     }
 

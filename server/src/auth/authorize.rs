@@ -79,7 +79,7 @@ impl Authorizer<'_> {
         if Credentials::read(&self.head.headers).is_ok() {
             return driver::admit(self.node, self, need).await;
         }
-        let permit = driver::admit(self.node, &self.caller(), need).await;
+        let permit = driver::admit(self.node, &self.caller().await, need).await;
         permit.map_err(|_| Denied::Credentials)
     }
 
@@ -94,7 +94,7 @@ impl Authorizer<'_> {
         if matches!(Credentials::read(&self.head.headers), Ok(Some(_))) {
             return self.admit(Need::User).await.map(drop);
         }
-        let identified = self.caller().admit_identified(self.node).await;
+        let identified = self.caller().await.admit_identified(self.node).await;
         identified.map_err(|_| Denied::Credentials)
     }
 
@@ -106,9 +106,11 @@ impl Authorizer<'_> {
         Ok(())
     }
 
-    fn caller(&self) -> Caller {
+    async fn caller(&self) -> Caller {
         let address = Account::of(self.head).map(Account::address);
-        Caller::new(self.head, address, self.node, self.passwords)
+        let mut caller = Caller::new(self.head, address, self.node, self.passwords);
+        caller.finish(self.head, self.passwords).await;
+        caller
     }
 }
 
@@ -125,7 +127,7 @@ impl Verifier for Authorizer<'_> {
             authorization.identified(auth, Identity::Anonymous, need);
         } else if matches!(need, Need::Root) && Credentials::read(&self.head.headers).is_err() {
             // Administration also accepts a v3 token.
-            let caller = self.caller();
+            let caller = self.caller().await;
             let identity = session::Credentials::identify(&caller, &auth);
             authorization.identified(auth, identity, need);
         } else {

@@ -13,7 +13,7 @@ use quorate_runtime::Node;
 use tonic::{Code, Status};
 
 use super::driver::{Verifier, admit};
-use super::jwt::{Claims, UnverifiedJwt};
+use super::jwt::{Claims, UnverifiedJwt, Verdict};
 use super::passwords::Passwords;
 use super::token::Token;
 use crate::tls::CommonName;
@@ -27,6 +27,8 @@ enum Credential {
     Token(Token),
     /// A JWT with a valid signature.
     Jwt(Claims),
+    /// A JWT from this address that [`Caller::finish`] checks. Until then, it is invalid.
+    Postponed(Option<IpAddr>),
     /// The user that an expired token or an invalid JWT names.
     Refused(String),
     /// The common name, which may be empty.
@@ -65,6 +67,18 @@ impl Caller {
         })
     }
 
+    /// Waits for a check that [`Caller::new`] has postponed, if there is one.
+    pub(crate) async fn finish(&mut self, head: &Parts, passwords: &Passwords) {
+        if let Ok(Credential::Postponed(address)) = self.0
+            && let (Some(verifier), Some(text)) = (passwords.jwts(), token_header(head))
+        {
+            // Boxed to keep the future of an ordinary call small.
+            let verdict = Box::pin(verifier.verify_in_turn(text, address)).await;
+            let user = token_user(head).unwrap_or_default();
+            self.0 = Ok(Credential::from_jwt(verdict, &user, address));
+        }
+    }
+
     /// Counts a further request on an open stream as a use of the token, unless it has expired.
     pub(crate) fn renew(&self, node: &Node, passwords: &Passwords) -> Result<(), AuthError> {
         let has_expired = match &self.0 {
@@ -83,6 +97,7 @@ impl Caller {
         match self.0.as_ref().ok()? {
             Credential::Token(token) => is_checked.then(|| token.claimed_user().to_owned()),
             Credential::Jwt(claims) => Some(claims.user().to_owned()),
+            Credential::Postponed(_) => None,
             Credential::Refused(user) => is_checked.then(|| user.clone()),
             Credential::Certificate(name) => Some(name.clone()),
         }
@@ -129,8 +144,16 @@ impl Credential {
             });
         }
         let (verifier, jwt) = (passwords.jwts()?, UnverifiedJwt::parse(text)?);
-        let claims = verifier.verify(&jwt, &node.auth(), address);
-        Some(claims.map_or_else(|| Self::Refused(jwt.claimed_user().to_owned()), Self::Jwt))
+        let verdict = verifier.verify(&jwt, &node.auth(), address);
+        Some(Self::from_jwt(verdict, jwt.claimed_user(), address))
+    }
+
+    fn from_jwt(verdict: Verdict, claimed_user: &str, address: Option<IpAddr>) -> Self {
+        match verdict {
+            Verdict::Valid(claims) => Self::Jwt(claims),
+            Verdict::Invalid => Self::Refused(claimed_user.to_owned()),
+            Verdict::Postponed => Self::Postponed(address),
+        }
     }
 }
 
@@ -143,7 +166,7 @@ impl Credentials for Caller {
             Ok(Credential::Jwt(claims)) => claims.identify(auth),
             Ok(Credential::Certificate(name)) => Identity::Certificate(name),
             Err(AuthError::Anonymous) => Identity::Anonymous,
-            Ok(Credential::Refused(_)) | Err(_) => Identity::Invalid,
+            Ok(Credential::Postponed(_) | Credential::Refused(_)) | Err(_) => Identity::Invalid,
         }
     }
 }

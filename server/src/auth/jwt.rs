@@ -19,6 +19,7 @@ use ring::{digest, hmac};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
+use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use super::token;
@@ -31,8 +32,9 @@ const TOKEN_BYTES_MAX: usize = 16 << 10;
 /// The most verified tokens that a member remembers, in about 4 MiB. It then starts over.
 const VERIFIED_MAX: usize = 65_536;
 
-/// The most wrong signatures that are checked per address and [`FAILURE_WINDOW`]. A check needs no
-/// login, and takes up to milliseconds. Further unknown tokens of other issuers are refused.
+/// The most wrong signatures per address and [`FAILURE_WINDOW`] that are checked on the transport
+/// threads. A check needs no login, and takes up to milliseconds. The address's further unknown
+/// tokens wait for one other thread. The client budget limits the calls that wait.
 const FAILURES_MAX: u32 = 32;
 const FAILURE_WINDOW: Duration = Duration::from_secs(1);
 
@@ -89,6 +91,16 @@ impl<'a> UnverifiedJwt<'a> {
     pub(super) fn claimed_user(&self) -> &str {
         self.claims.user()
     }
+
+    fn digest(&self) -> [u8; 32] {
+        let digest = digest::digest(&digest::SHA256, self.text.as_bytes());
+        digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+
+    /// The header never selects the algorithm.
+    fn is_signed_by(&self, key: &JwtKey) -> bool {
+        self.header.alg == key.method() && key.verify(self.message.as_bytes(), &self.signature)
+    }
 }
 
 impl Claims {
@@ -133,6 +145,17 @@ pub(crate) struct JwtVerifier {
     /// This cluster's `quorate_cluster`, if the member accepts the logins of other clusters.
     own_cluster: Option<String>,
     checks: Mutex<Checks>,
+    /// Held during a postponed check. It is granted in the order of arrival.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// The result of [`JwtVerifier::verify`].
+pub(super) enum Verdict {
+    /// The token is current and has a valid signature.
+    Valid(Claims),
+    Invalid,
+    /// The address has sent too many wrong signatures. Call [`JwtVerifier::verify_in_turn`].
+    Postponed,
 }
 
 #[derive(Default)]
@@ -153,51 +176,70 @@ impl JwtVerifier {
             // cluster could be its own revoked ones.
             own_cluster: options.is_verify_only.then(|| cluster_claim(cluster_id)),
             checks: Mutex::default(),
+            turn: Arc::default(),
         })
     }
 
-    /// The claims of a token that is current and has a valid signature.
+    /// Checks a token, unless that has to wait.
     pub(super) fn verify(
         &self,
         jwt: &UnverifiedJwt<'_>,
         auth: &Auth,
         address: Option<IpAddr>,
-    ) -> Option<Claims> {
+    ) -> Verdict {
         if !jwt.claims.is_current() {
-            return None;
+            return Verdict::Invalid;
         }
-        let digest = digest::digest(&digest::SHA256, jwt.text.as_bytes());
-        let digest: [u8; 32] = digest.as_ref().try_into().ok()?;
-        let (address, mut checks) = (address_key(address), self.checks());
+        let (digest, mut checks) = (jwt.digest(), self.checks());
         if checks.verified.contains(&digest) {
-            return Some(self.trusted_claims(jwt));
+            return Verdict::Valid(self.trusted_claims(jwt));
         }
-        let is_throttled = checks.failures(address, Instant::now()) >= FAILURES_MAX;
+        let is_throttled = checks.failures(address_key(address), Instant::now()) >= FAILURES_MAX;
         drop(checks);
-        // A forger must not lock out the users who log in from its address.
+        // A forger must not delay the users who log in from its address.
         if is_throttled && !jwt.claims.is_login(auth) {
-            return None;
+            return Verdict::Postponed;
         }
-        // The header never selects the algorithm.
-        let method = self.key.method();
-        if jwt.header.alg != method || !self.key.verify(jwt.message.as_bytes(), &jwt.signature) {
+        self.record(jwt, jwt.is_signed_by(&self.key), address)
+    }
+
+    /// Checks a postponed token after those that came before it.
+    pub(super) async fn verify_in_turn(&self, text: &str, address: Option<IpAddr>) -> Verdict {
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        // Parsed again, so that a waiting call holds only its headers.
+        let Some(jwt) = UnverifiedJwt::parse(text).filter(|jwt| jwt.claims.is_current()) else {
+            return Verdict::Invalid;
+        };
+        let (key, text) = (Arc::clone(&self.key), text.to_owned());
+        let check = spawn_blocking(move || {
+            // The turn lasts as long as the work, even if the client gives up.
+            let _turn = turn;
+            UnverifiedJwt::parse(&text).is_some_and(|jwt| jwt.is_signed_by(&key))
+        });
+        self.record(&jwt, check.await.unwrap_or(false), address)
+    }
+
+    /// Remembers a valid signature, or counts a wrong one.
+    fn record(&self, jwt: &UnverifiedJwt<'_>, is_signed: bool, address: Option<IpAddr>) -> Verdict {
+        if !is_signed {
+            let address = address_key(address);
             *self.checks().failures.entry(address).or_default() += 1;
             if WRONG_SIGNATURES.allow(()) {
                 warn!(
-                    method,
+                    method = self.key.method(),
                     client = %address,
                     "refused a JWT with another key or method; check that all members and issuers \
                      use the key in --auth-token"
                 );
             }
-            return None;
+            return Verdict::Invalid;
         }
-        let mut checks = self.checks();
+        let (digest, mut checks) = (jwt.digest(), self.checks());
         if checks.verified.len() >= VERIFIED_MAX {
             checks.verified.clear();
         }
         checks.verified.insert(digest);
-        Some(self.trusted_claims(jwt))
+        Verdict::Valid(self.trusted_claims(jwt))
     }
 
     /// The claims of a verified token. Another cluster's login has no tie to a password here, and

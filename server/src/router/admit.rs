@@ -18,16 +18,18 @@ const UPSTREAM_BYTES: usize = 16 << 10;
 /// Waits for the request's memory, or returns its refusal.
 pub(super) async fn for_member(app: &App, head: &Parts) -> Option<Reply> {
     let owner = || owner::of_request(&app.node, &app.passwords, head).filter(|_| !is_probe(head));
-    let admitted = Account::of(head)?.admit(kind(head), owner).await;
+    let account = Account::of(head)?;
+    account.trust(owner);
+    let admitted = account.admit(kind(head)).await;
     admitted.is_err().then(|| refusal(&app.gatekeeper, head))
 }
 
 /// Like [`for_member`]. A proxy leaves authentication to the members.
 pub(super) async fn for_proxy(policy: &AccessPolicy, head: &Parts) -> Option<Reply> {
     let (account, kind) = (Account::of(head)?, kind(head));
-    let owner = || (!is_probe(head)).then_some(Owner::Client(None));
-    let is_admitted = account.admit(kind, owner).await.is_ok()
-        && account.hold(kind, UPSTREAM_BYTES).await.is_ok();
+    account.trust(|| (!is_probe(head)).then_some(Owner::Client(None)));
+    let is_admitted =
+        account.admit(kind).await.is_ok() && account.hold(kind, UPSTREAM_BYTES).await.is_ok();
     (!is_admitted).then(|| refusal(policy, head))
 }
 

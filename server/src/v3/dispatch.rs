@@ -131,6 +131,7 @@ enum Output {
     Stream(Messages<Encoded>),
 }
 
+/// Serves a call once there is memory for it.
 async fn begin(
     api: &Arc<Api>,
     head: Parts,
@@ -141,8 +142,23 @@ async fn begin(
 ) -> Reply {
     let node = &api.app.node;
     let address = connection.client().map(|client| client.ip());
-    let caller = Caller::new(&head, address, node, &api.app.passwords);
+    let mut caller = Caller::new(&head, address, node, &api.app.passwords);
     let account = Account::of(&head).unwrap_or(connection.account()).clone();
+    let (needs_login, kind) = METHODS[method].admission();
+    let owner = |caller: &Caller| owner::of_caller(node, caller, None).filter(|_| needs_login);
+    if let (Ok(Some(timeout)), Handler::Unary(_)) =
+        (grpc::timeout(&head.headers), METHODS[method].handler)
+    {
+        account.set_timeout(timeout);
+    }
+    account.trust(|| owner(&caller));
+    if let Err(refused) = account.admit(kind).await {
+        api.metrics.begin(method, &head.headers).code = Code::ResourceExhausted;
+        return response::failure(format, refused.into());
+    }
+    // After admission, which limits the calls that wait for the check of their token.
+    caller.finish(&head, &api.app.passwords).await;
+    account.trust(|| owner(&caller));
     let call = Arc::new(Call {
         api: Arc::clone(api),
         caller,
@@ -163,13 +179,9 @@ async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
     let mut record = PendingRecord::begin(&call);
     let mut deadline = None;
     let impairment = call.node().impairment();
-    let timeout = grpc::timeout(&call.head.headers);
-    if let (Ok(Some(timeout)), Handler::Unary(_)) = (&timeout, method.handler) {
-        call.account.set_timeout(*timeout);
-    }
     let output = {
         let invocation = std::pin::pin!(invoke(&call, method, body, &metrics.method, &mut record));
-        match timeout {
+        match grpc::timeout(&call.head.headers) {
             Ok(None) => invocation.await,
             Ok(Some(timeout)) => {
                 let deadline = *deadline.insert(Instant::from_std(metrics.started + timeout));
@@ -220,7 +232,6 @@ async fn invoke(
     metrics: &Arc<MethodMetrics>,
     record: &mut PendingRecord,
 ) -> Result<Output, Status> {
-    admit(call, method).await?;
     match method.handler {
         Handler::Unary(handler) => {
             let request = requests::read_one(call, &mut body).await?;
@@ -263,19 +274,6 @@ async fn invoke(
             Ok(Output::Stream(stream.read_ahead_of(responses)))
         }
     }
-}
-
-async fn admit(call: &Call, method: &Method) -> Result<(), Status> {
-    let (needs_login, kind) = match (method.labels()[1], method.handler) {
-        ("Authenticate" | "Check", _) => (false, ChargeKind::Brief),
-        ("LeaseKeepAlive", _) => (true, ChargeKind::Keepalive),
-        ("Lock" | "Campaign" | "Observe", _) | (_, Handler::BidiStream(_)) => {
-            (true, ChargeKind::Lasting)
-        }
-        (_, Handler::Unary(_) | Handler::ServerStream(_)) => (true, ChargeKind::Brief),
-    };
-    let owner = || owner::of_caller(call.node(), &call.caller, None).filter(|_| needs_login);
-    Ok(call.account.admit(kind, owner).await?)
 }
 
 async fn handle(call: &Call, handler: UnaryHandler, request: Bytes) -> Result<Unary, Status> {

@@ -14,6 +14,7 @@ use tonic::Status;
 use super::auth::{self, roles, users};
 use super::call::{Call, Encoded, Messages, Unary};
 use super::{cluster, election, health, import, kv, lease, lock, maintenance, range_stream, watch};
+use crate::admission::ChargeKind;
 
 /// One method of a service.
 pub(super) struct Method {
@@ -165,6 +166,16 @@ pub(super) static METHOD_DESCRIPTORS: LazyLock<Vec<MethodDescriptor>> = LazyLock
 });
 
 impl Method {
+    /// Whether a call shows that its connection has a login, and how long it holds its memory.
+    pub(super) fn admission(&self) -> (bool, ChargeKind) {
+        match self.labels() {
+            [_, "Authenticate" | "Check", _] => (false, ChargeKind::Brief),
+            [_, "LeaseKeepAlive", _] => (true, ChargeKind::Keepalive),
+            [_, "Lock" | "Campaign" | "Observe" | "Watch", _] => (true, ChargeKind::Lasting),
+            _ => (true, ChargeKind::Brief),
+        }
+    }
+
     /// The service, the method's name and its streaming type.
     pub(super) fn labels(&self) -> [&'static str; 3] {
         let (service, name) = self.path[1..].split_once('/').unwrap_or_default();

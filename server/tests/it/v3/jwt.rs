@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::session::Session;
 use super::*;
+use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
 use crate::support::wait::eventually;
@@ -276,17 +277,28 @@ async fn a_login_ends_with_its_password_or_user_and_not_with_other_changes() {
 }
 
 #[tokio::test]
-async fn forged_tokens_lock_out_neither_logins_nor_tokens_in_use() {
+async fn tokens_of_an_old_key_lock_out_no_valid_ones() {
     let (_server, root, app) = with_secret().await;
-    let claims = json!({"username": "app", "revision": 1000});
-    let in_use = with_token(&root, &sign("HS256", "secret.key", &claims));
-    in_use.ok("kv/put", PUT).await;
-    let forger = with_token(&root, &sign("HS256", "rsa.pub", &claims));
-    let attempts = (0..40).map(|_| forger.fails("kv/put", PUT, INVALID));
-    futures_util::future::join_all(attempts).await;
-    for session in [&app, &in_use] {
-        session.ok("kv/put", PUT).await;
-    }
+    let issue = |file, number: u32| {
+        let claims = json!({"username": "root", "revision": 1000, "jti": number});
+        with_token(&root, &sign("HS256", file, &claims))
+    };
+    let client = async |number| {
+        issue("rsa.pub", number).fails("kv/put", PUT, INVALID).await;
+        let valid = issue("secret.key", number);
+        if number % 2 == 0 {
+            valid.ok("kv/put", PUT).await;
+        } else {
+            let (mut client, token) = (Client::connect(root.address).await, &*valid.token);
+            let headers = [("Authorization", token)];
+            assert_eq!(
+                client.open_with("/admin/status", &headers).await.status,
+                200
+            );
+        }
+    };
+    futures_util::future::join_all((0..48).map(client)).await;
+    app.ok("kv/put", PUT).await;
 }
 
 #[tokio::test]
