@@ -9,6 +9,7 @@ use http::header;
 use http::request::Parts;
 use quorate_core::session::{Authorization, Credentials, Denial, Identity, Need, Permit};
 use quorate_core::store::Auth;
+use quorate_core::store::v3::Request;
 use quorate_runtime::Node;
 use tonic::{Code, Status};
 
@@ -180,10 +181,10 @@ impl Verifier for Caller {
         auth: Arc<Auth>,
         need: Need<'_>,
     ) -> impl Future<Output = Result<(), AuthError>> + Send {
-        // As in etcd, an outdated JWT keeps its open watches, and can still manage users.
-        if matches!(need, Need::Call(_) | Need::Range(_))
+        if let Ok(Credential::Jwt(claims)) = &self.0
             && auth.is_enabled()
-            && matches!(&self.0, Ok(Credential::Jwt(claims)) if claims.is_outdated(&auth))
+            && claims.is_outdated(&auth)
+            && needs_current_revision(need, auth.is_root(claims.user()))
         {
             return ready(Err(AuthError::Outdated));
         }
@@ -230,6 +231,22 @@ impl From<AuthError> for Status {
         };
         Self::new(code, error.to_string())
     }
+}
+
+/// Whether an outdated JWT is refused. etcd compares revisions only when it checks the permission
+/// for a key, which for the keys of a lease it skips for root. Open watches are not affected.
+const fn needs_current_revision(need: Need<'_>, is_root: bool) -> bool {
+    let Need::Call(request) = need else {
+        return matches!(need, Need::Range(_));
+    };
+    let uses_keys_of_lease = matches!(
+        request,
+        Request::Revoke(_)
+            | Request::KeepAlive(_)
+            | Request::TimeToLive { keys: true, .. }
+            | Request::Leases
+    );
+    matches!(request, Request::Kv(_) | Request::Import { .. }) || uses_keys_of_lease && !is_root
 }
 
 fn token_header(head: &Parts) -> Option<&str> {

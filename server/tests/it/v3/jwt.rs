@@ -207,6 +207,46 @@ async fn the_claims_of_another_issuer_count_as_in_etcd() {
 }
 
 #[tokio::test]
+async fn an_old_revision_bars_only_access_to_keys() {
+    let (_server, login, _) = with_secret().await;
+    let [root, app] = ["root", "app"].map(|user| {
+        let claims = json!({"username": user, "revision": 1});
+        with_token(&login, &sign("HS256", "secret.key", &claims))
+    });
+    login.ok("lease/grant", r#"{"ID":1,"TTL":900}"#).await;
+    login.ok("kv/put", r#"{"key":"<a>","lease":1}"#).await;
+    let denied = Some("permission denied");
+    for (path, request, for_root, for_app) in [
+        ("kv/range", PUT, Some(OUTDATED), Some(OUTDATED)),
+        ("kv/compaction", r#"{"revision":1}"#, None, denied),
+        ("maintenance/hash", "{}", None, denied),
+        ("maintenance/hashkv", "{}", None, denied),
+        ("lease/grant", r#"{"TTL":900}"#, None, None),
+        ("lease/timetolive", r#"{"ID":1}"#, None, None),
+        (
+            "lease/timetolive",
+            r#"{"ID":1,"keys":true}"#,
+            None,
+            Some(OUTDATED),
+        ),
+        ("lease/keepalive", r#"{"ID":1}"#, None, Some(OUTDATED)),
+        ("lease/leases", "{}", None, Some(OUTDATED)),
+        ("lease/revoke", r#"{"ID":1}"#, None, Some(OUTDATED)),
+    ] {
+        for (session, error) in [(&app, for_app), (&root, for_root)] {
+            match error {
+                Some(error) => {
+                    // A stream nests its error.
+                    let response = session.call(path, request).await.to_string();
+                    assert!(response.contains(error), "{path}: {response}");
+                }
+                None => drop(session.ok(path, request).await),
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_change_without_an_effect_keeps_the_revision() {
     let (_server, root, _) = with_secret().await;
     let grant = |kind| {
