@@ -104,9 +104,9 @@ impl Caller {
         }
     }
 
-    /// Admits any authenticated user, and any trusted certificate even if it names no user.
+    /// Admits any authenticated user, and any trusted certificate or JWT even if it names no user.
     pub(crate) async fn admit_identified(&self, node: &Node) -> Result<(), AuthError> {
-        if matches!(self.0, Ok(Credential::Certificate(_))) {
+        if matches!(self.identify(&node.auth()), Identity::Certificate(_)) {
             return Ok(());
         }
         self.authenticate(node).await.map(drop)
@@ -188,7 +188,11 @@ impl Verifier for Caller {
         {
             return ready(Err(AuthError::Outdated));
         }
-        let identity = self.identify(&auth);
+        let identity = match (self.identify(&auth), need) {
+            // As in etcd, a trusted name without a user may do what a user without roles may.
+            (Identity::Certificate(name), Need::Call(_)) => Identity::User(name),
+            (identity, _) => identity,
+        };
         authorization.identified(auth, identity, need);
         ready(Ok(()))
     }

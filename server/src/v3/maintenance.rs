@@ -27,7 +27,7 @@ pub(super) async fn status(
     _: pb::StatusRequest,
 ) -> Result<pb::StatusResponse, Status> {
     let node = call.node();
-    call.caller.authenticate(node).await?;
+    call.caller.admit_identified(node).await?;
     let raft = node.view().await.map_err(from_request)?.status;
     let diagnostics = node.diagnostics().await.map_err(from_request)?;
     let mut errors = Vec::new();

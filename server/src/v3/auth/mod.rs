@@ -63,8 +63,8 @@ pub(super) async fn status(
     _: pb::AuthStatusRequest,
 ) -> Result<pb::AuthStatusResponse, Status> {
     let node = call.node();
-    let is_anonymous = matches!(call.caller.identify(&node.auth()), Identity::Anonymous);
-    let auth = if is_anonymous {
+    let identity = call.caller.identify(&node.auth());
+    let auth = if matches!(identity, Identity::Anonymous | Identity::Certificate(_)) {
         try_catch_up(node).await;
         node.recovered_auth().unwrap_or_else(|| node.auth())
     } else {

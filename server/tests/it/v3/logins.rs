@@ -75,7 +75,7 @@ async fn use_extends_a_simple_token_and_an_expired_one_starts_nothing_on_open_st
 }
 
 #[tokio::test]
-async fn a_trusted_certificate_without_a_user_lists_only_alarms_and_members() {
+async fn a_trusted_certificate_without_a_user_may_only_observe_and_use_empty_leases() {
     let (scratch, authority) = (Scratch::new(), Authority::new("CA"));
     let save = |name: &str, pem: String| {
         fs::write(scratch.join(name), pem).expect("a file");
@@ -104,9 +104,14 @@ async fn a_trusted_certificate_without_a_user_lists_only_alarms_and_members() {
         let result = client.unary::<(), ()>(path, ()).await;
         result.err().map(|status| status.code())
     };
-    let lists = [
+    // As in etcd 3.7, these need credentials but no user.
+    let served = [
         "/etcdserverpb.Maintenance/Alarm",
+        "/etcdserverpb.Maintenance/Status",
         "/etcdserverpb.Cluster/MemberList",
+        "/etcdserverpb.Lease/LeaseGrant",
+        "/etcdserverpb.Lease/LeaseTimeToLive",
+        "/etcdserverpb.Lease/LeaseLeases",
     ];
     for pair in [named, unnamed] {
         let trust = Trust {
@@ -114,22 +119,26 @@ async fn a_trusted_certificate_without_a_user_lists_only_alarms_and_members() {
             trusted_ca: Some(ca.clone()),
         };
         let client = GrpcClient::new(&format!("https://{}", server.address), &trust).unwrap();
-        for path in lists {
+        for path in served.into_iter().chain(["/etcdserverpb.Auth/AuthStatus"]) {
             assert_eq!(list(&client, path).await, None, "{path}");
         }
         // `etcdctl endpoint health` accepts exactly this error.
         let read = client.range(range_request("health", "")).await;
         assert_fails(read, 7, "permission denied");
-        let disable = list(&client, "/etcdserverpb.Auth/AuthDisable").await;
-        assert_eq!(disable, Some(Code::PermissionDenied));
+        for path in [
+            "/etcdserverpb.Auth/AuthDisable",
+            "/etcdserverpb.Maintenance/HashKV",
+        ] {
+            assert_eq!(list(&client, path).await, Some(Code::PermissionDenied));
+        }
         let disarm = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Deactivate.into(),
             ..Default::default()
         };
-        let disarmed = client.unary::<_, ()>(lists[0], disarm).await;
+        let disarmed = client.unary::<_, ()>(served[0], disarm).await;
         assert_fails(disarmed, 7, "permission denied");
     }
-    for path in lists {
+    for path in served {
         let anonymous = list(&connect(server.address), path).await;
         assert_eq!(anonymous, Some(Code::InvalidArgument));
     }
