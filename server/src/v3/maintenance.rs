@@ -184,6 +184,7 @@ pub(super) async fn snapshot(
     let header = call
         .local_header()
         .map(|header| pb::ResponseHeader { revision, ..header });
+    let version = Versions::of(call.node(), call.api.options.etcd_version).cluster;
     let reply = if call.api.options.etcd_snapshots {
         let permit = Arc::clone(&call.api.snapshots).try_acquire_owned();
         let permit = permit.map_err(|_| from_request(RequestError::Busy))?;
@@ -203,6 +204,7 @@ pub(super) async fn snapshot(
                 header,
                 remaining_bytes: next.map_or(0, |next| next.len() as u64),
                 blob,
+                version: version.to_owned(),
             }),
             _ => Err(etcd(Code::Unavailable, "the snapshot was read too slowly")),
         };

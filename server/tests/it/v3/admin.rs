@@ -205,6 +205,7 @@ async fn a_snapshot_restores_keys_leases_and_grants() {
             .await
             .expect("no error")
             .expect("more data");
+        assert_eq!(message.version, "3.7.0");
         file.extend(message.blob);
         if message.remaining_bytes == 0 {
             break;
