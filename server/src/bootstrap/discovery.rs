@@ -180,7 +180,7 @@ impl Discovery {
         })
     }
 
-    /// Fails if the cluster is already full. For a member without a data directory.
+    /// Fails if the cluster is already full without this member, which has no data directory.
     pub(super) async fn check_not_full(&mut self, cluster: &Cluster) -> Result<(), BootstrapError> {
         let registrations = self.read().await?;
         let initial_members = registrations.initial_members();
@@ -203,6 +203,9 @@ impl Discovery {
                 cluster.way,
                 BootstrapMethod::Discovery { or_exit: true, .. }
             ) {
+                if self.can_resume(&registrations) {
+                    return Ok(());
+                }
                 return Err(UsageError::new(message).into());
             }
             warn!("{message}");
@@ -224,6 +227,22 @@ impl Discovery {
         candidate: &Candidate,
     ) -> Result<BTreeMap<String, Vec<String>>, BootstrapError> {
         let mut registrations = self.read().await?;
+        let own = Entry::parse(&self.url, &candidate.id, &candidate.value(), 0)?.members;
+        let mut candidate = candidate.clone();
+        if self.can_resume(&registrations)
+            && registrations.members_of(&candidate.id).is_none()
+            && let Some(earlier) = registrations.entries.iter().find(|it| it.members == own)
+        {
+            warn!(
+                url = self.url,
+                "resuming the discovery registration that this name and these peer URLs made with \
+                 another data directory; if the cluster has already started, correct --data-dir \
+                 or run `quoratectl member replace {}`",
+                candidate.name
+            );
+            candidate.id.clone_from(&earlier.id);
+        }
+        let candidate = &candidate;
         self.check(&registrations, candidate)?;
         let known = registrations.members_of(&candidate.id);
         // A lagging service may still return this after the update.
@@ -244,7 +263,6 @@ impl Discovery {
             self.write(candidate, known.is_some()).await?;
             registrations = self.read().await?;
         }
-        let own = Entry::parse(&self.url, &candidate.id, &candidate.value(), 0)?.members;
         let mut missing = usize::MAX;
         loop {
             let registered = registrations.members_of(&candidate.id);
@@ -284,6 +302,13 @@ impl Discovery {
             self.wait_for_change(registrations.index).await;
             registrations = self.read().await?;
         }
+    }
+
+    /// Whether a member with a new data directory may use its earlier registration, as in etcd's v3
+    /// discovery. If the cluster has started meanwhile, the other members refuse the directory
+    /// during bootstrap. A lone member has none to do so, and would start again without its data.
+    fn can_resume(&self, registrations: &Registrations) -> bool {
+        is_v3(&self.url) && registrations.size > 1
     }
 
     /// Fails unless `candidate` is, or can still become, an initial member.

@@ -270,6 +270,24 @@ async fn a_member_whose_registration_is_deleted_registers_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_is_wiped_while_it_waits_resumes_its_registration() {
+    let (_service, mut cluster, _) = with_waiting_member().await;
+    let wipe = |cluster: &mut Cluster| {
+        cluster.kill(0);
+        fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    };
+    wipe(&mut cluster);
+    cluster.run(0);
+    cluster.wait_for_log(0, "resuming the discovery").await;
+    // The last member may also register while this one is down.
+    wipe(&mut cluster);
+    cluster.run(1);
+    cluster.wait_for_log(1, "needs all initial members").await;
+    cluster.run(0);
+    cluster.leader().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_member_whose_registration_is_taken_over_exits_and_leaves_it() {
     let (service, mut cluster, registration) = with_waiting_member().await;
     let (client, key) = (connect(service.address), registration.key);
