@@ -55,9 +55,9 @@ need_clientv3() {
 gate_lint_go() {
     need_clientv3
     local changes
-    changes=$(gofmt -d "$v3_tests")
+    changes=$(gofmt -d server/tests)
     [ -z "$changes" ] || fail "$changes"
-    GO111MODULE=off GOFLAGS='' GOPATH=/usr/share/gocode go vet "./$v3_tests/..."
+    GO111MODULE=off GOFLAGS='' GOPATH=/usr/share/gocode go vet ./server/tests/...
 }
 
 gate_kubernetes() {
@@ -98,6 +98,36 @@ gate_v3_clients() {
     PATH=$tools/patroni-4.1/bin:$PATH
     timeout 600 "$v3_tests/patroni_dcs.py" "$quorate"
     timeout 600 "$v3_tests/coredns.py" "$quorate"
+}
+
+# client_trouble ARGUMENT...: QUORATE_TROUBLE_OPTIONS adds further arguments; see its `--help`.
+client_trouble() {
+    local options rust=${QUORATE_TROUBLE_CLIENT:-target/debug/examples/trouble_client}
+    read -ra options <<<"${QUORATE_TROUBLE_OPTIONS:-}"
+    need_etcd_3_5
+    need_clientv3
+    need ip iproute2
+    need npm npm
+    need strace strace
+    cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
+    # python-etcd3's generated code needs an old protobuf.
+    need_python 'grpcio==1.*' etcd3==0.12.0 'protobuf<3.21' 'etcd3gw==2.8.*' python-etcd==0.4.5
+    isolate
+    NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 1800 \
+        server/tests/interop/trouble/run "$quorate" "$rust" "$@" "${options[@]}"
+}
+
+gate_client_trouble() {
+    local PATH=$PATH
+    client_trouble --no-apiserver --troubles stalled-follower killed-leader
+}
+
+# Not run by default: the whole table of docs/clients.md.
+gate_client_trouble_full() {
+    local PATH=$PATH:/usr/sbin
+    need_kube_apiserver
+    need haproxy haproxy
+    client_trouble
 }
 
 gate_etcdctl_v3() {
