@@ -91,7 +91,7 @@ gate_build() {
         "$scratch/artifacts" | while IFS=$'\t' read -r source program; do
         case $source in
         */server/tests/it/main.rs) ln -sf "$program" target/debug/test-server-it ;;
-        */sim/tests/seeds.rs) ln -sf "$program" target/debug/test-sim-seeds ;;
+        */sim/tests/runs/main.rs) ln -sf "$program" target/debug/test-sim-runs ;;
         esac
     done
 }
@@ -110,7 +110,7 @@ gate_rustdoc() {
 gate_determinism() {
     cargo build --release --locked -p quorate-sim
     QUORATE_OPTIMIZED_SIM=$PWD/target/release/quorate-sim \
-        ignored_tests sim seeds --exact an_optimised_build_runs_alike
+        ignored_tests sim runs --exact seeds::an_optimised_build_runs_alike
 }
 
 # The seeds change with core's committed source, so a local run predicts CI's. They do not change
@@ -121,7 +121,7 @@ gate_sweep() {
     base=${QUORATE_SEED_BASE:-${tree%% *}}
     echo "$seeds seeds from $base"
     cargo run --release --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$base"
-    ignored_tests sim seeds --skip an_optimised_build_runs_alike
+    ignored_tests sim runs --skip an_optimised_build_runs_alike
 }
 
 # Not a default gate: it takes several minutes. Two searches run at once, the longest first.

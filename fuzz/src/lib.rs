@@ -24,6 +24,8 @@ mod import;
 mod narrow;
 mod raft;
 mod store;
+#[cfg(test)]
+mod tests;
 mod v2;
 mod v3;
 mod wal;

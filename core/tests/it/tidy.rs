@@ -150,6 +150,30 @@ fn every_source_file_is_in_the_module_tree() {
     }
 }
 
+/// The manifests set `test = false` for these, so a test there would never run.
+#[test]
+fn targets_without_a_test_program_have_no_tests() {
+    let untested = [
+        "benches",
+        "server/proto",
+        "server/src/main.rs",
+        "server/testing/harness",
+        "server/testing/src",
+        "sim/process-faults/src",
+        "sim/src/cli",
+        "sim/src/main.rs",
+    ];
+    let untested = untested.map(|part| root().join(part));
+    for (path, text) in sources() {
+        let has_tests = text.contains("#[test]") || text.contains("#[tokio::test");
+        assert!(
+            !has_tests || !untested.iter().any(|part| path.starts_with(part)),
+            "{} has tests; remove `test = false` from its manifest",
+            path.display()
+        );
+    }
+}
+
 #[test]
 fn the_readme_maps_every_crate() {
     let readme = fs::read_to_string(root().join("README.md")).expect("a README");

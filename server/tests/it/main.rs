@@ -22,6 +22,7 @@ mod leases;
 mod limits;
 mod logs;
 mod membership;
+mod moved_paths;
 mod older_copy;
 mod outages;
 mod peer_tls;

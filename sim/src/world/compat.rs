@@ -96,23 +96,3 @@ impl World {
         swap(&mut self.scene, &mut simulation.timeline);
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::run::{Instrumentation, run_and_record};
-
-    #[test]
-    fn a_world_that_runs_in_two_parts_matches_a_plain_run() {
-        let options = Options::new("whole:1".parse().expect("the name is valid"));
-        let (report, plan) = run_and_record(options.clone(), Instrumentation::default());
-        let mut world = World::new(options, FaultSource::Noted, true, Log::Off);
-        assert_eq!(world.run(Some(500)), Ok(()));
-        assert!(world.trace.steps() >= 500);
-        assert_eq!(world.run(None), Ok(()));
-        assert_eq!(world.trace.hash(), report.hash);
-        assert_eq!(world.issued, report.operations);
-        assert_eq!(world.fates.counters, report.counters);
-        assert!(world.plan() == plan);
-    }
-}

@@ -169,7 +169,7 @@ fn mixed_v2_and_v3_runs_pass_and_reach_every_v3_mark() {
 
 #[test]
 fn seeds_that_once_failed_pass() {
-    let saved = include_str!("../testdata/seeds.txt");
+    let saved = include_str!("../../testdata/seeds.txt");
     let runs: Vec<Run> = saved
         .lines()
         .filter(|line| !line.starts_with('#'))

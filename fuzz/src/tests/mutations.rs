@@ -38,32 +38,32 @@ fn run_mutations(name: &str, target: fn(&[u8]), rounds: usize) {
 
 #[test]
 fn backup_passes_mutated_inputs() {
-    run_mutations("backup", quorate_fuzz::backup, 3000);
+    run_mutations("backup", crate::backup, 3000);
 }
 
 #[test]
 fn etcd_passes_mutated_inputs() {
-    run_mutations("etcd", quorate_fuzz::etcd, 1000);
+    run_mutations("etcd", crate::etcd, 1000);
 }
 
 #[test]
 fn export_passes_mutated_inputs() {
-    run_mutations("export", quorate_fuzz::export, 3000);
+    run_mutations("export", crate::export, 3000);
 }
 
 #[test]
 fn http1_passes_mutated_inputs() {
-    run_mutations("http1", quorate_fuzz::http1, 10_000);
+    run_mutations("http1", crate::http1, 10_000);
 }
 
 #[test]
 fn http2_passes_mutated_inputs() {
-    run_mutations("http2", quorate_fuzz::http2, 10_000);
+    run_mutations("http2", crate::http2, 10_000);
 }
 
 #[test]
 fn v3_passes_mutated_inputs() {
-    run_mutations("v3", quorate_fuzz::v3, 300);
+    run_mutations("v3", crate::v3, 300);
 }
 
 /// The target skips what it cannot decode, so an outdated corpus would test nothing.

@@ -10,7 +10,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_core::rng::Rng;
-use quorate_fuzz::{TARGETS, Target};
+
+use crate::{TARGETS, Target};
 
 /// The number of random inputs for each target.
 const RANDOM_INPUTS: usize = 400;

@@ -1,0 +1,10 @@
+//! Tests that run whole simulations.
+//!
+//! Keep such tests here. As a unit test, each would make the compiler optimize the whole simulator
+//! a second time.
+
+mod cli;
+mod diagram;
+mod exhaust;
+mod plans;
+mod seeds;
