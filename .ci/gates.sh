@@ -102,6 +102,12 @@ gate_tests() {
     cargo test --locked --no-fail-fast
 }
 
+# The floods and soaks: every ignored test of the server that no other gate runs.
+gate_stress() {
+    isolate
+    ignored_tests server it --skip upgrade:: --skip ctl::doctor --skip restores_from_s3
+}
+
 gate_rustdoc() {
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 }

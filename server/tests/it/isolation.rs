@@ -231,6 +231,7 @@ async fn unread_scrapes(stream: &mut TcpStream, requests: u32) -> u32 {
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn unread_metrics_are_bounded_on_the_metrics_port() {
     let (_member, address) = with_metrics_port().await;
     let mut stream = TcpStream::connect(address).await.expect("a connection");
@@ -242,6 +243,7 @@ async fn unread_metrics_are_bounded_on_the_metrics_port() {
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn unread_metrics_on_a_client_port_fit_the_budget() {
     const BUDGET: usize = 16 << 20;
 

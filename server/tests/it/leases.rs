@@ -25,6 +25,7 @@ struct Lease {
 /// No key expires early, counted from the response to its write, or much too late. The leader is
 /// killed once a second for `QUORATE_LEASES_SECONDS`, and the TTL is two thirds of that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a soak; the gate stress runs it"]
 async fn ttls_stay_accurate_across_leader_changes() {
     let seconds = std::env::var("QUORATE_LEASES_SECONDS").ok();
     let seconds = seconds.and_then(|text| text.parse().ok()).unwrap_or(6);

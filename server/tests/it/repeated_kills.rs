@@ -69,6 +69,7 @@ enum AvailabilityChange {
 /// Eight writers use all members. Every two seconds one member is killed, and every third time all
 /// of them. `QUORATE_STORM_SECONDS` sets the duration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a soak; the gate stress runs it"]
 async fn repeated_kills_neither_lose_nor_duplicate_writes() {
     let seconds = std::env::var("QUORATE_STORM_SECONDS").ok();
     let seconds = seconds.and_then(|text| text.parse().ok()).unwrap_or(13);

@@ -159,6 +159,7 @@ fn send_garbage(at: SocketAddr, end: &AtomicBool) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn garbage_on_the_peer_port_disturbs_no_client() {
     let cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader().await;

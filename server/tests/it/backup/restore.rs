@@ -27,6 +27,7 @@ fn restore_member(ctl: &Ctl, cluster: &Cluster, member: usize, file: &str) {
 }
 
 #[tokio::test]
+#[ignore = "a soak; the gate stress runs it"]
 async fn a_backup_under_load_restores_to_the_state_at_its_index() {
     const WRITERS: usize = 4;
     let ctl = Ctl::new();

@@ -51,6 +51,7 @@ struct World {
 }
 
 #[tokio::test]
+#[ignore = "a soak; the gate stress runs it"]
 async fn reported_success_means_that_the_keys_equal_the_model() {
     let seeds = std::env::var("QUORATE_UNDO_SEEDS").map_or(24, |it| it.parse().expect("a number"));
     stream::iter(0..seeds).for_each_concurrent(6, run).await;

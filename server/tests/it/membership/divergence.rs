@@ -189,6 +189,7 @@ async fn a_mismatch_between_two_members_blames_neither() {
 }
 
 #[tokio::test]
+#[ignore = "a soak; the gate stress runs it"]
 async fn writes_outages_snapshots_and_new_members_raise_no_alarm() {
     let mut cluster = Cluster::start(3, &[SHORT_LOG, &[PERIODIC]].concat()).await;
     let load = Load::start(&Target::Members(cluster.addresses()));

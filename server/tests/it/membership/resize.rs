@@ -10,6 +10,7 @@ use crate::support::cluster::Cluster;
 use crate::support::process::Process;
 
 #[tokio::test]
+#[ignore = "a soak; the gate stress runs it"]
 async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
     let mut cluster = Cluster::start(1, SHORT_LOG).await;
     let seed = format!("--initial-cluster=m0={}", cluster.peer_url(0));

@@ -37,6 +37,7 @@ enum Fault {
 }
 
 #[tokio::test]
+#[ignore = "a soak; the gate stress runs it"]
 async fn restores_from_a_directory_equal_the_recorded_state() {
     let scratch = Scratch::new();
     run(&mut Directory::new(scratch.join("store"))).await;

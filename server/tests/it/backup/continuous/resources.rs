@@ -98,6 +98,7 @@ fn peak_kib(cluster: &Cluster, line: &str) -> u64 {
 
 #[tokio::test]
 #[cfg(target_os = "linux")]
+#[ignore = "a soak; the gate stress runs it"]
 async fn a_restore_holds_the_state_in_memory_only_once() {
     const KEYS: u64 = 800;
     const VALUE_KIB: u64 = 60;
