@@ -144,11 +144,13 @@ async fn check_flood(count: usize, bytes: &[u8]) {
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn silent_connections_are_evicted() {
     check_flood(1000, b"").await;
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn unfinished_headers_are_evicted() {
     check_flood(
         200,
@@ -158,11 +160,13 @@ async fn unfinished_headers_are_evicted() {
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn unfinished_http2_headers_are_evicted() {
     check_flood(100, &grpc_calls("/", 1, 0)).await;
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn unfinished_tls_handshakes_are_evicted() {
     // Records of 15,000 bytes, and a ClientHello of 64,000.
     let mut record = b"\x16\x03\x01\x3a\x98\x01\x00\xfa\x00".to_vec();
@@ -171,28 +175,33 @@ async fn unfinished_tls_handshakes_are_evicted() {
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn websockets_with_an_unfinished_frame_are_evicted() {
     check_flood(150, &websocket_frame(120_000, 119_000)).await;
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn websockets_with_an_unfinished_request_are_evicted() {
     check_flood(150, &websocket_frame(120_000, 120_000)).await;
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn root_logs_in_despite_logins_without_a_body() {
     let head = b"POST /v3/auth/authenticate HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n";
     check_flood(1000, head).await;
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn root_logs_in_despite_grpc_logins_without_a_body() {
     let calls = grpc_calls("/etcdserverpb.Auth/Authenticate", 40, END_HEADERS);
     check_flood(100, &calls).await;
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn a_flood_evicts_neither_other_addresses_nor_watchers() {
     let scratch = Scratch::new();
     let server = start(&scratch, "--max-connections=4000");
@@ -219,6 +228,7 @@ async fn a_flood_evicts_neither_other_addresses_nor_watchers() {
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn root_logs_in_while_watches_without_a_login_hold_every_connection() {
     let scratch = Scratch::new();
     let server = start(&scratch, "--max-connections=8");
@@ -237,6 +247,7 @@ async fn root_logs_in_while_watches_without_a_login_hold_every_connection() {
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn watches_that_hold_every_connection_yield_only_to_another_address() {
     let scratch = Scratch::new();
     let server = start(&scratch, "--max-connections=4");

@@ -8,6 +8,7 @@ use crate::support::harness::TestServer;
 
 /// The server shares this thread, so it finds the whole burst in its socket.
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn thousands_of_canceled_calls_keep_the_watches_of_their_connection() {
     let server = TestServer::start(&[]).await;
     let mut connection = Connection::open(server.address).await;
@@ -25,6 +26,7 @@ async fn thousands_of_canceled_calls_keep_the_watches_of_their_connection() {
 }
 
 #[tokio::test]
+#[ignore = "a flood; the gate stress runs it"]
 async fn keepalives_that_queue_during_an_outage_keep_their_connection() {
     let mut cluster = Cluster::start(2, &["--election-timeout=1000"]).await;
     put(&connect(cluster.addresses()[0]), "b", "").await;
