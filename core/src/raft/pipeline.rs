@@ -3,6 +3,9 @@
 //! With one message in flight, a request waits for the previous round trip and then for its own.
 //! On a fast network that is best, because the wait is short and fills the next batch. On a slow
 //! one, messages overlap instead, and are spaced out so that busy members still send batches.
+//!
+//! A peer that responds without acknowledging has a stalled disk. It gets about one more batch per
+//! heartbeat, because it applies committed entries from memory, and so keeps serving its clients.
 
 use alloc::collections::BTreeMap;
 use core::cmp::Reverse;
@@ -17,6 +20,10 @@ const MESSAGES_PER_ROUND_TRIP: u32 = 32;
 
 /// The messages that may start at once after a pause.
 const BURST: u32 = 16;
+
+/// A peer with a stalled disk may have this many times the usual number of batches in flight, which
+/// lasts for about a minute.
+const STALLED_DEPTH_FACTOR: usize = 8;
 
 /// The limits on overlapping messages to one peer. They affect speed, never safety.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +43,15 @@ impl Window {
         bytes: 0,
         gap: Duration::ZERO,
     };
+
+    /// For a peer with a stalled disk, whose responses set the pace.
+    pub(super) const fn stalled(limits: &Thresholds) -> Self {
+        Self {
+            depth: (limits.pipeline_depth_max).saturating_mul(STALLED_DEPTH_FACTOR),
+            bytes: limits.pipeline_bytes_max,
+            gap: Duration::ZERO,
+        }
+    }
 
     fn new(round_trip: Duration, limits: &Thresholds) -> Self {
         if round_trip / 2 <= limits.pipeline_gap_min {

@@ -6,7 +6,7 @@ use crate::ids::Index;
 use crate::raft::Entry;
 use crate::raft::health::Health;
 use crate::raft::pipeline::{Pace, Window};
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 
 /// The size that a probe's batch counts as while it is in flight, which fills any window.
 const PROBE_BYTES: usize = usize::MAX / 2;
@@ -26,6 +26,8 @@ pub(super) struct Progress {
     in_flight: VecDeque<InFlight>,
     /// Spaces out overlapping appends.
     pace: Pace,
+    /// When a send slot was last used.
+    slot_used: Instant,
     /// The last index of a delivered snapshot, until all later entries have been sent.
     catching_up: Option<Index>,
     /// The bytes of log that the peer has acknowledged since its last snapshot began.
@@ -102,6 +104,7 @@ impl Progress {
             state: State::Probe { sent: false },
             in_flight: VecDeque::new(),
             pace: Pace::default(),
+            slot_used: last_contact,
             catching_up: None,
             replayed_bytes: 0,
             repairing: false,
@@ -276,6 +279,12 @@ impl Progress {
         (self.in_flight.len() < window.depth && bytes() < window.bytes).then_some(self.pace.next)
     }
 
+    /// Whether the peer has responded `delay` after the last slot. If its batches are still in
+    /// flight, they probably wait for its disk. A full disk would never store further ones.
+    pub(super) fn has_responded_after(&self, delay: Duration) -> bool {
+        self.last_contact.since(self.slot_used) >= delay && !self.health.disk_full
+    }
+
     /// The append that is due, if any. `has_slot` is whether the [`slot`](Self::slot) has come.
     pub(super) fn due(&self, last: Index, round: u64, has_slot: bool) -> Option<Due> {
         let is_requested = self.append_due || self.sent_round < round;
@@ -305,6 +314,7 @@ impl Progress {
     /// Records that a [`slot`](Self::slot) was used.
     pub(super) fn on_slot_used(&mut self, now: Instant, window: Window) {
         self.pace.on_sent(now, window);
+        self.slot_used = now;
     }
 
     /// Records that an append with the entries `batch`, from `next` on, was sent.

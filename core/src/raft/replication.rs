@@ -227,7 +227,12 @@ impl Raft {
                 true => self.round_trips.window_to(to, &self.thresholds),
                 false => Window::SINGLE,
             };
-            let slot = progress.slot(last, self.committed, window);
+            let slot = progress.slot(last, self.committed, window).or_else(|| {
+                let delay = self.config.heartbeat_interval / 2;
+                let is_stalled = responds && uses_heartbeats && progress.has_responded_after(delay);
+                let window = Window::stalled(&self.thresholds);
+                is_stalled.then(|| progress.slot(last, self.committed, window))?
+            });
             let has_slot = slot.is_some_and(|at| at <= now);
             if let Some(at) = slot.filter(|_| !has_slot) {
                 self.timers.set_no_later(Timer::Pipeline, at);

@@ -201,7 +201,9 @@ fn writes_do_not_outrun_a_slow_checkpoint() {
         cluster.store(follower).applied().index.0
     };
 
-    // A follower falls behind.
+    // A follower falls behind, once the leader's window is full.
+    let leading = cluster.member(leader);
+    leading.update_policy(|policy| policy.thresholds.pipeline_bytes_max = LARGE_BYTES);
     stall_checkpoints(&mut cluster, follower);
     let start = applied_by_follower(&mut cluster);
     for _ in 0..10 {
