@@ -151,7 +151,7 @@ pub use ids::{
     WriteSeq,
 };
 pub use membership::{BootstrapRecord, MemberIdentity};
-pub use protocol::{EndReason, HardState, PeerFault, RequestError, Write};
+pub use protocol::{EndReason, Failover, HardState, PeerFault, RequestError, Write};
 pub use replica::{AutoCompaction, Policy, Queues, RecoveredState, Replica};
 pub use thresholds::Thresholds;
 pub use time::{ClusterTime, Duration, Instant};

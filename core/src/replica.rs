@@ -66,7 +66,7 @@ use crate::ids::{Index, LogId, NodeId, RequestId, WatchId, WriteSeq};
 use crate::membership::{
     BootstrapRecord, ClusterFormat, ClusterOptions, ClusterSecret, Membership,
 };
-use crate::protocol::{HardState, PeerMessage, RequestError};
+use crate::protocol::{Failover, HardState, PeerMessage, RequestError};
 use crate::raft::{Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
 use crate::rng::Rng;
 use crate::store::{Header, Store, StoreError, WatchOutput, Watches};
@@ -258,9 +258,24 @@ impl Replica {
 
     /// Processes one input. It never fails: a request that cannot be served gets an error reply.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
+        self.handle_input_for(now, input, Failover::default());
+    }
+
+    /// Like [`Self::handle_input`]. If the input is a write, a read or a new watch, `failover` says
+    /// how soon an [`Impairment`] ends it.
+    pub fn handle_input_for(&mut self, now: Instant, input: Input, failover: Failover) {
         self.notifying_at = None;
         self.begin_step_if_clock_moved(now);
         self.expiry.limit_clock(now, &mut self.raft, &self.store);
+        if let Input::Propose { request, .. }
+        | Input::Read { request, .. }
+        | Input::Call { request, .. } = input
+        {
+            self.fitness.on_request(request, failover);
+        } else if let Input::Watch { .. } | Input::WatchV3 { .. } = input {
+            let is_refused = self.stopping || self.sends_away(failover);
+            self.watches.expect_client(failover, is_refused);
+        }
         self.dispatch(now, input);
         // These entries must precede client writes, and one may be the next input.
         self.maybe_activate(now);
@@ -455,6 +470,7 @@ impl Replica {
             self.drain_until,
             self.fitness.deadline(),
             self.v3.keepalives.deadline(),
+            self.v3.keepalives.next_check(),
             self.compaction_deadline(),
             self.purge_deadline(),
         ];
@@ -523,32 +539,40 @@ impl Replica {
     }
 
     fn on_cancel(&mut self, request: RequestId) {
+        if let Some(error) = self.cancel(request) {
+            self.reply(request, Err(error));
+        }
+    }
+
+    /// Removes a request from its queue. If it was pending, returns the error that tells what is
+    /// known of its outcome.
+    fn cancel(&mut self, request: RequestId) -> Option<RequestError> {
         self.requeue_keepalives(request);
         let leader = self.raft.leader();
-        let not_leader = Err(RequestError::NotLeader { leader });
+        let not_leader = RequestError::NotLeader { leader };
         let is_throttled = self.raft.is_leader() && self.forwards.is_throttled(request);
-        let result = if self.requests.cancel_proposal(request) || self.v3.keepalives.cancel(request)
+        let error = if self.requests.cancel_proposal(request) || self.v3.keepalives.cancel(request)
         {
-            Err(RequestError::Dropped)
+            RequestError::Dropped
         } else if let Some(outcome) = self.forwards.cancel(request) {
             match outcome {
-                WriteOutcome::NotDone if is_throttled => Err(RequestError::Busy),
+                WriteOutcome::NotDone if is_throttled => RequestError::Busy,
                 WriteOutcome::NotDone => not_leader,
-                WriteOutcome::Unknown => Err(RequestError::Dropped),
+                WriteOutcome::Unknown => RequestError::Dropped,
             }
         } else if let Some(was_sent) = self.member_requests.cancel(request) {
             match was_sent {
-                true => Err(RequestError::Dropped),
+                true => RequestError::Dropped,
                 false => not_leader,
             }
         } else if self.rounds.cancel(request) {
             not_leader
         } else if self.requests.cancel_read(request) {
-            Err(RequestError::Dropped)
+            RequestError::Dropped
         } else {
-            return;
+            return None;
         };
-        self.reply(request, result);
+        Some(error)
     }
 
     fn on_unreachable(&mut self, peer: NodeId) {
@@ -760,6 +784,7 @@ impl Replica {
     fn reply(&mut self, request: RequestId, result: Result<Reply, RequestError>) {
         self.requests.release(request);
         self.budget.release(request);
+        self.fitness.on_reply(request);
         if !self.reply_keepalives(request, &result) {
             self.outbox.push_back(Output::Reply { request, result });
         }
@@ -770,6 +795,7 @@ impl Replica {
         self.raft.set_store_bytes(self.retention_base_bytes());
         self.raft.tick(now);
         self.assess_fitness(now);
+        self.check_keepalives(now);
         self.update_throttle();
         self.maybe_activate(now);
         self.reserve_first_indexes(now);

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use http::HeaderValue;
 use http::request::Parts;
+use http::{HeaderMap, HeaderValue};
 use quorate_core::session::Need;
 use quorate_core::store::{Access, NodeKinds};
 use quorate_runtime::{Diagnostics, Node};
@@ -17,6 +17,7 @@ use crate::calendar::Calendar;
 use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX, LocalReads, Options};
 use crate::http::access::AccessPolicy;
 use crate::http::body_reader::BodyReader;
+use crate::http::client_library::v2_failover;
 use crate::telemetry;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::logging::LogLevel;
@@ -88,6 +89,11 @@ impl App {
                 jwts,
             ),
         }
+    }
+
+    /// The member, as the v2 client that sent these headers uses it.
+    pub(crate) fn node_for(&self, headers: &HeaderMap) -> Node {
+        self.node.with_failover(v2_failover(headers))
     }
 
     /// Authorizes an access to a key.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::auth::AuthEdit;
 use super::path::Path;
-use super::v3::Call;
+use super::v3::{Call, Request};
 use super::value::Value;
 use crate::ids::{Index, NodeId, V2Index};
 use crate::time::Duration;
@@ -30,6 +30,11 @@ pub struct Command {
 }
 
 impl Command {
+    /// Whether this is a batch of lease keepalives.
+    pub(crate) fn is_renewal(&self) -> bool {
+        matches!(&self.operation, Operation::V3(call) if matches!(call.request, Request::Renew(_)))
+    }
+
     /// The TTL that the command grants, if any.
     #[must_use]
     pub const fn granted(&self) -> Option<Duration> {

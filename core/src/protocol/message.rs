@@ -150,6 +150,11 @@ pub struct Forwarded {
     pub command: Arc<Command>,
 }
 
+impl Forwarded {
+    /// The ticket of a write whose result no request waits for.
+    pub const UNAWAITED: u64 = u64::MAX;
+}
+
 /// A follower's result for an append. Variant numbers must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]

@@ -14,6 +14,7 @@ mod auth;
 mod command;
 mod entry;
 mod error;
+mod failover;
 mod header;
 mod kept_revision;
 mod message;
@@ -30,6 +31,7 @@ pub use command::{
 };
 pub use entry::{Entries, Entry, Payload};
 pub use error::{EndReason, PeerFault, Refusal, RequestError, StoreError};
+pub use failover::Failover;
 pub use header::Header;
 pub(crate) use kept_revision::KeptRevision;
 pub use message::{AppendOutcome, Forwarded, Message, MessageBody};

@@ -201,6 +201,11 @@ impl Durability {
         self.hard_state == hard_state
     }
 
+    /// The term on disk.
+    pub(super) const fn term(&self) -> Term {
+        self.hard_state.term
+    }
+
     /// Whether a write is in flight.
     pub(super) fn is_writing(&self) -> bool {
         self.in_flight.is_some()

@@ -58,7 +58,7 @@ use crate::membership::MembershipMessage;
 use crate::protocol::{HardState, PeerFault, RequestError, Write};
 use crate::rng::Rng;
 use crate::thresholds::Thresholds;
-use crate::time::{ClusterTime, Instant};
+use crate::time::{ClusterTime, Duration, Instant};
 use clock::Anchor;
 use durability::Durability;
 use log::{BatchLimits, Log};
@@ -241,6 +241,8 @@ impl Raft {
             MessageBody::Propose { requests } => {
                 if self.observe_term(now, term) {
                     self.on_propose(now, from, requests);
+                } else {
+                    self.on_outdated_propose(now, requests);
                 }
             }
             MessageBody::ProposeRefused { tickets } => {
@@ -350,6 +352,20 @@ impl Raft {
     #[must_use]
     pub fn message_to(&self, to: NodeId, body: MessageBody) -> Message {
         self.message(to, self.hard_state.term, body)
+    }
+
+    /// Builds a message to the member `to` in the last term that is on disk, if there is one.
+    pub(crate) fn message_in_durable_term(&self, to: NodeId, body: MessageBody) -> Option<Message> {
+        let term = self.durability.term();
+        (term > Term::ZERO).then(|| self.message(to, term, body))
+    }
+
+    /// Whether a write has been in flight for `delay`, and keeps this member from storing the
+    /// current term. Until that is stored, it gets no more entries and can send no requests.
+    pub(crate) fn is_term_stalled(&self, now: Instant, delay: Duration) -> bool {
+        let since = self.durability.writing_since();
+        !self.durability.has_synced(self.hard_state)
+            && since.is_some_and(|since| now.since(since) >= delay)
     }
 
     /// Reports that all writes through `through` are durable.

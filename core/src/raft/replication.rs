@@ -206,6 +206,18 @@ impl Raft {
         }
     }
 
+    /// Appends the lease renewals among writes that were forwarded in an earlier term. A member
+    /// whose disk is stalled cannot store the current term, and so must not send it. A renewal
+    /// promises nothing about its sender's state, and only delays expiry.
+    pub(super) fn on_outdated_propose(&mut self, now: Instant, requests: Vec<Forwarded>) {
+        for Forwarded { command, .. } in requests {
+            if command.is_renewal() {
+                // The sender repeats it.
+                drop(self.propose(now, Payload::Command(command)));
+            }
+        }
+    }
+
     /// The next append that is due to any peer.
     pub(super) fn poll_append(&mut self, now: Instant) -> Option<(NodeId, MessageBody)> {
         let (last, start) = (self.log.last().index, self.log.start().index);

@@ -291,6 +291,16 @@ impl Forwards {
         self.bytes
     }
 
+    /// Prepares a write that is sent only once, and whose result no request waits for.
+    pub(super) fn unawaited(&mut self, mut command: Command) -> Forwarded {
+        command.client = Some(self.next_request_id());
+        self.own.remove(&self.sequence);
+        Forwarded {
+            ticket: Forwarded::UNAWAITED,
+            command: Arc::new(command),
+        }
+    }
+
     /// Gives the command a request ID under which it executes at most once, however late a
     /// duplicate arrives.
     fn with_request_id(&mut self, command: Arc<Command>, since: Index) -> Arc<Command> {

@@ -4,15 +4,18 @@
 //! Otherwise a member that cannot keep up would let requests time out and leave watches silent.
 //! Without a healthy majority, no other member could do better, so requests wait as usual. None of
 //! this affects safety or replicated state.
+//!
+//! An error helps only a client that reacts to it. Each request and watch therefore has a
+//! [`Failover`], which says how long the impairment must have lasted.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::fmt;
 
 use super::{Output, Replica};
-use crate::ids::{Index, NodeId};
+use crate::ids::{Index, NodeId, RequestId};
 use crate::membership::{ClusterFormat, MembershipMessage};
-use crate::protocol::{MessageBody, RequestError};
+use crate::protocol::{Failover, MessageBody, RequestError};
 use crate::time::{Duration, Instant};
 
 /// The waits below are counted in units of one election timeout, but at least this long, because
@@ -29,6 +32,15 @@ const STARTUP_UNITS: u32 = 5;
 /// A peer counts as leaderless for this many election timeouts after a message that shows it. Such
 /// a peer sends one at least every two timeouts.
 const LEADERLESS_TIMEOUTS: u32 = 3;
+
+/// How many units an impairment lasts before such clients are sent away.
+const fn wait_units(failover: Failover) -> u32 {
+    match failover {
+        Failover::Immediate => 0,
+        Failover::Delayed => 4,
+        Failover::LastResort => 60,
+    }
+}
 
 /// Why clients should use another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,8 +59,8 @@ pub enum Impairment {
 }
 
 impl Impairment {
-    /// The error of all writes and linearizable reads, if the member refuses them all. Its watches
-    /// then end too.
+    /// The error of all writes and linearizable reads of the clients that the member sends away, if
+    /// it refuses them all. Their watches then end too.
     #[must_use]
     pub const fn refusal(self) -> Option<RequestError> {
         match self {
@@ -82,6 +94,14 @@ impl fmt::Display for Impairment {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fitness {
     current: Option<Impairment>,
+    /// Since when this member has not kept up, whatever the causes were.
+    impaired_since: Option<Instant>,
+    /// The last class of clients that is sent away. The earlier ones are too.
+    sent_away: Option<Failover>,
+    /// When the next class is sent away.
+    escalation: Option<Instant>,
+    /// The class of each pending request, unless it is the default.
+    failovers: BTreeMap<RequestId, Failover>,
     /// A commit index that this member has not stored yet, and when it learned of it.
     target: Option<(Index, Instant)>,
     is_behind: bool,
@@ -98,7 +118,35 @@ pub(super) struct Fitness {
 
 impl Fitness {
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.leader_expected.filter(|_| self.awaits_leader)
+        let leader = self.leader_expected.filter(|_| self.awaits_leader);
+        leader.into_iter().chain(self.escalation).min()
+    }
+
+    pub(super) fn on_request(&mut self, request: RequestId, failover: Failover) {
+        if failover != Failover::default() {
+            self.failovers.insert(request, failover);
+        }
+    }
+
+    pub(super) fn on_reply(&mut self, request: RequestId) {
+        self.failovers.remove(&request);
+    }
+
+    /// Decides which clients are sent away. A corrupt member has nothing to offer to any.
+    fn escalate(&mut self, now: Instant, unit: Duration) {
+        if self.current.is_none_or(Impairment::keeps_up) {
+            (self.impaired_since, self.sent_away) = (None, None);
+            return;
+        }
+        let since = *self.impaired_since.get_or_insert(now);
+        for &failover in Failover::ALL {
+            let due = since + unit * wait_units(failover);
+            if now < due && !self.is_corrupt {
+                self.escalation = Some(due);
+                return;
+            }
+            self.sent_away = Some(failover);
+        }
     }
 
     /// Tracks how long this member takes to store committed entries. It counts as behind once that
@@ -124,9 +172,18 @@ impl Replica {
         self.fitness.current
     }
 
-    /// The error with which this member refuses requests that need the leader, if it does.
-    pub(super) fn refusal(&self) -> Option<RequestError> {
-        self.fitness.current?.refusal()
+    /// Whether this member refuses the requests of such clients, and ends their watches.
+    #[must_use]
+    pub fn sends_away(&self, failover: Failover) -> bool {
+        Some(failover) <= self.fitness.sent_away
+    }
+
+    /// The error with which this member refuses `request` if it needs the leader.
+    pub(super) fn refusal(&self, request: RequestId) -> Option<RequestError> {
+        let error = self.fitness.current?.refusal()?;
+        let failover = self.fitness.failovers.get(&request).copied();
+        self.sends_away(failover.unwrap_or_default())
+            .then_some(error)
     }
 
     pub(super) fn on_peers_down(&mut self, now: Instant, peers: BTreeSet<NodeId>) {
@@ -166,7 +223,7 @@ impl Replica {
 
     /// Steps aside or resumes service, if either is due.
     pub(super) fn assess_fitness(&mut self, now: Instant) {
-        self.fitness.awaits_leader = false;
+        (self.fitness.awaits_leader, self.fitness.escalation) = (false, None);
         if !self.policy.steps_aside || self.stopping {
             return;
         }
@@ -176,22 +233,36 @@ impl Replica {
             None => self.assess_without_leader(now, unit),
         };
         let corrupt = self.fitness.is_corrupt.then_some(Impairment::Corrupt);
-        let impairment = corrupt.or(impairment);
-        if core::mem::replace(&mut self.fitness.current, impairment) == impairment {
-            return;
+        let before = (self.fitness.current, self.fitness.sent_away);
+        self.fitness.current = corrupt.or(impairment);
+        self.fitness.escalate(now, unit);
+        if before.0 != self.fitness.current {
+            let output = Output::Impairment(self.fitness.current);
+            self.outbox.push_back(output);
         }
-        self.outbox.push_back(Output::Impairment(impairment));
-        let Some(error) = self.refusal() else {
-            return self.watches.reopen();
-        };
-        self.watches.stop(&self.store);
-        let reads = self.rounds.take().chain(self.requests.drop_reads());
-        let mut refused: Vec<_> = reads.collect();
-        // A write that may have reached the leader keeps waiting, since it may still succeed.
+        if let Some(failover) = self.fitness.sent_away
+            && before != (self.fitness.current, Some(failover))
+        {
+            self.watches.send_away(&self.store, failover);
+            self.refuse_pending();
+        }
+    }
+
+    /// Refuses the pending requests of the clients that are sent away. A write that may have
+    /// reached the leader keeps waiting, since it may still succeed. Keepalives have their own
+    /// rule, in [`Self::check_keepalives`].
+    fn refuse_pending(&mut self) {
+        let reads = self.rounds.requests().chain(self.requests.read_requests());
         let writes = self.forwards.requests().into_iter();
-        refused.extend(writes.filter(|&request| self.forwards.cancel_if_not_done(request)));
-        for request in refused {
-            self.reply(request, Err(error.clone()));
+        let writes = writes.filter(|&request| !self.v3.keepalives.is_batch(request));
+        for request in reads.chain(writes).collect::<Vec<_>>() {
+            if let Some(error) = self.refusal(request)
+                && (self.rounds.cancel(request)
+                    || self.requests.cancel_read(request)
+                    || self.forwards.cancel_if_not_done(request))
+            {
+                self.reply(request, Err(error));
+            }
         }
     }
 
@@ -205,7 +276,8 @@ impl Replica {
             Some(committed) => {
                 let stored = raft.committed().min(raft.persisted_index());
                 fitness.track_lag(now, stored, committed, unit);
-                fitness.is_behind |= raft.is_stalled_by_full_disk();
+                fitness.is_behind |= raft.is_stalled_by_full_disk()
+                    || stored < committed && raft.is_term_stalled(now, unit);
             }
             // The leader applies from memory, and transfers leadership if its disk is stuck.
             None => (fitness.target, fitness.is_behind) = (None, false),

@@ -1,16 +1,21 @@
 //! Combines the keepalives that wait at this member into one log entry per user.
+//!
+//! A follower responds when it applies that entry, which a stalled disk can delay for long. The
+//! client may send its next keepalive only after the response, so the follower keeps renewing the
+//! lease through the leader until then.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
+use alloc::vec;
 use alloc::vec::Vec;
 use core::slice;
 
 use super::v3::command;
-use super::{Output, Replica, Reply, ReplyBody};
+use super::{Impairment, Output, Replica, Reply, ReplyBody};
 use crate::ids::{Index, RequestId};
-use crate::protocol::RequestError;
+use crate::protocol::{MessageBody, RequestError};
 use crate::store::v3::{Call, Request};
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 
 /// A user, and the version of the permissions under which its request was authorized.
 type Caller = (Option<String>, Option<Index>);
@@ -36,19 +41,29 @@ impl Leases {
     }
 }
 
+/// The keepalives that share a log entry.
+#[derive(Clone, Debug)]
+struct Batch {
+    caller: Caller,
+    /// Each request, with the position of its first lease in the entry.
+    requests: Vec<(RequestId, usize)>,
+    proposed_at: Instant,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Keepalives {
     /// The requests that are not in a batch yet.
     waiting: BTreeMap<RequestId, (Caller, Leases)>,
-    /// The requests of each batch, with the position of their first lease in it. A batch is
-    /// proposed under the ID of its first request.
-    batches: BTreeMap<RequestId, (Caller, Vec<(RequestId, usize)>)>,
+    /// A batch is proposed under the ID of its first request.
+    batches: BTreeMap<RequestId, Batch>,
     /// The unanswered requests in batches.
     proposed: BTreeMap<RequestId, Leases>,
     /// The total weight of `waiting` and `proposed`.
     count: usize,
     /// When the next batch may be proposed, if one is still in flight.
     not_before: Instant,
+    /// When to look for overdue batches, if there are any batches.
+    check_at: Option<Instant>,
 }
 
 impl Keepalives {
@@ -64,6 +79,15 @@ impl Keepalives {
             self.not_before
         };
         (!self.waiting.is_empty()).then_some(due)
+    }
+
+    pub(super) fn next_check(&self) -> Option<Instant> {
+        self.check_at.filter(|_| !self.batches.is_empty())
+    }
+
+    /// Whether a batch is proposed under the ID `request`.
+    pub(super) fn is_batch(&self, request: RequestId) -> bool {
+        self.batches.contains_key(&request)
     }
 
     /// Removes a request and returns `true`. Returns `false` if it is unknown, or if it is the
@@ -89,21 +113,28 @@ impl Replica {
     /// harm.
     pub(super) fn requeue_keepalives(&mut self, request: RequestId) {
         let keepalives = &mut self.v3.keepalives;
-        if let Some((caller, requests)) =
-            keepalives.batches.get(&request).filter(|_| !self.stopping)
-        {
-            for &(other, _) in requests.iter().skip(1) {
+        if let Some(batch) = keepalives.batches.get(&request).filter(|_| !self.stopping) {
+            for &(other, _) in batch.requests.iter().skip(1) {
                 if let Some(leases) = keepalives.proposed.remove(&other) {
-                    keepalives.waiting.insert(other, (caller.clone(), leases));
+                    keepalives
+                        .waiting
+                        .insert(other, (batch.caller.clone(), leases));
                 }
             }
         }
     }
 
     pub(super) fn queue_keepalive(&mut self, request: RequestId, leases: Leases, caller: Caller) {
+        let is_futile = matches!(
+            self.impairment(),
+            Some(Impairment::Isolated | Impairment::Corrupt)
+        );
+        let refusal = self.refusal(request).filter(|_| is_futile);
         let keepalives = &mut self.v3.keepalives;
         if self.stopping {
             self.reply(request, Err(RequestError::Stopping));
+        } else if let Some(error) = refusal {
+            self.reply(request, Err(error));
         } else if keepalives.len() >= self.config.reads_max {
             self.reply(request, Err(RequestError::Busy));
         } else {
@@ -114,6 +145,7 @@ impl Replica {
 
     /// Proposes the waiting keepalives if they are due, and returns whether they were.
     pub(super) fn flush_keepalives(&mut self, now: Instant) -> bool {
+        let interval = self.keepalive_check_interval();
         let keepalives = &mut self.v3.keepalives;
         if keepalives
             .deadline()
@@ -122,6 +154,9 @@ impl Replica {
             return false;
         }
         keepalives.not_before = now + self.policy.thresholds.keepalive_interval;
+        if keepalives.next_check().is_none() {
+            keepalives.check_at = self.policy.steps_aside.then_some(now + interval);
+        }
         let mut by_caller = BTreeMap::<Caller, Vec<_>>::new();
         for (request, (caller, leases)) in core::mem::take(&mut keepalives.waiting) {
             by_caller.entry(caller).or_default().push((request, leases));
@@ -140,14 +175,84 @@ impl Replica {
                     ids.extend_from_slice(leases.ids());
                     keepalives.proposed.insert(request, leases);
                 }
-                keepalives
-                    .batches
-                    .insert(first, ((user.clone(), admitted), requests));
+                let batch = Batch {
+                    caller: (user.clone(), admitted),
+                    requests,
+                    proposed_at: now,
+                };
+                keepalives.batches.insert(first, batch);
                 let call = Call {
                     user: user.clone(),
                     request: Request::Renew(ids),
                 };
                 self.on_propose(now, first, command(call, admitted));
+            }
+        }
+        true
+    }
+
+    /// Renews the leases of overdue keepalives again, if this member is the cause of the delay. It
+    /// then refuses those whose clients it sends away, so that they get a response elsewhere.
+    pub(super) fn check_keepalives(&mut self, now: Instant) {
+        if self.v3.keepalives.next_check().is_none_or(|at| at > now) {
+            return;
+        }
+        let interval = self.keepalive_check_interval();
+        let keepalives = &mut self.v3.keepalives;
+        keepalives.check_at = (!self.stopping).then_some(now + interval);
+        let mut overdue = Vec::new();
+        let mut by_caller = BTreeMap::<Caller, BTreeSet<i64>>::new();
+        for batch in keepalives.batches.values() {
+            if now.since(batch.proposed_at) < interval / 2 || self.stopping {
+                continue;
+            }
+            let ids = by_caller.entry(batch.caller.clone()).or_default();
+            for (request, _) in &batch.requests {
+                if let Some(leases) = keepalives.proposed.get(request) {
+                    ids.extend(leases.ids());
+                    overdue.push(*request);
+                }
+            }
+        }
+        let is_behind = self.raft.leader_committed() > Some(self.raft.committed());
+        if (is_behind || self.raft.leader_to_ask().is_none()) && self.renew_again(by_caller) {
+            overdue.iter().for_each(|&it| self.forwards.mark_sent(it));
+        }
+        for request in overdue {
+            if let Some(error) = self.refusal(request)
+                && self.cancel(request).is_some()
+            {
+                self.reply(request, Err(error));
+            }
+        }
+    }
+
+    /// A third of the shortest TTL.
+    fn keepalive_check_interval(&self) -> Duration {
+        self.config.election_timeout / 2
+    }
+
+    /// Sends renewals to the leader. Returns `false` unless this member follows one.
+    fn renew_again(&mut self, by_caller: BTreeMap<Caller, BTreeSet<i64>>) -> bool {
+        let Some(leader) = self.raft.leader().filter(|&it| it != self.raft.id()) else {
+            return false;
+        };
+        for ((user, admitted), ids) in by_caller {
+            let ids: Vec<_> = ids.into_iter().collect();
+            for ids in ids.chunks(self.policy.thresholds.keepalive_batch_max.max(1)) {
+                let call = Call {
+                    user: user.clone(),
+                    request: Request::Renew(ids.to_vec()),
+                };
+                let requests = vec![self.forwards.unawaited(command(call, admitted))];
+                let body = MessageBody::Propose { requests };
+                let Some(message) = self.raft.message_in_durable_term(leader, body) else {
+                    return false;
+                };
+                self.outbox.push_back(Output::Send {
+                    to: leader,
+                    message: message.into(),
+                });
             }
         }
         true
@@ -160,7 +265,7 @@ impl Replica {
         first: RequestId,
         result: &Result<Reply, RequestError>,
     ) -> bool {
-        let Some((_, requests)) = self.v3.keepalives.batches.remove(&first) else {
+        let Some(Batch { requests, .. }) = self.v3.keepalives.batches.remove(&first) else {
             return false;
         };
         for (request, position) in requests {
@@ -178,6 +283,7 @@ impl Replica {
                     }),
                     Ok(_) | Err(_) => result.clone(),
                 };
+                self.fitness.on_reply(request);
                 self.outbox.push_back(Output::Reply { request, result });
             }
         }

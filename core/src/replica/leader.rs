@@ -15,7 +15,9 @@ impl Replica {
         if self.stopping {
             return self.reply(request, Err(RequestError::Stopping));
         }
-        if let Some(error) = self.refusal() {
+        // A lease must not expire because of this member's trouble.
+        let must_forward = self.policy.steps_aside && self.v3.keepalives.is_batch(request);
+        if let Some(error) = self.refusal(request).filter(|_| !must_forward) {
             return self.reply(request, Err(error));
         }
         if self.writes() >= self.config.proposals_max {
@@ -29,7 +31,7 @@ impl Replica {
         {
             return;
         }
-        if command.operation.is_cleanup() && self.raft.is_stalled_by_full_disk() {
+        if command.operation.is_cleanup() && self.raft.is_stalled_by_full_disk() && !must_forward {
             return self.reply(request, Err(RequestError::DiskFull));
         }
         if let Err(error) = self.reserve_quota(now, request, &command) {

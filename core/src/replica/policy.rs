@@ -65,7 +65,7 @@ pub struct Policy {
     #[serde(default)]
     pub apply_backlog_max: Option<usize>,
     /// While this member cannot keep up with a healthy majority, it refuses requests and ends its
-    /// watches: see [`Impairment`](super::Impairment).
+    /// watches, but keeps renewing leases: see [`Impairment`](super::Impairment).
     #[serde(default)]
     pub steps_aside: bool,
     /// A v3 transaction is refused if applying it would take more than this much work, which is one

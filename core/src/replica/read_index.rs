@@ -132,6 +132,12 @@ impl Rounds {
         }
     }
 
+    /// All pending reads.
+    pub(super) fn requests(&self) -> impl Iterator<Item = RequestId> {
+        let in_flight = self.in_flight.iter().flat_map(|round| round.reads.keys());
+        in_flight.chain(self.waiting.keys()).copied()
+    }
+
     /// Removes all pending reads.
     pub(super) fn take(&mut self) -> impl Iterator<Item = RequestId> + use<> {
         let in_flight = mem::take(&mut self.in_flight).into_iter();

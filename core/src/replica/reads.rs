@@ -55,7 +55,7 @@ impl Replica {
         }
         let is_local = matches!(read.consistency(),
             Consistency::Local { at_least } if at_least <= self.store.revision());
-        if let Some(error) = self.refusal().filter(|_| !is_local) {
+        if let Some(error) = self.refusal(request).filter(|_| !is_local) {
             return self.reply(request, Err(error));
         }
         match read.consistency() {

@@ -184,6 +184,11 @@ impl Requests {
         None
     }
 
+    /// All pending reads.
+    pub(super) fn read_requests(&self) -> impl Iterator<Item = RequestId> {
+        self.awaited.keys().copied()
+    }
+
     /// Removes all pending reads.
     pub(super) fn drop_reads(&mut self) -> Vec<RequestId> {
         self.awaited.clear();

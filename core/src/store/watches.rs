@@ -26,7 +26,7 @@ use super::history::{Change, HistoryLost, SliceEvents, SliceId};
 use super::v3::{Watch, WatchUpdate};
 use super::watch::{Filter, WatchOutput};
 use crate::ids::{V2Index, WatchId};
-use crate::protocol::{EndReason, Path};
+use crate::protocol::{EndReason, Failover, Path};
 use crate::work::Meter;
 use fan_out::FanOut;
 use key_index::KeyIndexes;
@@ -96,10 +96,11 @@ struct Cursor {
     slice: Option<SliceId>,
     /// Whether the member made this watch lag to shed load, and it has not caught up since.
     is_demoted: bool,
+    failover: Failover,
 }
 
 impl Cursor {
-    const fn new(filter: Target, next: V2Index, credit: u32) -> Self {
+    const fn new(filter: Target, next: V2Index, credit: u32, failover: Failover) -> Self {
         Self {
             filter,
             next,
@@ -107,6 +108,7 @@ impl Cursor {
             state: State::Idle,
             slice: None,
             is_demoted: false,
+            failover,
         }
     }
 
@@ -158,8 +160,10 @@ pub struct Watches {
     ready: VecDeque<WatchOutput>,
     /// Watches that were closed while `ready` may still hold output for them.
     unwatched: BTreeSet<WatchId>,
-    /// The member is shutting down and refuses new watches.
+    /// The member refuses the next watch, because it is shutting down or sends the client away.
     stopping: bool,
+    /// The class of the client that opens the next watch.
+    next_failover: Failover,
 }
 
 impl Watches {
@@ -187,6 +191,7 @@ impl Watches {
             ready: VecDeque::new(),
             unwatched: BTreeSet::new(),
             stopping: false,
+            next_failover: Failover::default(),
         }
     }
 
@@ -231,7 +236,7 @@ impl Watches {
             true => next.max(self.seen.next()),
             false => next,
         };
-        let cursor = Cursor::new(Target::Path(filter), next, credit);
+        let cursor = Cursor::new(Target::Path(filter), next, credit, self.next_failover);
         self.cursors.insert(watch, cursor);
         self.recompute_state(watch);
     }
@@ -357,20 +362,29 @@ impl Watches {
         }
     }
 
-    /// Ends all watches and refuses new ones, when the member shuts down or sends its clients to
-    /// other members.
+    /// Ends all watches and refuses new ones, when the member shuts down.
     pub fn stop(&mut self, store: &Store) {
         self.stopping = true;
+        self.send_away(store, Failover::LastResort);
+    }
+
+    /// Ends the watches of the clients of class `last`, and of the classes before it.
+    pub(crate) fn send_away(&mut self, store: &Store, last: Failover) {
         self.applied(store);
-        let watches: Vec<_> = self.cursors.keys().copied().collect();
-        for watch in watches {
+        let ended = self.cursors.iter().filter(|(_, it)| it.failover <= last);
+        for watch in ended.map(|(&watch, _)| watch).collect::<Vec<_>>() {
             self.end(watch, EndReason::Stopping);
         }
     }
 
-    /// Accepts new watches again after [`stop`](Self::stop).
-    pub(crate) const fn reopen(&mut self) {
-        self.stopping = false;
+    /// Describes the client that opens the next watch.
+    pub(crate) const fn expect_client(&mut self, failover: Failover, is_refused: bool) {
+        (self.next_failover, self.stopping) = (failover, is_refused);
+    }
+
+    /// The class of each open watch, for the simulator's checkers.
+    pub fn failovers(&self) -> impl Iterator<Item = Failover> {
+        self.cursors.values().map(|it| it.failover)
     }
 
     /// Returns the next output. `None` can mean that one chunk of history held no matching event,

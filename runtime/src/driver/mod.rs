@@ -216,12 +216,13 @@ impl Driver {
     }
 
     fn handle_mail(&mut self, now: Instant, mail: Mail) -> Result<(), Fatal> {
+        let failover = mail.failover();
         let input = match mail {
-            Mail::Propose { command, reply } => Input::Propose {
+            Mail::Propose { command, reply, .. } => Input::Propose {
                 request: self.pending.add(now, reply, false),
                 command,
             },
-            Mail::Read { query, reply } => Input::Read {
+            Mail::Read { query, reply, .. } => Input::Read {
                 request: self.pending.add(now, reply, true),
                 query,
             },
@@ -230,6 +231,7 @@ impl Driver {
                 since,
                 credit,
                 started,
+                ..
             } => {
                 self.shared.metrics.store.watch_requests.inc();
                 Input::Watch {
@@ -240,7 +242,7 @@ impl Driver {
                 }
             }
             Mail::V3(mail) => {
-                self.handle_v3_mail(now, mail);
+                self.handle_v3_mail(now, mail, failover);
                 return Ok(());
             }
             Mail::Credit { watch, events } => Input::Credit { watch, events },
@@ -298,7 +300,7 @@ impl Driver {
                 Input::Shutdown
             }
         };
-        self.replica.handle_input(now, input);
+        self.replica.handle_input_for(now, input, failover);
         Ok(())
     }
 

@@ -1,19 +1,20 @@
 //! Passes v3 requests to the replica.
 
-use quorate_core::Instant;
 use quorate_core::replica::Input;
+use quorate_core::{Failover, Instant};
 
 use super::Driver;
 use crate::mailbox::Reply;
 use crate::mailbox::v3::{V3Header, V3Mail};
 
 impl Driver {
-    pub(super) fn handle_v3_mail(&mut self, now: Instant, mail: V3Mail) {
+    pub(super) fn handle_v3_mail(&mut self, now: Instant, mail: V3Mail, failover: Failover) {
         let input = match mail {
             V3Mail::Call {
                 call,
                 admitted,
                 reply,
+                ..
             } => Input::Call {
                 request: self
                     .pending
@@ -34,6 +35,7 @@ impl Driver {
                 watch,
                 filter,
                 credit,
+                ..
             } => Input::WatchV3 {
                 stream,
                 watch,
@@ -42,7 +44,7 @@ impl Driver {
             },
             V3Mail::Control(stream, control) => Input::control(stream, control),
         };
-        self.replica.handle_input(now, input);
+        self.replica.handle_input_for(now, input, failover);
     }
 
     /// Publishes the revision and term for v3 response headers. Runs before each output, so that no

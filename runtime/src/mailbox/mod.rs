@@ -20,7 +20,7 @@ use quorate_core::membership::{Membership, MembershipChange};
 use quorate_core::replica::Impairment;
 use quorate_core::replica::{self, Input, ReplyBody};
 use quorate_core::store::{Auth, Body, Command, Filter, Header, Listing, Query, Response};
-use quorate_core::{BootstrapRecord, Duration, NodeId, RequestError, V2Index, WatchId};
+use quorate_core::{BootstrapRecord, Duration, Failover, NodeId, RequestError, V2Index, WatchId};
 use tokio::sync::{oneshot, watch};
 
 use crate::error::Fatal;
@@ -82,15 +82,24 @@ type Inspection = Box<dyn FnOnce(&quorate_core::Replica, quorate_core::Instant) 
 /// A message to the driver.
 pub(crate) enum Mail {
     /// A client's write.
-    Propose { command: Command, reply: Reply },
+    Propose {
+        command: Command,
+        reply: Reply,
+        failover: Failover,
+    },
     /// A client's read.
-    Read { query: Query, reply: Reply },
+    Read {
+        query: Query,
+        reply: Reply,
+        failover: Failover,
+    },
     /// A client's new v2 watch.
     Watch {
         filter: Filter,
         since: Option<V2Index>,
         credit: u32,
         started: Started,
+        failover: Failover,
     },
     /// From a v3 client.
     V3(v3::V3Mail),
@@ -144,6 +153,19 @@ pub(crate) enum HashCheckMail {
 }
 
 impl Mail {
+    /// The class of the client, if this is a request or a new watch.
+    pub(crate) const fn failover(&self) -> Failover {
+        if let Self::Propose { failover, .. }
+        | Self::Read { failover, .. }
+        | Self::Watch { failover, .. }
+        | Self::V3(v3::V3Mail::Call { failover, .. } | v3::V3Mail::Watch { failover, .. }) = self
+        {
+            *failover
+        } else {
+            Failover::Immediate
+        }
+    }
+
     /// The client-supplied bytes in this message.
     pub(crate) fn payload_bytes(&self) -> usize {
         if let Self::Propose { command, .. } = self {

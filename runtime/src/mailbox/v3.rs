@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use quorate_core::session::WatchControl;
 use quorate_core::store::v3::{Call, Notification, Outcome, View, Watch};
-use quorate_core::{Index, RequestError, Term, WatchId};
+use quorate_core::{Failover, Index, RequestError, Term, WatchId};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::unread::{Backlog, Unread};
@@ -46,6 +46,7 @@ pub(crate) enum V3Mail {
         call: Call,
         admitted: Option<Index>,
         reply: V3Reply,
+        failover: Failover,
     },
     Cache(Box<View>),
     /// The channel is bounded by the credit of the stream's watches.
@@ -56,6 +57,7 @@ pub(crate) enum V3Mail {
         watch: WatchId,
         filter: Watch,
         credit: u32,
+        failover: Failover,
     },
     Control(u64, WatchControl),
 }

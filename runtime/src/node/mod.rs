@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use quorate_core::store::{
     Auth, Body, Command, Consistency, Filter, Header, Path, Query, Response, Snapshot,
 };
-use quorate_core::{BootstrapRecord, Duration, Index, NodeId, RequestError, V2Index};
+use quorate_core::{BootstrapRecord, Duration, Failover, Index, NodeId, RequestError, V2Index};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -34,11 +34,21 @@ const INLINE_NODES_MAX: usize = 1024;
 #[derive(Clone, Debug)]
 pub struct Node {
     shared: Arc<Shared>,
+    failover: Failover,
 }
 
 impl Node {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
+        let failover = Failover::default();
+        Self { shared, failover }
+    }
+
+    /// A handle for a client of this class, which decides how soon an
+    /// [impairment](Node::impairment) ends its requests and watches. By default, that is at once.
+    #[must_use]
+    pub fn with_failover(&self, failover: Failover) -> Self {
+        let shared = Arc::clone(&self.shared);
+        Self { shared, failover }
     }
 
     /// Proposes a write, and returns once it is durable on a majority and applied on this member.
@@ -53,7 +63,11 @@ impl Node {
     pub async fn propose(&self, command: Command) -> Result<Response, RequestError> {
         let (reply, response_receiver) = oneshot::channel();
         let reply = Reply::Plain(reply);
-        self.offer(Mail::Propose { command, reply })?;
+        self.offer(Mail::Propose {
+            command,
+            reply,
+            failover: self.failover,
+        })?;
         response_receiver
             .await
             .unwrap_or(Err(RequestError::Dropped))
@@ -101,7 +115,11 @@ impl Node {
     pub async fn read_lazy(&self, query: Query) -> Result<LazyRead, RequestError> {
         let (reply, response_receiver) = oneshot::channel();
         let reply = Reply::Read(reply);
-        self.offer(Mail::Read { query, reply })?;
+        self.offer(Mail::Read {
+            query,
+            reply,
+            failover: self.failover,
+        })?;
         response_receiver
             .await
             .unwrap_or(Err(RequestError::Dropped))
@@ -279,6 +297,7 @@ impl Node {
             since,
             credit,
             started,
+            failover: self.failover,
         };
         self.offer(mail).map_err(WatchError::Refused)?;
         match response_receiver.await {

@@ -98,6 +98,7 @@ impl Node {
             call,
             admitted,
             reply,
+            failover: self.failover,
         }))?;
         let (term, outcome) = response.await.map_err(|_| RequestError::Dropped)??;
         let header = V3Header {

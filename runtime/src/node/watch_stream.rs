@@ -107,6 +107,7 @@ impl WatchLink for WatchChannel {
             watch,
             filter,
             credit,
+            failover: self.node.failover,
         }))?;
         Ok(watch)
     }

@@ -63,6 +63,10 @@ impl Endpoints {
         has_changed
     }
 
+    pub(super) const fn has_several(&self) -> bool {
+        self.all.len() > 1
+    }
+
     /// The endpoints that are up, and those that failed recently and are a last resort.
     pub fn order(&self, now: Instant) -> (Vec<Url>, Vec<Url>) {
         let has_elapsed = |failed| now.saturating_duration_since(failed) >= self.failure_wait;

@@ -226,6 +226,10 @@ impl Failover {
         if let Some(via) = &self.via {
             addressed.headers_mut().append(header::VIA, via.clone());
         }
+        if self.endpoints().has_several() {
+            let immediate = HeaderValue::from_static("immediate");
+            addressed.headers_mut().insert(headers::FAILOVER, immediate);
+        }
         let limit = request.timeout.unwrap_or(self.response_timeout);
         let mut pending = pin!(self.request(addressed));
         let mut result = timeout(limit.min(SUSPECT_AFTER), &mut pending).await;

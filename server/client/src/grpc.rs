@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::{Either, Ready, ready};
 use futures_util::stream::{self, Stream};
-use http::Uri;
 use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderValue, Uri};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -27,6 +27,7 @@ use tower_service::Service;
 
 use crate::connector::Trust;
 use crate::dial;
+use crate::headers;
 use crate::http1::{Hosts, causes, tls_config};
 use crate::unverified::AnyServer;
 
@@ -59,7 +60,8 @@ impl Default for GrpcSettings {
     }
 }
 
-/// A v3 client. Clones share one connection, which is opened on demand.
+/// A v3 client. Clones share one connection, which is opened on demand. A member that cannot keep
+/// up refuses its calls at once, so that the caller can try another.
 #[derive(Clone, Debug)]
 pub struct GrpcClient {
     grpc: Grpc<Client<Dialer, tonic::body::Body>>,
@@ -157,9 +159,10 @@ impl GrpcClient {
                 reconnects: settings.reconnects,
                 has_dialed: Arc::default(),
             });
+        let immediate = (headers::FAILOVER, HeaderValue::from_static("immediate"));
         Ok(Self {
             grpc: Grpc::with_origin(client, origin).max_decoding_message_size(usize::MAX),
-            metadata: MetadataMap::new(),
+            metadata: MetadataMap::from_headers(HeaderMap::from_iter([immediate])),
         })
     }
 

@@ -10,3 +10,6 @@ pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key
 /// The session is random, the sequence increases by one, and the cached responses up to `ACKED` may
 /// be dropped.
 pub const REQUEST: HeaderName = HeaderName::from_static("x-quorate-request");
+/// How soon a member that cannot keep up may send the client to other members: `immediate`,
+/// `delayed` or `last-resort`. v3 calls can carry it too.
+pub const FAILOVER: HeaderName = HeaderName::from_static("x-quorate-failover");

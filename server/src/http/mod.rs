@@ -5,6 +5,7 @@ mod authority;
 pub mod body;
 pub mod body_reader;
 pub(crate) mod client;
+pub(crate) mod client_library;
 mod connection;
 pub(crate) mod cross_site;
 mod exchange;

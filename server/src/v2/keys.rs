@@ -1,8 +1,13 @@
 //! `/v2/keys`: reads and writes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
+use http_body::Frame;
+use http_body_util::StreamBody;
 use quorate_core::RequestError;
 use quorate_core::replica::Impairment;
 use quorate_core::session::{Authorization, Completion, Need, Permit, WatchGuard};
@@ -21,6 +26,8 @@ use crate::auth::authorize::{self, Denied};
 use crate::auth::driver::{proposed, run_with};
 use crate::auth::revocation::WatchAccess;
 use crate::config::LocalReads;
+use crate::http::body::{self, Aborted};
+use crate::http::client_library::needs_broken_connection;
 use crate::http::reply::{self, Reply};
 use crate::state::App;
 use crate::telemetry::timing::{Kind, RequestTimer};
@@ -30,6 +37,10 @@ const ALLOW: &str = "HEAD,GET,PUT,POST,DELETE";
 
 /// Larger forms are parsed on another thread, where they cannot delay heartbeats.
 const INLINE_FORM_BYTES_MAX: usize = 64 << 10;
+
+/// How long a refusal stays open before its connection is broken. The client retries without a
+/// pause of its own.
+const BREAK_DELAY: Duration = Duration::from_millis(100);
 
 /// Handles a keys request. `key` is the decoded, canonical path after `/v2/keys`.
 pub async fn serve<B>(
@@ -47,11 +58,31 @@ where
     }
     let mut reply = match handle(app, head, key, body, timer).await {
         Ok(reply) => reply,
-        Err(error) => refusal(&explain_busy(app, error)),
+        Err(error) => {
+            let is_read = matches!(head.method, Method::GET | Method::HEAD);
+            if error.code == Code::Busy || is_read && error == RequestError::Dropped.into() {
+                send_away(app, head, error)
+            } else {
+                refusal(&error)
+            }
+        }
     };
     let cluster = app.cluster_id.clone();
     reply.headers_mut().insert(headers::CLUSTER_ID, cluster);
     reply
+}
+
+/// Refuses a request that has had no effect, in a way that makes its client try another member if
+/// this one has stepped aside.
+fn send_away(app: &App, head: &Parts, error: Error) -> Reply {
+    let error = explain_busy(app, error);
+    let reply = refusal(&error);
+    if app.node.impairment().is_none() || !needs_broken_connection(&head.headers) {
+        return reply;
+    }
+    let document = stream::iter([Ok(Frame::data(Bytes::from(error.document())))]);
+    let abort = stream::once(tokio::time::sleep(BREAK_DELAY)).map(|()| Err(Aborted));
+    reply.map(|_| body::Body::streamed(StreamBody::new(document.chain(abort))))
 }
 
 /// A lagging or corrupt member "steps aside": it refuses requests as if it were overloaded. This
@@ -153,9 +184,10 @@ async fn write(
         operation,
         has_id: matches!(client, Ok(Some(_))),
     };
+    let node = &app.node_for(&head.headers);
     let propose = |permit: Permit| async move {
         let command = permit.write(client.clone()?, operation.clone());
-        Ok::<_, Error>(app.node.propose(command.ok_or(Denied::Credentials)?).await)
+        Ok::<_, Error>(node.propose(command.ok_or(Denied::Credentials)?).await)
     };
     let (mut state, authorizer) = (Authorization::default(), app.authorizer(head));
     let result = run_with(&mut state, &app.node, &authorizer, need, propose, proposed).await;
@@ -164,7 +196,12 @@ async fn write(
         result => result??,
     };
     timer.answered();
-    let response = result?;
+    let response = match result {
+        Err(error @ RequestError::NotLeader { .. }) => {
+            return Ok(send_away(app, head, error.into()));
+        }
+        result => result?,
+    };
     app.calendar.observe(response.header.now);
     Ok(write_reply(app, params, &response))
 }
@@ -324,7 +361,8 @@ async fn get(
             Consistency::Linearizable
         },
     };
-    let read = |_| app.node.read_lazy(query());
+    let node = app.node_for(&head.headers);
+    let read = |_| node.read_lazy(query());
     let authorizer = app.authorizer(head);
     let result = authorizer
         .run(Need::Read(access), read, read_completion)

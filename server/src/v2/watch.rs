@@ -102,22 +102,20 @@ pub(super) async fn serve_restricted(
         recursive: params.recursive,
     };
     let form = Form::of(params, request_headers);
+    let node = app.node_for(request_headers);
     if form == Form::Events {
         // A browser reconnects to its original URL, so `Last-Event-ID` overrides `waitIndex`.
         let since = event_stream::resumed(request_headers)?.or(params.wait_index);
-        return Ok(serve_events(app, filter, since, params.heartbeat, denied_key, account).await);
-    }
-    // Only a server error makes clients try another member.
-    if let Some(error) = app.node.impairment().and_then(Impairment::refusal) {
-        return Err(error.into());
+        let heartbeat = params.heartbeat;
+        return Ok(serve_events(app, &node, filter, since, heartbeat, denied_key, account).await);
     }
     let since = params.wait_index;
     let started = if params.stream {
-        app.node.watch(filter, since).await
+        node.watch(filter, since).await
     } else {
-        app.node.watch_once(filter, since).await
+        node.watch_once(filter, since).await
     };
-    let (header, watcher) = started.map_err(start_error)?;
+    let (header, watcher) = started.map_err(|error| start_error(&node, error))?;
     let stream = WatchStream::new(app, watcher, form, params.heartbeat, denied_key, account);
     let reply = stream_reply(app, &header, reply::JSON, stream);
     if request_headers
@@ -153,20 +151,21 @@ fn denial_encoder(is_event_stream: bool) -> fn() -> Bytes {
 /// stops reconnecting after any other response.
 async fn serve_events(
     app: &App,
+    node: &Node,
     filter: Filter,
     since: Option<V2Index>,
     heartbeat: Option<Duration>,
     denied_key: Option<Path>,
     account: Option<&Account>,
 ) -> Reply {
-    let mut reply = match begin_events(app, filter, since).await {
+    let mut reply = match begin_events(node, filter, since).await {
         Ok((header, watcher, first)) => {
             let mut stream =
                 WatchStream::new(app, watcher, Form::Events, heartbeat, denied_key, account);
             stream.opening = Some(event_stream::opening(&first));
             stream_reply(app, &header, event_stream::TYPE, stream)
         }
-        Err(error) => put_off(&start_error(error)),
+        Err(error) => put_off(&start_error(node, error)),
     };
     let no_cache = HeaderValue::from_static("no-cache");
     reply.headers_mut().insert(header::CACHE_CONTROL, no_cache);
@@ -182,11 +181,11 @@ pub fn put_off(error: &Error) -> Reply {
 /// Watches from `since` or, if history no longer reaches back that far, from now on. Also returns
 /// the first block, which tells the client which of the two happened.
 async fn begin_events(
-    app: &App,
+    node: &Node,
     filter: Filter,
     since: Option<V2Index>,
 ) -> Result<(Header, Watcher, Bytes), WatchError> {
-    match app.node.watch(filter.clone(), since).await {
+    match node.watch(filter.clone(), since).await {
         Ok((header, watcher)) => {
             let last = since.map_or(header.revision, last_id_before);
             Ok((header, watcher, event_stream::position(last)))
@@ -196,7 +195,7 @@ async fn begin_events(
             resume,
             ..
         })) => {
-            let (header, watcher) = app.node.watch(filter, None).await?;
+            let (header, watcher) = node.watch(filter, None).await?;
             let gap = Error::cleared(oldest, resume, header.revision);
             Ok((header, watcher, event_stream::cleared(&gap)))
         }
@@ -368,10 +367,14 @@ const fn last_id_before(next: V2Index) -> V2Index {
 }
 
 /// Converts the failure to start a watch to a v2 error.
-fn start_error(error: WatchError) -> Error {
+fn start_error(node: &Node, error: WatchError) -> Error {
     match error {
         WatchError::Refused(error) => Error::from(error),
-        WatchError::Ended(end) => end_error(&end),
+        WatchError::Ended(end) => match node.impairment().and_then(Impairment::refusal) {
+            // Only a server error makes clients try another member.
+            Some(error) if end.reason == EndReason::Stopping => error.into(),
+            Some(_) | None => end_error(&end),
+        },
     }
 }
 

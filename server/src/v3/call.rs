@@ -31,6 +31,8 @@ pub(super) type Messages<T> = BoxStream<'static, Result<T, Status>>;
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) api: Arc<Api>,
+    /// The member, as a client of this kind uses it.
+    pub(super) node: Node,
     /// The request's headers, which hold the metadata.
     pub(super) head: Parts,
     pub(super) caller: Caller,
@@ -70,8 +72,8 @@ impl Call {
         &self.api.app
     }
 
-    pub(super) fn node(&self) -> &Node {
-        &self.api.app.node
+    pub(super) const fn node(&self) -> &Node {
+        &self.node
     }
 
     /// The `header` field of a response.
@@ -124,10 +126,7 @@ impl Call {
 
     /// Whether the client prefers an error to waiting for a leader.
     pub(super) fn requires_leader(&self) -> bool {
-        self.head
-            .headers
-            .get("hasleader")
-            .is_some_and(|value| value == "true")
+        requires_leader(&self.head)
     }
 
     /// Encodes a response, on a worker thread if it is large.
@@ -143,6 +142,11 @@ impl Call {
         })
         .await
     }
+}
+
+pub(super) fn requires_leader(head: &Parts) -> bool {
+    let value = head.headers.get("hasleader");
+    value.is_some_and(|value| value == "true")
 }
 
 impl Format {

@@ -161,6 +161,7 @@ async fn begin(
     account.trust(|| owner(&caller));
     let call = Arc::new(Call {
         api: Arc::clone(api),
+        node: node.with_failover(failover::of(&head, &METHODS[method])),
         caller,
         head,
         connection: connection.clone(),

@@ -1,5 +1,6 @@
 //! Makes v3 clients use another member while this one has *stepped aside*: it refuses requests
-//! because of an [`Impairment`], such as lag, isolation or a full disk.
+//! because of an [`Impairment`], such as lag, isolation or a full disk. Core decides when, by the
+//! client's [`Failover`].
 //!
 //! clientv3 sends each call to the next endpoint in turn. It retries reads and streams on code 14
 //! (`Unavailable`). It retries a write only if the message is one with which gRPC reports that it
@@ -9,15 +10,17 @@
 
 use std::time::Duration;
 
-use http::header::USER_AGENT;
-use quorate_core::RequestError;
+use http::request::Parts;
 use quorate_core::replica::Impairment;
+use quorate_core::{Failover, RequestError};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use super::auth::is_failed_login;
-use super::call::{Call, Format};
+use super::call::{Call, Format, requires_leader};
 use super::error;
+use super::methods::{Handler, Method};
+use crate::http::client_library::{is_grpc_go, v3_failover};
 
 /// How long an impaired member delays new HTTP/2 connections. A gRPC client that picks the first
 /// working address tries the next one after 250 ms. Refusing connections would also shut out
@@ -26,6 +29,15 @@ pub(crate) const HANDSHAKE_DELAY: Duration = Duration::from_millis(400);
 
 /// The message that clientv3 takes as proof that a write is safe to retry.
 const NOT_SENT: &str = "there is no connection available";
+
+/// How soon the client of a call is sent to other members.
+pub(super) fn of(head: &Parts, method: &Method) -> Failover {
+    if !matches!(method.handler, Handler::Unary(_)) && requires_leader(head) {
+        // This client has asked for an error rather than a silent stream.
+        return Failover::Immediate;
+    }
+    v3_failover(&head.headers)
+}
 
 /// Turns the error of a call into a signal to fail over, if another member could do better.
 /// `at_start` is the member's impairment when the call arrived.
@@ -42,18 +54,21 @@ pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status
         || is_error(RequestError::Stopping)
         || is_error(RequestError::NotLeader { leader: None });
     let may_be_stale = at_start.is_some_and(|it| may_be_stale(it, &status));
-    if !is_refusal && !may_be_stale || is_about_this_member(call) {
+    let has_timed_out = is_error(RequestError::Dropped) && !impairment.keeps_up();
+    if !is_refusal && !may_be_stale && !has_timed_out || is_about_this_member(call) {
         return status;
     }
+    // The connection's other streams continue, but its client may pick another address.
     call.connection.drain();
+    if has_timed_out {
+        return status;
+    }
     if impairment == Impairment::Isolated && call.requires_leader() {
         // There may be no leader anywhere, and this client has requested an error in that case.
         return error::no_leader();
     }
     let reason = format!("quorate: this member has stepped aside because {impairment}");
-    let agent = call.head.headers.get(USER_AGENT);
-    let is_go = agent.is_some_and(|it| it.to_str().is_ok_and(|it| it.contains("grpc-go")));
-    if !is_go || !matches!(call.format, Format::Grpc(_)) {
+    if !is_grpc_go(&call.head.headers) || !matches!(call.format, Format::Grpc(_)) {
         return Status::unavailable(format!("{reason}; use another member"));
     }
     let mut status = Status::unavailable(NOT_SENT);
@@ -72,15 +87,6 @@ fn may_be_stale(impairment: Impairment, status: &Status) -> bool {
     // An isolated member may be the last one, and its operator must learn of a wrong password.
     let is_login = is_failed_login(status) && impairment != Impairment::Isolated;
     !impairment.keeps_up() && (is_denial || is_login)
-}
-
-/// Completes when a stream must end because the member no longer keeps up.
-pub(super) async fn stepped_aside(call: &Call) {
-    let mut changes = call.node().impairment_changes();
-    let is_behind = |it: &Option<Impairment>| it.is_some_and(|it| !it.keeps_up());
-    if is_about_this_member(call) || changes.wait_for(is_behind).await.is_err() {
-        std::future::pending::<()>().await;
-    }
 }
 
 /// Whether the call examines this very member, so that no other could take its place.

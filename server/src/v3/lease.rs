@@ -5,10 +5,12 @@ use std::task::{Poll, ready};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, FuturesOrdered};
+use quorate_core::RequestError;
+use quorate_core::replica::Impairment;
 use quorate_core::session::{Need, Permit};
 use quorate_core::store::v3::{Error, Reply, Request};
 use quorate_proto as pb;
-use quorate_runtime::V3Header;
+use quorate_runtime::{V3Error, V3Header};
 use tonic::Status;
 
 use super::call::{Call, Encoded, Messages};
@@ -135,12 +137,27 @@ async fn renew(call: &Call, ids: &[i64]) -> Result<(V3Header, Vec<Result<i64, Er
         call.node().v3(renewal, admitted)
     };
     let need = Need::Call(&keepalive);
-    let result = driver::run(call.node(), &call.caller, need, submit, completion).await?;
-    let response = result.map_err(error::from_v3)?;
+    let response = loop {
+        match driver::run(call.node(), &call.caller, need, submit, completion).await? {
+            // The leader still gets the renewals, so their timeout is no reason to end the stream.
+            // Core refuses them when it sends the client away.
+            Err(V3Error::Request(
+                RequestError::Dropped | RequestError::NotLeader { leader: Some(_) },
+            )) if is_behind(call) => {}
+            result => break result.map_err(error::from_v3)?,
+        }
+    };
     let Reply::Renewed(ttls) = response.reply else {
         return Err(error::unexpected_reply());
     };
     Ok((response.header, ttls))
+}
+
+fn is_behind(call: &Call) -> bool {
+    matches!(
+        call.node().impairment(),
+        Some(Impairment::Lagging | Impairment::StalledByFullDisk)
+    )
 }
 
 pub(super) async fn time_to_live(

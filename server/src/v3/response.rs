@@ -105,7 +105,6 @@ async fn interruption(call: Arc<Call>, deadline: Option<Instant>) -> Status {
     });
     tokio::select! {
         () = expiry => error::deadline_exceeded(),
-        () = failover::stepped_aside(&call) => error::stopped(),
         state = unavailable => match state.as_deref() {
             Ok(Availability::Leaderless) => error::no_leader(),
             _ => error::stopped(),

@@ -1,6 +1,7 @@
 //! Tests of "stepping aside": a member without a leader rejects requests and closes its watches, so
 //! that clients move to another member. It does so only if the others may still have a quorum,
-//! which is the case if they are unresponsive, but not if their processes are gone.
+//! which is the case if they are unresponsive, but not if their processes are gone. Clients
+//! that would not move keep their watches.
 //!
 //! `tests/v3/kubernetes_outages.py` covers full disks, stalled disks and real partitions.
 
@@ -12,6 +13,8 @@ use crate::support::cluster::{Cluster, write_via_member};
 use crate::v3::{Watches, connect, get, post, put, put_request, range_request, watch_request};
 
 const STEPPED_ASIDE_GAUGE: &str = "quorate_stepped_aside ";
+const MOVES_AT_ONCE: [(&str, &str); 1] = [("X-Quorate-Failover", "immediate")];
+const V2_STREAM: &str = "/v2/keys/k?wait=true&stream=true";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests() {
@@ -21,7 +24,7 @@ async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests(
     put(&client, "k", "1").await;
     let mut v3_watch = Watches::open(&client, watch_request("k", "", 0)).await;
     let mut v2_watch = cluster.client(0).await;
-    v2_watch.open("/v2/keys/k?wait=true&stream=true").await;
+    v2_watch.open_with(V2_STREAM, &MOVES_AT_ONCE).await;
     for peer in [1, 2] {
         cluster.pause(peer).await;
     }
@@ -37,7 +40,11 @@ async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests(
         last_chunk.contains("stepped aside: watch again"),
         "{last_chunk}"
     );
-    let new_watch = cluster.ask(0, "GET", "/v2/keys/k?wait=true", "").await;
+    let new_watch = cluster
+        .client(0)
+        .await
+        .open_with(V2_STREAM, &MOVES_AT_ONCE)
+        .await;
     assert_eq!(new_watch.status, 500, "{new_watch:?}");
 
     assert!(cluster.metric_is_nonzero(0, STEPPED_ASIDE_GAUGE).await);
@@ -58,6 +65,64 @@ async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests(
         get(&connect(address), "k").await.expect("the key").value,
         "1"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unknown_clients_wait_until_the_member_serves_again() {
+    let cluster = Cluster::start(3, &[]).await;
+    let address = cluster.addresses()[0];
+    let grpc = connect(address).with_metadata("x-quorate-failover", "");
+    let grpc = grpc.expect("valid metadata");
+    put(&grpc, "/k", "1").await;
+    let mut v3_watch = Watches::open(&grpc, watch_request("/k", "", 0)).await;
+    let mut v2_watch = cluster.client(0).await;
+    v2_watch.open(V2_STREAM).await;
+    for peer in [1, 2] {
+        cluster.pause(peer).await;
+    }
+    cluster.wait_for_log(0, "stepping aside").await;
+
+    let mut late_watch = cluster.client(0).await;
+    assert_eq!(late_watch.open(V2_STREAM).await.status, 200);
+    let mut v2_write = cluster.client(0).await;
+    v2_write
+        .send_request("PUT", "/v2/keys/k", &[], "value=back")
+        .await;
+    let v3_write = post(address, "kv/put", &[], json!({"key": "YQ=="}));
+    let recovery = async {
+        assert!(v2_write.is_quiet().await, "the write waits");
+        [1, 2].into_iter().for_each(|peer| cluster.resume(peer));
+    };
+    let ((status, body), ()) = tokio::join!(v3_write, recovery);
+    assert_eq!(status, 200, "{body:?}");
+    assert_eq!(v2_write.answer(true).await.status, 200);
+    let response = v3_watch.next().await.expect("the watch is open");
+    assert_eq!(response.events.len(), 1);
+    for mut watch in [v2_watch, late_watch] {
+        let event = watch.piece().await.expect("an event");
+        assert!(event.contains(r#""value":"back""#), "{event}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn python_etcd_is_sent_away_by_a_broken_connection() {
+    let cluster = Cluster::start(3, &[]).await;
+    for peer in [1, 2] {
+        cluster.pause(peer).await;
+    }
+    cluster.wait_for_log(0, "stepping aside").await;
+    let agent = [("User-Agent", "python-urllib3/2.5.0")];
+    let (mut reader, mut writer) = (cluster.client(0).await, cluster.client(0).await);
+    reader.send_request("GET", "/v2/keys/k", &agent, "").await;
+    writer
+        .send_request("PUT", "/v2/keys/k", &agent, "value=1")
+        .await;
+    for mut client in [reader, writer] {
+        assert_eq!(client.head().await.status, 500);
+        let document = client.piece().await.expect("the error");
+        assert!(document.contains("errorCode"), "{document}");
+        assert!(client.is_closed().await, "the body has no last chunk");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

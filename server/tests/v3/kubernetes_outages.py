@@ -115,12 +115,13 @@ def stalled_disk(api, _volumes):
     maps, member = api.config_maps("stalled"), follower(api)
     with stopped_wal_thread(member):
         url = f"{member.url}/v2/keys/k?wait=true&stream=true"
-        stream = open_stream("GET", url)
+        moves = {"X-Quorate-Failover": "immediate"}
+        stream = open_stream("GET", url, headers=moves)
         equal(stream.status, 200)
         create_until_aside(api, maps, member)
         assert b"watch again with waitIndex" in stream.read()
         for path in ("/v2/keys/k", "/v2/keys/k?wait=true"):
-            response = member.send("GET", path)
+            response = member.send("GET", path, headers=moves)
             assert response.status == 503 and "stepped aside" in response.text, response
         equal(member.send("GET", "/v2/keys/?quorum=false").status, 200)
         assert_unaffected(api, "stalled", member)

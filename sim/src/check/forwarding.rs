@@ -247,6 +247,11 @@ fn forwarded_writes_are_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
         && checks.keeps_counters
     {
         let forwarding = &mut checks.forwarding;
+        if let [only] = requests.as_slice()
+            && only.ticket == Forwarded::UNAWAITED
+        {
+            return forwarding.check_release(&only.command);
+        }
         forwarding.on_forward(sent.node_index, requests)?;
         let pause = if checks.clocks_drift {
             Duration::ZERO

@@ -389,7 +389,9 @@ pub(crate) struct Service {
     pub(crate) is_current: bool,
     /// Why it steps aside, if it does.
     pub(crate) impairment: Option<Impairment>,
-    /// The number of its open watches.
+    /// Whether the client is one that the member does not send away yet.
+    pub(crate) may_wait: bool,
+    /// The number of open watches of clients that fail over at once.
     pub(crate) watches: usize,
 }
 
@@ -405,7 +407,8 @@ pub(crate) fn check_serves_or_steps_aside(node_index: usize, service: &Service) 
     };
     let may_watch = service.impairment.is_none_or(Impairment::keeps_up);
     let has_stale_watches = service.watches > 0 && !may_watch || may_watch && !service.is_current;
-    let is_acceptable = service.has_responded && is_served && !has_stale_watches;
+    let is_timely = service.has_responded || service.may_wait && !may_watch;
+    let is_acceptable = is_timely && is_served && !has_stale_watches;
     ensure(is_acceptable, "V11", &[node_index], || {
         format!("n{node_index} neither serves nor steps aside: {service:?}")
     })

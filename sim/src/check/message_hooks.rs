@@ -1,7 +1,8 @@
 //! The hooks through which the simulator runs the checkers on peer messages, client responses and
 //! watch events. `docs/simulation.md` defines the IDs.
 
-use quorate_core::raft::{AppendOutcome, Message, MessageBody};
+use quorate_core::raft::{AppendOutcome, Forwarded, Message, MessageBody};
+use quorate_core::store::v3::Request;
 use quorate_core::store::{Body, Event, Response};
 use quorate_core::{
     EndReason, Instant, LogId, NodeId, Replica, RequestError, RequestId, Term, V2Index, WatchId,
@@ -11,6 +12,7 @@ use super::election::{self, Election, ObservedState};
 use super::linearizability::Invocation;
 use super::rule::{Sent, enforce};
 use super::traffic::{self, IdleBaseline, Traffic};
+use super::v3::request::call_in;
 use super::{Checks, Verdict, integrity, queues, watch};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
@@ -76,7 +78,13 @@ impl Checks {
     ) -> (Term, Option<ObservedState>) {
         let raft = replica.raft();
         let is_membership_message = matches!(message.body, MessageBody::Membership(_));
-        let is_stale = message.term < raft.hard_state().term && !is_membership_message;
+        let is_renewal = |forwarded: &Forwarded| {
+            call_in(&forwarded.command).is_some_and(|it| matches!(it.request, Request::Renew(_)))
+        };
+        let has_renewal = matches!(&message.body,
+            MessageBody::Propose { requests } if requests.iter().any(is_renewal));
+        let is_stale =
+            message.term < raft.hard_state().term && !is_membership_message && !has_renewal;
         // A node with a live leader ignores vote requests (thesis §4.2.3).
         let has_leader = raft.is_leader()
             || raft.leader().is_some()

@@ -80,6 +80,7 @@ use quorate_core::{
     Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Term, V2Index,
 };
 
+pub(crate) use decisions::{failover_of, failover_of_input};
 pub(crate) use observe::without_backlog;
 #[cfg(test)]
 pub(crate) use testing::id_of;

@@ -17,7 +17,7 @@ use super::Simulation;
 use super::coverage::CoverageTracker;
 use crate::check::linearizability::Invocation;
 use crate::check::reclaim::AlarmEvent;
-use crate::check::{Verdict, Violation, integrity, liveness, queues, quota};
+use crate::check::{Verdict, Violation, failover_of_input, integrity, liveness, queues, quota};
 use crate::env::bandwidth::Lane;
 use crate::env::clock::{Time, nanos};
 use crate::env::disk::LatencyModel;
@@ -137,7 +137,8 @@ impl Simulation {
             });
         self.checks
             .before_input(self.now, node_index, &input, &process.replica);
-        process.replica.handle_input(local, input);
+        let failover = failover_of_input(&input);
+        process.replica.handle_input_for(local, input, failover);
     }
 
     /// Polls a replica now, or schedules that if it has a poll delay or is paused.

@@ -13,7 +13,7 @@ use super::Simulation;
 use super::session::task_of;
 use crate::check::model::V3Response;
 use crate::check::v3::request::Access;
-use crate::check::{Verdict, Violation};
+use crate::check::{Verdict, Violation, failover_of};
 use crate::env::disk::SimFiles;
 use crate::env::tables::read_slice;
 use crate::marks::CoverageMark;
@@ -49,14 +49,12 @@ impl Simulation {
                 .before_input(self.now, node_index, &input, replica);
         }
         let (call, admitted) = (call.clone(), command.admitted);
-        replica.handle_input(
-            local,
-            Input::Call {
-                request,
-                call,
-                admitted,
-            },
-        );
+        let input = Input::Call {
+            request,
+            call,
+            admitted,
+        };
+        replica.handle_input_for(local, input, failover_of(request.0));
         self.request_poll(node_index)
     }
 

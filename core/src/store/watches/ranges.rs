@@ -115,7 +115,8 @@ impl Watches {
             next = next.max(self.ranges.seen + 1);
         }
         let filter = Arc::new(filter);
-        let cursor = Cursor::new(Target::Range { stream, filter }, position(next), credit);
+        let target = Target::Range { stream, filter };
+        let cursor = Cursor::new(target, position(next), credit, self.next_failover);
         self.cursors.insert(watch, cursor);
         self.ranges.streams.entry(stream).or_default().insert(watch);
         self.recompute_state(watch);

@@ -10,8 +10,8 @@ use quorate_core::replica::{Input, Output};
 use quorate_core::store::v3::Call;
 use quorate_core::store::{Changes, Command, Consistency, Filter, Query, Store};
 use quorate_core::{
-    BootstrapRecord, Config, Duration, HardState, Instant, MemberIdentity, NodeId, Policy,
-    RecoveredState, Replica, RequestId, V2Index, WatchId, Write, WriteSeq,
+    BootstrapRecord, Config, Duration, Failover, HardState, Instant, MemberIdentity, NodeId,
+    Policy, RecoveredState, Replica, RequestId, V2Index, WatchId, Write, WriteSeq,
 };
 
 use super::outputs::Outputs;
@@ -97,6 +97,8 @@ pub(crate) struct Member {
     pub(crate) replica: Replica,
     pub(crate) now: Instant,
     pub(crate) outputs: Outputs,
+    /// The class of the client that sends the next requests and watches.
+    pub(crate) failover: Failover,
     pub(crate) write_completion: Completion,
     pub(crate) checkpoint_completion: Completion,
     pub(crate) write_in_flight: Option<Write>,
@@ -124,6 +126,7 @@ impl Member {
             replica: Replica::with_cluster(config.clone(), recovered.clone(), options.clone(), now),
             now,
             outputs: Outputs::default(),
+            failover: Failover::default(),
             write_completion: Completion::Immediate,
             checkpoint_completion: Completion::Immediate,
             write_in_flight: None,
@@ -170,7 +173,8 @@ impl Member {
     }
 
     pub(crate) fn input(&mut self, input: Input) {
-        self.replica.handle_input(self.now, input);
+        self.replica
+            .handle_input_for(self.now, input, self.failover);
     }
 
     /// Passes the input that `build` makes from a new request ID, and returns that ID.

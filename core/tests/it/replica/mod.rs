@@ -15,4 +15,5 @@ mod read_index;
 mod requests;
 mod shutdown;
 mod snapshots;
+mod step_aside;
 mod watches;

@@ -173,7 +173,10 @@ async fn serve_change(
         let change = decide(permit.auth());
         async move {
             let change = change?;
-            let result = app.node.propose(permit.edit(change.edits)).await;
+            let result = app
+                .node_for(&head.headers)
+                .propose(permit.edit(change.edits))
+                .await;
             Ok::<_, Failure>(result.map(|_| reply::json(change.status, change.document)))
         }
     };

@@ -1,4 +1,4 @@
-//! Checks that a member refuses a request only for a valid reason (J1 to J8), and that a leader's
+//! Checks that a member refuses a request only for a valid reason (J1 to J9), and that a leader's
 //! decisions meet their preconditions (G1 to G9). `docs/simulation.md` defines the IDs.
 //!
 //! The checkers see only a member's inputs: requests, messages and disk reports. From these,
@@ -20,6 +20,7 @@ use quorate_core::replica::{Input, Output, Reply};
 use quorate_core::{Instant, NodeId, Replica, RequestError, RequestId};
 
 pub(super) use self::refusals::is_new_data;
+pub(crate) use self::refusals::{failover_of, failover_of_input};
 use super::rule::{Rules, Step};
 use super::{Checks, Verdict};
 use crate::env::clock::Time;
@@ -45,6 +46,8 @@ pub(super) struct Member {
     /// Its local time. `None` under a driver without these hooks, such as the exhaustive search.
     clock: Option<Instant>,
     requests: refusals::Requests,
+    /// Since when it has reported that it does not keep up.
+    impaired_since: Option<Instant>,
     peers: peers::Peers,
     changes: changes::Changes,
     entries: entries::EntryContext,
@@ -123,6 +126,13 @@ impl Checks {
                 transfer::check_timeout_now(node_index, *to, &message.body, replica)?;
                 self.check_sent_refusal(now, node_index, &message.body, replica)
             }
+            Output::Impairment(impairment) => {
+                let member = &mut self.records[node_index].decisions;
+                let since = member.impaired_since.or(member.clock);
+                member.impaired_since =
+                    since.filter(|_| impairment.is_some_and(|it| !it.keeps_up()));
+                Ok(())
+            }
             Output::Watching { header, .. } => self.check_header(now, node_index, *header),
             Output::Persist(write) => self.check_throttled_write(node_index, write, replica),
             Output::Checkpoint(_) => {
@@ -141,6 +151,7 @@ impl Checks {
         record.quota.is_exact = true;
         record.decisions.throttle.on_idle(replica);
         self.check_impairment(node_index, replica)?;
+        self.check_failovers(node_index, replica)?;
         self.check_disk_alarm(node_index, replica)?;
         self.check_pending_requests(node_index, replica)
     }

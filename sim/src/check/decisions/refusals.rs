@@ -1,5 +1,5 @@
 //! Checks that a request fails only for a reason that held between its arrival and its reply (J1 to
-//! J5, J8). `docs/simulation.md` defines the IDs.
+//! J5, J8, J9). `docs/simulation.md` defines the IDs.
 //!
 //! B1 and B4 check the same for writes and reads that are refused as busy, and B7 for the quota.
 //!
@@ -7,11 +7,12 @@
 //! The reason is its [`Impairment`].
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_core::membership::MembershipChange;
-use quorate_core::replica::{Impairment, Reply};
+use quorate_core::replica::{Impairment, Input, Reply};
 use quorate_core::store::{Command, Content, GuardedWrite, Operation, Put, Refusal, When};
-use quorate_core::{Index, Replica, RequestError, RequestId};
+use quorate_core::{Failover, Index, Replica, RequestError, RequestId};
 
 use crate::check::idle::PendingCounts;
 use crate::check::linearizability::Invocation;
@@ -81,6 +82,29 @@ impl Requests {
             .values()
             .filter(|pending| is_counted(&pending.kind))
             .count()
+    }
+}
+
+/// The class of the simulated client behind a request or a watch. The classes take turns.
+pub(crate) const fn failover_of(id: u64) -> Failover {
+    match id % 3 {
+        0 => Failover::Immediate,
+        1 => Failover::Delayed,
+        _ => Failover::LastResort,
+    }
+}
+
+/// Like [`failover_of`], for any input.
+pub(crate) const fn failover_of_input(input: &Input) -> Failover {
+    if let Input::Propose { request, .. }
+    | Input::Read { request, .. }
+    | Input::Call { request, .. } = input
+    {
+        failover_of(request.0)
+    } else if let Input::Watch { watch, .. } | Input::WatchV3 { watch, .. } = input {
+        failover_of(watch.0)
+    } else {
+        Failover::Immediate
     }
 }
 
@@ -210,10 +234,12 @@ impl Checks {
         let no_space = record.is_disk_full || replica.is_quorum_full();
         let member = &mut record.decisions;
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
-        for pending in member.requests.0.values_mut() {
+        for (request, pending) in &mut member.requests.0 {
+            let is_sent_away = replica.sends_away(failover_of(request.0));
+            let cause = replica.impairment().filter(|_| is_sent_away);
             pending.justifications.no_space |= no_space;
-            pending.justifications.isolated |= replica.impairment() == Some(Impairment::Isolated);
-            pending.justifications.lagging |= replica.impairment() == Some(Impairment::Lagging);
+            pending.justifications.isolated |= cause == Some(Impairment::Isolated);
+            pending.justifications.lagging |= cause == Some(Impairment::Lagging);
             let is_stalled = replica.impairment() == Some(Impairment::StalledByFullDisk);
             pending.justifications.stalled |= is_stalled;
             pending.justifications.stalled |= record.is_disk_full && !raft.is_leader() && is_behind;
@@ -325,6 +351,34 @@ impl Checks {
             let impairment = replica.impairment();
             format!("n{node_index} steps aside as {impairment:?}, which does not apply to it")
         })
+    }
+
+    /// J9: a member sends each class of clients away neither too early nor too late, and then has
+    /// none of their watches.
+    pub(super) fn check_failovers(&self, node_index: usize, replica: &Replica) -> Verdict {
+        let record = &self.records[node_index];
+        if record.shutdown_term.is_some() || replica.impairment() == Some(Impairment::Corrupt) {
+            return Ok(());
+        }
+        let member = &record.decisions;
+        let lasted = member.impaired_since.map(|it| member.now().since(it));
+        let unit = self.config.election_timeout.max(Duration::from_secs(1));
+        for (failover, units) in [
+            (Failover::Immediate, 0),
+            (Failover::Delayed, 4),
+            (Failover::LastResort, 60),
+        ] {
+            let has_watches = || replica.watches().failovers().any(|it| it == failover);
+            let is_correct = if replica.sends_away(failover) {
+                lasted >= Some(unit * units / 2) && !has_watches()
+            } else {
+                lasted < Some(unit * units * 2)
+            };
+            ensure(is_correct, "J9", &[node_index], || {
+                format!("n{node_index} mistreats {failover:?} clients, impaired for {lasted:?}")
+            })?;
+        }
+        Ok(())
     }
 
     /// J1, J3: no pending request had to be refused. J4: the queues count no more than the pending

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use quorate_core::V2Index;
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::Input;
+use quorate_core::{Failover, V2Index};
 
 use super::full_disk::MANY_ELECTIONS_SEGMENTS;
-use crate::check::Verdict;
 use crate::check::liveness::{self, Service};
+use crate::check::{Verdict, failover_of};
 use crate::env::clock::Time;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;
@@ -92,14 +92,18 @@ impl Simulation {
             if is_pending && self.now.since(sent) < timeout_max {
                 return Ok(());
             }
-            let replica = &self.nodes[node_index].running().replica;
+            let process = self.nodes[node_index].running();
+            let replica = &process.replica;
+            let probe = process.requests.keys().next_back();
+            let watches = replica.watches().failovers();
             let service = Service {
                 is_healthy: node_index != scenario.victim,
                 has_responded: !is_pending,
                 has_written: replica.store().revision() > before,
                 is_current: replica.store().revision() >= before,
                 impairment: replica.impairment(),
-                watches: replica.watches().len(),
+                may_wait: probe.is_some_and(|it| !replica.sends_away(failover_of(it.0))),
+                watches: watches.filter(|&it| it == Failover::Immediate).count(),
             };
             if sent >= scenario.settled {
                 liveness::check_serves_or_steps_aside(node_index, &service)?;

@@ -1,0 +1,94 @@
+//! Recognizes client libraries by their headers, to tell whether an error moves them to another
+//! member. An unknown client is assumed to stay, because an error may end its watch for good.
+
+use http::header::{ACCEPT, HeaderMap, USER_AGENT};
+use quorate_client::headers::FAILOVER;
+use quorate_core::Failover;
+
+/// The class of a v3 client.
+pub(crate) fn v3_failover(headers: &HeaderMap) -> Failover {
+    requested(headers).unwrap_or_else(|| {
+        if is_grpc_go(headers) && headers.contains_key("client-api-version") {
+            // clientv3, unlike a bare stub, retries for long and resumes its streams.
+            Failover::Immediate
+        } else if user_agent(headers).contains("grpc-node") {
+            // npm's etcd3 resumes too, but shuns an endpoint after three errors, even its only one.
+            Failover::Delayed
+        } else {
+            Failover::LastResort
+        }
+    })
+}
+
+/// The class of a v2 client.
+pub(crate) fn v2_failover(headers: &HeaderMap) -> Failover {
+    requested(headers).unwrap_or_else(|| {
+        let agent = user_agent(headers);
+        let accept = headers.get(ACCEPT).and_then(|it| it.to_str().ok());
+        let is_node_etcd = agent.is_empty() && accept == Some("application/json");
+        let is_event_source = accept.is_some_and(|it| it.contains("text/event-stream"));
+        // etcd's Go client and node-etcd try each endpoint once.
+        if agent.starts_with("Go-http-client/") || is_node_etcd || is_event_source {
+            Failover::Delayed
+        } else {
+            Failover::LastResort
+        }
+    })
+}
+
+pub(crate) fn is_grpc_go(headers: &HeaderMap) -> bool {
+    user_agent(headers).contains("grpc-go")
+}
+
+/// Whether the client looks like python-etcd, which changes endpoints after a broken connection
+/// but after no status.
+pub(crate) fn needs_broken_connection(headers: &HeaderMap) -> bool {
+    user_agent(headers).starts_with("python-urllib3/") && requested(headers).is_none()
+}
+
+fn requested(headers: &HeaderMap) -> Option<Failover> {
+    match headers.get(FAILOVER)?.as_bytes() {
+        b"immediate" => Some(Failover::Immediate),
+        b"delayed" => Some(Failover::Delayed),
+        b"last-resort" => Some(Failover::LastResort),
+        _ => None,
+    }
+}
+
+fn user_agent(headers: &HeaderMap) -> &str {
+    let agent = headers.get(USER_AGENT).and_then(|it| it.to_str().ok());
+    agent.unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use Failover::{Delayed, Immediate, LastResort};
+
+    use super::*;
+
+    #[test]
+    fn only_known_libraries_are_sent_away_early() {
+        let agent = |name| ("user-agent", name);
+        let version = ("client-api-version", "3.5");
+        let cases: [(&[_], _, _); 10] = [
+            (&[], LastResort, LastResort),
+            (&[agent("grpc-go/1.59.0"), version], Immediate, LastResort),
+            (&[agent("grpc-go/1.59.0")], LastResort, LastResort),
+            (&[agent("grpc-node-js/1.14.0")], Delayed, LastResort),
+            (&[agent("grpc-python/1.76.0")], LastResort, LastResort),
+            (&[agent("Go-http-client/1.1")], LastResort, Delayed),
+            (&[("accept", "application/json")], LastResort, Delayed),
+            (&[("accept", "text/event-stream")], LastResort, Delayed),
+            (&[("x-quorate-failover", "immediate")], Immediate, Immediate),
+            (&[("x-quorate-failover", "soon")], LastResort, LastResort),
+        ];
+        for (fields, v3, v2) in cases {
+            let mut headers = HeaderMap::new();
+            for &(name, value) in fields {
+                headers.insert(name, http::HeaderValue::from_static(value));
+            }
+            let classes = (v3_failover(&headers), v2_failover(&headers));
+            assert_eq!(classes, (v3, v2), "{fields:?}");
+        }
+    }
+}
