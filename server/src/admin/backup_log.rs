@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tracing::info;
 
-use crate::admission::Account;
+use crate::admission::{Account, Limit};
 use crate::backup_stream::reaches_quorum;
 use crate::http::reply::{self, Failure, Reply};
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
@@ -35,7 +35,12 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
     }
     app.admit_root(head).await?;
     let busy = || Failure::busy("too many backups in progress");
-    let permit = IMAGES.try_acquire().map_err(|_| busy())?;
+    let Ok(permit) = IMAGES.try_acquire() else {
+        if let Some(account) = Account::of(head) {
+            account.refuse(Limit::Backups);
+        }
+        return Err(busy());
+    };
     app.node.catch_up().await.map_err(unavailable)?;
     let displaced_at_start = app.node.displaced_bytes();
     let mut store = app.node.copy_store().await.map_err(unavailable)?;

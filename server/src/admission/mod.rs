@@ -8,6 +8,7 @@
 //! | 2 | `Memory` | The bytes of connections, requests and responses | The charge waits |
 //! | 3 | `Passwords` | One hash at a time, in `auth::passwords` | The login waits |
 //! | 4 | `WriteWindow` | The changes in flight from large transactions | The write waits |
+//! | 4 | `Backups` | The snapshots in progress | The request waits |
 //! | 5 | `Pending` | The member's own queues, in core | The request is refused |
 //! | | `Backstop` | The measured memory of the process | Suspects are closed |
 //!

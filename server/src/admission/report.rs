@@ -21,6 +21,8 @@ pub(crate) enum Limit {
     Passwords,
     WriteWindow,
     Pending,
+    Backups,
+    SteppedAside,
     Backstop,
     SlowClient,
     Silence,
@@ -42,7 +44,7 @@ pub(crate) enum Action {
 
 /// Each limit in the order of [`Limit`], with its name, its usual actions and the advice to log.
 #[rustfmt::skip]
-const LIMITS: [(&str, &[Action], &str); 10] = {
+const LIMITS: [(&str, &[Action], &str); 12] = {
     use Action::{Closed, Drained, Ended, Refused};
     [
         ("max-connections", &[Refused, Drained, Closed],
@@ -55,6 +57,10 @@ const LIMITS: [(&str, &[Action], &str); 10] = {
             "a large transaction waited too long for its turn; send fewer at once"),
         ("pending-requests", &[Refused],
             "the member has too many pending requests"),
+        ("backups", &[Refused],
+            "too many backups are in progress"),
+        ("stepped-aside", &[Refused],
+            "sent a client to other members, because this one has stepped aside"),
         ("process-memory", &[Ended, Closed],
             "the process has grown beyond what its clients are charged for"),
         ("slow-client", &[Ended],

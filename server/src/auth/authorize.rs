@@ -1,7 +1,6 @@
 //! Identifies the user of an HTTP request by password, token or certificate. Core decides what that
 //! user may do.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -17,7 +16,7 @@ use quorate_runtime::Node;
 use super::caller::{Caller, certificate_name, token_user};
 use super::driver::{self, Verifier};
 use super::passwords::{PasswordError, Passwords};
-use crate::admission::Account;
+use crate::admission::{Account, Limit};
 use crate::http::reply::Failure;
 use crate::parse_work;
 
@@ -143,7 +142,7 @@ impl Verifier for Authorizer<'_> {
 pub(super) struct Claim {
     credentials: Result<Option<Credentials>, Denied>,
     certificate_user: Option<String>,
-    address: Option<IpAddr>,
+    account: Option<Account>,
 }
 
 impl Claim {
@@ -151,7 +150,7 @@ impl Claim {
         Self {
             credentials: Credentials::read(&head.headers),
             certificate_user: certificate_name(head),
-            address: Account::of(head).map(Account::address),
+            account: Account::of(head).cloned(),
         }
     }
 
@@ -185,11 +184,16 @@ impl Claim {
         let Credentials { name, password } = credentials;
         let hash = auth.users().get(name).map(|user| &*user.password);
         match passwords
-            .is_right_from(self.address, name, password, hash)
+            .is_right_from(self.account.as_ref().map(Account::address), name, password, hash)
             .await
         {
             Ok(is_right) => Ok(credentials.identity(is_right && hash.is_some())),
-            Err(PasswordError::Busy | PasswordError::Unfit) => Err(Denied::Busy),
+            Err(PasswordError::Busy | PasswordError::Unfit) => {
+                if let Some(account) = &self.account {
+                    account.refuse(Limit::Passwords);
+                }
+                Err(Denied::Busy)
+            }
         }
     }
 }
@@ -215,7 +219,8 @@ pub(crate) fn claimed_by_any_credential(head: &Parts) -> Option<String> {
 /// Whether a request has a password that was verified, a valid token or a user's certificate.
 pub(crate) fn has_valid_credentials(node: &Node, passwords: &Passwords, head: &Parts) -> bool {
     let claim = Claim::of(head);
-    let caller = Caller::new(head, claim.address, node, passwords);
+    let address = Account::of(head).map(Account::address);
+    let caller = Caller::new(head, address, node, passwords);
     let identity = claim.verify_cached(&node.auth(), passwords);
     identity.is_some_and(|it| session::Permit::new(node.auth(), it, Need::User).is_ok())
         || caller.check(node.auth(), Need::User).is_ok()

@@ -21,7 +21,7 @@ use ring::digest;
 use super::error::{Code, Error};
 use super::params::{self, Params};
 use super::{event_stream, headers, json, listing, watch};
-use crate::admission::Account;
+use crate::admission::{Account, Limit};
 use crate::auth::authorize::{self, Denied};
 use crate::auth::driver::{proposed, run_with};
 use crate::auth::revocation::WatchAccess;
@@ -75,6 +75,15 @@ where
 /// Refuses a request that has had no effect, in a way that makes its client try another member if
 /// this one has stepped aside.
 fn send_away(app: &App, head: &Parts, error: Error) -> Reply {
+    let limit = match app.node.impairment() {
+        Some(_) => Some(Limit::SteppedAside),
+        None => (error == RequestError::Busy.into()).then_some(Limit::Pending),
+    };
+    if let (Some(account), Some(limit)) = (Account::of(head), limit)
+        && account.limit().is_none()
+    {
+        account.refuse(limit);
+    }
     let error = explain_busy(app, error);
     let reply = refusal(&error);
     if app.node.impairment().is_none() || !needs_broken_connection(&head.headers) {

@@ -20,6 +20,7 @@ use super::auth::is_failed_login;
 use super::call::{Call, Format, requires_leader};
 use super::error;
 use super::methods::{Handler, Method};
+use crate::admission::Limit;
 use crate::http::client_library::{is_grpc_go, v3_failover};
 
 /// How long an impaired member delays new HTTP/2 connections. A gRPC client that picks the first
@@ -63,6 +64,7 @@ pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status
     if has_timed_out {
         return status;
     }
+    call.account.refuse(Limit::SteppedAside);
     if impairment == Impairment::Isolated && call.requires_leader() {
         // There may be no leader anywhere, and this client has requested an error in that case.
         return error::no_leader();

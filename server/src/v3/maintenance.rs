@@ -17,6 +17,7 @@ use tracing::warn;
 use super::call::{Call, Messages};
 use super::error::{etcd, from_request, invalid, precondition};
 use super::execute::execute;
+use crate::admission::Limit;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::state::is_out_of_space;
@@ -186,8 +187,11 @@ pub(super) async fn snapshot(
         .map(|header| pb::ResponseHeader { revision, ..header });
     let version = Versions::of(call.node(), call.api.options.etcd_version).cluster;
     let reply = if call.api.options.etcd_snapshots {
-        let permit = Arc::clone(&call.api.snapshots).try_acquire_owned();
-        let permit = permit.map_err(|_| from_request(RequestError::Busy))?;
+        let turn = Arc::clone(&call.api.snapshots).acquire_owned();
+        let Ok(Ok(permit)) = tokio::time::timeout_at(call.account.deadline(), turn).await else {
+            call.account.refuse(Limit::Backups);
+            return Err(from_request(RequestError::Busy));
+        };
         backup_stream::respond_as_etcd(call.app(), &call.account, snapshot, age, permit).await
     } else {
         backup_stream::respond(call.app(), Some(&call.account), snapshot, age).await

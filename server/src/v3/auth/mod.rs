@@ -14,6 +14,7 @@ use tonic::{Code, Status};
 use super::api::Availability;
 use super::call::Call;
 use super::error::{etcd, from_request, from_v3, invalid, precondition};
+use crate::admission::Limit;
 use crate::auth::authorize::is_outdated;
 use crate::auth::caller::AuthError;
 use crate::auth::driver::{self, proposed, try_catch_up};
@@ -105,7 +106,8 @@ pub(super) async fn authenticate(
             request.password.as_bytes(),
             hash,
         );
-        if !check.await.map_err(from_password)? || hash.is_none() {
+        let checked = check.await.inspect_err(|_| call.account.refuse(Limit::Passwords));
+        if !checked.map_err(from_password)? || hash.is_none() {
             return Err(invalid(WRONG_PASSWORD));
         }
         if let Some(token) = issue_token(call, &auth, &request.name)? {
