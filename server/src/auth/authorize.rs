@@ -184,7 +184,12 @@ impl Claim {
         let Credentials { name, password } = credentials;
         let hash = auth.users().get(name).map(|user| &*user.password);
         match passwords
-            .is_right_from(self.account.as_ref().map(Account::address), name, password, hash)
+            .is_right_from(
+                self.account.as_ref().map(Account::address),
+                name,
+                password,
+                hash,
+            )
             .await
         {
             Ok(is_right) => Ok(credentials.identity(is_right && hash.is_some())),

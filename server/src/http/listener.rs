@@ -341,10 +341,16 @@ async fn accept(listener: Acceptor, service: Service<impl Handler>, budget: Arc<
             }
         }
     }
-    // Drain the backlog, because those clients may already have sent a whole request.
+    // Drain the backlog, because those clients may already have sent a whole request. Serve them
+    // only once the port is closed: gRPC clients reconnect after GOAWAY, and would refill it.
+    let mut backlog = Vec::new();
     while let Ok(Ok(stream)) = timeout(Duration::ZERO, listener.accept()).await
         && let Some(slot) = budget.try_acquire_slot()
     {
+        backlog.push((stream, slot));
+    }
+    drop(listener);
+    for (stream, slot) in backlog {
         if let Ok(client) = stream.remote() {
             start(stream, client, slot, &service, &budget);
         }

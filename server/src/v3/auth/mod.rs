@@ -106,7 +106,9 @@ pub(super) async fn authenticate(
             request.password.as_bytes(),
             hash,
         );
-        let checked = check.await.inspect_err(|_| call.account.refuse(Limit::Passwords));
+        let checked = check
+            .await
+            .inspect_err(|_| call.account.refuse(Limit::Passwords));
         if !checked.map_err(from_password)? || hash.is_none() {
             return Err(invalid(WRONG_PASSWORD));
         }
