@@ -5,25 +5,26 @@
 
 use std::error::Error;
 use std::ffi::OsString;
-use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::{io, vec};
 
 use futures_util::future::BoxFuture;
 use http::Uri;
 use http::uri::InvalidUri;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use quorate_util::DnsCache;
 use quorate_util::zones::bare_host;
 use rustls::pki_types::{DnsName, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tower_service::Service;
-
-use crate::http1::Hosts;
 
 const SOCKET_PREFIX: &str = "unix=";
 
@@ -128,6 +129,26 @@ impl Service<Uri> for Dialer {
             };
             Ok(TokioIo::new(socket))
         })
+    }
+}
+
+/// A caching DNS resolver for hyper.
+#[derive(Clone, Debug, Default)]
+pub struct Hosts(DnsCache);
+
+impl Service<Name> for Hosts {
+    type Response = vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, host: Name) -> Self::Future {
+        let names = self.0.clone();
+        // The connector replaces port 0 with the URL's port.
+        Box::pin(async move { Ok(names.addresses(&format!("{host}:0")).await?.into_iter()) })
     }
 }
 

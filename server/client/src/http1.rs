@@ -1,49 +1,23 @@
 //! The pooled HTTP/1 client on which requests to members, discovery services and S3 are built.
 
-use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::{io, vec};
 
 use bytes::Bytes;
 use http::header::{HeaderMap, SERVER};
 use http_body_util::Full;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use quorate_tls::{Verifier, provider};
-use quorate_util::DnsCache;
 use rustls::client::Resumption;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, SupportedProtocolVersion};
-use tower_service::Service;
 
+pub use crate::dial::Hosts;
 use crate::dial::{Dialer, server_name};
 
 /// An HTTP/1 client with a connection pool.
 pub type HttpClient = Client<HttpsConnector<Dialer>, Full<Bytes>>;
-
-/// A caching DNS resolver for hyper.
-#[derive(Clone, Debug, Default)]
-pub struct Hosts(DnsCache);
-
-impl Service<Name> for Hosts {
-    type Response = vec::IntoIter<SocketAddr>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, host: Name) -> Self::Future {
-        let names = self.0.clone();
-        // The connector replaces port 0 with the URL's port.
-        Box::pin(async move { Ok(names.addresses(&format!("{host}:0")).await?.into_iter()) })
-    }
-}
 
 /// Builds a pooled HTTP/1 client that, for `https` URLs, checks servers with `verifier` and
 /// presents `pair`.
