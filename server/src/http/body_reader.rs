@@ -139,7 +139,7 @@ impl BodyReader {
     }
 
     /// Charges the body to `account`, or else to this reader's own limit. `declared_length` finds
-    /// the length of the body in its first frame.
+    /// the length of the body in its first bytes.
     pub(crate) async fn read_charged<B>(
         &self,
         mut body: B,
@@ -163,13 +163,10 @@ impl BodyReader {
         };
         if body.is_end_stream() && first.len() <= self.body_bytes_max {
             if let Some(account) = account {
-                hold_body(account, first.len(), first.len()).await?;
+                hold_body(account, first.len(), true).await?;
             }
             return Ok(first);
         }
-        // All at once, or uploads that each hold a part would wait for each other.
-        let length = length.or_else(|| declared_length(&first));
-        let length = length.filter(|&it| it <= self.body_bytes_max).unwrap_or(0);
         let (mut share, mut held) = (Share::of(self), 0);
         let mut data = Vec::new();
         let mut next = Some(first);
@@ -179,19 +176,21 @@ impl BodyReader {
                 drain(&mut body, &mut rate_check).await?;
                 return Err(BodyError::TooLarge);
             }
+            crate::parse_work::count(bytes.len());
+            data.extend_from_slice(&bytes);
             match account {
-                Some(_) if data.len() + bytes.len() <= held => {}
+                Some(_) if data.len() <= held => {}
                 Some(account) => {
-                    let total = length.max(data.len() + bytes.len());
-                    let began = Instant::now();
-                    hold_body(account, total - held, total).await?;
-                    (held, rate_check.began) = (total, rate_check.began + began.elapsed());
-                    data.reserve(total - data.len());
+                    // All at once, or uploads that each hold a part would wait for each other.
+                    let total = length.or_else(|| declared_length(&data));
+                    let total = total.filter(|it| (data.len()..=self.body_bytes_max).contains(it));
+                    let (more, began) = (total.unwrap_or(data.len()) - held, Instant::now());
+                    hold_body(account, more, total.is_some()).await?;
+                    (held, rate_check.began) = (held + more, rate_check.began + began.elapsed());
+                    data.reserve(held - data.len());
                 }
                 None => share.add(bytes.len())?,
             }
-            crate::parse_work::count(bytes.len());
-            data.extend_from_slice(&bytes);
             next = rate_check.next_data(&mut body).await?;
         }
         let _share = share;
@@ -199,15 +198,13 @@ impl BodyReader {
     }
 }
 
-/// Waits for the memory of `bytes` more of a body that then has `total` bytes.
+/// Waits for the memory of `bytes` more of a body. Only its last part waits for a turn.
 pub(crate) async fn hold_body(
     account: &Account,
     bytes: usize,
-    total: usize,
+    is_last: bool,
 ) -> Result<(), BodyError> {
-    // An upload of unknown length does not wait for a turn in the middle.
-    let is_upload = bytes == total && total > SMALL_BODY_BYTES_MAX;
-    let kind = if is_upload {
+    let kind = if is_last && bytes > SMALL_BODY_BYTES_MAX {
         ChargeKind::Upload
     } else {
         ChargeKind::Brief

@@ -58,7 +58,7 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
             compressed @ Payload::Gzip(_) => {
                 let message = decode(call, compressed, limit).await?;
                 let _decompressed = call.account.charge(message.len());
-                let held = hold_body(&call.account, message.len(), message.len()).await;
+                let held = hold_body(&call.account, message.len(), true).await;
                 held.map_err(|error| body_error(error, limit))?;
                 message
             }

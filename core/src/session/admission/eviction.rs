@@ -7,14 +7,16 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
-use super::{AccountId, Admission, AdmissionOutput, Connection, OVERDUE, QueuePlace, Usage};
+use super::{
+    AccountId, Admission, AdmissionOutput, ChargeKind, Connection, OVERDUE, QueuePlace, Usage,
+};
 use crate::time::{Duration, Instant};
 
 /// A request is stalled once it has waited this long for its client.
 const STALL: Duration = Duration::from_secs(2);
 
 /// A guest or a stalled request that holds more is large.
-const LARGE_BYTES: usize = 96 << 10;
+pub(super) const LARGE_BYTES: usize = 96 << 10;
 
 /// The memory of a victim counts as free for this long, so that no second one is taken for it.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -84,7 +86,8 @@ pub enum Vacancy {
 /// The kinds of victims, in the order in which they are taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tier {
-    /// A connection without a login that is large, or has had its grace period and is not served.
+    /// A connection without a login that is large, or is one of many from its address, has had its
+    /// grace period and is not being served.
     Guest,
     /// A large request, or one of a large connection, whose client neither sends nor reads.
     Stalled,
@@ -94,9 +97,9 @@ pub(super) enum Tier {
     Unread,
     /// Any other connection without a login.
     ServedGuest,
-    /// Any other stalled request.
+    /// Any other stalled request, or connection that holds mostly such responses.
     SmallStalled,
-    /// A large request that waits for more. It has had no effect, and is refused.
+    /// A large request that waits for more. It is refused.
     Waiting,
     /// Any other request. Taken only beyond the total.
     Active,
@@ -159,11 +162,8 @@ impl<H: Clone, W> Admission<H, W> {
         candidates.retain(|it| self.connection(it.account).account == it.account);
         candidates.sort_by_key(|it| {
             let connection = self.connection(it.account);
-            let tier = if it.tier == Tier::Unread {
-                Tier::Busy
-            } else {
-                it.tier
-            };
+            let is_busy = matches!(it.tier, Tier::Unread | Tier::SmallStalled);
+            let tier = if is_busy { Tier::Busy } else { it.tier };
             (tier, Reverse(count(connection.owner)), connection.since)
         });
         // Guests go in batches, so that a flood does not cause a search for each connection.
@@ -188,7 +188,9 @@ impl<H: Clone, W> Admission<H, W> {
                     break;
                 }
                 // One client's watches must not lock out all others.
-                Tier::Unread | Tier::Busy if is_flood && is_larger && self.pace(now) => {
+                Tier::Unread | Tier::SmallStalled | Tier::Busy
+                    if is_flood && is_larger && self.pace(now) =>
+                {
                     Measure::Close
                 }
                 Tier::Stalled
@@ -230,7 +232,9 @@ impl<H: Clone, W> Admission<H, W> {
         if usage.all() > self.total {
             let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.level(15));
             // Small clients did not cause this, and would only come back.
-            let is_large = |_: &mut Self, it: &Candidate| it.bytes > LARGE_BYTES;
+            let is_large = |_: &mut Self, it: &Candidate| {
+                it.bytes > LARGE_BYTES && it.tier != Tier::SmallStalled
+            };
             self.take_from(now, &candidates, &mut usage, excess, is_large);
             let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.total);
             self.take_from(now, &candidates, &mut usage, excess, |_, _| true);
@@ -273,7 +277,9 @@ impl<H: Clone, W> Admission<H, W> {
             Tier::Idle => is_modest,
             Tier::ServedGuest => is_flood && (is_modest || !is_guest),
             Tier::SmallStalled => is_overdue,
-            Tier::Waiting => is_deadlock,
+            Tier::Waiting => {
+                is_deadlock && it.place.is_some_and(|it| it.lane.0 != ChargeKind::Upload)
+            }
             Tier::Active | Tier::Busy => false,
         };
         // Nothing is evicted in vain.
@@ -369,7 +375,9 @@ impl<H: Clone, W> Admission<H, W> {
             let activity = &mut activities[account.connection];
             activity.is_served |= account.stalled_since.is_none();
             let is_stalled = now.since(since) >= STALL;
-            let is_large = account.bytes > LARGE_BYTES;
+            let cost = places[position].map_or(0, |it| self.queue[&it].cost);
+            let bytes = account.bytes.max(cost);
+            let is_large = bytes > LARGE_BYTES;
             let tier = if account.is_finished {
                 activity.unread_bytes += account.bytes * usize::from(is_stalled);
                 continue;
@@ -384,20 +392,24 @@ impl<H: Clone, W> Admission<H, W> {
             } else {
                 continue;
             };
+            // A slow reader pauses too, so the longest stall goes first.
+            let size = if is_stalled { is_large.into() } else { bytes };
             candidates.push(Candidate {
                 tier,
-                order: (Reverse(account.bytes), since),
+                order: (Reverse(size), since),
                 account: id,
-                bytes: account.bytes,
+                bytes,
                 place: places[position].filter(|_| tier == Tier::Waiting),
             });
         }
+        let count = self.connections.iter().count();
         for (position, connection) in self.connections.iter() {
             if self.is_leaving(now, connection.account) {
                 usage = usage.without(connection.is_guest, connection.bytes);
                 continue;
             }
-            let tier = self.tier(now, connection, activities[position]);
+            let is_crowded = self.owners[connection.owner].connections > count / 16;
+            let tier = self.tier(now, connection, activities[position], is_crowded);
             // A flood from one address goes before the connections of others.
             let size = if connection.is_guest {
                 self.owners[connection.owner].bytes / self.small_bytes().max(1)
@@ -416,7 +428,13 @@ impl<H: Clone, W> Admission<H, W> {
         (candidates, usage)
     }
 
-    fn tier(&self, now: Instant, connection: &Connection, activity: Activity) -> Tier {
+    fn tier(
+        &self,
+        now: Instant,
+        connection: &Connection,
+        activity: Activity,
+        is_crowded: bool,
+    ) -> Tier {
         let is_new = now.since(connection.since) < self.grace;
         let is_idle = connection.requests == 0 && !is_new;
         let ignores_goaway = self.accounts[connection.account.0].evicted_at.is_some();
@@ -425,14 +443,16 @@ impl<H: Clone, W> Admission<H, W> {
         } else if is_idle && !ignores_goaway && (connection.is_multiplexed || !connection.is_guest)
         {
             Tier::Idle
-        } else if connection.is_guest && (is_new || activity.is_served) {
+        } else if connection.is_guest && (is_new || activity.is_served || !is_crowded) {
             Tier::ServedGuest
         } else if connection.is_guest {
             Tier::Guest
-        } else if activity.unread_bytes > (connection.bytes / 2).max(LARGE_BYTES) {
+        } else if activity.unread_bytes <= connection.bytes / 2 {
+            Tier::Busy
+        } else if activity.unread_bytes > self.small_bytes() {
             Tier::Unread
         } else {
-            Tier::Busy
+            Tier::SmallStalled
         }
     }
 

@@ -7,13 +7,14 @@
 //! | Sixteenths | Charge |
 //! |---|---|
 //! | 12 | Any |
+//! | 12.5 | Any charge of a connection that holds little |
 //! | 13 | A keepalive stream, or any charge of a user or address that holds less than half |
 //! | 14 | A new connection; a small request |
 //! | 15 | A login or probe; one upload |
 //! | 16 | A small request of a connection that holds little |
 //!
 //! What is returned soon has the higher levels, so watches cannot starve the writes that feed them.
-//! *Guests*, the connections without a login, do not count toward the first two levels, because
+//! *Guests*, the connections without a login, do not count toward the first three levels, because
 //! they can be closed. Together they stay two sixteenths below their own levels.
 //!
 //! A charge that does not fit waits, while [`eviction`] takes memory from clients that make no
@@ -300,7 +301,12 @@ impl<H: Clone, W> Admission<H, W> {
         let (account, connection) = (&self.accounts[id.0], self.connection(id));
         let buffered = bytes.min(UPLOAD_WINDOW_BYTES) * usize::from(kind == ChargeKind::Upload);
         let cost = account.bytes.min(self.small_bytes()) + buffered;
-        let waiting_max = self.level(if self.used() > self.total { 1 } else { 10 });
+        // An overdraft is being evicted already, so a small charge may wait for that.
+        let (waiting_max, used_max) = if cost > eviction::LARGE_BYTES {
+            (self.level(10), self.total)
+        } else {
+            (self.level(11), self.level(17))
+        };
         let is_hopeless = match kind {
             ChargeKind::Brief | ChargeKind::Upload => {
                 bytes > self.small_bytes() && account.bytes + bytes > self.level(12)
@@ -313,7 +319,7 @@ impl<H: Clone, W> Admission<H, W> {
             }
             ChargeKind::Keepalive => false,
         };
-        if is_hopeless || self.waiting_bytes + cost > waiting_max {
+        if is_hopeless || self.waiting_bytes + cost > waiting_max || self.used() > used_max {
             return Err(handle);
         }
         let held = connection.bytes + self.owners[connection.owner].bytes;
@@ -463,8 +469,14 @@ impl<H: Clone, W> Admission<H, W> {
             above(usage.all(), 15)
         } else {
             let is_minor = self.owners[connection.owner].bytes + bytes <= self.level(8);
-            let is_favored = is_minor || kind == ChargeKind::Keepalive;
-            above(usage.all(), 14) + above(usage.trusted, if is_favored { 13 } else { 12 })
+            let above_share = if is_minor || kind == ChargeKind::Keepalive {
+                above(usage.trusted, 13)
+            } else if is_modest {
+                above(usage.trusted, 12).saturating_sub(self.small_bytes())
+            } else {
+                above(usage.trusted, 12)
+            };
+            above(usage.all(), 14) + above_share
         };
         above_any.min(above_own)
     }

@@ -98,7 +98,7 @@ async fn one_users_watches_leave_memory_for_others_and_still_get_events() {
         accepted > 150 && further < accepted / 3,
         "{accepted}, {further}"
     );
-    assert!(used_bytes(&server).await < 10 * MIB);
+    assert!(used_bytes(&server).await < 13 * MIB);
     assert_eq!(
         metric(&server, "quorate_client_memory_refusals_total").await,
         2
@@ -120,24 +120,17 @@ async fn one_users_watches_leave_memory_for_others_and_still_get_events() {
 #[tokio::test]
 async fn idle_streams_without_a_login_leave_memory_for_logins_probes_and_keepalives() {
     let (server, [_, other, _]) = with_users().await;
-    let mut streams = Vec::new();
-    for _ in 0..3 {
-        let client = connect(server.address);
-        let refusal = loop {
-            match client.watch().await {
-                Ok(stream) => streams.push(stream),
-                Err(status) => break status,
-            }
-            assert!(streams.len() < 2000);
-        };
-        assert_fails(Err::<(), _>(refusal), 8, "too many requests");
-    }
-    let guest = server.ask("GET", "/v2/keys/a", "").await;
-    assert_eq!(
-        (guest.status, guest.header("Retry-After")),
-        (503, Some("1"))
-    );
-    assert!(guest.body.contains("--client-memory-bytes"), "{guest:?}");
+    let (client, mut streams) = (connect(server.address), Vec::new());
+    let refusal = loop {
+        match client.watch().await {
+            Ok(stream) => streams.push(stream),
+            Err(status) => break status,
+        }
+        assert!(streams.len() < 1000);
+    };
+    let limit = refusal.metadata().get("quorate-limit");
+    assert_eq!(limit.unwrap(), "client-memory");
+    assert_fails(Err::<(), _>(refusal), 8, "too many requests");
 
     assert_eq!(server.ask("GET", "/readyz", "").await.status, 200);
     other
@@ -164,12 +157,15 @@ async fn v2_watches_and_bodies_count_against_the_same_budget() {
     assert!(used_bytes(&server).await > 2 * MIB);
     let form = format!("value={}", "x".repeat(1 << 20));
     assert_eq!(server.ask("PUT", "/v2/keys/b", &form).await.status, 201);
-    let mut held = Vec::new();
-    for _ in 0..2 {
-        held.push(watch_until_rejected(&connect(server.address), &"a".repeat(20_000)).await);
-    }
-    let form = format!("value={}", "x".repeat(250_000));
-    assert_eq!(server.ask("PUT", "/v2/keys/b", &form).await.status, 503);
+    let held = watch_until_rejected(&connect(server.address), &"a".repeat(20_000)).await;
+    let form = format!("value={}", "x".repeat(1_400_000));
+    let refused = server.ask("PUT", "/v2/keys/b", &form).await;
+    let headers = ["Retry-After", "Quorate-Limit"].map(|it| refused.header(it));
+    assert_eq!(
+        (refused.status, headers),
+        (503, [Some("1"), Some("client-memory")])
+    );
+    assert_eq!(server.ask("PUT", "/v2/keys/b", "value=1").await.status, 200);
     drop((watchers, held));
     eventually("memory is released", async || {
         used_bytes(&server).await < MIB
@@ -257,7 +253,7 @@ async fn an_unread_range_stream_is_charged_and_ends_beyond_the_budget() {
     let mut unread = open().await.unwrap();
     assert!(used_bytes(&server).await < 4 * MIB);
     writer.txn(overwrite(10)).await.unwrap();
-    let is_charged = async || used_bytes(&server).await > 5 * MIB;
+    let is_charged = async || used_bytes(&server).await > 3 * MIB;
     eventually("the overwritten values are charged", is_charged).await;
     let mut kvs = Vec::new();
     while let Some(part) = unread.message().await.unwrap() {

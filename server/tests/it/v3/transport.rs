@@ -111,7 +111,7 @@ async fn a_burst_of_small_frames_keeps_the_connection() {
 }
 
 #[tokio::test]
-async fn a_connection_whose_incomplete_messages_exceed_the_budget_is_closed() {
+async fn streams_whose_incomplete_messages_exceed_the_budget_are_ended() {
     let server = TestServer::start(&["--client-memory-bytes=16MiB"]).await;
     let client = connect(server.address);
     put(&client, "a", "1").await;
@@ -134,8 +134,17 @@ async fn a_connection_whose_incomplete_messages_exceed_the_budget_is_closed() {
     for (frames, _) in &streams {
         frames.send(Ok(Frame::data(incomplete.clone()))).unwrap();
     }
-    let _closed = timeout(TIMEOUT, connection).await.expect("an eviction");
-    let metrics = server.ask("GET", "/metrics", "").await.body;
-    assert!(metrics.contains("quorate_client_memory_evictions_total 1\n"));
+    let ends = streams.iter_mut().map(|(_, it)| it.body_mut().frame());
+    let end = timeout(TIMEOUT, futures_util::future::select_all(ends)).await;
+    let trailers = end
+        .expect("an eviction")
+        .0
+        .unwrap()
+        .unwrap()
+        .into_trailers()
+        .unwrap();
+    assert_eq!(trailers["grpc-status"], "14");
+    assert_eq!(trailers["quorate-limit"], "client-memory");
+    assert!(!connection.is_finished());
     assert_eq!(get(&client, "a").await.unwrap().value, "1");
 }
