@@ -413,7 +413,7 @@ impl Serving {
         let task = tokio::spawn(async move {
             let (_probes, stopping) = (probes, stopped.clone());
             let budget = client_router.budget();
-            let peer_budget = budget.sibling(PEER_BYTES_MAX, PEER_CONNECTIONS_MAX);
+            let peer_budget = budget.for_peers(PEER_BYTES_MAX, PEER_CONNECTIONS_MAX);
             tokio::join!(
                 clients.serve_within(budget, &client_router, &tls, stopping, GRACE),
                 metrics,

@@ -1,7 +1,7 @@
 //! The memory of one connection or request.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
@@ -46,6 +46,8 @@ struct State {
     victim: Weak<dyn Victim>,
     /// Of a connection: whether it is no longer a guest.
     is_trusted: AtomicBool,
+    /// The longest chunk of the response that needs no charge of its own.
+    covered_bytes: AtomicUsize,
     deadline: OnceLock<Instant>,
     /// The first limit that has refused or ended it.
     limit: OnceLock<Limit>,
@@ -106,6 +108,7 @@ impl Account {
             client,
             victim,
             is_trusted: AtomicBool::new(false),
+            covered_bytes: AtomicUsize::new(0),
             deadline: OnceLock::new(),
             limit: OnceLock::new(),
         }))
@@ -165,6 +168,19 @@ impl Account {
         Ok(())
     }
 
+    /// Waits for the memory of the chunks, of about `bytes` each, that a streamed response has in
+    /// its connection. A burst of such responses would otherwise overdraw the budget.
+    pub(crate) async fn hold_chunks(&self, bytes: usize) -> Result<(), Refused> {
+        self.hold(ChargeKind::Brief, 4 * bytes).await?;
+        self.0.covered_bytes.store(2 * bytes, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Whether [`Self::hold_chunks`] has paid for a chunk of this size.
+    pub(crate) fn covers_chunk(&self, bytes: usize) -> bool {
+        bytes <= self.0.covered_bytes.load(Ordering::Relaxed)
+    }
+
     /// Waits for the memory of a buffer that is yet to be allocated.
     pub(crate) async fn reserve(&self, kind: ChargeKind, bytes: usize) -> Result<Charge, Refused> {
         if let Some(charge) = self.try_reserve(kind, bytes) {
@@ -186,7 +202,11 @@ impl Account {
     /// Waits for the memory of a message that cannot be refused. The charge may be smaller than
     /// `bytes`, so that a huge message does not wait forever.
     pub(crate) async fn wait_for(&self, bytes: usize) -> Charge {
-        let (kind, bytes) = (ChargeKind::Brief, bytes.min(self.0.budget.total() / 32));
+        // A quarter more for the pieces in which it is sent.
+        let (kind, bytes) = (
+            ChargeKind::Brief,
+            (bytes / 4 * 5).min(self.0.budget.total() / 32),
+        );
         loop {
             if let Some(charge) = self.try_reserve(kind, bytes) {
                 return charge;

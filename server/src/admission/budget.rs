@@ -58,11 +58,19 @@ impl Budget {
         Self::new(usize::MAX / 4, connections_max)
     }
 
-    /// A separate budget for other ports, which is counted in the same metric. Its connections get
-    /// no grace period, because a probe would time out behind a flood.
-    pub(crate) fn sibling(&self, total: usize, connections_max: usize) -> Arc<Self> {
-        let report = Arc::clone(&self.report);
-        Self::with(total, connections_max, Duration::ZERO, report)
+    /// A separate budget for the peer ports, whose limits are counted in the same metric.
+    pub(crate) fn for_peers(&self, total: usize, connections_max: usize) -> Arc<Self> {
+        Self::with(total, connections_max, GRACE, Arc::clone(&self.report))
+    }
+
+    /// The same for the metrics ports, where a probe would time out behind a grace period.
+    pub(crate) fn for_probes(&self, total: usize, connections_max: usize) -> Arc<Self> {
+        Self::with(
+            total,
+            connections_max,
+            Duration::ZERO,
+            Arc::clone(&self.report),
+        )
     }
 
     fn with(total: usize, connections: usize, grace: Duration, report: Arc<Report>) -> Arc<Self> {

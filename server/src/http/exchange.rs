@@ -34,7 +34,7 @@ const CHUNK_OVERHEAD_BYTES: usize = 512;
 /// A larger chunk of a multiplexed response is copied out in pieces. Each shows that the client
 /// reads, and the transport does not keep the whole chunk alive after an eviction.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
-const PIECE_BYTES: usize = 64 << 10;
+const PIECE_BYTES: usize = 32 << 10;
 
 /// Less of a request body does not count as progress.
 const PROGRESS_BYTES: usize = 16 << 10;
@@ -185,7 +185,7 @@ impl Exchange {
         if is_small && !self.shared.is_multiplexed {
             return chunk;
         }
-        let is_covered = is_small && !self.has_sent;
+        let is_covered = is_small && !self.has_sent || self.account().covers_chunk(chunk.len());
         let bytes = (CHUNK_OVERHEAD_BYTES + chunk.len()) * usize::from(!is_covered);
         self.account().charge(bytes).attach(chunk)
     }

@@ -22,13 +22,10 @@ use tokio::time::{Instant, timeout};
 
 use super::body::{Aborted, Body};
 use super::reply::Reply;
-use crate::admission::{Account, ChargeKind, Limit};
+use crate::admission::{Account, Limit};
 
 /// The approximate size of a chunk.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
-
-/// The most chunks that one response holds before its connection takes them.
-const CHUNKS_PER_RESPONSE: usize = 2;
 
 /// How long a client may leave a chunk unread.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -122,11 +119,10 @@ impl Streamer {
         source: impl ChunkSource,
         account: Option<&Account>,
     ) -> Option<Reply> {
-        let (account, bytes) = (account.cloned(), CHUNKS_PER_RESPONSE * CHUNK_BYTES);
-        let charge = match &account {
-            Some(account) => Some(account.reserve(ChargeKind::Brief, bytes).await.ok()?),
-            None => None,
-        };
+        let account = account.cloned();
+        if let Some(account) = &account {
+            account.hold_chunks(CHUNK_BYTES).await.ok()?;
+        }
         let (length, source) = self
             .offload_for(source.owner(), move || (source.length(), source))
             .await?;
@@ -141,7 +137,7 @@ impl Streamer {
             streamer.active.inc();
             let source = streamer.pump(source, sender, account.as_ref()).await;
             // The last owner of a snapshot may have much to free.
-            let _ = spawn_blocking(move || drop((source, charge))).await;
+            let _ = spawn_blocking(move || drop(source)).await;
             streamer.active.dec();
         });
         Some(reply)

@@ -122,7 +122,7 @@ impl Router {
             starting: Some(Arc::new(Starting::new(options))),
             security_log: Arc::new(SecurityLog::open(audit_file)?),
             pod,
-            metrics_budget: budget.sibling(for_metrics, METRICS_CONNECTIONS_MAX),
+            metrics_budget: budget.for_probes(for_metrics, METRICS_CONNECTIONS_MAX),
             budget,
             ..Self::new()
         })

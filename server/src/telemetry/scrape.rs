@@ -1,5 +1,6 @@
 //! Encodes the metrics for one scrape at a time, however many clients request them or give up.
 
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,6 +13,10 @@ use tokio::time::Instant;
 /// Holds the last result, and when its encoding began.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scraper(Arc<Mutex<Option<(Instant, Bytes)>>>);
+
+// The released `ProcessMetrics` is unwind safe. A panic leaves the last result as it was.
+impl RefUnwindSafe for Scraper {}
+impl UnwindSafe for Scraper {}
 
 impl Scraper {
     /// Awaits `refresh`, and then runs `encode` on a blocking thread. The requests that have waited

@@ -38,6 +38,9 @@ const ALLOW: &str = "HEAD,GET,PUT,POST,DELETE";
 /// Larger forms are parsed on another thread, where they cannot delay heartbeats.
 const INLINE_FORM_BYTES_MAX: usize = 64 << 10;
 
+/// A larger value waits for memory before it is encoded.
+const UNCHECKED_VALUE_BYTES_MAX: usize = 8 << 10;
+
 /// How long a refusal stays open before its connection is broken. The client retries without a
 /// pause of its own.
 const BREAK_DELAY: Duration = Duration::from_millis(100);
@@ -383,6 +386,11 @@ async fn get(
     app.calendar.observe(header.now);
     let Body::Found(top) = body else {
         unreachable!("a read returns a node")
+    };
+    let length = top.node.value.as_ref().map_or(0, |value| value.len());
+    let _charge = match Account::of(head).filter(|_| length > UNCHECKED_VALUE_BYTES_MAX) {
+        Some(account) => Some(Box::pin(account.wait_for(length)).await),
+        None => None,
     };
     let mut reply = listing::respond(app, head, top, read.listing, header.now).await?;
     headers::position(reply.headers_mut(), header.revision, &header);

@@ -24,6 +24,9 @@ use crate::state::App;
 /// Larger messages are processed on a worker thread.
 pub(super) const INLINE_BYTES_MAX: usize = 64 << 10;
 
+/// Larger results and events wait for memory before they are encoded.
+pub(super) const UNCHECKED_BYTES_MAX: usize = 8 << 10;
+
 /// A stream of requests or responses. The first error ends it.
 pub(super) type Messages<T> = BoxStream<'static, Result<T, Status>>;
 

@@ -7,13 +7,13 @@ use quorate_proto as pb;
 use quorate_proto::response_op::Response;
 use tonic::Status;
 
-use super::call::{Call, Encoded, Format, INLINE_BYTES_MAX, Unary};
+use super::call::{Call, Encoded, Format, INLINE_BYTES_MAX, UNCHECKED_BYTES_MAX, Unary};
 use super::execute::{execute, execute_charged};
 use super::grpc::Encoding;
-use super::large_response::LargeResponse;
+use super::large_response::{CHUNK_BYTES, LargeResponse};
 use super::metrics::Metrics;
 use super::{convert, error};
-use crate::admission::{Charge, ChargeKind};
+use crate::admission::{Charge, ChargeKind, Refused};
 use crate::config::LocalReads;
 
 /// The memory that encoding a key as JSON takes, besides its bytes.
@@ -36,8 +36,15 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
         is_write,
         charge,
     } = evaluate(call, request).await?;
-    if subtract_size(INLINE_BYTES_MAX, &result).is_some() {
-        return encode(call.format, result, header).map(Unary::Encoded);
+    if let Some(left) = subtract_size(INLINE_BYTES_MAX, &result) {
+        let (format, length) = (call.format, INLINE_BYTES_MAX - left);
+        if length <= UNCHECKED_BYTES_MAX {
+            return encode(format, result, header).map(Unary::Encoded);
+        }
+        let charge = Box::pin(call.account.wait_for(format.encoding_bytes(length))).await;
+        return Ok(Unary::Encoded(
+            encode(format, result, header)?.with_charge(charge),
+        ));
     }
     Box::pin(respond_large(call, result, header, is_write, charge)).await
 }
@@ -80,17 +87,17 @@ async fn respond_large(
     charge: Option<Charge>,
 ) -> Result<Unary, Status> {
     let mut charge = charge.unwrap_or_else(|| call.account.charge(0));
-    let mut set_charge = async |bytes| match charge.set(ChargeKind::Brief, bytes).await {
-        Ok(()) => Ok(()),
-        // `ResourceExhausted` would tell the client that its write was not applied.
-        Err(_) if is_write => Err(error::rejected(Error::ResultLost)),
-        Err(refused) => Err(Status::from(refused)),
+    // `ResourceExhausted` would tell the client that its write was not applied.
+    let refusal = |refused: Refused| match is_write {
+        true => error::rejected(Error::ResultLost),
+        false => refused.into(),
     };
     let format = call.format;
     if matches!(format, Format::Grpc(Encoding::Identity)) {
         let response = call.offload(move || LargeResponse::new(result, header));
         let mut response = Box::new(response.await?);
-        set_charge(response.own_bytes()).await?;
+        (charge.set(ChargeKind::Brief, response.own_bytes()).await).map_err(refusal)?;
+        (call.account.hold_chunks(CHUNK_BYTES).await).map_err(refusal)?;
         response.keep_charged(charge, call.node());
         return Ok(Unary::Large(response));
     }
@@ -100,7 +107,7 @@ async fn respond_large(
         Ok((format.encoding_bytes(length) + keys_bytes, result))
     };
     let (bytes, result) = call.offload(measure).await?;
-    set_charge(bytes).await?;
+    (charge.set(ChargeKind::Brief, bytes).await).map_err(refusal)?;
     let encode = move || Ok(encode(format, result, header)?.with_charge(charge));
     call.offload(encode).await.map(Unary::Encoded)
 }

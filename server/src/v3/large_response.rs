@@ -23,9 +23,6 @@ use crate::admission::Charge;
 /// The size of a chunk. Larger values are sent without a copy.
 pub(super) const CHUNK_BYTES: usize = 32 << 10;
 
-/// Reserved for each response, so that a burst of them waits before their chunks fill the budget.
-const BUFFER_BYTES: usize = 4 * CHUNK_BYTES;
-
 /// More pieces or keys than this are freed on another thread.
 pub(super) const INLINE_FREES_MAX: usize = 4096;
 
@@ -81,7 +78,7 @@ impl LargeResponse {
     /// The memory that it needs while the store still holds its keys and values.
     pub(super) fn own_bytes(&self) -> usize {
         let pieces = self.pieces.len() * (size_of::<Piece>() + 32);
-        BUFFER_BYTES.min(self.length) + self.keys * size_of::<KeyValue>() + pieces
+        self.keys * size_of::<KeyValue>() + pieces
     }
 
     /// Keeps `charge` until the response is sent.

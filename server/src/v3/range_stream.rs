@@ -33,6 +33,7 @@ pub(super) async fn range_stream(
     let mut charge = evaluated.charge.unwrap_or_else(|| call.account.charge(0));
     let own_bytes = kvs.capacity() * size_of::<KeyValue>();
     charge.set(ChargeKind::Brief, own_bytes).await?;
+    call.account.hold_chunks(CHUNK_BYTES).await?;
     let (is_small, node) = (kvs.len() <= INLINE_FREES_MAX, call.node().clone());
     let last = Some(pb::RangeResponse {
         header: evaluated.header,

@@ -19,7 +19,7 @@ use quorate_proto::{self as pb, WatchResponse};
 use quorate_runtime::WatchChannel;
 use tonic::Status;
 
-use super::call::{Call, Encoded, INLINE_BYTES_MAX, Messages};
+use super::call::{Call, Encoded, INLINE_BYTES_MAX, Messages, UNCHECKED_BYTES_MAX};
 use super::watch_ticks::{Tick, Ticks};
 use super::{audit, convert, error, watch_events};
 use crate::admission::{Charge, ChargeKind};
@@ -28,9 +28,6 @@ use crate::auth::driver::admit;
 
 /// The most notifications that are combined without returning to the scheduler.
 const NOTIFICATIONS_PER_TURN: usize = 4096;
-
-/// Larger events wait for memory before they are encoded.
-const UNCHECKED_BYTES_MAX: usize = 8 << 10;
 
 pub(super) fn watch(call: Arc<Call>, requests: Messages<pb::WatchRequest>) -> Messages<Encoded> {
     stream::try_unfold(

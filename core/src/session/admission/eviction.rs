@@ -29,6 +29,9 @@ const GOAWAY_BURST: Duration = Duration::from_secs(1);
 /// Once waiting for the grace period has not helped, no connection gets one for this long.
 const FLOOD_PERIOD: Duration = Duration::from_secs(4);
 
+/// A burst of responses may overdraw the budget by a quarter for this long, while they are sent.
+const OVERDRAFT_PERIOD: Duration = Duration::from_millis(500);
+
 /// A search visits every account, so the pause after it grows with their number.
 const PAUSE_PER_ACCOUNT: Duration = Duration::from_micros(10);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
@@ -123,6 +126,8 @@ pub(super) struct Timers {
     /// Runs ahead of the time by the GOAWAY frames that were sent lately.
     goaway_clock: Instant,
     flood_end: Instant,
+    /// When the current overdraft began, and when a search last saw it.
+    overdraft: Option<(Instant, Instant)>,
     /// The address for which no place was found, and when to search for it again.
     no_vacancy: Option<(Arc<str>, Instant)>,
 }
@@ -229,7 +234,7 @@ impl<H: Clone, W> Admission<H, W> {
             let is_stalled = |_: &mut Self, it: &Candidate| it.tier == Tier::Stalled;
             self.take_from(now, &candidates, &mut usage, excess, is_stalled);
         }
-        if usage.all() > self.total {
+        if self.is_overdrawn(now, usage) {
             let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.level(15));
             // Small clients did not cause this, and would only come back.
             let is_large = |_: &mut Self, it: &Candidate| {
@@ -242,6 +247,18 @@ impl<H: Clone, W> Admission<H, W> {
         for head in self.lane_heads().collect::<Vec<_>>() {
             self.reclaim_for(now, head, &candidates, &mut usage);
         }
+    }
+
+    /// Whether the total has been exceeded by too much, or for too long.
+    fn is_overdrawn(&mut self, now: Instant, usage: Usage) -> bool {
+        let earlier = self.timers.overdraft.take();
+        if usage.all() <= self.total {
+            return false;
+        }
+        let earlier = earlier.filter(|&(_, seen)| now.since(seen) < OVERDRAFT_PERIOD);
+        let began = earlier.map_or(now, |(began, _)| began);
+        self.timers.overdraft = Some((began, now));
+        now.since(began) >= OVERDRAFT_PERIOD || usage.all() > self.level(20)
     }
 
     fn reclaim_for(
@@ -267,7 +284,7 @@ impl<H: Clone, W> Admission<H, W> {
         let (is_modest, is_overdue) = (self.is_modest(id, bytes), waited >= OVERDUE);
         // Requests that each hold a part of what they need would wait for each other forever.
         let is_deadlock = is_overdue && now.since(self.granted_at) >= OVERDUE;
-        let is_flood = !is_guest || waited >= self.grace || now < self.timers.flood_end;
+        let is_flood = !is_guest || waited >= self.grace * 8 || now < self.timers.flood_end;
         let own = self.connection(id).account;
         let may_take = |it: &Candidate| match it.tier {
             _ if it.account == id || it.account == own => false,
@@ -288,15 +305,19 @@ impl<H: Clone, W> Admission<H, W> {
         if self.shortfall(least, id, head.lane.0, bytes) > 0 {
             return;
         }
+        let mut awaits_pace = false;
         let takes = |this: &mut Self, it: &Candidate| {
-            if !may_take(it) {
+            // Waiting for a GOAWAY does less harm than any later tier.
+            if !may_take(it) || awaits_pace && it.tier > Tier::Idle {
                 return false;
             }
             if it.tier == Tier::ServedGuest && is_guest && now >= this.timers.flood_end {
                 this.timers.flood_end = now + FLOOD_PERIOD;
             }
             let is_paced = it.tier == Tier::Idle && this.connection(it.account).is_multiplexed;
-            !is_paced || is_overdue || this.pace(now)
+            let is_taken = !is_paced || is_overdue || this.pace(now);
+            awaits_pace |= !is_taken;
+            is_taken
         };
         self.take_from(now, candidates, usage, shortfall, takes);
     }
@@ -443,6 +464,9 @@ impl<H: Clone, W> Admission<H, W> {
         } else if is_idle && !ignores_goaway && (connection.is_multiplexed || !connection.is_guest)
         {
             Tier::Idle
+        } else if is_new && connection.is_multiplexed && connection.requests == 0 {
+            // Its first request may be on the way, and its client would reconnect at once.
+            Tier::Busy
         } else if connection.is_guest && (is_new || activity.is_served || !is_crowded) {
             Tier::ServedGuest
         } else if connection.is_guest {

@@ -9,9 +9,9 @@
 //! | 12 | Any |
 //! | 12.5 | Any charge of a connection that holds little |
 //! | 13 | A keepalive stream, or any charge of a user or address that holds less than half |
-//! | 14 | A new connection; a small request |
+//! | 14 | A new connection; a request or message of up to a thirty-second |
 //! | 15 | A login or probe; one upload |
-//! | 16 | A small request of a connection that holds little |
+//! | 16 | A tiny request of a connection that holds little |
 //!
 //! What is returned soon has the higher levels, so watches cannot starve the writes that feed them.
 //! *Guests*, the connections without a login, do not count toward the first three levels, because
@@ -38,7 +38,7 @@ use crate::time::{Duration, Instant};
 pub const UPLOAD_WINDOW_BYTES: usize = 256 << 10;
 
 /// Uploads take turns in a quarter of the budget, which leaves the rest to those that wait. Slow
-/// clients must not block that quarter, so another upload may start after this time.
+/// clients must not block that quarter, so a further thirty-second may start after this time.
 const UPLOAD_TURN: Duration = Duration::from_millis(250);
 
 /// A charge is overdue once it has waited this long. It is also the longest that a large client's
@@ -282,7 +282,8 @@ impl<H: Clone, W> Admission<H, W> {
     /// Adds `bytes` to an account if they fit now.
     #[must_use]
     pub fn take(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
-        let is_behind = kind == ChargeKind::Upload && self.lane_heads().any(|it| it.lane.0 == kind);
+        let lane = (kind, self.connection(id).is_guest);
+        let is_behind = kind == ChargeKind::Upload && self.lane_heads().any(|it| it.lane == lane);
         !is_behind && self.grant(now, id, kind, bytes)
     }
 
@@ -305,7 +306,7 @@ impl<H: Clone, W> Admission<H, W> {
         let (waiting_max, used_max) = if cost > eviction::LARGE_BYTES {
             (self.level(10), self.total)
         } else {
-            (self.level(11), self.level(17))
+            (self.level(11), self.level(20))
         };
         let is_hopeless = match kind {
             ChargeKind::Brief | ChargeKind::Upload => {
@@ -323,7 +324,7 @@ impl<H: Clone, W> Admission<H, W> {
             return Err(handle);
         }
         let held = connection.bytes + self.owners[connection.owner].bytes;
-        let percent = u32::try_from(held / (self.total / 50).max(1)).map_or(100, |it| it.min(100));
+        let percent = percent(held / 2, self.total);
         let place = QueuePlace {
             lane: (kind, connection.is_guest),
             rank: (now + OVERDUE * percent / 100, self.sequence),
@@ -422,11 +423,12 @@ impl<H: Clone, W> Admission<H, W> {
     }
 
     fn grant(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
-        let is_upload = kind == ChargeKind::Upload;
+        // Guests must not take the turns of others.
+        let is_upload = kind == ChargeKind::Upload && !self.connection(id).is_guest;
         let lacks_turn = is_upload
             && self.upload_bytes > 0
             && self.upload_bytes + bytes > self.level(4)
-            && now.since(self.upload_at) < UPLOAD_TURN;
+            && now.since(self.upload_at) < UPLOAD_TURN * percent(bytes, self.small_bytes()) / 100;
         if lacks_turn || self.shortfall(self.usage, id, kind, bytes) > 0 {
             return false;
         }
@@ -459,12 +461,13 @@ impl<H: Clone, W> Admission<H, W> {
         let connection = self.connection(id);
         let is_modest = self.is_modest(id, bytes);
         let is_brief = kind == ChargeKind::Brief && bytes <= self.small_bytes();
+        let is_tiny = bytes <= eviction::LARGE_BYTES;
         let above_own = if connection.is_guest {
             let level = if is_brief { 15 } else { 14 };
             let above_own = above(usage.all(), level) + above(usage.guests, level - 2);
             if is_modest { above_own } else { above_any }
         } else if is_brief {
-            above(usage.all(), if is_modest { 16 } else { 14 })
+            above(usage.all(), if is_modest && is_tiny { 16 } else { 14 })
         } else if kind == ChargeKind::Upload && self.upload_bytes == 0 {
             above(usage.all(), 15)
         } else {
@@ -566,6 +569,11 @@ impl<H: Clone, W> Admission<H, W> {
             self.owner_names.remove(&name);
         }
     }
+}
+
+/// At most 100.
+fn percent(part: usize, whole: usize) -> u32 {
+    u32::try_from(part / (whole / 100).max(1)).map_or(100, |it| it.min(100))
 }
 
 impl Usage {
