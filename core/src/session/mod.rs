@@ -30,8 +30,8 @@ mod watch_set;
 mod windows;
 
 pub use admission::{
-    AccountId, Admission, AdmissionOutput, Cause, ChargeKind, Eviction, Measure, QueuePlace,
-    UPLOAD_WINDOW_BYTES, Vacancy,
+    AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Eviction, Measure,
+    QueuePlace, Vacancy,
 };
 pub use authorization::{Authorization, Completion, Step};
 #[doc(hidden)]

@@ -239,6 +239,12 @@ impl Account {
         self.0.budget.is_plentiful()
     }
 
+    /// Whether this connection must not read for now.
+    pub(crate) fn pauses_input(&self) -> bool {
+        let is_guest = !self.0.is_trusted.load(Ordering::Relaxed);
+        self.0.budget.pauses_input(is_guest)
+    }
+
     /// The limit to name in the response.
     pub(crate) fn limit(&self) -> Option<Limit> {
         self.0.limit.get().copied()

@@ -36,6 +36,8 @@ pub(crate) struct Budget {
     core: Mutex<Core>,
     started: Instant,
     is_plentiful: AtomicBool,
+    /// [`Admission::pauses_input`] for connections with a login, and for guests.
+    pauses_input: [AtomicBool; 2],
     strained: Notify,
     connections_max: usize,
     slots: Arc<Semaphore>,
@@ -80,6 +82,7 @@ impl Budget {
             core: Mutex::new(Admission::new(total, grace)),
             started: Instant::now(),
             is_plentiful: AtomicBool::new(true),
+            pauses_input: Default::default(),
             strained: Notify::new(),
             connections_max,
             slots: Arc::new(Semaphore::new(connections_max)),
@@ -143,6 +146,10 @@ impl Budget {
     /// See [`Admission::is_plentiful`].
     pub(crate) fn is_plentiful(&self) -> bool {
         self.is_plentiful.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn pauses_input(&self, is_guest: bool) -> bool {
+        self.pauses_input[usize::from(is_guest)].load(Ordering::Relaxed)
     }
 
     /// See [`Admission::resize_shared`].
@@ -217,6 +224,10 @@ impl Budget {
         self.used.set(core.used() as i64);
         self.is_plentiful
             .store(core.is_plentiful(), Ordering::Relaxed);
+        for is_guest in [false, true] {
+            let pauses = &self.pauses_input[usize::from(is_guest)];
+            pauses.store(core.pauses_input(is_guest), Ordering::Relaxed);
+        }
         drop(core);
         if let Some(outputs) = outputs {
             self.strained.notify_one();

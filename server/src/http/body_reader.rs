@@ -14,7 +14,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use tokio::time::Instant;
 
 use super::streaming::Streamer;
-use crate::admission::{Account, ChargeKind};
+use crate::admission::{Account, BODY_COPIES, ChargeKind};
 
 /// How long to wait for the next frame of a body.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,11 +32,13 @@ const DRAIN_MAX: usize = 64 << 20;
 const DISCARD_BYTES_MAX: usize = 256 << 10;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A request holds this many copies of its body: as received, as decoded, and as queued.
-const BODY_COPIES: usize = 3;
-
 /// A larger body takes turns with other uploads.
-const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
+const SMALL_BODY_BYTES_MAX: usize = 8 << 10;
+
+/// Beyond this size, a body of unknown length is charged in large steps. Uploads that each hold a
+/// part of what they need would wait for each other.
+const PIECEMEAL_BYTES_MAX: usize = 16 << 10;
+const STEP_BYTES: usize = 1 << 20;
 
 /// The limit for a JSON body that has only a few fields.
 pub(crate) const SMALL_DOCUMENT_BYTES_MAX: usize = 64 << 10;
@@ -50,6 +52,9 @@ pub(crate) type BoxedBody = UnsyncBoxBody<Bytes, BodyError>;
 pub(crate) fn boxed(body: impl http_body::Body<Data = Bytes> + Send + 'static) -> BoxedBody {
     body.map_err(|_| BodyError::Broken).boxed_unsync()
 }
+
+/// Finds the length of a gRPC body in its first bytes.
+pub(crate) type DeclaredLength = fn(&[u8]) -> Option<usize>;
 
 /// Why a request body could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -101,7 +106,7 @@ impl BodyReader {
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        self.read_charged(body, waits, None, |_| None).await
+        self.read_charged(body, waits, None, None).await
     }
 
     /// Reads the body of `head`. It is charged to the request's [`Account`], if there is one.
@@ -114,7 +119,7 @@ impl BodyReader {
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         let expects_continue = head.headers.contains_key(EXPECT);
-        self.read_charged(body, expects_continue, Account::of(head), |_| None)
+        self.read_charged(body, expects_continue, Account::of(head), None)
     }
 
     /// Like [`Self::read_for`], for JSON of up to `bytes_max` bytes that is parsed into a tree.
@@ -138,19 +143,17 @@ impl BodyReader {
         Ok(body)
     }
 
-    /// Charges the body to `account`, or else to this reader's own limit. `declared_length` finds
-    /// the length of the body in its first bytes.
+    /// Charges the body to `account`, or else to this reader's own limit.
     pub(crate) async fn read_charged<B>(
         &self,
         mut body: B,
         expects_continue: bool,
         account: Option<&Account>,
-        declared_length: fn(&[u8]) -> Option<usize>,
+        declared_length: Option<DeclaredLength>,
     ) -> Result<Bytes, BodyError>
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        let length = body.size_hint().exact().and_then(|it| it.try_into().ok());
         let mut rate_check = RateCheck::begin();
         if body.size_hint().lower() > self.body_bytes_max as u64 {
             if !expects_continue {
@@ -158,53 +161,64 @@ impl BodyReader {
             }
             return Err(BodyError::TooLarge);
         }
-        let Some(first) = rate_check.next_data(&mut body).await? else {
-            return Ok(Bytes::new());
-        };
-        if body.is_end_stream() && first.len() <= self.body_bytes_max {
-            if let Some(account) = account {
-                hold_body(account, first.len(), true).await?;
-            }
-            return Ok(first);
-        }
+        let length = body.size_hint().exact().and_then(|it| it.try_into().ok());
         let (mut share, mut held) = (Share::of(self), 0);
-        let mut data = Vec::new();
-        let mut next = Some(first);
-        while let Some(bytes) = next {
-            if data.len() + bytes.len() > self.body_bytes_max {
-                drop((data, share));
+        let (mut first, mut data) = (Bytes::new(), Vec::new());
+        loop {
+            let received = if data.is_empty() { &first[..] } else { &data };
+            let total = length.or_else(|| declared_length?(received));
+            let total = total.filter(|&it| it <= self.body_bytes_max);
+            let needed = match total.filter(|&it| it >= received.len()) {
+                Some(total) => total,
+                None if received.len() <= PIECEMEAL_BYTES_MAX => received.len(),
+                None => received.len().next_multiple_of(STEP_BYTES),
+            };
+            if let Some(account) = account.filter(|_| needed > held) {
+                let (began, is_sending) = (Instant::now(), !expects_continue || held > 0);
+                let result = hold_body(account, needed - held).await;
+                (held, rate_check.began) = (needed, rate_check.began + began.elapsed());
+                // An HTTP/1 client may send everything before it reads the refusal.
+                if result.is_err() && declared_length.is_none() && is_sending {
+                    drain(&mut body, &mut rate_check).await?;
+                }
+                result?;
+            }
+            let next = match body.is_end_stream() {
+                true => None,
+                false => rate_check.next_data(&mut body).await?,
+            };
+            let Some(bytes) = next else {
+                break;
+            };
+            if first.len() + data.len() + bytes.len() > self.body_bytes_max {
+                drop((first, data, share));
                 drain(&mut body, &mut rate_check).await?;
                 return Err(BodyError::TooLarge);
             }
-            crate::parse_work::count(bytes.len());
-            data.extend_from_slice(&bytes);
-            match account {
-                Some(_) if data.len() <= held => {}
-                Some(account) => {
-                    // All at once, or uploads that each hold a part would wait for each other.
-                    let total = length.or_else(|| declared_length(&data));
-                    let total = total.filter(|it| (data.len()..=self.body_bytes_max).contains(it));
-                    let (more, began) = (total.unwrap_or(data.len()) - held, Instant::now());
-                    hold_body(account, more, total.is_some()).await?;
-                    (held, rate_check.began) = (held + more, rate_check.began + began.elapsed());
-                    data.reserve(held - data.len());
-                }
-                None => share.add(bytes.len())?,
+            if first.is_empty() && data.is_empty() {
+                first = bytes;
+                continue;
             }
-            next = rate_check.next_data(&mut body).await?;
+            let more = first.len() + bytes.len();
+            if account.is_none() {
+                share.add(more)?;
+            }
+            crate::parse_work::count(more);
+            data.reserve(total.unwrap_or(0).min(held).saturating_sub(data.len()));
+            data.extend_from_slice(&std::mem::take(&mut first));
+            data.extend_from_slice(&bytes);
+        }
+        if data.is_empty() {
+            return Ok(first);
         }
         let _share = share;
         Ok(Bytes::from_owner(AssembledBody { data, _share }))
     }
 }
 
-/// Waits for the memory of `bytes` more of a body. Only its last part waits for a turn.
-pub(crate) async fn hold_body(
-    account: &Account,
-    bytes: usize,
-    is_last: bool,
-) -> Result<(), BodyError> {
-    let kind = if is_last && bytes > SMALL_BODY_BYTES_MAX {
+/// Waits for the memory of `bytes` more of a body.
+pub(crate) async fn hold_body(account: &Account, bytes: usize) -> Result<(), BodyError> {
+    let kind = if bytes > SMALL_BODY_BYTES_MAX {
         ChargeKind::Upload
     } else {
         ChargeKind::Brief

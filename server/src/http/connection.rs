@@ -16,7 +16,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use quorate_core::session::UPLOAD_WINDOW_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{sleep, timeout};
@@ -70,11 +69,10 @@ const EARLY_RESETS_MAX: usize = 2 * TURN_BYTES / 20;
 /// reads.
 const ERROR_RESETS_MAX: usize = 32_768;
 
-/// Receive windows. h2 closes a connection whose unread small frames, counted as 256 bytes each,
-/// exceed half its window. At this ratio, flow control stops a stream of keepalives before that.
-#[expect(clippy::cast_possible_truncation, reason = "a small constant")]
-const STREAM_WINDOW_BYTES: u32 = UPLOAD_WINDOW_BYTES as u32;
-const CONNECTION_WINDOW_BYTES: u32 = 80 * STREAM_WINDOW_BYTES;
+/// The connection's receive window, in stream windows. Bodies that wait for memory must not use it
+/// up, or those that have their memory could not arrive. h2 also closes a connection whose unread
+/// small frames, counted as 256 bytes each, exceed half of it.
+const CONNECTION_WINDOW_STREAMS: u32 = 8000;
 
 /// HTTP/2's send buffer for one response.
 const SEND_BYTES: usize = 64 << 10;
@@ -391,7 +389,9 @@ where
         .unwrap_or_else(PoisonError::into_inner)
         .take();
     if let Some((upgrade, messages)) = accepted {
-        session.meter.update(|it| it.layer_bytes += WEBSOCKET_BYTES);
+        session
+            .meter
+            .update(|it| it.layer_bytes += WEBSOCKET_BYTES + it.input.take_peak());
         Box::pin(upgrade.serve(messages, &session)).await;
     }
     Ok(())
@@ -418,6 +418,9 @@ where
         // Boxed, because spawning and finishing a task copies its future about ten times.
         Box::pin(async move { Ok::<_, Infallible>(session.respond(request, exchange).await) })
     });
+    let account = meter.connection.account();
+    let window = account.update(|core, _, _| core.stream_window());
+    let window = u32::try_from(window).expect("a small window");
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .keep_alive_interval(options.ping_interval)
@@ -425,8 +428,8 @@ where
         .max_concurrent_streams(options.streams_max)
         .max_pending_accept_reset_streams(EARLY_RESETS_MAX)
         .max_local_error_reset_streams(ERROR_RESETS_MAX)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(window)
+        .initial_connection_window_size(CONNECTION_WINDOW_STREAMS * window)
         .max_header_list_size(HEADER_LIST_BYTES)
         .max_send_buf_size(SEND_BYTES)
         .serve_connection(TokioIo::new(LenientAuthority::new(stream.share())), service);
@@ -449,7 +452,7 @@ where
         biased;
         served = serve => served,
         () = silent(&meter, options) => {
-            (meter.connection.account()).record(Limit::Silence, Action::Closed);
+            account.record(Limit::Silence, Action::Closed);
             Ok(())
         }
     }

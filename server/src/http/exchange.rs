@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
@@ -39,6 +39,11 @@ const PIECE_BYTES: usize = 32 << 10;
 /// Less of a request body does not count as progress.
 const PROGRESS_BYTES: usize = 16 << 10;
 
+/// The body of a request, as its transport delivers it.
+pub(super) trait Incoming: http_body::Body<Data = Bytes> + Unpin {}
+
+impl<B: http_body::Body<Data = Bytes> + Unpin> Incoming for B {}
+
 /// A request, and then the body of its response.
 pub(super) struct Exchange {
     shared: Arc<Shared>,
@@ -52,11 +57,12 @@ pub(super) struct Exchange {
 }
 
 /// The body of the request.
-pub(super) struct MeteredBody<B> {
+pub(super) struct MeteredBody<B: Incoming> {
     body: B,
     shared: Arc<Shared>,
     /// The bytes since the client was last awaited, if it has been.
     awaited: Option<usize>,
+    is_http2: bool,
     is_done: bool,
 }
 
@@ -73,12 +79,13 @@ struct Shared {
 
 impl Exchange {
     /// Call this in the connection's task, before that task reads more input.
-    pub(super) fn begin<B: http_body::Body>(
+    pub(super) fn begin<B: Incoming>(
         meter: &Arc<Meter>,
         mut request: Request<B>,
     ) -> (Request<MeteredBody<B>>, Self) {
         meter.begun.fetch_add(1, Relaxed);
         meter.open.fetch_add(1, Relaxed);
+        meter.open_bodies.fetch_add(1, Relaxed);
         meter.update(|it| it.input.on_delivery(0));
         let (connection, bytes) = (meter.connection.account(), head_bytes(&request));
         let shared = Arc::new_cyclic(|shared: &Weak<Shared>| Shared {
@@ -99,7 +106,9 @@ impl Exchange {
             is_awaited: false,
             is_done: false,
         };
+        let is_http2 = request.version() == Version::HTTP_2;
         let request = request.map(|body| MeteredBody {
+            is_http2,
             is_done: body.is_end_stream(),
             body,
             shared,
@@ -162,7 +171,8 @@ impl Exchange {
             let trailers = self.is_grpc.then(|| Frame::trailers(evicted_status()));
             return Poll::Ready(Some(trailers.ok_or(Aborted)));
         }
-        if rest.is_empty() {
+        let has_begun = !rest.is_empty();
+        if !has_begun {
             let frame = ready!(Pin::new(body).poll_frame(context)).transpose()?;
             match frame.map(Frame::into_data) {
                 Some(Ok(chunk)) if self.is_shared => *rest = chunk,
@@ -171,11 +181,12 @@ impl Exchange {
                 None => return Poll::Ready(None),
             }
         }
-        let is_split = self.shared.is_multiplexed && rest.len() > CHUNK_BYTES_MAX;
+        let is_split = has_begun || self.shared.is_multiplexed && rest.len() > CHUNK_BYTES_MAX;
+        let length = rest.len().min(PIECE_BYTES);
         Poll::Ready(Some(Ok(Frame::data(match (is_split, self.is_shared) {
             (false, _) => std::mem::take(rest),
-            (true, true) => rest.split_to(PIECE_BYTES),
-            (true, false) => self.charged(Bytes::copy_from_slice(&rest.split_to(PIECE_BYTES))),
+            (true, true) => rest.split_to(length),
+            (true, false) => self.charged(Bytes::copy_from_slice(&rest.split_to(length))),
         }))))
     }
 
@@ -281,7 +292,7 @@ impl Victim for Shared {
     }
 }
 
-impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for MeteredBody<B> {
+impl<B: Incoming> http_body::Body for MeteredBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -325,11 +336,22 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for MeteredBody<B
     }
 }
 
-impl<B> Drop for MeteredBody<B> {
+impl<B: Incoming> Drop for MeteredBody<B> {
     fn drop(&mut self) {
-        if !self.is_done {
-            self.shared.meter.update(|it| it.input.on_discard());
+        let meter = &self.shared.meter;
+        let open_bodies = meter.open_bodies.fetch_sub(1, Relaxed) - 1;
+        if self.is_done {
+            return;
         }
+        // Take what has arrived, to learn its size. Other transports would read more.
+        let mut context = Context::from_waker(Waker::noop());
+        while self.is_http2
+            && let Poll::Ready(Some(Ok(frame))) = Pin::new(&mut self.body).poll_frame(&mut context)
+        {
+            let bytes = frame.data_ref().map_or(0, Bytes::len);
+            meter.update(|it| it.input.on_delivery(bytes));
+        }
+        meter.update(|it| it.input.on_discard(open_bodies));
     }
 }
 

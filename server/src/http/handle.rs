@@ -20,6 +20,7 @@ pub struct Connection(Arc<State>);
 struct State {
     account: Account,
     stays_open: AtomicBool,
+    is_closed: AtomicBool,
     close: Notify,
     drain: Notify,
 }
@@ -33,6 +34,7 @@ impl Connection {
         Self(Arc::new_cyclic(|state: &Weak<State>| State {
             account: Account::for_connection(budget, client, state.clone()),
             stays_open: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
             close: Notify::new(),
             drain: Notify::new(),
         }))
@@ -85,7 +87,12 @@ impl Connection {
 
     /// Drops the connection, together with its buffers.
     pub(super) fn close(&self) {
+        self.0.is_closed.store(true, Ordering::Relaxed);
         self.0.close.notify_one();
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.0.is_closed.load(Ordering::Relaxed)
     }
 
     pub(super) async fn draining(&self) {
@@ -112,7 +119,7 @@ impl Victim for State {
         if measure == Measure::Drain {
             self.drain.notify_one();
         } else {
-            self.close.notify_one();
+            Connection(self).close();
         }
     }
 }

@@ -5,8 +5,6 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_core::session::UPLOAD_WINDOW_BYTES;
-
 use crate::parse_work;
 
 /// HTTP/1's first read buffer, which the charge of a new connection covers.
@@ -17,6 +15,9 @@ const READ_BUFFER_BYTES_MAX: usize = 256 << 10;
 
 /// h2's entry for a queued DATA frame.
 const FRAME_BYTES: usize = 256;
+
+/// The most that one body has unread: the largest window, in frames of an ordinary size.
+const UNREAD_BYTES_MAX: usize = 272 << 10;
 
 /// One byte of HPACK can name a whole field, up to the limit of a header list.
 const FIELD_BYTES: usize = 128;
@@ -112,6 +113,11 @@ impl Input {
         });
     }
 
+    /// Returns the size of HTTP/1's buffer, which stays allocated beside that of a WebSocket.
+    pub(super) fn take_peak(&mut self) -> usize {
+        std::mem::take(&mut self.peak)
+    }
+
     /// Records bytes that a library has read into a buffer with `free` bytes left.
     pub(super) fn on_buffered(&mut self, bytes: usize, free: usize) {
         self.undelivered = READ_BUFFER_BYTES_MAX.min(self.undelivered + bytes);
@@ -159,9 +165,10 @@ impl Input {
         }
     }
 
-    /// Records that a body was dropped before its end. h2 does not report what it discards.
-    pub(super) const fn on_discard(&mut self) {
-        self.on_delivery(UPLOAD_WINDOW_BYTES + UPLOAD_WINDOW_BYTES / 16);
+    /// Records that a body was dropped before its end, and `open_bodies` remain. h2 discards the
+    /// data that is still on its way without reporting it.
+    pub(super) fn on_discard(&mut self, open_bodies: usize) {
+        self.undelivered = self.undelivered.min(open_bodies * UNREAD_BYTES_MAX);
     }
 
     /// Whether HTTP/2 input is counted that [`Self::forget_streams`] would clear.
@@ -314,7 +321,9 @@ mod tests {
             input.on_delivery(1000);
         }
         assert_eq!(input.bytes(), 50 * (FRAME_BYTES + 1000));
-        input.on_discard();
+        input.on_discard(1);
+        assert!(input.bytes() > 0);
+        input.on_discard(0);
         assert_eq!(input.bytes(), 0);
     }
 

@@ -2,12 +2,14 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
+use tokio::time::{Sleep, sleep};
 
 use super::handle::Connection;
 use super::input::{Frame, FrameScanner, GOAWAY, Input, RST_STREAM};
@@ -22,6 +24,9 @@ const UNSENT_RESPONSE_BYTES: usize = 1 << 10;
 
 /// The charge is a multiple of this, so that most reads leave it unchanged.
 const STEP_BYTES: usize = 4 << 10;
+
+/// How often a connection whose input is paused checks again.
+const PAUSE: Duration = Duration::from_millis(5);
 
 /// Error codes of HTTP/2 (RFC 9113 §7).
 const PROTOCOL_ERROR: u32 = 1;
@@ -39,6 +44,8 @@ pub(super) struct Meter {
     pub(super) open: AtomicU64,
     /// Set whenever the client sends anything, or takes output that was blocked.
     pub(super) is_heard: AtomicBool,
+    /// The request bodies that have not ended.
+    pub(super) open_bodies: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -61,6 +68,7 @@ pub(super) struct MeteredStream<S> {
     is_write_blocked: bool,
     /// Only for HTTP/2.
     output: Option<FrameScanner>,
+    pause: Option<Pin<Box<Sleep>>>,
 }
 
 impl Meter {
@@ -81,6 +89,7 @@ impl Meter {
             begun: AtomicU64::new(0),
             open: AtomicU64::new(0),
             is_heard: AtomicBool::new(false),
+            open_bodies: AtomicUsize::new(0),
         })
     }
 
@@ -108,6 +117,7 @@ impl Meter {
             meter: Arc::clone(self),
             is_write_blocked: false,
             output: None,
+            pause: None,
         }
     }
 
@@ -195,6 +205,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        while self.pause.is_some() || self.meter.connection.account().pauses_input() {
+            let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(PAUSE)));
+            ready!(pause.as_mut().poll(context));
+            self.pause = None;
+        }
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer)?;
         let (input, free, meter) = (&buffer.filled()[before..], buffer.remaining(), &self.meter);
@@ -206,6 +221,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
         if let Err(flood) = checked {
             (meter.connection.account()).record(Limit::Protocol, Action::Closed);
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, flood)));
+        }
+        // The library must not decode the input for which the connection was just closed.
+        if meter.connection.is_closed() {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         polled.map(Ok)
     }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, StatusCode};
-use quorate_core::RequestError;
 use quorate_core::replica::Impairment;
+use quorate_core::{Failover, RequestError};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
@@ -23,6 +23,7 @@ use crate::auth::caller::Caller;
 use crate::auth::owner;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
+use crate::http::client_library::v3_failover;
 use crate::http::reply::{self, Reply};
 use crate::http::{Connection, RequestBody, websocket};
 use crate::state::App;
@@ -153,8 +154,14 @@ async fn begin(
     }
     account.trust(|| owner(&caller));
     if let Err(refused) = account.admit(kind).await {
-        api.metrics.begin(method, &head.headers).code = Code::ResourceExhausted;
-        return response::failure(format, refused.into());
+        let mut status = Status::from(refused);
+        let is_stream = matches!(METHODS[method].handler, Handler::BidiStream(_));
+        if is_stream && v3_failover(&head.headers) != Failover::LastResort {
+            // Such a client opens a stream again after this code, and after no other.
+            status = Status::unavailable(status.message());
+        }
+        api.metrics.begin(method, &head.headers).code = status.code();
+        return response::failure(format, status);
     }
     // After admission, which limits the calls that wait for the check of their token.
     caller.finish(&head, &api.app.passwords).await;

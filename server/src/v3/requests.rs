@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use http::header::EXPECT;
 use http_body_util::BodyDataStream;
 use quorate_core::RequestError;
@@ -21,7 +21,7 @@ use super::wake_filter::WakeFilter;
 use super::{error, grpc, import, json};
 use crate::admission::{Charge, ChargeKind};
 use crate::http::RequestBody;
-use crate::http::body_reader::{BodyError, hold_body};
+use crate::http::body_reader::{BodyError, DeclaredLength, hold_body};
 
 /// The limit for a watch or keepalive request, which holds at most two keys.
 const STREAM_MESSAGE_BYTES_MAX: usize = 128 << 10;
@@ -43,10 +43,8 @@ const OPERATION_BYTES: usize = 256;
 pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result<Bytes, Status> {
     let limit = call.api.message_bytes_max;
     let expects_continue = call.head.headers.contains_key(EXPECT);
-    let length = match call.format {
-        Format::Grpc(_) => grpc::body_length,
-        Format::Json(_) => |_: &[u8]| None,
-    };
+    let length =
+        matches!(call.format, Format::Grpc(_)).then_some::<DeclaredLength>(grpc::body_length);
     let body = (call.api.bodies).read_charged(body, expects_continue, Some(&call.account), length);
     let body = body.await.map_err(|error| body_error(error, limit))?;
     if body.len() > INLINE_BYTES_MAX {
@@ -55,11 +53,20 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
     let message = match call.format {
         Format::Grpc(encoding) => match grpc::single_message(body, encoding)? {
             Payload::Plain(message) => message,
-            compressed @ Payload::Gzip(_) => {
-                let message = decode(call, compressed, limit).await?;
-                let _decompressed = call.account.charge(message.len());
-                let held = hold_body(&call.account, message.len(), true).await;
-                held.map_err(|error| body_error(error, limit))?;
+            Payload::Gzip(compressed) => {
+                // gzip ends with the length of its content, which may be wrong.
+                let declared = compressed
+                    .last_chunk()
+                    .map_or(0, |it| u32::from_le_bytes(*it));
+                let declared = limit.min(declared as usize);
+                let hold =
+                    |bytes| hold_body(&call.account, bytes).map_err(|it| body_error(it, limit));
+                hold(declared).await?;
+                let message = decode(call, Payload::Gzip(compressed), limit).await?;
+                if message.len() > declared {
+                    let _decompressed = call.account.charge(message.len());
+                    hold(message.len() - declared).await?;
+                }
                 message
             }
         },

@@ -178,7 +178,12 @@ impl Session {
             Denial::from(error)
         });
         let bytes = self.charge.bytes() + WatchSession::watch_bytes(&filter.keys);
-        if authorized.is_ok() && self.charge.set(ChargeKind::Lasting, bytes).await.is_err() {
+        // The stream has waited for its memory already, and a rejected watch is not retried.
+        let is_covered = self.counted == 0 && bytes <= UNCHECKED_BYTES_MAX;
+        if authorized.is_ok()
+            && !is_covered
+            && self.charge.set(ChargeKind::Lasting, bytes).await.is_err()
+        {
             return self.machine.reject_busy();
         }
         let mut options = WatchOptions::default();
@@ -232,7 +237,11 @@ impl Session {
         let encode = move || {
             let mut messages = VecDeque::new();
             encode(&call, &mut messages)?;
-            charge.resize(messages.iter().map(|it| it.bytes.capacity()).sum());
+            charge.resize(
+                charge
+                    .bytes()
+                    .max(messages.iter().map(|it| it.bytes.capacity()).sum()),
+            );
             if let Some(last) = messages.back_mut() {
                 last.charge = Some(charge);
             }

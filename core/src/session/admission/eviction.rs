@@ -8,7 +8,8 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 use super::{
-    AccountId, Admission, AdmissionOutput, ChargeKind, Connection, OVERDUE, QueuePlace, Usage,
+    AccountId, Admission, AdmissionOutput, ChargeKind, Connection, GUESTS_LEVEL, OVERDUE,
+    QueuePlace, Usage,
 };
 use crate::time::{Duration, Instant};
 
@@ -98,12 +99,12 @@ pub(super) enum Tier {
     Idle,
     /// A connection that holds much in responses that are complete, but unread.
     Unread,
+    /// A request that waits for memory. It is refused, unless it is a tiny one.
+    Waiting,
     /// Any other connection without a login.
     ServedGuest,
     /// Any other stalled request, or connection that holds mostly such responses.
     SmallStalled,
-    /// A large request that waits for more. It is refused.
-    Waiting,
     /// Any other request. Taken only beyond the total.
     Active,
     /// Any other connection. Taken only beyond the total, or for a place.
@@ -145,7 +146,7 @@ impl<H: Clone, W> Admission<H, W> {
     pub fn force_input(&mut self, now: Instant, id: AccountId, bytes: usize) {
         self.force(id, bytes);
         let connection = self.connection(id);
-        let is_over = self.usage.guests > self.level(13) || self.used() > self.level(15);
+        let is_over = self.usage.guests > self.level(GUESTS_LEVEL);
         if is_over && connection.is_guest && connection.bytes > LARGE_BYTES {
             self.evict(now, connection.account, Measure::Close, Cause::Memory);
         }
@@ -171,9 +172,13 @@ impl<H: Clone, W> Admission<H, W> {
             let tier = if is_busy { Tier::Busy } else { it.tier };
             (tier, Reverse(count(connection.owner)), connection.since)
         });
+        let guests = candidates
+            .iter()
+            .filter(|it| self.connection(it.account).is_guest);
+        let are_most_guests = 2 * guests.count() > candidates.len();
         // Guests go in batches, so that a flood does not cause a search for each connection.
         let (mut batch, mut victims) = (1 + candidates.len() / 256, 0);
-        let mut vacancy = if is_flood {
+        let vacancy = if is_flood {
             Vacancy::None
         } else {
             Vacancy::Expected
@@ -186,12 +191,16 @@ impl<H: Clone, W> Admission<H, W> {
                 Tier::Guest => Measure::Close,
                 // A flood may ignore GOAWAY.
                 Tier::Idle | Tier::ServedGuest if is_guest && is_flood => Measure::Close,
-                Tier::Idle if !is_multiplexed || is_larger || self.pace(now) => Measure::Drain,
-                // The new client backs off. Waiting for the pace would hold up other addresses.
-                Tier::Idle => {
-                    vacancy = Vacancy::None;
-                    break;
+                // Other new connections wait behind this one, so a flood is not paced.
+                Tier::Idle
+                    if !is_multiplexed
+                        || is_larger
+                        || is_guest && are_most_guests
+                        || self.pace(now) =>
+                {
+                    Measure::Drain
                 }
+                Tier::Idle => return Vacancy::Expected,
                 // One client's watches must not lock out all others.
                 Tier::Unread | Tier::SmallStalled | Tier::Busy
                     if is_flood && is_larger && self.pace(now) =>
@@ -234,11 +243,16 @@ impl<H: Clone, W> Admission<H, W> {
             let is_stalled = |_: &mut Self, it: &Candidate| it.tier == Tier::Stalled;
             self.take_from(now, &candidates, &mut usage, excess, is_stalled);
         }
+        if usage.guests > self.level(GUESTS_LEVEL) {
+            let excess =
+                |this: &Self, it: Usage| it.guests.saturating_sub(this.level(GUESTS_LEVEL - 1));
+            self.take_from(now, &candidates, &mut usage, excess, |_, _| true);
+        }
         if self.is_overdrawn(now, usage) {
             let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.level(15));
             // Small clients did not cause this, and would only come back.
             let is_large = |_: &mut Self, it: &Candidate| {
-                it.bytes > LARGE_BYTES && it.tier != Tier::SmallStalled
+                it.tier == Tier::Waiting || it.bytes > LARGE_BYTES && it.tier != Tier::SmallStalled
             };
             self.take_from(now, &candidates, &mut usage, excess, is_large);
             let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.total);
@@ -279,11 +293,20 @@ impl<H: Clone, W> Admission<H, W> {
         let (further, is_guest) = (further.min(self.level(1)), self.connection(id).is_guest);
         let shortfall = |this: &Self, mut usage: Usage| {
             *usage.part(is_guest) += further;
-            this.shortfall(usage, id, head.lane.0, bytes)
+            this.shortfall(now, usage, id, head.lane.0, bytes)
         };
         let (is_modest, is_overdue) = (self.is_modest(id, bytes), waited >= OVERDUE);
         // Requests that each hold a part of what they need would wait for each other forever.
-        let is_deadlock = is_overdue && now.since(self.granted_at) >= OVERDUE;
+        let is_stuck = is_overdue && now.since(self.granted_at) >= OVERDUE;
+        let uploads = self
+            .queue
+            .values()
+            .map(|it| self.accounts[it.account.0].upload_bytes);
+        let is_deadlock = match head.lane.0 {
+            ChargeKind::Brief => is_stuck && self.upload_bytes == 0,
+            ChargeKind::Upload => is_stuck && uploads.sum::<usize>() == self.upload_bytes,
+            ChargeKind::Keepalive | ChargeKind::Lasting => false,
+        };
         let is_flood = !is_guest || waited >= self.grace * 8 || now < self.timers.flood_end;
         let own = self.connection(id).account;
         let may_take = |it: &Candidate| match it.tier {
@@ -294,15 +317,13 @@ impl<H: Clone, W> Admission<H, W> {
             Tier::Idle => is_modest,
             Tier::ServedGuest => is_flood && (is_modest || !is_guest),
             Tier::SmallStalled => is_overdue,
-            Tier::Waiting => {
-                is_deadlock && it.place.is_some_and(|it| it.lane.0 != ChargeKind::Upload)
-            }
+            Tier::Waiting => is_deadlock,
             Tier::Active | Tier::Busy => false,
         };
         // Nothing is evicted in vain.
         let victims = candidates.iter().filter(|it| may_take(it));
         let least = victims.fold(*usage, |usage, it| self.usage_without(now, usage, it));
-        if self.shortfall(least, id, head.lane.0, bytes) > 0 {
+        if self.shortfall(now, least, id, head.lane.0, bytes) > 0 {
             return;
         }
         let mut awaits_pace = false;
@@ -406,7 +427,9 @@ impl<H: Clone, W> Admission<H, W> {
                 Tier::Stalled
             } else if is_stalled {
                 Tier::SmallStalled
-            } else if is_large && places[position].is_some() {
+            } else if places[position].is_some_and(|it| is_large || it.lane.0 == ChargeKind::Upload)
+                || places[position].is_some() && connection.bytes > self.small_bytes()
+            {
                 Tier::Waiting
             } else if is_large {
                 Tier::Active
@@ -459,7 +482,8 @@ impl<H: Clone, W> Admission<H, W> {
         let is_new = now.since(connection.since) < self.grace;
         let is_idle = connection.requests == 0 && !is_new;
         let ignores_goaway = self.accounts[connection.account.0].evicted_at.is_some();
-        if connection.is_guest && (connection.bytes > LARGE_BYTES || ignores_goaway) {
+        // A new connection may only be waiting for its first request to be identified.
+        if connection.is_guest && (connection.bytes > LARGE_BYTES && !is_new || ignores_goaway) {
             Tier::Guest
         } else if is_idle && !ignores_goaway && (connection.is_multiplexed || !connection.is_guest)
         {

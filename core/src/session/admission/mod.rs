@@ -1,7 +1,7 @@
 //! Decides when a client gets memory, and which clients lose theirs.
 //!
-//! Each connection and each request has an *account*. While a quarter of the budget is free, any
-//! charge is granted. After that, memory is *scarce*, and a charge may raise the use only to the
+//! Each connection and each request has an *account*. While a quarter of the budget is free, no
+//! client has a share. After that, memory is *scarce*, and a charge may raise the use only to the
 //! level of its kind:
 //!
 //! | Sixteenths | Charge |
@@ -10,12 +10,12 @@
 //! | 12.5 | Any charge of a connection that holds little |
 //! | 13 | A keepalive stream, or any charge of a user or address that holds less than half |
 //! | 14 | A new connection; a request or message of up to a thirty-second |
-//! | 15 | A login or probe; one upload |
+//! | 15 | A login or probe; one upload, and the rest of those that have begun |
 //! | 16 | A tiny request of a connection that holds little |
 //!
 //! What is returned soon has the higher levels, so watches cannot starve the writes that feed them.
 //! *Guests*, the connections without a login, do not count toward the first three levels, because
-//! they can be closed. Together they stay two sixteenths below their own levels.
+//! they can be closed. Together they hold at most eleven sixteenths.
 //!
 //! A charge that does not fit waits, while [`eviction`] takes memory from clients that make no
 //! progress. Memory that is already allocated cannot wait, so the budget can be overdrawn.
@@ -34,8 +34,11 @@ use slab::Slab;
 
 use crate::time::{Duration, Instant};
 
-/// The most that a transport buffers for an upload while it waits.
-pub const UPLOAD_WINDOW_BYTES: usize = 256 << 10;
+/// An upload is charged for this many copies of its body: as received, decoded and queued.
+pub const BODY_COPIES: usize = 3;
+
+/// The sixteenths that all guests together may hold. The last is for logins and probes.
+const GUESTS_LEVEL: usize = 11;
 
 /// Uploads take turns in a quarter of the budget, which leaves the rest to those that wait. Slow
 /// clients must not block that quarter, so a further thirty-second may start after this time.
@@ -45,7 +48,7 @@ const UPLOAD_TURN: Duration = Duration::from_millis(250);
 /// charge yields to later ones.
 const OVERDUE: Duration = Duration::from_secs(2);
 
-/// After a lasting charge has waited in vain, further ones of its connection do not for this long.
+/// After a lasting charge has waited in vain, further ones of its stream do not for this long.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long memory is held, which selects the level up to which it is granted.
@@ -58,7 +61,7 @@ pub enum ChargeKind {
     Keepalive,
     /// As long as the client wants: a connection, a watch or a lock.
     Lasting,
-    /// Like `Brief`, for a large request body that has not arrived yet.
+    /// Like `Brief`, for a request body of more than a few KiB.
     Upload,
 }
 
@@ -102,8 +105,9 @@ pub struct Admission<H, W> {
     accounts: Slab<Account<H>>,
     queue: BTreeMap<QueuePlace, Waiter<W>>,
     sequence: u64,
-    /// When a waiting charge, and when an upload, was last granted.
+    /// When a waiting charge, a large brief one, and an upload were last granted.
     granted_at: Instant,
+    brief_at: Instant,
     upload_at: Instant,
     timers: eviction::Timers,
     backstop: backstop::Backstop,
@@ -138,7 +142,6 @@ struct Connection {
     since: Instant,
     /// When its client last took output that had been blocked, unless it is multiplexed.
     read_at: Instant,
-    refused_at: Option<Instant>,
     /// See [`Admission::set_stray_input`].
     stray_bytes: usize,
 }
@@ -154,6 +157,7 @@ struct Account<H> {
     /// Only the transport still holds its memory, so ending it frees nothing.
     is_finished: bool,
     evicted_at: Option<Instant>,
+    refused_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -183,6 +187,7 @@ impl<H: Clone, W> Admission<H, W> {
             queue: BTreeMap::new(),
             sequence: 0,
             granted_at: Instant::default(),
+            brief_at: Instant::default(),
             upload_at: Instant::default(),
             timers: eviction::Timers::default(),
             backstop: backstop::Backstop::default(),
@@ -202,7 +207,6 @@ impl<H: Clone, W> Admission<H, W> {
             is_multiplexed: false,
             since: now,
             read_at: now,
-            refused_at: None,
             stray_bytes: 0,
         });
         let account = self.open(connection, handle);
@@ -283,7 +287,7 @@ impl<H: Clone, W> Admission<H, W> {
     #[must_use]
     pub fn take(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
         let lane = (kind, self.connection(id).is_guest);
-        let is_behind = kind == ChargeKind::Upload && self.lane_heads().any(|it| it.lane == lane);
+        let is_behind = self.needs_turn(id, kind) && self.lane_heads().any(|it| it.lane == lane);
         !is_behind && self.grant(now, id, kind, bytes)
     }
 
@@ -300,10 +304,14 @@ impl<H: Clone, W> Admission<H, W> {
         handle: W,
     ) -> Result<QueuePlace, W> {
         let (account, connection) = (&self.accounts[id.0], self.connection(id));
-        let buffered = bytes.min(UPLOAD_WINDOW_BYTES) * usize::from(kind == ChargeKind::Upload);
+        let is_upload = kind == ChargeKind::Upload;
+        let buffered = (bytes / BODY_COPIES).min(self.stream_window()) * usize::from(is_upload);
         let cost = account.bytes.min(self.small_bytes()) + buffered;
         // An overdraft is being evicted already, so a small charge may wait for that.
-        let (waiting_max, used_max) = if cost > eviction::LARGE_BYTES {
+        let (waiting_max, used_max) = if account.upload_bytes > 0 {
+            (usize::MAX, self.level(20))
+        } else if (is_upload || cost > eviction::LARGE_BYTES) && self.waiting_bytes > self.level(1)
+        {
             (self.level(10), self.total)
         } else {
             (self.level(11), self.level(20))
@@ -315,19 +323,25 @@ impl<H: Clone, W> Admission<H, W> {
             ChargeKind::Lasting => {
                 let is_recent = |at| now.since(at) < REFUSAL_PERIOD;
                 connection.is_guest && connection.account != id
-                    || connection.refused_at.is_some_and(is_recent)
+                    || account.refused_at.is_some_and(is_recent)
                     || account.bytes + bytes > self.level(12)
             }
             ChargeKind::Keepalive => false,
         };
-        if is_hopeless || self.waiting_bytes + cost > waiting_max || self.used() > used_max {
+        // Guests can be closed, so they do not get another client refused.
+        let used = self.usage.trusted + self.usage.guests * usize::from(connection.is_guest);
+        if is_hopeless || self.waiting_bytes + cost > waiting_max || used > used_max {
             return Err(handle);
         }
         let held = connection.bytes + self.owners[connection.owner].bytes;
-        let percent = percent(held / 2, self.total);
+        // An upload that has begun goes first, because it holds memory already.
+        let rank = match account.upload_bytes {
+            0 => now + OVERDUE * percent(held / 2, self.total) / 100,
+            _ => Instant::default(),
+        };
         let place = QueuePlace {
             lane: (kind, connection.is_guest),
-            rank: (now + OVERDUE * percent / 100, self.sequence),
+            rank: (rank, self.sequence),
         };
         self.sequence += 1;
         self.waiting_bytes += cost;
@@ -347,7 +361,7 @@ impl<H: Clone, W> Admission<H, W> {
     pub fn cancel(&mut self, now: Instant, place: QueuePlace) -> Option<W> {
         let waiter = self.dequeue(place)?;
         if place.lane.0 == ChargeKind::Lasting && now.since(waiter.since) >= OVERDUE {
-            self.connection_mut(waiter.account).refused_at = Some(now);
+            self.accounts[waiter.account.0].refused_at = Some(now);
         }
         Some(waiter.handle)
     }
@@ -375,6 +389,7 @@ impl<H: Clone, W> Admission<H, W> {
         !self.queue.is_empty()
             || !self.outputs.is_empty()
             || self.usage.trusted > self.level(13)
+            || self.usage.guests > self.level(GUESTS_LEVEL)
             || self.used() > self.total
     }
 
@@ -404,6 +419,20 @@ impl<H: Clone, W> Admission<H, W> {
         self.usage.all()
     }
 
+    /// The flow-control window for a request body, which is what it can buffer while it waits. A
+    /// small budget trades the speed of one upload over a long link for hundreds that can wait.
+    #[must_use]
+    pub fn stream_window(&self) -> usize {
+        (self.total / 1024).clamp(64 << 10, 256 << 10)
+    }
+
+    /// Whether connections must stop reading until the evicted ones have released their memory.
+    /// One read can make a library allocate a hundred times its size.
+    #[must_use]
+    pub const fn pauses_input(&self, is_guest: bool) -> bool {
+        self.used() > self.level(20) || is_guest && self.usage.guests > self.level(GUESTS_LEVEL)
+    }
+
     /// Whether so much memory is free that buffers may grow just to gain speed.
     #[must_use]
     pub const fn is_plentiful(&self) -> bool {
@@ -423,21 +452,28 @@ impl<H: Clone, W> Admission<H, W> {
     }
 
     fn grant(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
-        // Guests must not take the turns of others.
-        let is_upload = kind == ChargeKind::Upload && !self.connection(id).is_guest;
-        let lacks_turn = is_upload
+        let lacks_turn = self.needs_turn(id, kind)
             && self.upload_bytes > 0
             && self.upload_bytes + bytes > self.level(4)
             && now.since(self.upload_at) < UPLOAD_TURN * percent(bytes, self.small_bytes()) / 100;
-        if lacks_turn || self.shortfall(self.usage, id, kind, bytes) > 0 {
+        if lacks_turn || self.shortfall(now, self.usage, id, kind, bytes) > 0 {
             return false;
         }
-        if is_upload {
+        if kind == ChargeKind::Brief && bytes > eviction::LARGE_BYTES {
+            self.brief_at = now;
+        }
+        // Guests must not take the turns of others.
+        if kind == ChargeKind::Upload && !self.connection(id).is_guest {
             self.accounts[id.0].upload_bytes += bytes;
             (self.upload_bytes, self.upload_at) = (self.upload_bytes + bytes, now);
         }
         self.force(id, bytes);
         true
+    }
+
+    fn needs_turn(&self, id: AccountId, kind: ChargeKind) -> bool {
+        let is_new = self.accounts[id.0].upload_bytes == 0;
+        kind == ChargeKind::Upload && is_new && !self.connection(id).is_guest
     }
 
     fn grant_waiting(&mut self, now: Instant, place: QueuePlace) -> bool {
@@ -452,24 +488,43 @@ impl<H: Clone, W> Admission<H, W> {
     }
 
     /// How far a charge would exceed its levels at this `usage`. See the table at the top.
-    fn shortfall(&self, usage: Usage, id: AccountId, kind: ChargeKind, bytes: usize) -> usize {
+    fn shortfall(
+        &self,
+        now: Instant,
+        usage: Usage,
+        id: AccountId,
+        kind: ChargeKind,
+        bytes: usize,
+    ) -> usize {
         let above = |used: usize, sixteenths| (used + bytes).saturating_sub(self.level(sixteenths));
         let above_any = above(usage.all(), 12);
-        if above_any == 0 {
+        let connection = self.connection(id);
+        if above_any == 0 && !connection.is_guest {
             return 0;
         }
-        let connection = self.connection(id);
         let is_modest = self.is_modest(id, bytes);
-        let is_brief = kind == ChargeKind::Brief && bytes <= self.small_bytes();
+        let is_brief =
+            matches!(kind, ChargeKind::Brief | ChargeKind::Upload) && bytes <= self.small_bytes();
         let is_tiny = bytes <= eviction::LARGE_BYTES;
-        let above_own = if connection.is_guest {
-            let level = if is_brief { 15 } else { 14 };
-            let above_own = above(usage.all(), level) + above(usage.guests, level - 2);
-            if is_modest { above_own } else { above_any }
-        } else if is_brief {
-            above(usage.all(), if is_modest && is_tiny { 16 } else { 14 })
-        } else if kind == ChargeKind::Upload && self.upload_bytes == 0 {
+        if connection.is_guest {
+            let (level, guests_level) = match (is_modest, is_brief) {
+                (false, _) => (12, GUESTS_LEVEL - 1),
+                (true, false) => (14, GUESTS_LEVEL - 1),
+                (true, true) => (15, GUESTS_LEVEL),
+            };
+            return above(usage.all(), level) + above(usage.guests, guests_level);
+        }
+        let above_own = if is_brief && is_modest && is_tiny {
+            above(usage.all(), 16)
+        } else if kind == ChargeKind::Upload
+            && (self.upload_bytes == 0 || !self.needs_turn(id, kind))
+        {
             above(usage.all(), 15)
+        } else if is_brief {
+            // Messages for many slow readers must leave room for the events that follow them.
+            let is_fan_out = kind == ChargeKind::Brief && is_modest;
+            let is_busy = now.since(self.brief_at) < UPLOAD_TURN;
+            above(usage.all(), if is_fan_out && is_busy { 13 } else { 14 })
         } else {
             let is_minor = self.owners[connection.owner].bytes + bytes <= self.level(8);
             let above_share = if is_minor || kind == ChargeKind::Keepalive {
@@ -523,6 +578,7 @@ impl<H: Clone, W> Admission<H, W> {
             stalled_since: None,
             is_finished: false,
             evicted_at: None,
+            refused_at: None,
         }))
     }
 

@@ -3,7 +3,7 @@
 use std::iter::once;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::stream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -71,8 +71,22 @@ async fn more_large_puts_than_fit_the_budget_take_turns() {
     let server = TestServer::start(&[SMALL_BUDGET]).await;
     let (client, value) = (connect(server.address), "x".repeat(1 << 20));
     let client = client.with_metadata("grpc-timeout", "60S").unwrap();
-    let puts = (0..24).map(|_| client.put(put_request("a", &value)));
-    try_join_all(puts).await.unwrap();
+    for (count, bytes) in [(100, 200_000), (24, value.len())] {
+        let puts = (0..count).map(|_| client.put(put_request("a", &value[..bytes])));
+        try_join_all(puts).await.unwrap();
+    }
+    let chunk = format!("{:x}\r\n{}\r\n", 1 << 16, &value[..1 << 16]);
+    let request = format!(
+        "PUT /v2/keys/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\
+         Content-Type: application/x-www-form-urlencoded\r\n\r\n6\r\nvalue=\r\n{}0\r\n\r\n",
+        chunk.repeat(10)
+    );
+    let chunked = (0..20).map(|_| async {
+        let mut client = server.client().await;
+        client.send(request.as_bytes()).await;
+        client.head().await.status
+    });
+    assert!(join_all(chunked).await.iter().all(|&it| it / 100 == 2));
     assert!(metric(&server, "quorate_client_memory_waits_total").await > 0);
 }
 
