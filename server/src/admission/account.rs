@@ -68,6 +68,12 @@ pub(crate) struct Waiter {
     sender: oneshot::Sender<Charge>,
 }
 
+/// Why a wait has ended without its charge.
+enum NoCharge {
+    NotQueued,
+    Revoked,
+}
+
 /// The memory did not become free in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("quorate: this client has reached its share of --client-memory-bytes")]
@@ -188,7 +194,7 @@ impl Account {
         }
         // Boxed, because every request allocates and copies the future of this function.
         let waited = Box::pin(timeout_at(self.deadline(), self.wait(kind, bytes))).await;
-        waited.ok().flatten().ok_or_else(|| {
+        waited.ok().and_then(Result::ok).ok_or_else(|| {
             self.refuse(Limit::Memory);
             Refused
         })
@@ -211,8 +217,13 @@ impl Account {
             if let Some(charge) = self.try_reserve(kind, bytes) {
                 return charge;
             }
-            if let Some(charge) = self.wait(kind, bytes).await {
-                return charge;
+            match self.wait(kind, bytes).await {
+                Ok(charge) => return charge,
+                // Core wants the memory that this stream holds while it waits.
+                Err(NoCharge::Revoked) if self.update(|core, _, id| core.is_large(id)) => {
+                    self.end(Limit::Memory);
+                }
+                Err(NoCharge::Revoked | NoCharge::NotQueued) => {}
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -288,7 +299,7 @@ impl Account {
         }
     }
 
-    async fn wait(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
+    async fn wait(&self, kind: ChargeKind, bytes: usize) -> Result<Charge, NoCharge> {
         let (account, (sender, receiver)) = (self.clone(), oneshot::channel());
         let waiter = Waiter {
             account,
@@ -296,9 +307,9 @@ impl Account {
             sender,
         };
         let place = self.update(|core, now, id| core.wait(now, id, kind, bytes, waiter));
-        let _place = Queued(self, place.ok()?);
+        let _place = Queued(self, place.or(Err(NoCharge::NotQueued))?);
         self.0.budget.waits.inc();
-        receiver.await.ok()
+        receiver.await.or(Err(NoCharge::Revoked))
     }
 
     fn granted(&self, bytes: usize) -> Charge {

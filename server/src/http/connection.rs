@@ -134,11 +134,20 @@ pub(super) async fn connection(
     service: Service<impl Handler>,
     _slot: OwnedSemaphorePermit,
 ) {
-    let serve = || serve(stream, &handle, service);
-    handle.run(CONNECTION_BYTES, serve).await;
+    // Until its protocol is known, it is charged for the largest that the listener allows.
+    let layer_bytes = HTTP2_BYTES + TLS_BYTES * usize::from(service.tls.is_some());
+    let serve = || serve(stream, &handle, service, layer_bytes);
+    handle.run(CONNECTION_BYTES, layer_bytes, serve).await;
 }
 
-async fn serve(mut stream: Stream, handle: &Connection, service: Service<impl Handler>) {
+async fn serve(
+    mut stream: Stream,
+    handle: &Connection,
+    service: Service<impl Handler>,
+    layer_bytes: usize,
+) {
+    let meter = Meter::new(handle.clone());
+    meter.update(|it| it.layer_bytes = layer_bytes);
     let Service {
         handler,
         http,
@@ -158,7 +167,7 @@ async fn serve(mut stream: Stream, handle: &Connection, service: Service<impl Ha
     let session = Session {
         handler,
         connection: handle.clone(),
-        meter: Meter::new(handle.clone()),
+        meter,
         http2,
         alt_svc,
         speaks_tls: false,
@@ -183,7 +192,6 @@ async fn serve_tls(
     session: Session<impl Handler>,
     stop: watch::Receiver<bool>,
 ) -> hyper::Result<()> {
-    session.meter.update(|it| it.layer_bytes += TLS_BYTES);
     stream.observe(Arc::<Meter>::clone(&session.meter));
     let accepted = async {
         let tls = timeout(HEAD_TIMEOUT, tls.wait()).await.ok()?;
@@ -294,6 +302,10 @@ impl<H: Handler> Session<H> {
         exchange.respond(pin!(self.handle(request))).await
     }
 
+    fn tls_bytes(&self) -> usize {
+        TLS_BYTES * usize::from(self.speaks_tls)
+    }
+
     async fn handle(&self, mut request: Request<impl RequestBody>) -> Reply {
         if self.needs_tls {
             return reply::bad_request(": this port requires TLS; use https://");
@@ -325,6 +337,7 @@ async fn serve_http1<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    (session.meter).update(|it| it.layer_bytes = session.tls_bytes());
     let socket = LenientStream::new(session.meter.observe_http1(stream));
     let phase = socket.turn();
     let session = Arc::new(session);
@@ -409,7 +422,7 @@ where
         sleep(delay).await;
     }
     let (meter, options) = (Arc::clone(&session.meter), session.http2);
-    meter.update(|it| it.layer_bytes += HTTP2_BYTES);
+    meter.update(|it| it.layer_bytes = session.tls_bytes() + HTTP2_BYTES);
     let stream = PacedStream::new(meter.observe_http2(stream));
     let session = Arc::new(session);
     let service = service_fn(move |request: Request<Incoming>| {

@@ -41,20 +41,21 @@ impl Connection {
     }
 
     /// Waits for the `bytes` of a new connection, and then serves it until it ends or is closed.
+    /// It also waits for `layer_bytes`, which `serve` must charge at once.
     pub(super) async fn run<F: Future<Output = ()>>(
         &self,
         bytes: usize,
+        layer_bytes: usize,
         serve: impl FnOnce() -> F,
     ) {
         let serve = async {
             let waiting = self.account().charge(WAITING_BYTES);
-            if self
+            let reserved = self
                 .account()
-                .hold(ChargeKind::Lasting, bytes)
-                .await
-                .is_ok()
-            {
+                .reserve(ChargeKind::Lasting, bytes + layer_bytes);
+            if let Ok(mut charge) = reserved.await {
                 drop(waiting);
+                charge.resize(bytes);
                 Box::pin(serve()).await;
             }
         };

@@ -95,9 +95,10 @@ pub(super) enum Flood {
 impl Input {
     /// The bytes to charge.
     pub(super) fn bytes(&self) -> usize {
-        let unread = self.undelivered * usize::from(self.frames.is_some());
         let block = HEADER_BLOCK_BYTES_MAX * usize::from(self.http2.block.is_some());
-        self.peak.saturating_sub(FIRST_BUFFER_BYTES) + unread + block + self.http2.trailer_bytes
+        // The content of a growing buffer counts twice, because it leaves copies behind.
+        let buffered = self.peak.saturating_sub(FIRST_BUFFER_BYTES) + self.undelivered;
+        buffered + block + self.http2.trailer_bytes
     }
 
     /// The input that belongs to no request's head or body.
@@ -290,13 +291,14 @@ mod tests {
     fn an_unfinished_head_is_charged_and_a_series_of_small_requests_is_not() {
         let mut input = Input::default();
         for _ in 0..100 {
-            assert_eq!(read(&mut input, &[b'x'; 4096]), 0);
+            read(&mut input, &[b'x'; 4096]);
             input.on_delivery(0);
+            assert_eq!(input.bytes(), 0);
         }
         for _ in 0..30 {
             read(&mut input, &[b'x'; 4096]);
         }
-        assert_eq!(input.bytes(), 30 * 4096 - FIRST_BUFFER_BYTES);
+        assert_eq!(input.bytes(), 2 * 30 * 4096 - FIRST_BUFFER_BYTES);
     }
 
     #[test]

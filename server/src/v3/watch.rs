@@ -80,6 +80,7 @@ impl Session {
     }
 
     async fn next(&mut self) -> Result<Encoded, Status> {
+        let mut was_large = false;
         loop {
             if let Some(message) = self.outbox.pop_front() {
                 return Ok(message);
@@ -87,17 +88,18 @@ impl Session {
             let response = self.machine.poll(&self.channel);
             self.count_watches(self.machine.watch_count());
             self.charge.resize(self.machine.held_bytes());
+            // Filtering a large notification may take milliseconds, and leave nothing to send. Its
+            // credit is charged first, or every stream would find memory plentiful at once.
+            if std::mem::take(&mut was_large) {
+                tokio::task::yield_now().await;
+            }
             if let Some(response) = response {
                 self.encode(response).await?;
                 continue;
             }
             match poll_fn(|context| self.poll_input(context)).await {
                 Input::Notification(notification) => {
-                    // Filtering a large notification may take milliseconds, and leave nothing to
-                    // send.
-                    if self.on_notifications(notification.ok_or_else(error::stopped)?) {
-                        tokio::task::yield_now().await;
-                    }
+                    was_large = self.on_notifications(notification.ok_or_else(error::stopped)?);
                 }
                 Input::Request(request) => Box::pin(self.on_request(request?)).await,
                 Input::Tick(Tick::AuthChange) => {

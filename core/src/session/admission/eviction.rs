@@ -8,8 +8,7 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 use super::{
-    AccountId, Admission, AdmissionOutput, ChargeKind, Connection, GUESTS_LEVEL, OVERDUE,
-    QueuePlace, Usage,
+    AccountId, Admission, AdmissionOutput, Connection, GUESTS_LEVEL, OVERDUE, QueuePlace, Usage,
 };
 use crate::time::{Duration, Instant};
 
@@ -95,11 +94,11 @@ pub(super) enum Tier {
     Guest,
     /// A large request, or one of a large connection, whose client neither sends nor reads.
     Stalled,
-    /// A connection without requests.
+    /// A connection without requests, or one that still waits to open its first streams.
     Idle,
     /// A connection that holds much in responses that are complete, but unread.
     Unread,
-    /// A request that waits for memory. It is refused, unless it is a tiny one.
+    /// A request that waits for memory. It is refused.
     Waiting,
     /// Any other connection without a login.
     ServedGuest,
@@ -137,6 +136,7 @@ pub(super) struct Timers {
 #[derive(Clone, Copy, Default)]
 struct Activity {
     is_served: bool,
+    waiting_streams: usize,
     unread_bytes: usize,
 }
 
@@ -251,12 +251,21 @@ impl<H: Clone, W> Admission<H, W> {
         if self.is_overdrawn(now, usage) {
             let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.level(15));
             // Small clients did not cause this, and would only come back.
-            let is_large = |_: &mut Self, it: &Candidate| {
-                it.tier == Tier::Waiting || it.bytes > LARGE_BYTES && it.tier != Tier::SmallStalled
+            let is_large = |this: &mut Self, it: &Candidate| match it.tier {
+                Tier::Waiting => true,
+                Tier::SmallStalled | Tier::Busy => it.bytes > this.small_bytes(),
+                Tier::Guest
+                | Tier::Stalled
+                | Tier::Idle
+                | Tier::Unread
+                | Tier::ServedGuest
+                | Tier::Active => it.bytes > LARGE_BYTES,
             };
             self.take_from(now, &candidates, &mut usage, excess, is_large);
             let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.total);
-            self.take_from(now, &candidates, &mut usage, excess, |_, _| true);
+            let takes =
+                |_: &mut Self, it: &Candidate| it.tier < Tier::Active || it.bytes > LARGE_BYTES;
+            self.take_from(now, &candidates, &mut usage, excess, takes);
         }
         for head in self.lane_heads().collect::<Vec<_>>() {
             self.reclaim_for(now, head, &candidates, &mut usage);
@@ -293,6 +302,7 @@ impl<H: Clone, W> Admission<H, W> {
         let (further, is_guest) = (further.min(self.level(1)), self.connection(id).is_guest);
         let shortfall = |this: &Self, mut usage: Usage| {
             *usage.part(is_guest) += further;
+            usage.established += further * usize::from(!is_guest);
             this.shortfall(now, usage, id, head.lane.0, bytes)
         };
         let (is_modest, is_overdue) = (self.is_modest(id, bytes), waited >= OVERDUE);
@@ -302,11 +312,8 @@ impl<H: Clone, W> Admission<H, W> {
             .queue
             .values()
             .map(|it| self.accounts[it.account.0].upload_bytes);
-        let is_deadlock = match head.lane.0 {
-            ChargeKind::Brief => is_stuck && self.upload_bytes == 0,
-            ChargeKind::Upload => is_stuck && uploads.sum::<usize>() == self.upload_bytes,
-            ChargeKind::Keepalive | ChargeKind::Lasting => false,
-        };
+        let are_all_waiting = uploads.sum::<usize>() == self.upload_bytes;
+        let is_deadlock = is_stuck && are_all_waiting && !head.lane.0.is_lasting();
         let is_flood = !is_guest || waited >= self.grace * 8 || now < self.timers.flood_end;
         let own = self.connection(id).account;
         let may_take = |it: &Candidate| match it.tier {
@@ -317,7 +324,7 @@ impl<H: Clone, W> Admission<H, W> {
             Tier::Idle => is_modest,
             Tier::ServedGuest => is_flood && (is_modest || !is_guest),
             Tier::SmallStalled => is_overdue,
-            Tier::Waiting => is_deadlock,
+            Tier::Waiting => is_deadlock && it.place.is_some_and(|it| !it.lane.0.is_lasting()),
             Tier::Active | Tier::Busy => false,
         };
         // Nothing is evicted in vain.
@@ -387,8 +394,20 @@ impl<H: Clone, W> Admission<H, W> {
             measure,
             cause,
             owner: Arc::clone(self.owner(id)),
-            is_displaced: connection.is_guest || connection.requests == 0,
+            is_displaced: connection.is_guest || measure == Measure::Drain,
         };
+        if measure == Measure::Drain && connection.requests > 0 {
+            let waiters = self
+                .queue
+                .iter()
+                .filter(|it| self.connection(it.1.account).account == id);
+            for place in waiters.map(|(&place, _)| place).collect::<Vec<_>>() {
+                let refused = self
+                    .dequeue(place)
+                    .map(|it| AdmissionOutput::Refused(it.handle));
+                self.outputs.extend(refused);
+            }
+        }
         let account = &mut self.accounts[id.0];
         if !account.is_finished {
             (account.evicted_at, account.is_finished) = (Some(now), measure != Measure::Drain);
@@ -410,7 +429,7 @@ impl<H: Clone, W> Admission<H, W> {
                 continue;
             }
             if self.is_evicted(now, id) {
-                usage = usage.without(connection.is_guest, account.bytes);
+                usage = usage.without(connection, account.bytes);
                 continue;
             }
             let since = (account.stalled_since).map_or(now, |it| it.max(connection.read_at));
@@ -427,9 +446,8 @@ impl<H: Clone, W> Admission<H, W> {
                 Tier::Stalled
             } else if is_stalled {
                 Tier::SmallStalled
-            } else if places[position].is_some_and(|it| is_large || it.lane.0 == ChargeKind::Upload)
-                || places[position].is_some() && connection.bytes > self.small_bytes()
-            {
+            } else if let Some(place) = places[position] {
+                activity.waiting_streams += usize::from(place.lane.0.is_lasting());
                 Tier::Waiting
             } else if is_large {
                 Tier::Active
@@ -449,7 +467,7 @@ impl<H: Clone, W> Admission<H, W> {
         let count = self.connections.iter().count();
         for (position, connection) in self.connections.iter() {
             if self.is_leaving(now, connection.account) {
-                usage = usage.without(connection.is_guest, connection.bytes);
+                usage = usage.without(connection, connection.bytes);
                 continue;
             }
             let is_crowded = self.owners[connection.owner].connections > count / 16;
@@ -480,7 +498,10 @@ impl<H: Clone, W> Admission<H, W> {
         is_crowded: bool,
     ) -> Tier {
         let is_new = now.since(connection.since) < self.grace;
-        let is_idle = connection.requests == 0 && !is_new;
+        let waiting = activity.waiting_streams * usize::from(!connection.is_established);
+        let is_idle = connection.requests == waiting && !is_new;
+        // A handshake takes several round trips.
+        let is_starting = now.since(connection.since) < self.grace * 4;
         let ignores_goaway = self.accounts[connection.account.0].evicted_at.is_some();
         // A new connection may only be waiting for its first request to be identified.
         if connection.is_guest && (connection.bytes > LARGE_BYTES && !is_new || ignores_goaway) {
@@ -491,7 +512,7 @@ impl<H: Clone, W> Admission<H, W> {
         } else if is_new && connection.is_multiplexed && connection.requests == 0 {
             // Its first request may be on the way, and its client would reconnect at once.
             Tier::Busy
-        } else if connection.is_guest && (is_new || activity.is_served || !is_crowded) {
+        } else if connection.is_guest && (is_starting || activity.is_served || !is_crowded) {
             Tier::ServedGuest
         } else if connection.is_guest {
             Tier::Guest
@@ -509,7 +530,7 @@ impl<H: Clone, W> Admission<H, W> {
         if self.is_leaving(now, id) || self.is_leaving(now, connection.account) {
             return usage;
         }
-        usage.without(connection.is_guest, candidate.bytes)
+        usage.without(connection, candidate.bytes)
     }
 
     fn is_evicted(&self, now: Instant, id: AccountId) -> bool {

@@ -9,13 +9,15 @@
 //! | 12 | Any |
 //! | 12.5 | Any charge of a connection that holds little |
 //! | 13 | A keepalive stream, or any charge of a user or address that holds less than half |
+//! | 13.5 | A keepalive stream of a connection that has had one before |
 //! | 14 | A new connection; a request or message of up to a thirty-second |
 //! | 15 | A login or probe; one upload, and the rest of those that have begun |
 //! | 16 | A tiny request of a connection that holds little |
 //!
 //! What is returned soon has the higher levels, so watches cannot starve the writes that feed them.
-//! *Guests*, the connections without a login, do not count toward the first three levels, because
-//! they can be closed. Together they hold at most eleven sixteenths.
+//! A stream's level counts only the *established* connections, those that have been granted one.
+//! The others can be evicted, so there is always room for a probe or a login. *Guests*, the
+//! connections without a login, together hold at most eleven sixteenths.
 //!
 //! A charge that does not fit waits, while [`eviction`] takes memory from clients that make no
 //! progress. Memory that is already allocated cannot wait, so the budget can be overdrawn.
@@ -118,6 +120,8 @@ pub struct Admission<H, W> {
 struct Usage {
     guests: usize,
     trusted: usize,
+    /// The part of `trusted` in established connections.
+    established: usize,
 }
 
 /// A user, or the address of connections that have none.
@@ -136,9 +140,11 @@ struct Connection {
     bytes: usize,
     requests: usize,
     is_guest: bool,
+    is_established: bool,
+    has_kept_alive: bool,
     /// HTTP/2 or 3: it has GOAWAY, and its client may reconnect without having a request.
     is_multiplexed: bool,
-    /// When it was accepted or, unless it is a guest, when its last request ended.
+    /// When it got its memory or, unless it is a guest, when its last request ended.
     since: Instant,
     /// When its client last took output that had been blocked, unless it is multiplexed.
     read_at: Instant,
@@ -204,6 +210,8 @@ impl<H: Clone, W> Admission<H, W> {
             bytes: 0,
             requests: 0,
             is_guest: true,
+            is_established: false,
+            has_kept_alive: false,
             is_multiplexed: false,
             since: now,
             read_at: now,
@@ -445,6 +453,12 @@ impl<H: Clone, W> Admission<H, W> {
         self.connection(id).requests == 0
     }
 
+    /// Whether an account holds enough to be worth evicting.
+    #[must_use]
+    pub fn is_large(&self, id: AccountId) -> bool {
+        self.accounts[id.0].bytes > eviction::LARGE_BYTES
+    }
+
     /// The user or address to which an account's connection belongs.
     #[must_use]
     pub fn owner(&self, id: AccountId) -> &Arc<str> {
@@ -468,6 +482,14 @@ impl<H: Clone, W> Admission<H, W> {
             (self.upload_bytes, self.upload_at) = (self.upload_bytes + bytes, now);
         }
         self.force(id, bytes);
+        let connection = &mut self.connections[self.accounts[id.0].connection];
+        if connection.account == id {
+            connection.since = now;
+        } else if kind.is_lasting() && !connection.is_guest {
+            self.usage.established += connection.bytes * usize::from(!connection.is_established);
+            connection.is_established = true;
+            connection.has_kept_alive |= kind == ChargeKind::Keepalive;
+        }
         true
     }
 
@@ -516,25 +538,36 @@ impl<H: Clone, W> Admission<H, W> {
         }
         let above_own = if is_brief && is_modest && is_tiny {
             above(usage.all(), 16)
-        } else if kind == ChargeKind::Upload
-            && (self.upload_bytes == 0 || !self.needs_turn(id, kind))
+        } else if self.accounts[id.0].upload_bytes > 0
+            || kind == ChargeKind::Upload && self.upload_bytes == 0
         {
             above(usage.all(), 15)
         } else if is_brief {
-            // Messages for many slow readers must leave room for the events that follow them.
-            let is_fan_out = kind == ChargeKind::Brief && is_modest;
+            // Messages for many slow readers must leave room for the events that follow them, but
+            // must never all wait.
             let is_busy = now.since(self.brief_at) < UPLOAD_TURN;
-            above(usage.all(), if is_fan_out && is_busy { 13 } else { 14 })
+            let level = match kind == ChargeKind::Brief && !is_tiny {
+                true if !is_busy => 15,
+                true if is_modest => 13,
+                true | false => 14,
+            };
+            above(usage.all(), level)
         } else {
             let is_minor = self.owners[connection.owner].bytes + bytes <= self.level(8);
-            let above_share = if is_minor || kind == ChargeKind::Keepalive {
-                above(usage.trusted, 13)
-            } else if is_modest {
-                above(usage.trusted, 12).saturating_sub(self.small_bytes())
-            } else {
-                above(usage.trusted, 12)
+            let is_keepalive = kind == ChargeKind::Keepalive;
+            let is_returning = is_keepalive && connection.has_kept_alive;
+            let held = match (kind.is_lasting(), connection.is_established) {
+                (true, true) => usage.established,
+                (true, false) => usage.established + connection.bytes,
+                (false, _) => usage.trusted,
             };
-            above(usage.all(), 14) + above_share
+            let (level, has_half_more) = match is_minor || is_keepalive {
+                true => (13, is_returning),
+                false => (12, is_modest),
+            };
+            let half = self.small_bytes() * usize::from(has_half_more);
+            let total_level = if is_keepalive { 15 } else { 14 };
+            above(usage.all(), total_level) + above(held, level).saturating_sub(half)
         };
         above_any.min(above_own)
     }
@@ -594,6 +627,9 @@ impl<H: Clone, W> Admission<H, W> {
         ] {
             *bytes = change(*bytes);
         }
+        if connection.is_established {
+            self.usage.established = change(self.usage.established);
+        }
     }
 
     fn connection(&self, id: AccountId) -> &Connection {
@@ -627,6 +663,12 @@ impl<H: Clone, W> Admission<H, W> {
     }
 }
 
+impl ChargeKind {
+    const fn is_lasting(self) -> bool {
+        matches!(self, Self::Keepalive | Self::Lasting)
+    }
+}
+
 /// At most 100.
 fn percent(part: usize, whole: usize) -> u32 {
     u32::try_from(part / (whole / 100).max(1)).map_or(100, |it| it.min(100))
@@ -645,9 +687,12 @@ impl Usage {
         }
     }
 
-    const fn without(mut self, is_guest: bool, bytes: usize) -> Self {
-        let part = self.part(is_guest);
+    const fn without(mut self, connection: &Connection, bytes: usize) -> Self {
+        let part = self.part(connection.is_guest);
         *part = part.saturating_sub(bytes);
+        if connection.is_established {
+            self.established = self.established.saturating_sub(bytes);
+        }
         self
     }
 }

@@ -146,7 +146,7 @@ async fn accept(
                     debug!(%error, "HTTP/3 connection ended");
                 }
             };
-            handle.run(CONNECTION_BYTES, || serve).await;
+            handle.run(CONNECTION_BYTES, 0, || serve).await;
             drop(slot);
         });
     }

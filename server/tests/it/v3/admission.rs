@@ -206,3 +206,23 @@ async fn a_client_that_leaves_within_the_preface_is_forgotten_at_once() {
         assert_eq!(closed.expect("no wait for the header timeout").unwrap(), 0);
     }
 }
+
+#[tokio::test]
+async fn large_events_reach_more_watchers_than_fit_the_budget() {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let open = async |_| Watches::open(&connect(server.address), watch_request("a", "", 0)).await;
+    let read = async |mut watches: Watches| {
+        let mut events = 0;
+        while events < 4 {
+            events += watches.next().await.unwrap().events.len();
+        }
+    };
+    let readers = join_all(join_all((0..60).map(open)).await.into_iter().map(read));
+    let write = async {
+        let (writer, value) = (connect(server.address), "x".repeat(300_000));
+        for _ in 0..4 {
+            put(&writer, "a", &value).await;
+        }
+    };
+    tokio::join!(readers, write);
+}

@@ -73,7 +73,7 @@ const GREEDY: Role = Role {
 
 /// All share the address of the ordinary clients.
 #[rustfmt::skip]
-const CROWDS: [Role; 7] = [
+const CROWDS: [Role; 8] = [
     // Watchers that stop reading.
     Role { count: 8, stalls: true, growth: 30 << 10, ..GREEDY },
     // Small and large requests without a login that never finish.
@@ -81,6 +81,8 @@ const CROWDS: [Role; 7] = [
     Role { count: 100, has_login: false, stalls: true, growth: 20 << 10, ..GREEDY },
     // A user who opens all the watches that it can.
     Role { count: 60, user: Some("greedy"), bytes: 300 << 10, ..GREEDY },
+    // More clients with a watch than fit.
+    Role { count: 700, ..GREEDY },
     // Input that leaks.
     Role { count: 30, has_login: false, leak: 100 << 10, ..GREEDY },
     // More uploads, and more connections, than fit at once.
