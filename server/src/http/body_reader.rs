@@ -37,7 +37,7 @@ const SMALL_BODY_BYTES_MAX: usize = 8 << 10;
 
 /// Beyond this size, a body of unknown length is charged in large steps. Uploads that each hold a
 /// part of what they need would wait for each other.
-const PIECEMEAL_BYTES_MAX: usize = 16 << 10;
+const PIECEMEAL_BYTES_MAX: usize = 4 << 10;
 const STEP_BYTES: usize = 1 << 20;
 
 /// The limit for a JSON body that has only a few fields.
