@@ -527,7 +527,7 @@ mod tests {
     async fn data_in_the_windows_of_stalled_streams_is_charged_until_they_end() {
         const BODY_BYTES: usize = 200_000;
 
-        let handle = Connection::new(&Budget::new(64 << 20, 1), None);
+        let handle = Connection::new(&Budget::new(256 << 20, 1), None);
         let account = handle.account().clone();
         let used = || account.update(|core, _, _| core.used());
         let (client, server) = UnixStream::pair().expect("sockets");

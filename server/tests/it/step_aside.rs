@@ -30,7 +30,8 @@ async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests(
     }
 
     let ended = v3_watch.next().await.expect_err("the stream ends");
-    let refused = client.put(put_request("k", "2")).await;
+    // The first connection is getting GOAWAY.
+    let refused = connect(address).put(put_request("k", "2")).await;
     for status in [ended, refused.expect_err("a refusal")] {
         assert_eq!(status.code(), tonic::Code::Unavailable);
         assert!(status.message().contains("stepped aside"), "{status:?}");

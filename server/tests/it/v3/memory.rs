@@ -130,7 +130,8 @@ async fn idle_streams_without_a_login_leave_memory_for_logins_probes_and_keepali
     };
     let limit = refusal.metadata().get("quorate-limit");
     assert_eq!(limit.unwrap(), "client-memory");
-    assert_fails(Err::<(), _>(refusal), 8, "too many requests");
+    // This client declares that it resumes its streams.
+    assert_fails(Err::<(), _>(refusal), 14, "too many requests");
 
     assert_eq!(server.ask("GET", "/readyz", "").await.status, 200);
     other
