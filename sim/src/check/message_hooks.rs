@@ -45,6 +45,7 @@ impl Checks {
                     self.snapshot_requests.on_finished(node_index, from);
                 }
             }
+            MessageBody::HeartbeatReply { .. } => self.windows.on_heartbeat_reply(node_index, from),
             MessageBody::PreVoteReply { granted: true } => {
                 self.election.on_pre_vote_granted(node_index, term, from)
             }

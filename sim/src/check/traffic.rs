@@ -58,6 +58,9 @@ struct Window {
     term: Term,
     /// The size of each batch, by its first entry.
     batches: BTreeMap<LogId, usize>,
+    /// The heartbeats that the peer has answered meanwhile. Each admits one more batch, so that a
+    /// peer with a stalled disk can serve its clients.
+    heartbeat_replies: usize,
 }
 
 impl AppendWindows {
@@ -104,15 +107,23 @@ impl AppendWindows {
         if window.term != term {
             window.term = term;
             window.batches.clear();
+            window.heartbeat_replies = 0;
         }
         window.batches.insert(first.id, bytes);
         let pipelined = window.batches.values().rev().skip(BATCHES_MAX);
-        let fits = pipelined.len() < limits.pipeline_depth_max
+        let fits = pipelined.len() < limits.pipeline_depth_max + window.heartbeat_replies
             && pipelined.sum::<usize>() <= limits.pipeline_bytes_max;
         ensure(fits, "B5", &[node_index], || {
             format!("n{node_index} has too many unacknowledged batches to {to} in term {term}")
         })?;
         Ok(window.batches.len())
+    }
+
+    /// Records that `node_index` receives the response to a heartbeat.
+    pub(super) fn on_heartbeat_reply(&mut self, node_index: usize, from: NodeId) {
+        if let Some(window) = self.0.get_mut(&(node_index, from)) {
+            window.heartbeat_replies += 1;
+        }
     }
 
     /// Clears the window when `node_index` hears from the peer, loses it, or sends it a snapshot.
@@ -286,6 +297,9 @@ mod tests {
             assert_eq!(send(&mut windows, 1, &entries(next..=next)), Ok(()));
         }
         assert_eq!(id_of(&send(&mut windows, 1, &entries(9..=9))), "B5");
+        windows.on_heartbeat_reply(0, peer);
+        assert_eq!(send(&mut windows, 1, &entries(9..=9)), Ok(()), "a stall");
+        assert_eq!(id_of(&send(&mut windows, 1, &entries(10..=10))), "B5");
         windows.reset(0, peer);
         assert_eq!(send(&mut windows, 1, &two), Ok(()));
         assert_eq!(send(&mut windows, 2, &two), Ok(()), "a new term");
