@@ -2,7 +2,7 @@
 //!
 //! A request passes these limits, in this order:
 //!
-//! | | [`Limit`] | Bounds | Beyond it |
+//! | | `Limit` | Bounds | Beyond it |
 //! |---|---|---|---|
 //! | 1 | `Connections` | Sockets | An idle connection gets GOAWAY, or a guest is closed |
 //! | 2 | `Memory` | The bytes of connections, requests and responses | The charge waits |
@@ -17,10 +17,10 @@
 //! - Memory is taken only while it is scarce, and from the clients that make no progress.
 //! - A stream is ended rather than its connection, and an idle connection gets GOAWAY.
 //! - Each refusal and eviction is counted and logged with its limit and client, and the client gets
-//!   the limit's name in [`LIMIT_HEADER`].
+//!   the limit's name in `LIMIT_HEADER`.
 //!
 //! Core's [`Admission`](quorate_core::session::Admission) makes the decisions about memory and
-//! connections. [`Budget`] drives it, and each connection and request has an [`Account`] there.
+//! connections. `Budget` drives it, and each connection and request has an `Account` there.
 
 mod account;
 mod budget;
