@@ -70,6 +70,10 @@ pub enum PasswordError {
 #[derive(Clone, Debug)]
 pub struct Passwords(Arc<Shared>);
 
+// Part of the released API. A panic returns the permits of the semaphores inside.
+impl std::panic::RefUnwindSafe for Passwords {}
+impl std::panic::UnwindSafe for Passwords {}
+
 #[derive(Debug)]
 struct Shared {
     key: hmac::Key,
