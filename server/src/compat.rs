@@ -28,7 +28,7 @@ pub mod access {
     pub use crate::http::access::{AccessPolicy as Gatekeeper, OverTls};
 }
 
-/// What `quorate::admission` held before it became the admission layer.
+/// The authorization items that are also reachable under `quorate::admission`.
 pub(crate) mod authorization {
     pub use crate::auth::authorize::{Denied, Permit as Leave, claimed, is_outdated};
 }

@@ -30,7 +30,7 @@ pub(crate) enum Limit {
     Protocol,
 }
 
-/// What a limit does to a client.
+/// The effect of a limit on a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Action {
     /// A request or a new connection had no effect.

@@ -349,7 +349,7 @@ mod tests {
     use super::*;
     use crate::parse_work::Random;
 
-    /// What clients send, and the authority that the handler sees.
+    /// Each authority as a client sends it, and as the handler sees it.
     const AUTHORITIES: [(&str, &str); 7] = [
         ("[::1]:2379", "[::1]:2379"),
         ("kv.test", "kv.test"),

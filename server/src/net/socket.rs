@@ -93,7 +93,7 @@ impl Drop for Acceptor {
 pub(crate) struct Stream {
     socket: Socket,
     observer: Option<Arc<dyn ReadObserver>>,
-    /// What [`Stream::read_ahead`] has taken from the socket.
+    /// The bytes that [`Stream::read_ahead`] has taken from the socket.
     ahead: Vec<u8>,
     filter: Option<Box<dyn ReadFilter>>,
 }

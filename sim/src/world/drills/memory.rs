@@ -27,7 +27,7 @@ const ORDINARY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The pace of GOAWAY, and its burst. Each client that has waited 2 s may cause one more.
 const RECONNECTS_PER_SECOND: usize = 50;
 
-/// What a client does again and again.
+/// A group of clients that repeat the same request.
 #[derive(Clone, Copy, Debug)]
 struct Role {
     count: usize,
