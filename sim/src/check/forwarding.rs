@@ -236,6 +236,14 @@ impl Forwarding {
     }
 }
 
+impl Checks {
+    /// Whether `node_index` has sent `request` to a leader. With checks off, that is not recorded.
+    pub(crate) fn may_be_forwarded(&self, node_index: usize, request: RequestId) -> bool {
+        let sent = &self.forwarding.last_sent;
+        !self.enabled || sent.contains_key(&(node_index, request.0))
+    }
+}
+
 fn commits_release_no_awaited_response(checks: &mut Checks, commit: &Commit) -> Verdict {
     checks
         .forwarding

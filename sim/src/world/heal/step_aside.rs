@@ -29,8 +29,18 @@ pub(super) struct StepAside {
     end: Time,
     is_injected: bool,
     writes: usize,
-    /// The last write: its member, when it was sent, and the latest revision then.
-    last: Option<(usize, Time, V2Index)>,
+    last: Option<Probe>,
+}
+
+/// A write of the probe client, and the state at the time that it was sent.
+#[derive(Clone, Copy, Debug)]
+struct Probe {
+    node_index: usize,
+    sent: Time,
+    /// The latest revision of any member.
+    revision: V2Index,
+    /// The last class of clients that its member sent away.
+    sent_away: Option<Failover>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,25 +98,23 @@ impl Simulation {
         }
         let client = self.probe_client();
         let is_pending = self.clients[client].pending.is_some();
-        if let Some((node_index, sent, before)) = scenario.last {
-            if is_pending && self.now.since(sent) < timeout_max {
+        if let Some(probe) = scenario.last {
+            if is_pending && self.now.since(probe.sent) < timeout_max {
                 return Ok(());
             }
-            let process = self.nodes[node_index].running();
-            let replica = &process.replica;
-            let probe = process.requests.keys().next_back();
+            let replica = &self.nodes[probe.node_index].running().replica;
             let watches = replica.watches().failovers();
             let service = Service {
-                is_healthy: node_index != scenario.victim,
+                is_healthy: probe.node_index != scenario.victim,
                 has_responded: !is_pending,
-                has_written: replica.store().revision() > before,
-                is_current: replica.store().revision() >= before,
+                has_written: replica.store().revision() > probe.revision,
+                is_current: replica.store().revision() >= probe.revision,
                 impairment: replica.impairment(),
-                may_wait: probe.is_some_and(|it| !replica.sends_away(failover_of(it.0))),
+                may_wait: self.may_wait(probe),
                 watches: watches.filter(|&it| it == Failover::Immediate).count(),
             };
-            if sent >= scenario.settled {
-                liveness::check_serves_or_steps_aside(node_index, &service)?;
+            if probe.sent >= scenario.settled {
+                liveness::check_serves_or_steps_aside(probe.node_index, &service)?;
             }
             self.abandon(client)?;
         }
@@ -114,9 +122,28 @@ impl Simulation {
         let latest = stores.map(|it| it.replica.store().revision()).max();
         scenario.writes += 1;
         let node_index = voters[scenario.writes % voters.len()];
-        scenario.last = Some((node_index, self.now, latest.unwrap_or_default()));
+        let replica = &self.nodes[node_index].running().replica;
+        let mut classes = Failover::ALL.iter().copied();
+        scenario.last = Some(Probe {
+            node_index,
+            sent: self.now,
+            revision: latest.unwrap_or_default(),
+            sent_away: classes.rfind(|&it| replica.sends_away(it)),
+        });
         self.send_probe(self.unique_write(client), node_index);
         Ok(())
+    }
+
+    /// Whether a member that steps aside may leave `probe` unanswered: it does not send that client
+    /// away, or began to only after it had forwarded the write, which may therefore still succeed.
+    fn may_wait(&self, probe: Probe) -> bool {
+        let process = self.nodes[probe.node_index].running();
+        process.requests.keys().next_back().is_some_and(|&request| {
+            let failover = failover_of(request.0);
+            let was_accepted = probe.sent_away.is_some_and(|last| last < failover);
+            let is_forwarded = self.checks.may_be_forwarded(probe.node_index, request);
+            !process.replica.sends_away(failover) || was_accepted && is_forwarded
+        })
     }
 
     /// Gives all members production's policy, opens a watch at the victim, and injects the fault.
