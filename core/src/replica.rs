@@ -370,6 +370,7 @@ impl Replica {
             Input::Removed => self.on_removal_notice(now),
             Input::SetPolicy(policy) => self.on_policy(policy),
             Input::HistoryEvicted { through } => self.store.history_evicted(through),
+            Input::CheckpointCorrupt => self.schedule.expedite(),
             Input::DiskPressure(is_short) => self.on_disk_pressure(is_short),
             Input::Unreachable { peer } => self.on_unreachable(peer),
             Input::PeersDown(peers) => self.on_peers_down(now, peers),

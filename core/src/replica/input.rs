@@ -220,6 +220,10 @@ pub enum Input {
     /// sooner and keeps less log.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DiskPressure(bool),
+    /// The last checkpoint has corrupt rows that have changed in memory since. The member writes
+    /// the next one now, which replaces them.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    CheckpointCorrupt,
     /// The peers that are known not to be running, as opposed to unreachable. A member without a
     /// leader keeps its clients, instead of [sending them elsewhere](super::Impairment), if the
     /// remaining peers cannot form a quorum.

@@ -12,6 +12,9 @@ use super::SpaceLimits;
 use crate::ids::V2Index;
 use crate::store::{Changes, Row, SliceId, SliceInfo, slices_to_evict};
 
+/// History takes hardly any space of its own if that is less than its size divided by this.
+const FREED_DIVISOR: u64 = 8;
+
 /// A measurement of the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -64,6 +67,7 @@ pub struct Reclaimer {
     /// A background compaction fits besides the headroom.
     can_compact: bool,
     is_short: bool,
+    shortage_bytes: u64,
     /// Space has been short since a rewrite was last considered.
     was_short: bool,
     /// The tables were rewritten since the last checkpoint, so they hold no dead rows.
@@ -80,6 +84,7 @@ impl Reclaimer {
             is_under_pressure: false,
             can_compact: true,
             is_short: false,
+            shortage_bytes: 0,
             was_short: false,
             is_rewritten: false,
         }
@@ -105,6 +110,22 @@ impl Reclaimer {
         stored: &[Arc<SliceInfo>],
         checkpoint: Option<&Changes>,
     ) -> Option<Eviction> {
+        self.make_room_with(usage, stored, checkpoint, &|slice| slice.bytes)
+    }
+
+    /// Like [`make_room`](Self::make_room), for slices that share their values with each other and
+    /// with the live keys. `freed_by` is the space that evicting a slice frees after the older
+    /// ones.
+    ///
+    /// History that takes hardly any space of its own is evicted only if that ends the shortage, or
+    /// if the disk is full.
+    pub fn make_room_with(
+        &mut self,
+        usage: Usage,
+        stored: &[Arc<SliceInfo>],
+        checkpoint: Option<&Changes>,
+        freed_by: &dyn Fn(&SliceInfo) -> u64,
+    ) -> Option<Eviction> {
         let closed = checkpoint.iter().flat_map(|changes| &changes.closed);
         let new = closed
             .map(|slice| &slice.info)
@@ -124,13 +145,21 @@ impl Reclaimer {
         let pending = new_bytes + checkpoint.map_or(0, |changes| self.row_bytes(changes));
         let needed = reserve.saturating_add(headroom + pending);
         let wanted = needed.saturating_add(usage.table_bytes.min(limits.compaction_bytes_max));
-        let sizes = candidates.clone().map(|slice| slice.bytes);
+        let sizes = candidates.clone().map(|slice| freed_by(slice));
         let available = usage.available_bytes.saturating_add(usage.garbage_bytes);
-        let count = slices_to_evict(sizes.clone(), available, wanted);
+        let mut count = slices_to_evict(sizes.clone(), available, wanted);
+        if count > 0 && !usage.is_full {
+            let freed = sizes.clone().fold(0, u64::saturating_add);
+            let lost: u64 = candidates.clone().map(|slice| slice.bytes).sum();
+            if available.saturating_add(freed) < wanted && freed < lost / FREED_DIVISOR {
+                count = 0;
+            }
+        }
         let free = sizes.take(count).fold(available, u64::saturating_add);
         let eviction = Eviction::of(candidates.take(count).cloned().collect());
 
         self.is_short = usage.is_full || usage.available_bytes < wanted;
+        self.shortage_bytes = wanted.saturating_sub(usage.available_bytes);
         self.was_short |= usage.available_bytes < wanted;
         self.can_compact = free >= wanted;
         self.is_under_pressure = usage.is_full || free < needed;
@@ -157,6 +186,12 @@ impl Reclaimer {
     #[must_use]
     pub const fn is_short(&self) -> bool {
         self.is_short
+    }
+
+    /// How much space was missing before the last eviction, if any.
+    #[must_use]
+    pub const fn shortage_bytes(&self) -> u64 {
+        self.shortage_bytes
     }
 
     /// Whether space is short even without history. The driver reports changes as `DiskPressure`.

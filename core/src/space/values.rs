@@ -28,27 +28,52 @@ pub struct ValueUsage {
     pub available_bytes: u64,
     /// Whether history is being evicted for lack of space, or would be if there were any.
     pub is_short: bool,
+    /// See [`Reclaimer::shortage_bytes`](super::Reclaimer::shortage_bytes).
+    pub shortage_bytes: u64,
+    /// The garbage that the last collection left, and that evictions have added since.
+    pub known_garbage_bytes: u64,
+    /// The values that only outgoing snapshots need, as of the last collection.
+    pub pinned_bytes: u64,
 }
 
 impl ValueUsage {
     /// A lower bound on the garbage, since each live value counts in the rows or in history.
     const fn garbage_bytes_min(&self) -> u64 {
         let live_max = self.row_bytes.saturating_add(self.history_bytes);
-        self.stored_bytes.saturating_sub(live_max)
+        (self.stored_bytes).saturating_sub(live_max.saturating_add(self.pinned_bytes))
     }
 
-    /// A lower bound on the space that a [thorough](Collection::Thorough) collection frees.
+    /// The space that a collection is about to free.
+    ///
+    /// A [thorough](Collection::Thorough) one leaves up to a fifth of each file, and an
+    /// [urgent](Collection::Urgent) one frees the rest if necessary. That can mean copying much to
+    /// free little, so it is relied on only for as much as is still free. If writes outrun it,
+    /// history is evicted, which makes collections cheaper.
     #[must_use]
     pub const fn collectable_bytes(&self) -> u64 {
-        self.garbage_bytes_min()
-            .saturating_sub(self.stored_bytes / 5)
+        let cheap = self
+            .garbage_bytes_min()
+            .saturating_sub(self.stored_bytes / 5);
+        let known = match self.known_garbage_bytes < self.available_bytes {
+            true => self.known_garbage_bytes,
+            false => self.available_bytes,
+        };
+        if cheap > known { cheap } else { known }
     }
 
-    /// Whether outgoing snapshots must be aborted, because no collection can run while one is sent.
-    /// That happens once the garbage exceeds the free space, which is still enough to collect it.
+    /// Whether outgoing snapshots must be aborted, if no collection can run while one is sent. That
+    /// happens once the garbage exceeds the free space, which is still enough to collect it.
+    #[doc(hidden)]
     #[must_use]
     pub const fn aborts_snapshots(&self) -> bool {
         self.collectable_bytes() > self.available_bytes
+    }
+
+    /// Whether outgoing snapshots must be aborted, because the disk is short of space even without
+    /// history, and they keep a significant part of it from being collected.
+    #[must_use]
+    pub const fn needs_pinned_space(&self, is_under_pressure: bool) -> bool {
+        is_under_pressure && self.pinned_bytes > self.available_bytes
     }
 }
 
@@ -99,6 +124,11 @@ pub enum Collection {
     Thorough,
     /// All of it, for a purge.
     Complete,
+    /// As `Thorough`, and more if the files are still larger than `target_bytes`.
+    Urgent {
+        /// The greatest size of all values afterwards.
+        target_bytes: u64,
+    },
 }
 
 impl Collection {
@@ -115,6 +145,9 @@ impl Collection {
                 Self::Routine { target_bytes } => garbage > 0 && stored > target_bytes,
                 Self::Thorough => garbage > file.bytes / 5,
                 Self::Complete => garbage > 0,
+                Self::Urgent { target_bytes } => {
+                    garbage > file.bytes / 5 || garbage > 0 && stored > target_bytes
+                }
             };
             let is_selected = is_worthwhile
                 || file.live_bytes == 0
@@ -150,7 +183,12 @@ impl CollectionPolicy {
         if usage.is_short {
             let is_due = usage.stored_bytes > 0 && !self.is_clean;
             self.is_clean = true;
-            return is_due.then_some(Collection::Thorough);
+            return is_due.then_some(match usage.shortage_bytes {
+                0 => Collection::Thorough,
+                bytes => Collection::Urgent {
+                    target_bytes: usage.stored_bytes.saturating_sub(bytes),
+                },
+            });
         }
         let wanted = usage.row_bytes.saturating_add(usage.history_bytes / 4);
         let allowed = wanted.max(GARBAGE_BYTES_MIN).min(usage.available_bytes / 2);
@@ -194,10 +232,22 @@ mod tests {
     }
 
     #[test]
-    fn only_garbage_that_fills_the_disk_aborts_snapshots() {
-        assert!(usage(3000, 1000, 400, 999).aborts_snapshots());
-        assert!(!usage(3000, 1000, 400, 1000).aborts_snapshots());
-        assert!(!usage(1500, 1000, 400, 0).aborts_snapshots());
+    fn snapshots_are_aborted_only_for_space_that_nothing_else_can_free() {
+        let mut usage = usage(3000, 1000, 400, 100);
+        usage.pinned_bytes = 101 * MIB;
+        assert!(usage.needs_pinned_space(true) && !usage.needs_pinned_space(false));
+        usage.pinned_bytes = MIB;
+        assert!(!usage.needs_pinned_space(true));
+    }
+
+    #[test]
+    fn scattered_garbage_counts_as_free_only_while_as_much_is_free() {
+        let mut usage = usage(1000, 900, 200, 150);
+        assert_eq!(usage.collectable_bytes(), 0);
+        usage.known_garbage_bytes = 13 * MIB;
+        assert_eq!(usage.collectable_bytes(), 13 * MIB);
+        usage.available_bytes = MIB;
+        assert_eq!(usage.collectable_bytes(), MIB);
     }
 
     #[test]
@@ -218,11 +268,16 @@ mod tests {
         let routine = |target| Collection::Routine {
             target_bytes: target * MIB,
         };
+        let urgent = |target| Collection::Urgent {
+            target_bytes: target * MIB,
+        };
         for (collection, expected) in [
             (routine(500), &[1][..]),
             (routine(320), &[1, 4]),
             (Collection::Thorough, &[1, 4, 3]),
             (Collection::Complete, &[1, 4, 3, 0]),
+            (urgent(270), &[1, 4, 3]),
+            (urgent(269), &[1, 4, 3, 0]),
         ] {
             let selected = collection.select(files.clone());
             let numbers = Vec::from_iter(selected.iter().map(|file| file.number));

@@ -10,7 +10,8 @@ use alloc::vec::Vec;
 use super::Store;
 use super::cluster::ClusterRow;
 use super::event::Event;
-use super::history::{SliceEvents, SliceInfo};
+use super::history::{SliceEvents, SliceId, SliceInfo};
+use super::request::RequestKey;
 use super::reserved;
 use super::row::{self, Head, Row, RowKey};
 use crate::ids::LogId;
@@ -147,6 +148,34 @@ impl Store {
         };
         let key = self.keyspace.all().get(&reserved::unescape(&name)?)?;
         Some(key.value.clone())
+    }
+
+    /// The values that the row with the encoded key `row_key` has now, if it is a key, a stored
+    /// response or an event of the open slice.
+    #[must_use]
+    pub fn values_of_row(&self, row_key: &[u8]) -> Vec<Value> {
+        let event = match RowKey::decode(row_key) {
+            Some(RowKey::Event(id)) => {
+                let rows = self.history.open_rows();
+                let position = rows.binary_search_by_key(&id, |row| row.id);
+                position.ok().map(|position| &rows[position])
+            }
+            Some(RowKey::Opaque(id)) => self.requests.event(&RequestKey::Opaque(id)),
+            Some(RowKey::Numbered(client, sequence)) => {
+                self.requests.event(&RequestKey::Numbered(client, sequence))
+            }
+            _ => return Vec::from_iter(self.value_of_row(row_key)),
+        };
+        let nodes = event.map(|event| [Some(&event.node), event.previous.as_ref()]);
+        let nodes = nodes.into_iter().flatten().flatten();
+        nodes.filter_map(|node| node.value.clone()).collect()
+    }
+
+    /// The history slice that was open when this store was loaded, if it had
+    /// [lost events](super::Loader::add_lost). It must not be saved when it closes.
+    #[must_use]
+    pub fn lost_slice(&self) -> Option<SliceId> {
+        self.history.lost.map(|lost| lost.slice)
     }
 
     /// The hash of the state: equal on all replicas at one applied index, unless there is a

@@ -110,11 +110,17 @@ impl SliceSum {
     /// with an event ID. Only the IDs are decoded, because the hash verifies the rest.
     #[must_use]
     pub fn of<'a>(records: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
+        Self::of_owned(records)
+    }
+
+    /// Like [`of`](Self::of), for rows that are produced one at a time.
+    #[must_use]
+    pub fn of_owned(records: impl IntoIterator<Item: AsRef<[u8]>>) -> Option<Self> {
         let mut scratch = Vec::new();
         let mut sum = Self::default();
         for record in records {
-            let id = Event::id_in(record)?;
-            let row_hash = hash_encoded(&RowKey::Event(id), record, &mut scratch);
+            let id = Event::id_in(record.as_ref())?;
+            let row_hash = hash_encoded(&RowKey::Event(id), record.as_ref(), &mut scratch);
             let (first, _) = sum.ends.unwrap_or((id, id));
             sum.ends = Some((first, id));
             sum.rows += 1;
@@ -235,6 +241,16 @@ impl<'a> Slice<'a> {
     }
 }
 
+/// The events that a member does not serve, because some had lost their values when it started.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lost {
+    /// The slice that was open then.
+    pub(super) slice: SliceId,
+    /// The first v2 index and v3 revision after them.
+    oldest: V2Index,
+    v3_floor: V3Revision,
+}
+
 /// The retained events.
 ///
 /// Invariants:
@@ -252,6 +268,8 @@ pub(super) struct History {
     pub(super) v3_floor: V3Revision,
     /// This member has deleted the files of the slices through this v2 index. Not replicated.
     pub(super) evicted: V2Index,
+    /// Not replicated.
+    pub(super) lost: Option<Lost>,
     /// Slices that have left memory, if the caller wants to free them on another thread.
     pub(super) garbage: Option<Vec<SliceEvents>>,
 }
@@ -265,6 +283,7 @@ impl History {
             oldest: V2Index(1),
             v3_floor: 0,
             evicted: V2Index::ZERO,
+            lost: None,
             garbage: None,
         }
     }
@@ -303,6 +322,23 @@ impl History {
         history.open.first_unsaved = history.open.events.len();
         history.open.stored = history.open.first_unsaved;
         history
+    }
+
+    /// Stops serving all events so far, because the open slice has some with placeholders for their
+    /// values. `correction` is what the original values add to the state hash instead, so that the
+    /// slice gets the same hash as on the other members.
+    pub(super) fn lose(&mut self, tracker: &mut ChangeTracker, correction: u128, index: V2Index) {
+        let Some((first, last)) = self.open.events.first().zip(self.open.events.last()) else {
+            return;
+        };
+        let revision = last.v3_revision();
+        self.lost = Some(Lost {
+            slice: first.id,
+            oldest: index.next(),
+            v3_floor: if revision > 0 { revision + 1 } else { 0 },
+        });
+        tracker.add(correction);
+        self.open.hash = self.open.hash.wrapping_add(correction);
     }
 
     /// Checks the invariants that loaded rows could violate. `revision` is the store's v2 index.
@@ -427,8 +463,9 @@ impl History {
 
     /// The oldest v2 index that is retained and either in memory or on this member's disk.
     pub(super) fn oldest_available(&self) -> V2Index {
-        self.last_evicted()
-            .map_or(self.oldest, |it| self.oldest.max(it.info.last_index.next()))
+        let evicted = self.last_evicted().map(|it| it.info.last_index.next());
+        let missing = evicted.max(self.lost.map(|lost| lost.oldest));
+        missing.map_or(self.oldest, |index| self.oldest.max(index))
     }
 
     fn last_evicted(&self) -> Option<&Closed> {

@@ -180,6 +180,20 @@ impl Loader {
         }
     }
 
+    /// Adds an event of the open history slice in which a placeholder of the same length replaces a
+    /// corrupt value. The store then serves no history from before it was loaded. Its state hash
+    /// cannot be verified, so the caller must have verified the checksums of all other rows.
+    ///
+    /// # Errors
+    /// The row is not an event, or was added before.
+    pub fn add_lost(&mut self, row: DecodedRow) -> Result<(), LoadError> {
+        if !matches!(row.0, Decoded::Other(RowKey::Event(_), _)) {
+            return Err(inconsistent("history", "only an event can be lost"));
+        }
+        self.0.has_lost_events = true;
+        self.add(row)
+    }
+
     /// Builds and verifies the store.
     ///
     /// # Errors
@@ -216,6 +230,7 @@ struct LoadedRows {
     leases: Vec<(LeaseId, LeaseRow)>,
     slices: Vec<Arc<SliceInfo>>,
     events: Vec<Arc<Event>>,
+    has_lost_events: bool,
 }
 
 impl LoadedRows {
@@ -362,6 +377,10 @@ impl LoadedRows {
             lease_stats: super::LeaseStats::default(),
         };
         store.v3.purge = self.purge;
+        if self.has_lost_events {
+            let correction = head.hash.wrapping_sub(store.hash());
+            (store.history).lose(&mut store.tracker, correction, head.revision);
+        }
         // Verify the hash first, so that corruption is not reported as an inconsistency.
         if store.hash() != head.hash {
             return Err(LoadError::Hash {

@@ -297,6 +297,17 @@ impl Requests {
         self.opaque.by_id.len() + self.numbered.by_id.len()
     }
 
+    /// The event in the response to a request, if one is stored.
+    pub(super) fn event(&self, key: &RequestKey) -> Option<&Arc<Event>> {
+        let response = match key {
+            RequestKey::Opaque(id) => self.opaque.by_id.get(id),
+            RequestKey::Numbered(client, sequence) => {
+                self.numbered.by_id.get(&(*client, *sequence))
+            }
+        };
+        response?.outcome.as_ref().ok()?.as_ref()
+    }
+
     /// Every row of this table.
     pub(super) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
         let opaque = self.opaque.by_id.iter();

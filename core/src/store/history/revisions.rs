@@ -104,9 +104,10 @@ impl History {
                 .is_sorted()
     }
 
-    /// The floor that results from this member's evictions.
+    /// The floor that results from this member's evictions and lost events.
     pub(in crate::store) fn evicted_floor(&self) -> i64 {
-        self.last_evicted().map_or(0, Closed::floor_after)
+        let evicted = self.last_evicted().map_or(0, Closed::floor_after);
+        evicted.max(self.lost.map_or(0, |lost| lost.v3_floor))
     }
 
     /// The rows from `revision` to the end of their slice.
