@@ -4,7 +4,7 @@
 release=b0e18c17
 published=(quorate-core quorate-runtime quorate-sim quorate)
 # Published because those depend on them. Only what they re-export is stable.
-inner_crates=(quorate-{util,tls,proto,client,backup,load})
+inner_crates=(quorate-{util,tls,storage,proto,client,backup,load})
 # Hidden modules of the server that only quoratectl, the tests and the benchmarks use.
 internal=(backup client load proto v3)
 

@@ -129,4 +129,7 @@ pub struct ExtendedOptions {
     pub backup_log_bytes: Option<u64>,
     /// The most history that this member fetches with a snapshot. It goes without older events.
     pub snapshot_history_bytes: Option<u64>,
+    /// `--wal-dir`: where to keep the log instead of in the data directory, which then has a link
+    /// to it. An existing log is moved there.
+    pub wal_dir: Option<PathBuf>,
 }

@@ -1,5 +1,6 @@
 //! Runs a quorate member on real threads, files, sockets and clocks. Decisions are made in
-//! `quorate-core`, where the simulator tests them; this crate performs the I/O.
+//! `quorate-core`, where the simulator tests them, and `quorate-storage` writes the files.
+//! This crate gives both their threads, and connects the members.
 //!
 //! ```text
 //!   Node ── mail ──▶ inbox ──▶ driver (a thread or a task), which owns the Replica
@@ -40,7 +41,7 @@
 //! | `cluster`, `workers` | Bootstrap, joining and peers; the WAL, checkpoint and history threads |
 //! | `snapshot` | Snapshot transfer between members |
 //! | `mailbox` | Queues and the messages between threads |
-//! | `storage`, `status` | The data directory; status reports |
+//! | `storage`, `status` | Creating and opening the data directory; status reports |
 //! | `config` | Options |
 //! | `transport` | QUIC connections to peers |
 //! | `metrics`, `identity`, `error`, `util` | Shared building blocks |
@@ -60,8 +61,6 @@ mod node;
 mod snapshot;
 mod status;
 mod storage;
-#[cfg(test)]
-mod testing;
 #[cfg(test)]
 mod tests;
 pub mod tls;
@@ -84,6 +83,7 @@ pub use node::history::{History, UnknownRevision};
 pub use node::v3::{V3Error, V3Response};
 pub use node::watch_stream::{WatchChannel, WatchStream};
 pub use node::{Node, WatchError};
+pub use quorate_storage::log_batch::{LogBatch, LogPosition};
 pub use quorate_util::{DnsCache, LogThrottle};
 pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};
@@ -96,7 +96,6 @@ pub use storage::directory::state::{
     DirectoryState, bootstrap_token, is_formatted, is_initialized,
 };
 pub use storage::local_state::LocalState;
-pub use storage::log_batch::{LogBatch, LogPosition};
 pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
 #[doc(hidden)]
 pub use transport::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};

@@ -12,6 +12,11 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::Replica;
 use quorate_core::membership::ClusterOptions;
 use quorate_core::replica::Input;
+use quorate_core::snapshot::TransferLimits;
+use quorate_core::space::{MergePolicy, SpaceLimits};
+use quorate_storage::disk::Disk;
+use quorate_storage::os::Os;
+use quorate_storage::workers::Policies;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tracing::{error, info};
@@ -30,25 +35,17 @@ use crate::mailbox::v3::V3Shared;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::Metrics;
 use crate::node::Node;
-use crate::snapshot::{Incoming, Snapshots};
-use crate::storage::backup_log::BackupLog;
+use crate::snapshot::{Receiver, Snapshots};
+use crate::storage::backup_ages::BackupAges;
 use crate::storage::directory::DataDir;
-use crate::storage::files::DiskSpace;
-use crate::storage::format_gate::FormatGate;
-use crate::storage::history::SliceFiles;
 use crate::storage::local_state::last_write;
 use crate::storage::recovery::RecoveredState;
-use crate::storage::reserve::Reserve;
-use crate::storage::snapshot_source::Summary;
 use crate::storage::times;
 use crate::transport::{StartingPort, Transport};
 use crate::util::clock::Clock;
 use crate::util::runtime_thread::RuntimeThread;
-use crate::workers::Workers;
-use crate::workers::checkpoint::Checkpointer;
 use crate::workers::history::HistoryReader;
-use crate::workers::reclaim::SpaceManager;
-use crate::workers::wal::WalWriter;
+use crate::workers::{self, Workers};
 
 /// How long to wait for the workers after the driver stops. A failing disk can block them forever.
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -79,14 +76,14 @@ pub async fn start_with(
     options: Options,
     extended: ExtendedOptions,
 ) -> Result<(Node, Running), StartError> {
-    start_in(options, extended, DiskSpace::default()).await
+    start_in(options, extended, Os::disk()).await
 }
 
-/// Like [`start`], with a handle through which tests simulate a full disk.
+/// Like [`start`], on the file system `disk`.
 pub(crate) async fn start_in(
     options: Options,
     extended: ExtendedOptions,
-    space: DiskSpace,
+    disk: Disk,
 ) -> Result<(Node, Running), StartError> {
     options.check();
     let inbox = Arc::new(Inbox::new(options.inbox_max));
@@ -101,7 +98,7 @@ pub(crate) async fn start_in(
             .map_err(|e| StartError::io("start a thread for", &path, e))?;
         let runtime = (peer_thread.as_ref()).map_or_else(Handle::current, |it| it.handle().clone());
         move || {
-            let result = member_main(&options, &extended, space, &inbox, &runtime, started);
+            let result = member_main(&options, &extended, disk, &inbox, &runtime, started);
             if let Some(mut thread) = peer_thread {
                 thread.stop();
             }
@@ -181,7 +178,7 @@ impl Drop for Running {
 fn member_main(
     options: &Options,
     extended: &ExtendedOptions,
-    space: DiskSpace,
+    disk: Disk,
     inbox: &Arc<Inbox<Mail>>,
     runtime: &Handle,
     started: oneshot::Sender<Result<Node, StartError>>,
@@ -189,7 +186,7 @@ fn member_main(
     let clock = Clock::start();
     let metrics = Arc::new(Metrics::new());
     let last_write_before_start = last_write(&options.data_dir);
-    let prepared = prepare(options, extended, space, inbox, &metrics, runtime, clock);
+    let prepared = prepare(options, extended, disk, inbox, &metrics, runtime, clock);
     let (data_dir, recovered, peers) = match prepared {
         Ok(Some(prepared)) => prepared,
         Ok(None) => {
@@ -203,13 +200,16 @@ fn member_main(
     };
     let (changes, member_changes) = watch::channel(());
     let recovered_auth = RecoveredAuth::new(&recovered.opening.store, &recovered.opening.entries);
-    let backup_log = BackupLog::open(
-        data_dir.backup_log(),
+    let workers = Workers::new();
+    let storage = quorate_storage::shared::Shared::new(
+        (*data_dir).clone(),
+        &recovered.files.tables,
         recovered.opening.birth.cluster_id(),
         extended.backup_log_bytes,
-        data_dir.space(),
+        workers.links(inbox, Arc::clone(&metrics.storage)),
     );
-    metrics.register(|registry| backup_log.register_metrics(registry));
+    let backup_ages = BackupAges::default();
+    metrics.register(|registry| registry.register_collector(Box::new(backup_ages.clone())));
     let shared = Arc::new(Shared {
         inbox: Arc::clone(inbox),
         id: recovered.opening.node,
@@ -223,10 +223,7 @@ fn member_main(
         member_changes,
         is_removed: false.into(),
         space: SpaceState::new(extended.quota_bytes),
-        v3: V3Shared::new(SliceFiles {
-            directory: data_dir.history(),
-            values: ArcSwap::new(Arc::clone(recovered.tables.values())),
-        }),
+        v3: V3Shared::new(),
         times: SharedTimes::new(times::load(&data_dir)),
         backlogs: Backlogs::default(),
         leader: watch::Sender::new(None),
@@ -235,15 +232,14 @@ fn member_main(
         request_timeout: options.request_timeout,
         auth_edits: tokio::sync::Mutex::new(tokio::time::Instant::now()),
         transfer_timeout: 2 * options.core.election_timeout,
-        format_gate: FormatGate::new((*data_dir).clone()),
-        purge_error: ArcSwapOption::empty(),
-        backup_log,
+        storage: Arc::new(storage),
+        backup_ages,
         data_dir: options.data_dir.clone(),
         last_write_before_start,
     });
     let _ = started.send(Ok(Node::new(Arc::clone(&shared))));
     run(
-        data_dir, recovered, peers, clock, options, extended, &shared, changes, runtime,
+        data_dir, recovered, peers, clock, options, extended, &shared, workers, changes, runtime,
     )
 }
 
@@ -252,7 +248,7 @@ fn member_main(
 fn prepare(
     options: &Options,
     extended: &ExtendedOptions,
-    space: DiskSpace,
+    disk: Disk,
     inbox: &Arc<Inbox<Mail>>,
     metrics: &Metrics,
     runtime: &Handle,
@@ -261,8 +257,9 @@ fn prepare(
     let mut options = options.clone();
     options.format |= extended.join && cluster::can_join(&options);
     let port = StartingPort::open(&options.peer_listen);
-    let data_dir = DataDir::open(&options, space)?;
+    let mut data_dir = DataDir::open(&options, disk)?;
     let (identity, state) = data_dir.identity()?;
+    data_dir.place_log(extended.wal_dir.as_deref(), identity.disk)?;
     let context = StartContext {
         data_dir: &data_dir,
         options: &data_dir.bootstrap_options(&options)?,
@@ -287,52 +284,35 @@ fn run(
     options: &Options,
     extended: &ExtendedOptions,
     shared: &Arc<Shared>,
+    workers: Workers,
     changes: watch::Sender<()>,
     runtime: &Handle,
 ) -> Result<(), Fatal> {
-    let workers = Workers {
-        // Core bounds these queues: one write, one checkpoint and one read per slice are in flight.
-        log: Arc::new(Inbox::new(usize::MAX)),
-        checkpoints: Arc::new(Inbox::new(usize::MAX)),
-        history: Arc::new(Inbox::new(usize::MAX)),
+    let mut transfer = TransferLimits::default();
+    transfer.history_bytes_max = extended.snapshot_history_bytes.unwrap_or(u64::MAX);
+    let policies = Policies {
+        space: SpaceLimits::new(&options.core, &options.wal, options.reserve_bytes),
+        merges: MergePolicy::new(&options.core)
+            .with_scaled_checkpoints(extended.scales_checkpoints),
+        transfer,
     };
-    let layout = (*data_dir).clone();
-    let incoming = Incoming::new(layout, recovered.generation, Arc::clone(&shared.inbox));
-    let incoming = Arc::new(incoming.with_history_limit(extended.snapshot_history_bytes));
-    let log = WalWriter::new(
-        recovered.log,
-        Arc::clone(&workers.log),
-        Arc::clone(shared),
-        Reserve::new(data_dir.reserve(), options.reserve_bytes, data_dir.space()),
-        Arc::clone(&incoming),
-        Arc::clone(&workers.checkpoints),
-    );
-    let checkpoints = Checkpointer::new(
-        recovered.tables,
-        data_dir.tables(recovered.generation),
-        Summary::from(&recovered.opening.store),
-        data_dir.history(),
-        data_dir.space(),
-        Arc::clone(&incoming),
-        Arc::clone(&workers.checkpoints),
-        Arc::clone(&workers.log),
-        Arc::clone(shared),
-        SpaceManager::new(
-            data_dir.history(),
-            data_dir.space(),
-            Arc::clone(shared),
-            options,
-            extended,
-        ),
-    );
+    let (files, store) = (recovered.files, &recovered.opening.store);
+    let storage = quorate_storage::workers::Workers::new(files, store, &shared.storage, policies);
+    let (log_inbox, checkpoint_inbox) =
+        (Arc::clone(&workers.log), Arc::clone(&workers.checkpoints));
     let reader = HistoryReader::new(Arc::clone(&workers.history), Arc::clone(shared));
     let (times_layout, times_shared) = ((*data_dir).clone(), Arc::clone(shared));
     let threads = [
-        spawn("log", shared, move || log.run()),
-        spawn("checkpoint", shared, move || checkpoints.run()),
+        spawn("log", shared, move || {
+            workers::run_log(storage.log, &log_inbox)
+        }),
+        spawn("checkpoint", shared, move || {
+            workers::run_checkpoints(storage.checkpoints, &checkpoint_inbox);
+            Ok(())
+        }),
         spawn("history", shared, move || reader.run()),
         spawn("times", shared, move || {
-            crate::workers::times::run(&times_layout, &times_shared.times);
+            workers::times::run(&times_layout, &times_shared.times);
             Ok(())
         }),
     ];
@@ -355,7 +335,10 @@ fn run(
                 replica.handle_input(clock.now(), Input::Purged { index });
             }
             let inbox = Arc::clone(&shared.inbox);
-            let snapshots = Snapshots::new(incoming, inbox, runtime.clone());
+            let receiver =
+                Receiver::new(storage.incoming, Arc::clone(&inbox), transfer.read_timeout);
+            let snapshots =
+                Snapshots::new(receiver, workers::lookup(&inbox), inbox, runtime.clone());
             let driver = Driver::new(
                 replica, clock, shared, workers, peers, snapshots, changes, options,
             );

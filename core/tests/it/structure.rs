@@ -110,6 +110,7 @@ fn top_level_modules_have_no_import_cycles() {
         "server/backup",
         "server/client",
         "runtime",
+        "runtime/storage",
         "runtime/tls",
         "core",
         "sim",

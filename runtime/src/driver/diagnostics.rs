@@ -65,9 +65,9 @@ impl Driver {
                 .map(peer_status)
                 .collect(),
             disk: DiskStatus {
-                is_full: self.shared.space.is_full.load(Ordering::Relaxed),
-                wal_bytes: metrics.log.disk_bytes.get().unsigned_abs(),
-                table_bytes: metrics.checkpoint.table_bytes.get().unsigned_abs(),
+                is_full: self.shared.storage.is_full.load(Ordering::Relaxed),
+                wal_bytes: metrics.storage.log.disk_bytes.get().unsigned_abs(),
+                table_bytes: metrics.storage.checkpoint.table_bytes.get().unsigned_abs(),
                 history_bytes: replica.store().history_bytes(),
                 available_bytes: None,
                 total_bytes: None,
@@ -77,7 +77,7 @@ impl Driver {
             purge: replica.store().last_purge().map(|purge| PurgeStatus {
                 purge,
                 stage: replica.purge_stage(),
-                error: self.shared.purge_error.load().as_deref().cloned(),
+                error: self.shared.storage.purge_error.load().as_deref().cloned(),
             }),
         }
     }

@@ -22,6 +22,8 @@ use std::sync::atomic::Ordering;
 use quorate_core::protocol::PeerMessage;
 use quorate_core::replica::{Input, Output};
 use quorate_core::{Duration, Index, Instant, LogId, NodeId, PeerFault, Replica, RequestError};
+use quorate_storage::shared::LogMail;
+use quorate_storage::snapshot::SnapshotSource;
 use quorate_util::LogThrottle;
 use tokio::sync::{oneshot, watch};
 use tracing::{error, info, warn};
@@ -35,11 +37,9 @@ use crate::snapshot::Snapshots;
 use crate::status::diagnostics::Diagnostics;
 use crate::status::traffic::Traffic;
 use crate::status::view::View;
-use crate::storage::snapshot_source::SnapshotSource;
 use crate::transport::Arrival;
 use crate::util::clock::Clock;
 use crate::workers::Workers;
-use crate::workers::wal::LogMail;
 use membership::MembershipState;
 use pending::PendingRequests;
 pub(crate) use store::policy;
@@ -373,7 +373,7 @@ impl Driver {
     }
 
     /// Starts a snapshot transfer, whose result arrives later as mail.
-    fn send_snapshot(&mut self, to: NodeId, source: Result<SnapshotSource, String>) -> Input {
+    fn send_snapshot(&mut self, to: NodeId, source: Result<Arc<SnapshotSource>, String>) -> Input {
         let prepared = source.and_then(|source| {
             let streams = self.peers.transport().map(|it| it.snapshot_streams(to));
             Ok((source, streams.ok_or("the peer transport is not running")?))
@@ -433,6 +433,7 @@ impl Driver {
     fn handle_output(&mut self, now: Instant, output: Output) {
         if matches!(output, Output::Persist(_) | Output::Checkpoint(_)) {
             self.shared
+                .storage
                 .format_gate
                 .require(self.replica.required_format());
         }
@@ -535,7 +536,7 @@ impl Driver {
     fn view(&self, now: Instant) -> View {
         let (_, since) = self.leader;
         let metrics = &self.shared.metrics;
-        let is_full = self.shared.space.is_full.load(Ordering::Relaxed);
+        let is_full = self.shared.storage.is_full.load(Ordering::Relaxed);
         let view = View::of(&self.replica, now, since, is_full, &self.traffic);
         let status = &view.status;
         metrics.raft.publish(status, self.shared.inbox.len());

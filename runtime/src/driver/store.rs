@@ -50,7 +50,7 @@ impl Driver {
 
     pub(super) fn report_row_bytes(&self) {
         let bytes = self.replica.store().row_bytes();
-        self.shared.space.row_bytes.store(bytes, Relaxed);
+        self.shared.storage.row_bytes.store(bytes, Relaxed);
         self.shared.metrics.space.row_bytes.set(gauge(bytes));
     }
 

@@ -21,15 +21,14 @@ use quorate_core::replica::Impairment;
 use quorate_core::replica::{self, Input, ReplyBody};
 use quorate_core::store::{Auth, Body, Command, Filter, Header, Listing, Query, Response};
 use quorate_core::{BootstrapRecord, Duration, Failover, NodeId, RequestError, V2Index, WatchId};
+use quorate_storage::snapshot::SnapshotSource;
 use tokio::sync::{oneshot, watch};
 
 use crate::error::Fatal;
 use crate::metrics::Metrics;
 use crate::status::diagnostics::Diagnostics;
 use crate::status::view::View;
-use crate::storage::backup_log::BackupLog;
-use crate::storage::format_gate::FormatGate;
-use crate::storage::snapshot_source::SnapshotSource;
+use crate::storage::backup_ages::BackupAges;
 use crate::transport::Arrival;
 use inbox::Inbox;
 use recovered_auth::RecoveredAuth;
@@ -63,10 +62,8 @@ pub(crate) struct Shared {
     pub(crate) auth_edits: tokio::sync::Mutex<tokio::time::Instant>,
     /// How long a client waits for a leadership transfer.
     pub(crate) transfer_timeout: Duration,
-    pub(crate) format_gate: FormatGate,
-    /// Why the checkpoint thread's last attempt at a purge failed, until one succeeds.
-    pub(crate) purge_error: ArcSwapOption<String>,
-    pub(crate) backup_log: BackupLog,
+    pub(crate) storage: Arc<quorate_storage::shared::Shared>,
+    pub(crate) backup_ages: BackupAges,
     pub(crate) data_dir: PathBuf,
     /// When the previous run last wrote the WAL.
     pub(crate) last_write_before_start: std::time::SystemTime,
@@ -127,7 +124,7 @@ pub(crate) enum Mail {
     /// The checkpoint pinned for sending to the member `to`, or why that failed.
     SnapshotPinned {
         to: NodeId,
-        source: Result<SnapshotSource, String>,
+        source: Result<Arc<SnapshotSource>, String>,
     },
     /// An input that goes to the replica unchanged.
     Input(Input),

@@ -1,17 +1,12 @@
-//! The store's sizes and the disk-full state, shared between threads. The metrics are only copies
-//! of these values.
+//! The store's sizes, shared between threads. The metrics are only copies of these values.
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_core::space::QuotaAlarm;
 
 #[derive(Debug, Default)]
 pub(crate) struct SpaceState {
-    /// Set by the WAL thread.
-    pub(crate) is_full: AtomicBool,
-    /// The size of the current rows, as of the last checkpoint that the driver started.
-    pub(crate) row_bytes: AtomicU64,
     pub(crate) live_bytes: AtomicU64,
     /// See [`Node::displaced_bytes`](crate::Node::displaced_bytes).
     pub(crate) displaced_bytes: AtomicU64,

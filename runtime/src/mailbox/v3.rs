@@ -9,8 +9,6 @@ use quorate_core::{Failover, Index, RequestError, Term, WatchId};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::unread::{Backlog, Unread};
-use crate::storage::history::SliceFiles;
-use crate::storage::slice_cache::SliceCache;
 use crate::util::fair_semaphore::FairSemaphore;
 
 /// The most scans (large reads, evaluated on blocking threads) of memory that run at once.
@@ -77,8 +75,6 @@ pub(crate) struct V3Shared {
     revision: AtomicI64,
     term: AtomicU64,
     next_id: AtomicU64,
-    pub(crate) history: SliceFiles,
-    pub(crate) slices: SliceCache,
     pub(crate) scans: FairSemaphore,
     pub(crate) history_scans: FairSemaphore,
     /// For backups only.
@@ -87,13 +83,11 @@ pub(crate) struct V3Shared {
 }
 
 impl V3Shared {
-    pub(crate) fn new(history: SliceFiles) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             revision: AtomicI64::new(0),
             term: AtomicU64::new(0),
             next_id: AtomicU64::new(FIRST_ID),
-            history,
-            slices: SliceCache::default(),
             scans: FairSemaphore::new(SCANS_MAX, SPARE_SCANS),
             history_scans: FairSemaphore::new(DISK_SCANS_MAX, SPARE_SCANS),
             backup_reads: Arc::new(Semaphore::new(BACKUP_READS_MAX)),

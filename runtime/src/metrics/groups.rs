@@ -1,16 +1,16 @@
-//! Raft, store, WAL and checkpoint metrics.
+//! Raft and store metrics.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
+use quorate_core::V2Index;
 use quorate_core::raft::{Role, Status};
 use quorate_core::store::StoreStats;
-use quorate_core::{Duration, V2Index};
+use quorate_storage::metrics::gauge;
 
 /// etcd's `etcd_server_*` metrics, and others from core's status.
 #[derive(Default)]
@@ -55,31 +55,6 @@ pub(crate) struct Action {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct IdLabel {
     server_id: String,
-}
-
-/// Metrics of the WAL thread.
-pub(crate) struct LogMetrics {
-    pub(crate) written_bytes: Gauge,
-    pub(crate) sync_seconds: Histogram,
-    pub(crate) batch_entries: Histogram,
-    pub(crate) disk_bytes: Gauge,
-    pub(crate) full: Gauge,
-}
-
-/// Metrics of the checkpoint thread.
-pub(crate) struct CheckpointMetrics {
-    pub(crate) done: Counter,
-    pub(crate) failed: Counter,
-    pub(crate) reopened: Counter,
-    pub(crate) seconds: Histogram,
-    pub(crate) seconds_max: Gauge<f64, AtomicU64>,
-    /// The sum of `seconds`, which the histogram does not expose.
-    pub(crate) nanos: AtomicU64,
-    pub(crate) bytes: Counter,
-    pub(crate) slice_bytes: Counter,
-    pub(crate) table_bytes: Gauge,
-    pub(crate) level0: Gauge,
-    pub(crate) compactions: Gauge,
 }
 
 impl RaftMetrics {
@@ -278,136 +253,4 @@ impl StoreMetrics {
         }
         self.expires.inner().store(stats.expired, Ordering::Relaxed);
     }
-}
-
-impl LogMetrics {
-    pub(super) fn registered(registry: &mut Registry) -> Self {
-        let all = Self {
-            // etcd's buckets for the same histogram.
-            sync_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),
-            batch_entries: Histogram::new(exponential_buckets(1.0, 2.0, 13)),
-            written_bytes: Gauge::default(),
-            disk_bytes: Gauge::default(),
-            full: Gauge::default(),
-        };
-        registry.register(
-            "etcd_disk_wal_fsync_duration_seconds",
-            "Latency of writing and syncing one WAL batch",
-            all.sync_seconds.clone(),
-        );
-        // Requests wait for this sync as they do for etcd's commit, and never for a checkpoint.
-        registry.register(
-            "etcd_disk_backend_commit_duration_seconds",
-            "The same as etcd_disk_wal_fsync_duration_seconds",
-            all.sync_seconds.clone(),
-        );
-        registry.register(
-            "quorate_wal_batch_entries",
-            "Entries per WAL sync",
-            all.batch_entries.clone(),
-        );
-        registry.register(
-            "etcd_disk_wal_write_bytes_total",
-            "Bytes written to the WAL",
-            all.written_bytes.clone(),
-        );
-        registry.register(
-            "quorate_wal_disk_bytes",
-            "Disk space used by WAL segments, including preallocated ones",
-            all.disk_bytes.clone(),
-        );
-        registry.register(
-            "quorate_disk_full",
-            "Whether the disk is full: 1 or 0",
-            all.full.clone(),
-        );
-        all
-    }
-}
-
-impl CheckpointMetrics {
-    pub(super) fn registered(registry: &mut Registry) -> Self {
-        let all = Self {
-            done: Counter::default(),
-            failed: Counter::default(),
-            reopened: Counter::default(),
-            seconds: Histogram::new(exponential_buckets(0.001, 2.0, 16)),
-            seconds_max: Gauge::default(),
-            nanos: AtomicU64::new(0),
-            bytes: Counter::default(),
-            slice_bytes: Counter::default(),
-            table_bytes: Gauge::default(),
-            level0: Gauge::default(),
-            compactions: Gauge::default(),
-        };
-        let counters = [
-            ("quorate_checkpoints", "Completed checkpoints", &all.done),
-            (
-                "quorate_checkpoints_failed",
-                "Checkpoints that failed",
-                &all.failed,
-            ),
-            (
-                "quorate_tables_reopened",
-                "Times the table store was reopened after an error or to free disk space",
-                &all.reopened,
-            ),
-            (
-                "quorate_checkpoint_bytes",
-                "Bytes of changed rows written",
-                &all.bytes,
-            ),
-            (
-                "quorate_history_bytes",
-                "Bytes of history slices written",
-                &all.slice_bytes,
-            ),
-        ];
-        for (name, help, counter) in counters {
-            registry.register(name, help, counter.clone());
-        }
-        registry.register(
-            "quorate_checkpoint_seconds",
-            "Checkpoint duration",
-            all.seconds.clone(),
-        );
-        registry.register(
-            "quorate_checkpoint_seconds_max",
-            "Longest checkpoint duration",
-            all.seconds_max.clone(),
-        );
-        registry.register(
-            "quorate_table_bytes",
-            "Bytes of the tables on disk",
-            all.table_bytes.clone(),
-        );
-        registry.register(
-            "quorate_table_level0",
-            "Level 0 tables waiting for compaction",
-            all.level0.clone(),
-        );
-        registry.register(
-            "quorate_table_compactions",
-            "Compactions completed since the table store was opened",
-            all.compactions.clone(),
-        );
-        all
-    }
-
-    /// Records a completed checkpoint that wrote `bytes` of rows.
-    pub(crate) fn count(&self, bytes: u64, took: Duration) {
-        self.done.inc();
-        self.bytes.inc_by(bytes);
-        self.seconds.observe(took.as_secs_f64());
-        // Only the checkpoint thread writes this.
-        self.seconds_max
-            .set(self.seconds_max.get().max(took.as_secs_f64()));
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.nanos.fetch_add(nanos, Ordering::Relaxed);
-    }
-}
-
-/// Converts a count to a gauge's value, saturating.
-pub(crate) fn gauge(count: impl TryInto<i64>) -> i64 {
-    count.try_into().unwrap_or(i64::MAX)
 }

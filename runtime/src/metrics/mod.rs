@@ -18,10 +18,10 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use quorate_core::Duration;
 
-pub(crate) use groups::gauge;
-use groups::{CheckpointMetrics, LogMetrics, RaftMetrics, StoreMetrics};
+use groups::{RaftMetrics, StoreMetrics};
 use hashes::HashMetrics;
 pub(crate) use peers::{DropLabel, PeerLabel, PeerMetrics, RefusalLabel};
+pub(crate) use quorate_storage::metrics::gauge;
 use space::SpaceMetrics;
 pub use text::{CONTENT_TYPE, encode};
 use v3::V3Metrics;
@@ -34,8 +34,7 @@ pub struct Metrics {
     registry: Mutex<Registry>,
     pub(crate) raft: RaftMetrics,
     pub(crate) store: StoreMetrics,
-    pub(crate) log: LogMetrics,
-    pub(crate) checkpoint: CheckpointMetrics,
+    pub(crate) storage: Arc<quorate_storage::metrics::Metrics>,
     pub(crate) space: SpaceMetrics,
     pub(crate) v3: V3Metrics,
     pub(crate) hashes: HashMetrics,
@@ -51,8 +50,7 @@ impl Metrics {
         let mut registry = Registry::default();
         let raft = RaftMetrics::registered(&mut registry);
         let store = StoreMetrics::registered(&mut registry);
-        let log = LogMetrics::registered(&mut registry);
-        let checkpoint = CheckpointMetrics::registered(&mut registry);
+        let storage = Arc::new(quorate_storage::metrics::Metrics::registered(&mut registry));
         let space = SpaceMetrics::registered(&mut registry);
         let v3 = V3Metrics::registered(&mut registry);
         let hashes = HashMetrics::registered(&mut registry);
@@ -67,8 +65,7 @@ impl Metrics {
             registry: Mutex::new(registry),
             raft,
             store,
-            log,
-            checkpoint,
+            storage,
             space,
             v3,
             hashes,
@@ -108,14 +105,15 @@ impl Metrics {
     /// shows only in the operating system's I/O counters.
     #[must_use]
     pub fn checkpoints(&self) -> (u64, u64) {
-        let written = self.checkpoint.bytes.get() + self.checkpoint.slice_bytes.get();
-        (self.checkpoint.done.get(), written)
+        let written =
+            self.storage.checkpoint.bytes.get() + self.storage.checkpoint.slice_bytes.get();
+        (self.storage.checkpoint.done.get(), written)
     }
 
     /// The total time spent writing checkpoints.
     #[must_use]
     pub fn checkpoint_time(&self) -> Duration {
-        Duration::from_nanos(self.checkpoint.nanos.load(Ordering::Relaxed))
+        Duration::from_nanos(self.storage.checkpoint.nanos.load(Ordering::Relaxed))
     }
 
     /// Counts a round of the driver that was slow enough to delay requests or heartbeats.

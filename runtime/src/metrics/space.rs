@@ -1,4 +1,4 @@
-//! Metrics of the quota and of disk space reclamation.
+//! Metrics of the quota and of the store's size.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -13,9 +13,7 @@ pub(crate) struct SpaceMetrics {
     pub(crate) v3_revision: Gauge,
     pub(crate) v3_floor: Gauge,
     pub(crate) v3_leases: Gauge,
-    pub(crate) pressure: Gauge,
     pub(crate) quota_refusals: Counter,
-    pub(crate) evicted_bytes: Counter,
     pub(crate) displaced_bytes: Counter,
 }
 
@@ -70,11 +68,6 @@ impl SpaceMetrics {
                 &all.v3_floor,
             ),
             ("quorate_v3_leases", "Number of v3 leases", &all.v3_leases),
-            (
-                "quorate_disk_pressure",
-                "Whether disk space is low even after evicting history: 1 or 0",
-                &all.pressure,
-            ),
         ];
         for (name, help, gauge) in gauges {
             registry.register(name, help, gauge.clone());
@@ -84,11 +77,6 @@ impl SpaceMetrics {
                 "quorate_quota_refusals",
                 "Writes refused because of the quota",
                 &all.quota_refusals,
-            ),
-            (
-                "quorate_history_evicted_bytes",
-                "Bytes of history discarded early to free disk space",
-                &all.evicted_bytes,
             ),
             (
                 "quorate_store_displaced_bytes",

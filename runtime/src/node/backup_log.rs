@@ -3,16 +3,17 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::SystemTime;
 
 use quorate_core::raft::Entry;
 use quorate_core::store::Store;
 use quorate_core::{Duration, Index, Instant, Replica, RequestError};
+use quorate_storage::log_batch::{LogBatch, LogPosition};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use super::Node;
 use crate::storage::backup_ages::BackupKind;
-use crate::storage::log_batch::{LogBatch, LogPosition};
 use crate::util::timeline::Timeline;
 
 /// The most entries, and the most bytes, that one request takes from the Raft log in memory.
@@ -38,25 +39,25 @@ impl Node {
     /// The request cannot be stored.
     pub async fn retain_backup_log(&self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
-        spawn_blocking(move || shared.backup_log.request()).await?
+        spawn_blocking(move || shared.storage.backup_log.request()).await?
     }
 
     /// How much longer this member retains the entries that it applies.
     pub async fn backup_log_remaining(&self) -> Duration {
         let shared = Arc::clone(&self.shared);
-        let remaining = spawn_blocking(move || shared.backup_log.remaining());
+        let remaining = spawn_blocking(move || shared.storage.backup_log.remaining());
         remaining.await.unwrap_or_default()
     }
 
     /// Records the age of the newest backup of one kind, or that there is none, for the metrics.
     pub fn set_backup_age(&self, kind: BackupKind, age: Option<Duration>) {
-        self.shared.backup_log.ages.set(kind, age);
+        self.shared.backup_ages.set(kind, age);
     }
 
     /// The current age of the backup that was last recorded.
     #[must_use]
     pub fn backup_age(&self, kind: BackupKind) -> Option<Duration> {
-        self.shared.backup_log.ages.get(kind)
+        self.shared.backup_ages.get(kind)
     }
 
     /// A few MiB of the committed entries that follow `after`.
@@ -88,8 +89,8 @@ impl Node {
         }
         let shared = Arc::clone(&self.shared);
         let read = spawn_blocking(move || {
-            let is_full = shared.space.is_full.load(Ordering::Relaxed);
-            let frames = shared.backup_log.read(after.index, is_full);
+            let is_full = shared.storage.is_full.load(Ordering::Relaxed);
+            let frames = shared.storage.backup_log.read(after.index, is_full);
             let timeline = shared.times.lock().clone();
             (frames.map(|it| correct_times(it, &timeline)), slot)
         });
@@ -99,7 +100,7 @@ impl Node {
                 .inspect(move |it, now| batch_from_raft_log(it, now, after))
                 .await?
         {
-            batch.adopt_times(&self.shared.times.lock());
+            self.shared.times.lock().date_entries(&mut batch);
             let encode = spawn_blocking(move || {
                 let mut frame = Vec::new();
                 batch.encode(&mut frame);
@@ -138,7 +139,7 @@ fn correct_times(frames: Vec<u8>, timeline: &Timeline) -> Vec<u8> {
     loop {
         match LogBatch::read(&mut rest) {
             Ok(Some(mut batch)) => {
-                batch.adopt_times(timeline);
+                timeline.date_entries(&mut batch);
                 batch.encode(&mut redated);
             }
             Ok(None) => return redated,
@@ -158,7 +159,7 @@ fn batch_from_raft_log(replica: &Replica, now: Instant, after: LogPosition) -> O
         Some(entry) => LogPosition::of(entry),
         None => LogPosition::new(after.index, raft.log_start().term.0, after.stamp),
     };
-    let mut batch = LogBatch::applied(replica, now, after)?;
+    let mut batch = LogBatch::applied(replica, now, SystemTime::now(), after)?;
     batch.hash = (!store.has_backlog()).then(|| store.redacted_hash());
     let bytes: usize = batch.entries.iter().map(|(_, entry)| entry.weight()).sum();
     (bytes <= RECENT_BYTES_MAX).then_some(batch)

@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_core::store::v3::{HistoryGone, HistoryPage, HistoryQuery, HistoryView};
 use quorate_core::store::{HistoryLost, SliceEvents, SliceId};
 use quorate_core::{ClusterTime, RequestError};
+use quorate_storage::history;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -17,7 +18,6 @@ use super::Node;
 use super::v3::V3Error;
 use crate::mailbox::Shared;
 use crate::mailbox::v3::QUEUED_SCANS_MAX;
-use crate::storage::history;
 use crate::util::fair_semaphore::Owner;
 use crate::util::time_map::Located;
 use crate::util::timeline::Dates;
@@ -226,8 +226,8 @@ impl History {
     }
 
     fn load(&self, slice: SliceId) -> Result<SliceEvents, HistoryLost> {
-        let read = || history::read(&self.shared.v3.history, slice);
-        self.shared.v3.slices.get(slice, read).map_err(|what| {
+        let read = || history::read(&self.shared.storage.history, slice);
+        self.shared.storage.slices.get(slice, read).map_err(|what| {
             warn!(%slice, what, "cannot read a history slice; reporting its changes as gone");
             HistoryLost
         })

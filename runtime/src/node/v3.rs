@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_core::store::HistoryLost;
 use quorate_core::store::v3::{Call, Error, Outcome, Reply, Request};
 use quorate_core::{Index, RequestError};
+use quorate_storage::history;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -16,7 +17,6 @@ use tracing::warn;
 use super::Node;
 use crate::mailbox::v3::{QUEUED_SCANS_MAX, V3Header, V3Mail};
 use crate::mailbox::{Mail, Shared};
-use crate::storage::history;
 use crate::util::fair_semaphore::Owner;
 
 /// How long a request waits for a leader to activate cluster format 3.
@@ -201,8 +201,8 @@ fn evaluate(
         if !is_wanted() {
             return Err(HistoryLost);
         }
-        let read = || history::read(&shared.v3.history, slice);
-        shared.v3.slices.get(slice, read).map_err(|what| {
+        let read = || history::read(&shared.storage.history, slice);
+        shared.storage.slices.get(slice, read).map_err(|what| {
             warn!(%slice, what, "cannot read a history slice; reporting the revision as compacted");
             HistoryLost
         })

@@ -1,11 +1,8 @@
 //! Snapshot transfer: copies the leader's last checkpoint to a lagging follower.
 //!
-//! Invariants:
-//! - Only a few frames of a snapshot are buffered at a time.
-//! - A received snapshot is used only after all of it is verified.
-//! - The live tables are untouched until the WAL thread atomically switches to the new ones.
+//! Only a few frames of a snapshot are buffered at a time. [`quorate_storage::snapshot`] reads and
+//! writes the files.
 
-mod build;
 mod frames;
 mod incoming;
 mod send;
@@ -14,9 +11,10 @@ mod tests;
 
 use std::sync::Arc;
 
-pub(crate) use incoming::{Incoming, Installed};
+pub(crate) use incoming::Receiver;
 use quorate_core::NodeId;
 use quorate_core::replica::Input;
+use quorate_storage::snapshot::{SharedLookup, SnapshotSource};
 use send::Streams;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
@@ -24,21 +22,26 @@ use tokio::task::AbortHandle;
 
 use crate::mailbox::Mail;
 use crate::mailbox::inbox::Inbox;
-use crate::storage::snapshot_source::SnapshotSource;
 
 /// A member's incoming and outgoing snapshot transfers. Dropping this aborts them.
-#[derive(Debug)]
 pub(crate) struct Snapshots {
-    incoming: Arc<Incoming>,
+    receiver: Arc<Receiver>,
+    lookup: Arc<SharedLookup>,
     inbox: Arc<Inbox<Mail>>,
     runtime: Handle,
     tasks: Vec<AbortHandle>,
 }
 
 impl Snapshots {
-    pub(crate) fn new(incoming: Arc<Incoming>, inbox: Arc<Inbox<Mail>>, runtime: Handle) -> Self {
+    pub(crate) fn new(
+        receiver: Receiver,
+        lookup: Arc<SharedLookup>,
+        inbox: Arc<Inbox<Mail>>,
+        runtime: Handle,
+    ) -> Self {
         Self {
-            incoming,
+            receiver: Arc::new(receiver),
+            lookup,
             inbox,
             runtime,
             tasks: Vec::new(),
@@ -50,13 +53,13 @@ impl Snapshots {
         &mut self,
         to: NodeId,
         name: String,
-        source: SnapshotSource,
+        source: Arc<SnapshotSource>,
         streams: impl Streams + 'static,
     ) {
-        let inbox = Arc::clone(&self.inbox);
+        let (inbox, lookup) = (Arc::clone(&self.inbox), Arc::clone(&self.lookup));
         self.spawn(async move {
             let last = source.header().last;
-            let delivered = send::send(Arc::new(source), &streams, &name).await;
+            let delivered = send::send(source, lookup, &streams, &name).await;
             let input = Input::SnapshotSent {
                 to,
                 last,
@@ -73,8 +76,8 @@ impl Snapshots {
         read: impl AsyncRead + Send + Unpin + 'static,
         write: impl AsyncWrite + Send + Unpin + 'static,
     ) {
-        let incoming = Arc::clone(&self.incoming);
-        self.spawn(incoming.serve(from, read, write));
+        let receiver = Arc::clone(&self.receiver);
+        self.spawn(receiver.serve(from, read, write));
     }
 
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
@@ -88,6 +91,6 @@ impl Drop for Snapshots {
         for task in &self.tasks {
             task.abort();
         }
-        self.incoming.end();
+        self.receiver.incoming.end();
     }
 }

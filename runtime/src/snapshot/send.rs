@@ -10,13 +10,13 @@ use quorate_core::codec;
 use quorate_core::snapshot::{
     Framer, SendStep, Sender, SnapshotFrame, SnapshotRefusal, SnapshotReply, TransferLimits,
 };
+use quorate_storage::snapshot::{FrameReader, SharedLookup, SnapshotSource};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::frames::read_reply;
-use crate::storage::snapshot_source::SnapshotSource;
 use crate::transport::SnapshotStreams;
 use crate::util::clock::Clock;
 
@@ -26,8 +26,7 @@ const FRAMES_AHEAD: usize = 4;
 /// How long to wait for the reason after the receiver has stopped reading.
 const ERROR_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause after a checkpoint could not be read. Collections and repairs of the value files can
-/// start only while no snapshot is being sent.
+/// The pause after a checkpoint could not be read, in which its files are repaired or rewritten.
 const REPAIR_PAUSE: Duration = Duration::from_secs(2);
 
 const ABORT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -66,6 +65,7 @@ impl From<String> for StreamError {
 
 struct Transfer<'a> {
     source: Arc<SnapshotSource>,
+    lookup: Arc<SharedLookup>,
     peer: &'a str,
     sender: Sender,
     limits: TransferLimits,
@@ -73,7 +73,12 @@ struct Transfer<'a> {
 }
 
 /// Sends `source`. Returns whether the receiver has verified it.
-pub(crate) async fn send(source: Arc<SnapshotSource>, streams: &impl Streams, peer: &str) -> bool {
+pub(crate) async fn send(
+    source: Arc<SnapshotSource>,
+    lookup: Arc<SharedLookup>,
+    streams: &impl Streams,
+    peer: &str,
+) -> bool {
     let (last, limits, clock) = (
         source.header().last,
         TransferLimits::default(),
@@ -81,6 +86,7 @@ pub(crate) async fn send(source: Arc<SnapshotSource>, streams: &impl Streams, pe
     );
     let mut transfer = Transfer {
         source,
+        lookup,
         peer,
         sender: Sender::new(limits),
         limits,
@@ -167,7 +173,7 @@ impl Transfer<'_> {
         read: &mut (impl AsyncRead + Unpin),
         write: &mut (impl AsyncWrite + Unpin),
     ) -> Result<SnapshotReply, StreamError> {
-        let mut frames = read_ahead(Arc::clone(&self.source), framer);
+        let mut frames = read_ahead(Arc::clone(&self.source), Arc::clone(&self.lookup), framer);
         // One future throughout, so that a partly read reply is not lost.
         let mut reply = pin!(reply(read));
         loop {
@@ -215,6 +221,7 @@ impl Transfer<'_> {
 /// Reads and encodes the frames on a background thread.
 fn read_ahead(
     source: Arc<SnapshotSource>,
+    lookup: Arc<SharedLookup>,
     framer: Framer,
 ) -> mpsc::Receiver<Result<Vec<u8>, String>> {
     let (sender, receiver) = mpsc::channel(FRAMES_AHEAD);
@@ -222,7 +229,8 @@ fn read_ahead(
     // At normal priority: the transfer's rate is limited, and a busy leader must still reach it.
     let builder = thread::Builder::new().name("quorate-read".to_owned());
     let reading = builder.spawn(move || {
-        for frame in source.frames(framer) {
+        let mut reader = FrameReader::new(source, framer);
+        while let Some(frame) = reader.next_frame(&*lookup) {
             let frame = frame.map(|frame| codec::encode_snapshot(&frame));
             // The attempt has ended.
             if sender.blocking_send(frame).is_err() {

@@ -8,7 +8,9 @@ use std::task::{Context, Poll};
 
 use quorate_core::codec;
 use quorate_core::replica::Input;
-use quorate_core::snapshot::{Framer, SnapshotFrame, SnapshotRefusal, SnapshotReply};
+use quorate_core::snapshot::{
+    Framer, SnapshotFrame, SnapshotRefusal, SnapshotReply, TransferLimits,
+};
 use quorate_core::store::{
     Changes, Command, Content, Operation, Path, Put, Settings, Store, Value, When,
 };
@@ -20,13 +22,14 @@ use super::frames::read_reply;
 use super::*;
 use crate::config::Options;
 use crate::storage::directory::DataDir;
-use crate::storage::files::DiskSpace;
-use crate::storage::history;
-use crate::storage::load::load;
-use crate::storage::snapshot_source::Summary;
-use crate::storage::tables::{Compaction, Tables};
-use crate::storage::values::Writer;
-use crate::testing::{Scratch, files_below};
+use quorate_storage::history::{self, SliceFiles};
+use quorate_storage::load::load;
+use quorate_storage::os::Os;
+use quorate_storage::rows::Compaction;
+use quorate_storage::snapshot::{FrameReader, Incoming, Summary};
+use quorate_storage::tables::Tables;
+use quorate_storage::testing::{DiskSpace, Scratch, files_below};
+use quorate_storage::values::{Values, Writer};
 
 fn at(index: u64) -> LogId {
     LogId {
@@ -42,6 +45,7 @@ struct Sender {
     tables: Tables,
     summary: Summary,
     store: Store,
+    changes: Changes,
 }
 
 impl Sender {
@@ -51,8 +55,7 @@ impl Sender {
 
     fn with_values(keys: u64, value_bytes: usize) -> Self {
         let scratch = Scratch::new();
-        let data_dir =
-            DataDir::open(&Options::new(scratch.path()), DiskSpace::default()).expect("made");
+        let data_dir = DataDir::open(&Options::new(scratch.path()), Os::disk()).expect("made");
         let mut store = Store::new();
         let settings = Settings {
             slice_bytes: 20_000,
@@ -77,13 +80,14 @@ impl Sender {
             tables,
             summary,
             store,
+            changes,
         }
     }
 
-    fn source(&self) -> SnapshotSource {
+    fn source(&self) -> Arc<SnapshotSource> {
         let source =
             SnapshotSource::open(&self.summary, self.tables.view(), &self.data_dir.history());
-        source.expect("all files are there")
+        Arc::new(source.expect("all files are there"))
     }
 }
 
@@ -98,13 +102,35 @@ fn apply(store: &mut Store, index: u64, operation: Operation) {
 }
 
 fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
-    let tables = Tables::open(&data_dir.tables(1)).expect("opens");
+    let tables = Tables::open(&Os::disk(), &data_dir.tables(1)).expect("opens");
     let mut writer = Writer::new(tables.values());
     for closed in &changes.closed {
         history::write(&data_dir.history(), closed, Some(&mut writer)).expect("written");
     }
-    (tables.ingest_with(Some(writer), changes.encode())).expect("ingested");
+    (tables.ingest_with(Some(writer), &mut changes.encode())).expect("ingested");
     tables
+}
+
+fn start(data_dir: &DataDir, inbox: &Arc<Inbox<Mail>>) -> (Arc<Incoming>, Arc<super::Receiver>) {
+    let generation = data_dir.generation().expect("there");
+    let values = Values::open_read_only(data_dir.disk(), &data_dir.tables(generation));
+    let local = Arc::new(SliceFiles {
+        directory: data_dir.history(),
+        values: Arc::new(values.expect("readable")).into(),
+    });
+    let limits = TransferLimits::default();
+    let incoming = Arc::new(Incoming::new(
+        (**data_dir).clone(),
+        generation,
+        local,
+        &limits,
+    ));
+    let server = super::Receiver::new(
+        Arc::clone(&incoming),
+        Arc::clone(inbox),
+        limits.read_timeout,
+    );
+    (incoming, Arc::new(server))
 }
 
 /// An empty member.
@@ -113,6 +139,7 @@ struct Receiver {
     data_dir: DataDir,
     space: DiskSpace,
     incoming: Arc<Incoming>,
+    server: Arc<super::Receiver>,
     inbox: Arc<Inbox<Mail>>,
 }
 
@@ -120,27 +147,30 @@ impl Receiver {
     fn new() -> Self {
         let scratch = Scratch::new();
         let space = DiskSpace::default();
-        let data_dir = DataDir::open(&Options::new(scratch.path()), space.clone()).expect("made");
+        let data_dir = DataDir::open(&Options::new(scratch.path()), space.disk()).expect("made");
         let inbox = Arc::new(Inbox::new(100));
-        let incoming = Incoming::new((*data_dir).clone(), 1, Arc::clone(&inbox));
+        let (incoming, server) = start(&data_dir, &inbox);
         Self {
             _scratch: scratch,
             data_dir,
             space,
-            incoming: Arc::new(incoming),
+            incoming,
+            server,
             inbox,
         }
     }
 
     /// Simulates a restart of its process.
     fn restart(&mut self) {
-        let generation = self.data_dir.generation().expect("there");
-        let incoming = Incoming::new(
-            (*self.data_dir).clone(),
-            generation,
-            Arc::clone(&self.inbox),
-        );
-        self.incoming = Arc::new(incoming);
+        (self.incoming, self.server) = start(&self.data_dir, &self.inbox);
+    }
+
+    /// Asserts that a start would find all history of `store`.
+    fn check_history(&self, tables: &Tables, store: &Store) {
+        let files = self.data_dir.history();
+        let survey = history::survey(&files).expect("readable");
+        let lost = history::verify(&files, survey, tables.values(), store.slices());
+        assert_eq!(lost.expect("readable"), []);
     }
 
     /// The store that was delivered to the driver, if any.
@@ -174,7 +204,7 @@ impl Receiver {
 
 /// Streams to a receiver, each of which breaks after `after` bytes.
 struct BreakingStreams {
-    incoming: Arc<Incoming>,
+    server: Arc<super::Receiver>,
     after: u64,
     sent: Arc<AtomicU64>,
 }
@@ -186,7 +216,7 @@ impl BreakingStreams {
 
     fn after(receiver: &Receiver, bytes: u64) -> Self {
         Self {
-            incoming: Arc::clone(&receiver.incoming),
+            server: Arc::clone(&receiver.server),
             after: bytes,
             sent: Arc::default(),
         }
@@ -204,8 +234,7 @@ impl Streams for BreakingStreams {
     async fn open(&self) -> Result<(Self::Read, Self::Write), String> {
         let (ours, theirs) = tokio::io::duplex(8 << 10);
         let (read, write) = tokio::io::split(theirs);
-        let incoming = Arc::clone(&self.incoming);
-        tokio::spawn(incoming.serve("sender".to_owned(), read, write));
+        tokio::spawn(Arc::clone(&self.server).serve("sender".to_owned(), read, write));
         let (read, inner) = tokio::io::split(ours);
         let write = FailingWriter {
             inner,
@@ -252,12 +281,19 @@ impl AsyncWrite for FailingWriter {
 }
 
 async fn send(sender: &Sender, streams: &BreakingStreams) -> bool {
-    send::send(Arc::new(sender.source()), streams, "receiver").await
+    send::send(sender.source(), Arc::new(|_| None), streams, "receiver").await
 }
 
-fn from_start(source: &SnapshotSource) -> Framer {
-    let start = source.header().next(0, &[]);
-    Framer::new(start, Vec::new(), SnapshotFrame::BYTES)
+fn read_frames(
+    source: &Arc<SnapshotSource>,
+) -> impl Iterator<Item = Result<SnapshotFrame, String>> + use<> {
+    let framer = Framer::new(
+        source.header().next(0, &[]),
+        Vec::new(),
+        SnapshotFrame::BYTES,
+    );
+    let mut reader = FrameReader::new(Arc::clone(source), framer);
+    std::iter::from_fn(move || reader.next_frame(&|_| None))
 }
 
 fn runtime() -> tokio::runtime::Runtime {
@@ -287,14 +323,7 @@ fn a_snapshot_arrives_intact_and_is_installed() {
     assert_eq!(installed.summary.last(), at(601));
     let loaded = load(&installed.tables).expect("sound");
     assert_eq!(loaded.hash(), sender.store.hash());
-    let survey = history::survey(&receiver.data_dir.history()).expect("readable");
-    history::verify(
-        &receiver.data_dir.history(),
-        survey,
-        installed.tables.values(),
-        loaded.slices(),
-    )
-    .expect("all slices");
+    receiver.check_history(&installed.tables, &loaded);
 }
 
 /// An operator has marked a slice `.lost`, and left its corrupt file in place.
@@ -325,9 +354,7 @@ fn a_receiver_with_a_small_disk_takes_only_the_newest_history() {
         .slices()
         .skip_while(|slice| history::is_evicted(&files, slice.id));
     assert_eq!(kept.count(), 2);
-    let survey = history::survey(&files).expect("readable");
-    history::verify(&files, survey, installed.tables.values(), store.slices())
-        .expect("a restart accepts it");
+    receiver.check_history(&installed.tables, &store);
 }
 
 /// Otherwise no checkpoint could be written until the transfer ends.
@@ -335,7 +362,7 @@ fn a_receiver_with_a_small_disk_takes_only_the_newest_history() {
 fn a_transfer_releases_tables_that_must_reopen() {
     let sender = Sender::new(600);
     let source = sender.source();
-    let mut frames = source.frames(from_start(&source));
+    let mut frames = read_frames(&source);
     assert!(matches!(frames.next(), Some(Ok(_))));
     assert!(
         sender.tables.reopen(Compaction::Background).is_err(),
@@ -345,7 +372,7 @@ fn a_transfer_releases_tables_that_must_reopen() {
     assert!(frames.next().is_none());
     drop(frames);
     drop(source);
-    Tables::open(&sender.data_dir.tables(1)).expect("the tables are not in use");
+    Tables::open(&Os::disk(), &sender.data_dir.tables(1)).expect("the tables are not in use");
 }
 
 #[test]
@@ -423,6 +450,19 @@ fn slices_that_the_receiver_has_are_not_sent_again() {
     assert!(runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
 }
 
+#[test]
+fn packed_slices_that_the_receiver_has_are_kept_with_their_values() {
+    let (sender, mut receiver) = (Sender::with_values(200, 5000), Receiver::new());
+    drop(write(&receiver.data_dir, &sender.changes));
+    receiver.restart();
+    let streams = BreakingStreams::never(&receiver);
+    assert!(runtime().block_on(send(&sender, &streams)));
+    assert!(streams.sent() < 220 * 5000, "{} bytes", streams.sent());
+    let store = receiver.arrived().expect("the driver was notified");
+    let installed = receiver.incoming.install(at(201)).expect("installed");
+    receiver.check_history(&installed.tables, &store);
+}
+
 /// A leader may send another snapshot before it learns that the first was installed.
 #[test]
 fn an_installed_snapshot_is_not_sent_again() {
@@ -463,7 +503,7 @@ fn a_full_disk_refuses_snapshots_and_a_restart_removes_leftovers() {
     receiver.space.set_has_space(false);
     let runtime = runtime();
     let source = sender.source();
-    let frames = source.frames(from_start(&source));
+    let frames = read_frames(&source);
     let mut frames: Vec<_> = frames.map(|frame| frame.expect("readable")).collect();
     frames.insert(0, SnapshotFrame::Header(source.header().clone()));
     let frames = frames.iter().map(codec::encode_snapshot).collect();
@@ -475,7 +515,7 @@ fn a_full_disk_refuses_snapshots_and_a_restart_removes_leftovers() {
     assert!(runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
     // Simulate the exit of the process that has the files open.
     drop(runtime);
-    receiver.incoming = Receiver::new().incoming;
+    receiver.restart();
     receiver.data_dir.remove_other_tables(1).expect("swept");
     assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
 }
@@ -484,7 +524,7 @@ fn a_full_disk_refuses_snapshots_and_a_restart_removes_leftovers() {
 async fn send_raw_frames(receiver: &Receiver, frames: Vec<Vec<u8>>) -> Vec<SnapshotReply> {
     let (ours, theirs) = tokio::io::duplex(1 << 20);
     let (read, write) = tokio::io::split(theirs);
-    let serving = tokio::spawn(Arc::clone(&receiver.incoming).serve("liar".into(), read, write));
+    let serving = tokio::spawn(Arc::clone(&receiver.server).serve("liar".into(), read, write));
     let (mut read, mut write) = tokio::io::split(ours);
     for frame in frames {
         // The receiver may already have refused and stopped reading.
@@ -505,8 +545,7 @@ fn falsified_snapshots_are_refused() {
     let source = sender.source();
     let header = source.header().clone();
     let first = codec::encode_snapshot(&SnapshotFrame::Header(header.clone()));
-    let frames: Vec<_> = source
-        .frames(from_start(&source))
+    let frames: Vec<_> = read_frames(&source)
         .map(|frame| frame.expect("readable"))
         .collect();
     let encode_with = |change: &dyn Fn(usize, SnapshotFrame) -> Option<SnapshotFrame>| {
@@ -587,8 +626,7 @@ fn a_second_concurrent_transfer_is_refused_as_busy() {
     runtime().block_on(async {
         let (ours, theirs) = tokio::io::duplex(1 << 20);
         let (read, write) = tokio::io::split(theirs);
-        let incoming = Arc::clone(&receiver.incoming);
-        let serving = tokio::spawn(incoming.serve("first".into(), read, write));
+        let serving = tokio::spawn(Arc::clone(&receiver.server).serve("first".into(), read, write));
         let (mut read, mut write) = tokio::io::split(ours);
         write.write_all(&first).await.expect("taken");
         let reply = read_reply(&mut read).await;

@@ -16,11 +16,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_core::store::Store;
 use quorate_core::{BootstrapRecord, BootstrapState, LogId, MemberIdentity};
+use quorate_storage::history;
+use quorate_storage::layout::wal_error;
 use tracing::{info, warn};
 
-use super::directory::{DataDir, FORCE_NEW, FORCED, TICKET, wal_error};
+use super::directory::{DataDir, FORCE_NEW, FORCED, TICKET};
 use super::enrollment::Enrollment;
-use super::history;
 use super::local_state::last_write;
 use super::recovery::{RecoveredState, recover};
 use crate::config::Options;
@@ -165,15 +166,16 @@ fn fits_32_bits(store: &Store) -> bool {
 fn checkpoint(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, StartError> {
     let changes = state.opening.store.take_changes();
     let slices = data_dir.history();
-    for closed in &changes.closed {
+    let lost = state.opening.store.lost_slice();
+    for closed in changes.closed.iter().filter(|it| Some(it.info.id) != lost) {
         history::write(&slices, closed, None).map_err(|error| wal_error(slices.path(), error))?;
     }
-    let ingested = state.tables.ingest(changes.encode());
+    let ingested = state.files.tables.ingest(changes.encode());
     ingested.map_err(|error| StartError::Tables {
-        path: data_dir.tables(state.generation),
+        path: data_dir.tables(state.files.generation),
         what: error.what,
     })?;
-    let reset = state.log.reset(changes.applied);
+    let reset = state.files.log.reset(changes.applied);
     reset.map_err(|error| wal_error(data_dir.wal().path(), error))?;
     Ok(changes.applied)
 }

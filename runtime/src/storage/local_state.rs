@@ -6,8 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use quorate_core::raft::Entry;
 use quorate_core::store::{Snapshot, Store};
-
-use super::directory::WAL;
+use quorate_storage::layout::WAL;
 
 /// What one member holds. It may lack acknowledged writes, and include unacknowledged ones.
 #[derive(Debug)]

@@ -1,9 +1,10 @@
 //! The file `times`, which keeps the [`Timeline`] across restarts. A member runs without it.
 
 use quorate_core::wal::{WalError, metadata_file};
+use quorate_storage::layout::Layout;
 use tracing::warn;
 
-use super::directory::{Layout, TIMES};
+use super::directory::TIMES;
 use crate::error::StartError;
 use crate::util::timeline::Timeline;
 

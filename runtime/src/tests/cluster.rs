@@ -8,7 +8,7 @@ use std::time::{Duration as StdDuration, Instant as StdInstant};
 use quorate_core::NodeId;
 
 use super::*;
-use crate::testing::Scratch;
+use quorate_storage::testing::Scratch;
 
 /// The timeout for every wait in these tests.
 const TIMEOUT: StdDuration = StdDuration::from_secs(30);
@@ -63,7 +63,7 @@ impl ThreeMembers {
             match start_in(
                 self.options(position),
                 ExtendedOptions::default(),
-                DiskSpace::default(),
+                DiskSpace::default().disk(),
             )
             .await
             {
@@ -274,7 +274,7 @@ async fn a_port_in_use_is_named() {
     let started = start_in(
         three.options(0),
         ExtendedOptions::default(),
-        DiskSpace::default(),
+        DiskSpace::default().disk(),
     )
     .await;
     let error = started.map(drop).expect_err("not free");

@@ -7,7 +7,7 @@ use std::time::Duration as StdDuration;
 use quorate_core::EndReason;
 
 use super::*;
-use crate::testing::{Corruption, Scratch, files_below};
+use quorate_storage::testing::{Corruption, Scratch, files_below};
 
 /// The number of single-bit flips to try in a large file.
 const SAMPLED: u64 = 24;
@@ -75,7 +75,12 @@ async fn check(sample: &Sample, file: &PathBuf, damage: Corruption) -> Option<St
                 sample.contents,
                 "{file:?} {damage:?}"
             );
-            assert_eq!(history(&node).await, sample.history, "{file:?} {damage:?}");
+            if file.starts_with("history") {
+                let marker = format!("{}.lost", copy.path().join(file).display());
+                assert!(fs::exists(marker).expect("readable"), "{file:?} {damage:?}");
+            } else {
+                assert_eq!(history(&node).await, sample.history, "{file:?} {damage:?}");
+            }
             running.kill().await;
             None
         }
@@ -144,18 +149,12 @@ async fn lost_tables_are_rebuilt_from_a_complete_log() {
     }
 }
 
-/// A member starts without a lost slice once an operator has marked it `.lost`.
 #[tokio::test]
 async fn a_lost_slice_is_reported_to_the_watches_that_need_it() {
     let sample = sample(false).await;
     let name = "history/slice.00000000000000000001.0";
     let slice = sample.scratch.path().join(name);
     Corruption::Delete.apply(&slice);
-    let error = try_open(sample.scratch.path()).await.map(drop);
-    let error = error.expect_err("a slice is missing").to_string();
-    assert!(error.contains(name) && error.contains(".lost"), "{error}");
-
-    fs::write(sample.scratch.path().join(format!("{name}.lost")), b"").expect("written");
     let (node, _running) = open(sample.scratch.path()).await;
     assert_eq!(contents(&node).await, sample.contents);
     let filter = Filter {
@@ -167,6 +166,55 @@ async fn a_lost_slice_is_reported_to_the_watches_that_need_it() {
         panic!("the watch did not end at the lost slice");
     };
     assert_eq!(end.reason, EndReason::HistoryLost);
+}
+
+/// The overwritten value is in the open slice, which is part of the state hash.
+#[tokio::test]
+async fn a_corrupt_overwritten_value_costs_only_the_history_before_the_start() {
+    let scratch = Scratch::new();
+    let (node, running) = open(scratch.path()).await;
+    let values = ["old", "new"].map(|text| text.repeat(1000));
+    for round in 0..40 {
+        // Enough for the log to be trimmed, and for the cluster format to allow value files.
+        put(&node, "/other", &format!("{round:>2000}"))
+            .await
+            .expect("written");
+    }
+    for value in &values {
+        put(&node, "/key", value).await.expect("written");
+    }
+    running.stop().await.expect("a clean shutdown");
+    let intact = Scratch::copy_of(scratch.path());
+    let directory = scratch.path().join("tables.1/values");
+    let (path, at) = (files_below(&directory).iter().map(|it| directory.join(it)))
+        .find_map(|path| {
+            let bytes = fs::read(&path).expect("readable");
+            Some((
+                path,
+                bytes.windows(6).position(|it| it == b"oldold")? as u64,
+            ))
+        })
+        .expect("the value is in a file");
+    Corruption::Flip { at, mask: 1 }.apply(&path);
+
+    let (node, running) = open(intact.path()).await;
+    let expected = contents(&node).await;
+    running.kill().await;
+    for round in 0..3 {
+        let (node, running) = open(scratch.path()).await;
+        assert_eq!(contents(&node).await, expected);
+        let filter = Filter {
+            path: Path::root(),
+            recursive: true,
+        };
+        let watch = node.watch(filter, Some(V2Index(41))).await;
+        assert!(watch.is_err(), "the lost events are not served");
+        if round == 1 {
+            // This closes the slice.
+            use_small_slices(&node).await;
+        }
+        running.stop().await.expect("a clean shutdown");
+    }
 }
 
 /// A WAL that is older than the tables is refused.

@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use quorate_core::wal::metadata_file;
 
 use super::*;
-use crate::storage::files::Directory;
-use crate::testing::{Scratch, files_below};
+use quorate_storage::files::Directory;
+use quorate_storage::testing::{Scratch, files_below};
 
 async fn refusal(directory: &FilePath) -> StartError {
     match try_open(directory).await {
@@ -104,7 +104,7 @@ async fn another_version_is_refused() {
     let scratch = Scratch::new();
     let (_node, running) = open(scratch.path()).await;
     running.stop().await.expect("a clean shutdown");
-    let mut root = Directory::new(scratch.path().to_owned(), DiskSpace::default());
+    let mut root = Directory::new(scratch.path().to_owned(), DiskSpace::default().disk());
     metadata_file::store(&mut root, "version", &[99]).expect("written");
     let error = refusal(scratch.path()).await;
     assert!(matches!(error, StartError::OtherVersion { .. }), "{error}");

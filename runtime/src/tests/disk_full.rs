@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::testing::Scratch;
+use quorate_storage::testing::Scratch;
 
 #[tokio::test]
 async fn a_full_disk_refuses_writes_until_space_is_freed() {

@@ -5,7 +5,7 @@ use std::task::{Context, Poll, Waker};
 use quorate_core::EndReason;
 
 use super::*;
-use crate::testing::{Scratch, files_below};
+use quorate_storage::testing::{Scratch, files_below};
 
 #[tokio::test]
 async fn acknowledged_writes_survive_a_stop() {
@@ -212,7 +212,12 @@ async fn many_watchers_get_every_event_in_order_from_a_driver_task() {
         drive_on_runtime: true,
         ..ExtendedOptions::default()
     };
-    let started = start_in(options(scratch.path()), extended, DiskSpace::default()).await;
+    let started = start_in(
+        options(scratch.path()),
+        extended,
+        DiskSpace::default().disk(),
+    )
+    .await;
     let (node, running) = started.expect("the member starts");
     put(&node, "/a", "first")
         .await

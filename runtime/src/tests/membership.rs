@@ -9,9 +9,9 @@ use tokio::time::{sleep, timeout};
 
 use super::cluster::free_port;
 use super::*;
-use crate::storage::files::Directory;
-use crate::testing::Scratch;
 use crate::{ExtendedOptions, PeerErrorKind};
+use quorate_storage::files::Directory;
+use quorate_storage::testing::Scratch;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -131,7 +131,7 @@ impl Host {
     }
 
     fn files(&self) -> Directory {
-        Directory::new(self.scratch.path().to_owned(), DiskSpace::default())
+        Directory::new(self.scratch.path().to_owned(), DiskSpace::default().disk())
     }
 
     fn directory_format(&self) -> Vec<u8> {

@@ -8,6 +8,7 @@ mod member;
 mod membership;
 mod space;
 mod v3;
+mod wal_dir;
 
 use std::collections::BTreeMap;
 use std::path::Path as FilePath;
@@ -22,8 +23,8 @@ use quorate_core::{Config, Duration, RequestError, V2Index};
 use crate::lifecycle::{Running, start_in};
 use crate::mailbox::watcher::WatchItem;
 use crate::node::Node;
-use crate::storage::files::DiskSpace;
 use crate::{ExtendedOptions, Options, StartError};
+use quorate_storage::testing::DiskSpace;
 
 /// Options for fast tests: 32 KiB segments, short timeouts and a checkpoint every 8 KiB.
 fn options(directory: &FilePath) -> Options {
@@ -57,7 +58,7 @@ async fn try_open(directory: &FilePath) -> Result<(Node, Running), StartError> {
 }
 
 async fn open_with(options: Options, space: DiskSpace) -> Result<(Node, Running), StartError> {
-    let (node, running) = start_in(options, ExtendedOptions::default(), space).await?;
+    let (node, running) = start_in(options, ExtendedOptions::default(), space.disk()).await?;
     loop {
         match get(&node, "/").await {
             Ok(_) => return Ok((node, running)),

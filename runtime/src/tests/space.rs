@@ -5,8 +5,7 @@ use quorate_core::store::{Delete, Scope};
 
 use super::*;
 use crate::WatchError;
-use crate::storage::files::disk_usage;
-use crate::testing::Scratch;
+use quorate_storage::testing::Scratch;
 
 async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let waiting = async {
@@ -63,7 +62,12 @@ async fn overwriting_a_key_never_fills_the_disk() {
     let (node, running) = opened.expect("the member starts");
     use_small_slices(&node).await;
     let history = ["history", "tables.1/values"].map(|name| scratch.path().join(name));
-    let used = move || history.iter().map(|path| disk_usage(path)).sum();
+    let used = move || {
+        history
+            .iter()
+            .map(|path| DiskSpace::default().disk().usage(path))
+            .sum()
+    };
     let available = move || (1_u64 << 20).saturating_sub(used());
     space.report_available(available.clone());
     for _ in 0..64 {

@@ -4,7 +4,7 @@ use quorate_core::store::v3::{KeyRange, Op, OpResult, Range, Reply, Request, Wat
 
 use super::*;
 use crate::WatchStream;
-use crate::testing::Scratch;
+use quorate_storage::testing::Scratch;
 
 #[tokio::test]
 async fn past_revisions_are_read_and_watched_after_a_restart() {

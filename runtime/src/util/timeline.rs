@@ -9,6 +9,7 @@
 //! Nothing here is replicated state, and no decision of the cluster depends on it.
 
 use quorate_core::ClusterTime;
+use quorate_storage::log_batch::LogBatch;
 use serde::{Deserialize, Serialize};
 
 use super::time_map::{Stretch, TimeMap, real_ms};
@@ -48,6 +49,15 @@ impl Span {
 pub(crate) struct Timeline(Vec<Span>);
 
 impl Timeline {
+    /// Replaces this member's estimated times in `batch` with the leader's, where they are known.
+    /// History queries report the same times.
+    pub(crate) fn date_entries(&self, batch: &mut LogBatch) {
+        for (time, entry) in &mut batch.entries {
+            let known = self.time_of(entry.id.term.0, entry.stamp);
+            *time = known.and_then(|it| it.try_into().ok()).unwrap_or(*time);
+        }
+    }
+
     pub(crate) const fn len(&self) -> usize {
         self.0.len()
     }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use quorate_core::replica::Input;
 use quorate_core::store::{HistoryLost, SliceId};
+use quorate_storage::history::read;
 use tracing::error;
 
 use crate::error::Fatal;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
-use crate::storage::history::read;
 
 /// Reads slices for lagging watches. It has its own thread, so that a long checkpoint does not
 /// delay them.
@@ -28,7 +28,7 @@ impl HistoryReader {
         let mut batch = Vec::new();
         while self.inbox.receive(&mut batch, None) {
             for slice in batch.drain(..) {
-                let events = read(&self.driver.v3.history, slice).map_err(|what| {
+                let events = read(&self.driver.storage.history, slice).map_err(|what| {
                     error!(%slice, what, "cannot read history slice");
                     HistoryLost
                 });

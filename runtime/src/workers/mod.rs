@@ -1,20 +1,28 @@
 //! The threads that do the driver's disk I/O, and the queues into them.
 
-pub(crate) mod checkpoint;
 pub(crate) mod history;
-pub(crate) mod reclaim;
 pub(crate) mod times;
-pub(crate) mod wal;
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
 
 use quorate_core::store::v3::View;
 use quorate_core::store::{Changes, SliceEvents, SliceId};
 use quorate_core::{Index, LogId, NodeId};
+use quorate_storage::metrics::Metrics;
+use quorate_storage::rows::Bytes;
+use quorate_storage::shared::{CheckpointMail, Links, LogMail, Report};
+use quorate_storage::snapshot::SharedLookup;
+use quorate_storage::workers::{Checkpointer, WalWriter};
 
+use crate::error::Fatal;
+use crate::mailbox::Mail;
 use crate::mailbox::inbox::Inbox;
-use checkpoint::CheckpointMail;
-use wal::LogMail;
+use crate::util::background;
+use crate::util::clock::Clock;
+
+/// How long another thread waits for the driver before it reads values from disk instead.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The queues into the worker threads.
 #[derive(Clone)]
@@ -26,6 +34,35 @@ pub(crate) struct Workers {
 
 /// A send fails only if the worker has died, and then its error is in the driver's inbox.
 impl Workers {
+    pub(crate) fn new() -> Self {
+        // Core bounds these queues: one write, one checkpoint and one read per slice are in flight.
+        Self {
+            log: Arc::new(Inbox::new(usize::MAX)),
+            checkpoints: Arc::new(Inbox::new(usize::MAX)),
+            history: Arc::new(Inbox::new(usize::MAX)),
+        }
+    }
+
+    /// Connects the storage workers to each other, and to the driver with this inbox.
+    pub(crate) fn links(&self, driver: &Arc<Inbox<Mail>>, metrics: Arc<Metrics>) -> Links {
+        let (workers, inbox) = (self.clone(), Arc::clone(driver));
+        let send = move |report| {
+            let _ = match report {
+                Report::Input(input) => inbox.send(Mail::Input(input)),
+                Report::SnapshotPinned(to, source) => {
+                    inbox.send(Mail::SnapshotPinned { to, source })
+                }
+                Report::Log(mail) => workers.log.send(mail),
+                Report::Checkpoint(mail) => workers.checkpoints.send(mail),
+            };
+        };
+        Links {
+            send: Box::new(send),
+            lookup: Some(lookup(driver)),
+            metrics,
+        }
+    }
+
     pub(crate) fn write(&self, mail: LogMail) {
         let _ = self.log.send(mail);
     }
@@ -57,5 +94,45 @@ impl Workers {
 
     pub(crate) fn read(&self, slice: SliceId) {
         let _ = self.history.send(slice);
+    }
+}
+
+/// Reads values from the store of the driver with this inbox.
+pub(crate) fn lookup(driver: &Arc<Inbox<Mail>>) -> Arc<SharedLookup> {
+    let inbox = Arc::downgrade(driver);
+    Arc::new(move |keys: Vec<Bytes>| {
+        let (reply, response) = mpsc::channel();
+        let read = Mail::Inspect(Box::new(move |replica, _| {
+            let values = keys.iter().map(|key| replica.store().values_of_row(key));
+            let _ = reply.send(values.collect());
+        }));
+        inbox.upgrade()?.send(read).ok()?;
+        response.recv_timeout(LOOKUP_TIMEOUT).ok()
+    })
+}
+
+/// Runs the WAL thread until its inbox is closed and drained.
+pub(crate) fn run_log(mut writer: WalWriter, inbox: &Inbox<LogMail>) -> Result<(), Fatal> {
+    writer.start();
+    let mut batch = Vec::new();
+    while inbox.receive(
+        &mut batch,
+        writer.retry_interval().map(|it| Instant::now() + it),
+    ) {
+        writer.step(&mut batch).map_err(Fatal::Log)?;
+    }
+    Ok(())
+}
+
+/// Runs the checkpoint thread until its inbox is closed and drained.
+pub(crate) fn run_checkpoints(mut checkpointer: Checkpointer, inbox: &Inbox<CheckpointMail>) {
+    // Requests go first, but checkpoints must keep up with them.
+    background::lower_priority(5);
+    let (clock, mut batch) = (Clock::start(), Vec::new());
+    while inbox.receive(
+        &mut batch,
+        Some(Instant::now() + checkpointer.check_interval()),
+    ) {
+        checkpointer.step(clock.now(), &mut batch);
     }
 }

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_storage::layout::Layout;
 use tracing::warn;
 
 use crate::mailbox::times::SharedTimes;
-use crate::storage::directory::Layout;
 use crate::storage::times;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);

@@ -49,6 +49,7 @@ pub struct Extended {
     /// The file that records every write, if any.
     pub audit_log_file: Option<PathBuf>,
     pub(crate) backup_log_bytes: u64,
+    pub(crate) wal_dir: Option<PathBuf>,
     /// Whether checkpoints grow with the store, because no flag has fixed their size.
     pub(crate) scales_checkpoints: bool,
     pub(crate) logs: LogOptions,
@@ -91,6 +92,7 @@ impl Extended {
             enable_ui: flags.is_on("enable-ui"),
             http3: flags.is_on("http3"),
             audit_log_file: flags.path("audit-log-file"),
+            wal_dir: (flags.path("wal-dir")).filter(|it| !it.as_os_str().is_empty()),
             backup_log_bytes: flags.read("backup-log-bytes", values::bytes)?,
             logs: LogOptions::check(flags, warnings)?,
             hash_check: HashCheckOptions::check(flags, warnings)?,

@@ -132,6 +132,8 @@ pub(super) const GROUPS: &[(&str, &[Flag])] = &[
 const MEMBER: &[Flag] = &[
     flag(Supported, "name", "NAME", "default", "Name of this member."),
     flag(Supported, "data-dir", "DIR", "", "Data directory [NAME.quorate]."),
+    flag(Supported, "wal-dir", "DIR", "",
+        "Directory for the log, usually on a faster disk. An existing log is moved there."),
     flag(Supported, "listen-client-urls", "URLS", "http://127.0.0.1:2379",
         "Comma-separated URLs to listen on for client traffic."),
     flag(Supported, "listen-client-http-urls", "URLS", "",
@@ -155,7 +157,6 @@ const MEMBER: &[Flag] = &[
         "Number of threads serving clients; 0 means one per core, or 1 on a member with two \
          cores. Raft and probes have their own threads. With 1, Raft shares one with the traffic \
          between members, which saves thread switches."),
-    ignored("wal-dir", "DIR"),
     ignored("snapshot-count", "COUNT"),
     ignored("initial-election-tick-advance", ""),
     ignored("max-snapshots", "COUNT"),

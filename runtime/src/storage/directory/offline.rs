@@ -8,14 +8,16 @@ use std::path::Path;
 use quorate_core::store::Store;
 use quorate_core::wal::{Wal, WalLimits};
 use quorate_core::{BootstrapState, LogId};
+use quorate_storage::disk::FileSystem as _;
+use quorate_storage::layout::wal_error;
+use quorate_storage::load::load_with;
+use quorate_storage::os::Os;
+use quorate_storage::tables::Tables;
+use quorate_storage::values::{self, Values};
 
-use super::{BOOTSTRAP, DataDir, DirectoryContents, LOCK, Layout, classify, wal_error};
+use super::{BOOTSTRAP, DataDir, DirectoryContents, LOCK, classify, layout};
 use crate::error::StartError;
-use crate::storage::files::{DiskSpace, make_directory};
-use crate::storage::load::load_with;
 use crate::storage::local_state::{LocalState, last_write};
-use crate::storage::tables::{Tables, verify};
-use crate::storage::values::{self, Values};
 
 /// Loads the state in the data directory at `path`, which may be read-only. Blocks.
 ///
@@ -29,11 +31,9 @@ pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn E
         return Err(format!("{} is not a quorate data directory", path.display()).into());
     }
     let data_dir = DataDir {
-        layout: Layout {
-            path: path.to_owned(),
-            space: DiskSpace::default(),
-        },
+        layout: layout(path),
         _lock: lock_shared(path)?,
+        _log_lock: None,
     };
     if !data_dir.is_restored()? {
         data_dir.check_version()?;
@@ -82,9 +82,11 @@ fn load_copy(tables: &Path, copy: &Path) -> Result<Store, String> {
     let (original, temporary) = (tables.display().to_string(), copy.display().to_string());
     copy_tables(tables, copy)
         .map_err(|error| format!("cannot copy {original} to {temporary}: {error}"))?;
-    verify(copy).map_err(|error| error.to_string().replace(&temporary, &original))?;
-    let values = Values::open_read_only(tables).map_err(|error| error.to_string())?;
-    let opened = Tables::open(copy).map_err(|error| error.what);
+    let disk = Os::disk();
+    disk.verify_rows(copy)
+        .map_err(|error| error.to_string().replace(&temporary, &original))?;
+    let values = Values::open_read_only(&disk, tables).map_err(|error| error.to_string())?;
+    let opened = Tables::open(&disk, copy).map_err(|error| error.what);
     opened
         .and_then(|tables| load_with(&tables, &values))
         .map_err(|description| format!("{original}: {description}"))
@@ -93,7 +95,7 @@ fn load_copy(tables: &Path, copy: &Path) -> Result<Store, String> {
 /// Leaves out the value files, which are read in place, and the journal, which is large but unused.
 /// `verify` creates an empty one.
 fn copy_tables(from: &Path, to: &Path) -> io::Result<()> {
-    make_directory(to)?;
+    Os.make_directory(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (from, to) = (entry.path(), to.join(entry.file_name()));

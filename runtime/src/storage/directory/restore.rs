@@ -18,19 +18,19 @@ use std::path::Path;
 use quorate_core::store::backup::{EncodedRow, INDEX_MAX, RESTORED_AT, Record, RowBuilder};
 use quorate_core::wal::WalLimits;
 use quorate_core::{BootstrapRecord, DiskId};
+use quorate_storage::layout::{VERSION, directory_format, wal_error};
+use quorate_storage::load::load;
+use quorate_storage::tables::Tables;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::{
-    DataDir, LOCK, LOST_AND_FOUND, Layout, RESTORED, VERSION, create_directory, directory_format,
-    is_reserved_name, list_names, lock, wal_error,
+    DataDir, LOCK, LOST_AND_FOUND, RESTORED, create_directory, is_reserved_name, layout,
+    list_names, lock,
 };
 use crate::config::Options;
 use crate::error::{Damage, StartError};
 use crate::identity::Identity;
-use crate::storage::files::DiskSpace;
-use crate::storage::load::load;
-use crate::storage::tables::{Tables, verify};
 
 /// The WAL starts small; later segments have the size that the server is configured for.
 const SEGMENT_BYTES: u64 = 1 << 20;
@@ -104,11 +104,9 @@ pub fn restore_with(
     create_directory(path)?;
     ensure_empty()?;
     let data_dir = DataDir {
-        layout: Layout {
-            path: path.to_owned(),
-            space: DiskSpace::default(),
-        },
+        layout: layout(path),
         _lock: lock(path)?,
+        _log_lock: None,
     };
     // Another process may have used the directory before this one got the lock.
     ensure_empty()?;
@@ -167,12 +165,12 @@ impl DataDir {
             .map(|member| (member.disk.0 >> 64) as u64);
         let index = proposals.max().unwrap_or(0);
         let path = self.tables(self.generation()?);
-        verify(&path)?;
+        self.disk().verify_rows(&path)?;
         let failed = |what| StartError::Tables {
             path: path.clone(),
             what,
         };
-        let tables = Tables::open(&path).map_err(|error| failed(error.what))?;
+        let tables = Tables::open(self.disk(), &path).map_err(|error| failed(error.what))?;
         let mut store = load(&tables).map_err(|what| Damage::new(&path, None, what))?;
         store.advance_restored(index);
         tables

@@ -5,9 +5,8 @@ use std::path::Path;
 
 use quorate_core::BootstrapState;
 
-use super::{BOOTSTRAP, Layout, RESTORED, VERSION};
+use super::{BOOTSTRAP, RESTORED, VERSION, layout};
 use crate::error::StartError;
-use crate::storage::files::DiskSpace;
 
 /// How far a data directory has been set up.
 ///
@@ -80,11 +79,4 @@ pub fn bootstrap_token(path: &Path) -> Option<String> {
 
 fn bootstrap_state(path: &Path) -> Option<BootstrapState> {
     layout(path).load(BOOTSTRAP).ok()
-}
-
-fn layout(path: &Path) -> Layout {
-    Layout {
-        path: path.to_owned(),
-        space: DiskSpace::default(),
-    }
 }

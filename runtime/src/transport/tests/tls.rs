@@ -10,9 +10,9 @@ use rcgen::{
 };
 
 use super::*;
-use crate::testing::Scratch;
 use crate::transport::dial::dial;
 use crate::transport::refusal::Failure;
+use quorate_storage::testing::Scratch;
 
 /// A test certificate authority.
 struct Ca(CertifiedIssuer<'static, KeyPair>);

@@ -80,7 +80,7 @@ impl Restore {
         restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
         restore.token = self.initial_cluster_token.clone();
         if self.wal_dir.is_some() {
-            errln!("Warning: ignoring --wal-dir; the WAL is always in the data directory");
+            errln!("Warning: ignoring --wal-dir; the server moves the WAL to its own --wal-dir");
         }
         let data_dir = self.data_dir()?;
 

@@ -1,0 +1,212 @@
+//! `--wal-dir`: keeps the log on another disk.
+//!
+//! The log is in a subdirectory that is named after the disk ID, so that it is never mixed with
+//! etcd's log or another member's. The data directory's `wal` is a symbolic link to it, which tools
+//! and earlier releases follow without knowing the flag.
+//!
+//! A move survives a crash at any step, because `wal` always names a complete log, if it exists:
+//!
+//! 1. The link `wal.new` is created, which claims the subdirectory.
+//! 2. The log is copied there.
+//! 3. `wal` becomes `wal.old`. From here on, the next start finishes the move.
+//! 4. `wal.new` becomes `wal`, and the old log is deleted.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use quorate_core::DiskId;
+use quorate_storage::disk::{FileSystem as _, Mode, unless_missing};
+use quorate_storage::layout::WAL;
+use quorate_storage::os::Os;
+use tracing::{info, warn};
+
+use super::{DataDir, sync_ancestors};
+use crate::error::{Damage, StartError};
+
+const NEW: &str = "wal.new";
+pub(super) const OLD: &str = "wal.old";
+const PREFIX: &str = "quorate-";
+
+/// Small writes keep the later syncs of a segment fast, as when it is filled with zeros.
+const COPY_BYTES: usize = 16 << 10;
+
+const MISSING: &str = "Nothing was changed. Check that the log's disk is mounted, and that \
+    --wal-dir names the directory that holds it. If the log is lost, remove this member and add it \
+    again with an empty directory, or restore a backup";
+
+impl DataDir {
+    /// Moves the log into `wal_dir`, if it is given, and locks a log that is outside this directory.
+    ///
+    /// # Errors
+    /// The log is missing or in use, or `wal_dir` has another log of this member.
+    pub(crate) fn place_log(
+        &mut self,
+        wal_dir: Option<&Path>,
+        disk: DiskId,
+    ) -> Result<(), StartError> {
+        let link = self.path().join(WAL);
+        let failed = |error| StartError::io("move the log of", self.path(), error);
+        self.finish_move().map_err(failed)?;
+        let mut lock = lock_log(&link)?;
+        if let Some(wal_dir) = wal_dir {
+            let wal_dir = std::path::absolute(wal_dir).map_err(failed)?;
+            let target = wal_dir.join(format!("{PREFIX}{:032x}", disk.0));
+            // The files of a converted etcd member are beside this directory, and get deleted.
+            let own = std::path::absolute(self.path()).map_err(failed)?;
+            let homes = [own.with_file_name("member"), own];
+            let is_at_home = homes.iter().any(|home| wal_dir.starts_with(home));
+            if !is_at_home && self.prepare_move(&wal_dir, &target)? {
+                self.switch_to_copy(&wal_dir).map_err(failed)?;
+                drop(lock);
+                lock = lock_log(&link)?;
+            }
+        }
+        if let Ok(target) = fs::read_link(&link)
+            && !link.exists()
+        {
+            let mut damage = Damage::new(&target, None, "the log is missing");
+            damage.advice = MISSING;
+            return Err(damage.into());
+        }
+        self._log_lock = lock;
+        Ok(())
+    }
+
+    /// Steps 1 and 2. Returns whether `wal.new` now names a complete log.
+    fn prepare_move(&self, wal_dir: &Path, target: &Path) -> Result<bool, StartError> {
+        let (link, new) = (self.path().join(WAL), self.path().join(NEW));
+        let (current, wanted) = (link.canonicalize().ok(), target.canonicalize().ok());
+        let is_in_place = current == wanted || current == wal_dir.canonicalize().ok();
+        if current.is_some() && is_in_place || current.is_none() && wanted.is_none() {
+            return Ok(false);
+        }
+        let is_claimed = fs::read_link(&new).is_ok_and(|it| it == target);
+        if wanted.is_some() && current.is_some() && !is_claimed {
+            let problem = format!(
+                "it holds another log of this member than {}, so one of them is a copy; move the \
+                 older one away",
+                link.display()
+            );
+            return Err(StartError::io("use", target, io::Error::other(problem)));
+        }
+        if current.is_none() && is_claimed {
+            // The copy there is incomplete, and the original is missing.
+            return Ok(false);
+        }
+        let prepare = || {
+            unless_missing(fs::remove_file(&new))?;
+            if current.is_none() {
+                // The operator has moved the log, or mounted its disk elsewhere.
+                return Ok(());
+            }
+            symlink(target, &new)?;
+            Os.sync_directory(self.path())?;
+            copy_log(&link, target)
+        };
+        // Earlier releases ignored the flag, so a directory that cannot be used is no error.
+        let prepared = prepare().inspect_err(|error| {
+            warn!(wal_dir = %wal_dir.display(), %error, "cannot move the log to --wal-dir");
+            let _ = current.as_ref().map(|_| fs::remove_dir_all(target));
+            if !target.exists() {
+                let _ = fs::remove_file(&new);
+            }
+        });
+        if prepared.is_ok() && current.is_none() {
+            // The link is replaced in one step, since it has no log to keep.
+            let relink = symlink(target, self.path().join(OLD))
+                .and_then(|()| fs::rename(self.path().join(OLD), &link))
+                .and_then(|()| Os.sync_directory(self.path()));
+            relink.map_err(|error| StartError::io("link the log to", target, error))?;
+        }
+        Ok(prepared.is_ok())
+    }
+
+    /// Steps 3 and 4.
+    fn switch_to_copy(&self, wal_dir: &Path) -> io::Result<()> {
+        if self.path().join(NEW).is_symlink() {
+            match fs::rename(self.path().join(WAL), self.path().join(OLD)) {
+                Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                    warn!("the log stays where it is, because its directory is a mount point");
+                    fs::remove_dir_all(fs::read_link(self.path().join(NEW))?)?;
+                    return fs::remove_file(self.path().join(NEW));
+                }
+                renamed => renamed?,
+            }
+            Os.sync_directory(self.path())?;
+            self.finish_move()?;
+        }
+        info!(wal_dir = %wal_dir.display(), "the log is now in --wal-dir");
+        let logs = Os::disk().names(wal_dir)?;
+        if logs.iter().filter(|name| name.starts_with(PREFIX)).count() > 1 {
+            warn!(
+                wal_dir = %wal_dir.display(),
+                "--wal-dir also holds the log of another data directory; delete it if that is gone"
+            );
+        }
+        Ok(())
+    }
+
+    /// Step 4, if step 3 is done.
+    fn finish_move(&self) -> io::Result<()> {
+        let [link, new, old] = [WAL, NEW, OLD].map(|name| self.path().join(name));
+        let exists =
+            |path: &PathBuf| unless_missing(path.symlink_metadata()).map(|it| it.is_some());
+        if !exists(&old)? {
+            return Ok(());
+        }
+        if !exists(&link)? {
+            fs::rename(&new, &link)?;
+            Os.sync_directory(self.path())?;
+        }
+        if old.is_symlink() {
+            // With a dangling `wal`, this is a new link that has yet to replace it.
+            if link.exists() && old.exists() && link.canonicalize()? != old.canonicalize()? {
+                for name in log_files(&old)? {
+                    fs::remove_file(old.join(name))?;
+                }
+            }
+            fs::remove_file(&old)?;
+        } else {
+            fs::remove_dir_all(&old)?;
+        }
+        Os.sync_directory(self.path())
+    }
+}
+
+fn copy_log(from: &Path, to: &Path) -> io::Result<()> {
+    unless_missing(fs::remove_dir_all(to))?;
+    Os.make_directory(to)?;
+    for name in log_files(from)? {
+        // Unlike `fs::copy`, this never shares blocks, whose first overwrite would need space.
+        let mut copy = Os.open(&to.join(&name), Mode::CreateNew)?;
+        for piece in fs::read(from.join(&name))?.chunks(COPY_BYTES) {
+            copy.append(piece)?;
+        }
+        copy.sync_all()?;
+    }
+    Os.sync_directory(to)?;
+    sync_ancestors(to)
+}
+
+fn log_files(directory: &Path) -> io::Result<Vec<String>> {
+    let entries = Os.list(directory)?.into_iter();
+    let files = entries.filter(|it| it.is_file && it.name.starts_with("wal."));
+    Ok(files.map(|it| it.name).collect())
+}
+
+/// A copy of a data directory has the same link, and must not write to the log of a running member.
+fn lock_log(link: &Path) -> Result<Option<File>, StartError> {
+    if !link.is_symlink() || !link.exists() {
+        return Ok(None);
+    }
+    let directory = File::open(link).map_err(|error| StartError::io("open", link, error))?;
+    match directory.try_lock() {
+        Err(TryLockError::WouldBlock) => Err(StartError::InUse {
+            path: link.canonicalize().unwrap_or_else(|_| link.to_owned()),
+        }),
+        // Some file systems cannot lock a directory.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(Some(directory)),
+    }
+}

@@ -1,0 +1,119 @@
+//! `--wal-dir`: the log moves there, and a missing or ambiguous log is refused.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+
+use quorate_storage::testing::{Scratch, files_below};
+
+use super::*;
+
+async fn start_with_log_in(
+    data_dir: &FilePath,
+    wal_dir: &FilePath,
+) -> Result<(Node, Running), StartError> {
+    let extended = ExtendedOptions {
+        wal_dir: Some(wal_dir.to_owned()),
+        ..ExtendedOptions::default()
+    };
+    crate::start_with(options(data_dir), extended).await
+}
+
+/// A stopped member whose log is in its data directory, and whose tables lack the last writes.
+async fn member() -> (Scratch, Contents) {
+    let (data, mut expected) = (Scratch::new(), Contents::new());
+    let (node, running) = open(data.path()).await;
+    fill(&node, 0, 20, &mut expected).await;
+    running.kill().await;
+    (data, expected)
+}
+
+/// Starts the member, checks its keys, and returns where its log is.
+async fn restart(data: &Scratch, wal_dir: &FilePath, expected: &mut Contents) -> PathBuf {
+    let started = start_with_log_in(data.path(), wal_dir).await;
+    let (node, running) = started.expect("it starts");
+    assert_eq!(contents(&node).await, *expected);
+    fill(&node, 1, 5, expected).await;
+    running.kill().await;
+    assert!(!data.path().join("wal.old").exists() && !data.path().join("wal.new").is_symlink());
+    data.path().join("wal").canonicalize().expect("a log")
+}
+
+#[tokio::test]
+async fn the_log_follows_the_flag_and_stays_without_it() {
+    let ((data, mut expected), disks) = (member().await, Scratch::new());
+    let [first, second, third] = ["first", "second", "third"].map(|it| disks.path().join(it));
+    for wal_dir in [&first, &first, &second] {
+        assert!(
+            restart(&data, wal_dir, &mut expected)
+                .await
+                .starts_with(wal_dir)
+        );
+    }
+    assert_eq!(files_below(&first), [] as [PathBuf; 0]);
+    fs::rename(&second, &third).expect("moved");
+    assert!(
+        restart(&data, &third, &mut expected)
+            .await
+            .starts_with(&third)
+    );
+    let (node, _running) = open(data.path()).await;
+    assert_eq!(contents(&node).await, expected);
+}
+
+#[tokio::test]
+async fn an_interrupted_move_is_repeated_or_finished() {
+    for step in 1..=4 {
+        let ((data, mut expected), disk) = (member().await, Scratch::new());
+        let [link, new, old] = ["wal", "wal.new", "wal.old"].map(|it| data.path().join(it));
+        let original = Scratch::copy_of(&link);
+        let probe = Scratch::copy_of(data.path());
+        let target = restart(&probe, disk.path(), &mut expected.clone()).await;
+        fs::remove_dir_all(&target).expect("removed");
+
+        symlink(&target, &new).expect("linked");
+        if step >= 2 {
+            fs::rename(original.path(), &target).expect("moved");
+        }
+        match step {
+            2 => fs::remove_file(target.join("wal.seals")).expect("removed"),
+            3.. => fs::rename(&link, &old).expect("renamed"),
+            _ => {}
+        }
+        if step == 4 {
+            fs::rename(&new, &link).expect("renamed");
+        }
+        assert_eq!(restart(&data, disk.path(), &mut expected).await, target);
+    }
+}
+
+#[tokio::test]
+async fn a_missing_shared_or_second_log_is_refused() {
+    let ((data, mut expected), disk) = (member().await, Scratch::new());
+    let older_copy = Scratch::copy_of(data.path());
+    let log = restart(&data, disk.path(), &mut expected).await;
+    let refusal = async |data: &Scratch| {
+        let started = start_with_log_in(data.path(), disk.path()).await;
+        started.map(drop).expect_err("it is refused").to_string()
+    };
+    assert!(refusal(&older_copy).await.contains("another log"));
+
+    fs::remove_dir_all(older_copy.path().join("wal")).expect("removed");
+    symlink(&log, older_copy.path().join("wal")).expect("linked");
+    let (_, running) = open(data.path()).await;
+    assert!(refusal(&older_copy).await.contains("in use"));
+    running.kill().await;
+
+    fs::remove_dir_all(&log).expect("removed");
+    assert!(refusal(&data).await.contains("the log is missing"));
+    assert!(!log.exists());
+}
+
+#[tokio::test]
+async fn an_unusable_directory_leaves_the_log_in_place() {
+    let ((data, mut expected), disk) = (member().await, Scratch::new());
+    let file = disk.path().join("file");
+    fs::write(&file, b"").expect("written");
+    let log = restart(&data, &file, &mut expected).await;
+    assert_eq!(log, data.path().join("wal"));
+}

@@ -1,0 +1,193 @@
+//! Finds the values that a checkpoint and the outgoing snapshots still need.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::Arc;
+
+use quorate_core::space::Collection;
+use quorate_core::store::{RowKey, SliceId};
+
+use super::repair::Repair;
+use super::{Collected, Plan, SliceSize};
+use crate::error::is_unreadable;
+use crate::history;
+use crate::rows::RowIterator;
+use crate::snapshot::{Lookup, SnapshotSource};
+use crate::tables::View;
+use crate::values::packed::{Kind, Packed};
+use crate::values::{Location, ValueRef, Values, is_corruption};
+
+/// The live values of each file, with duplicates.
+pub(super) type Marks = BTreeMap<u32, Vec<(Location, Owner, ValueRef)>>;
+
+/// What needs a value. A lesser owner is expected to need it longer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Owner {
+    Row,
+    Slice(Reverse<SliceId>),
+    Snapshot,
+}
+
+enum Task {
+    Rows(RowIterator, View),
+    Slice(SliceId),
+    /// Lists the outgoing snapshots. It follows the slices, since a snapshot that is pinned
+    /// meanwhile may keep one open that a checkpoint has removed before its turn.
+    Snapshots,
+    SnapshotRows(RowIterator, Arc<SnapshotSource>),
+    SnapshotSlice(Arc<SnapshotSource>, usize),
+}
+
+pub(super) struct Marker {
+    plan: Plan,
+    values: Arc<Values>,
+    tasks: VecDeque<Task>,
+    marks: Marks,
+    slice_sizes: BTreeMap<SliceId, SliceSize>,
+    repair: Option<Repair>,
+}
+
+impl Marker {
+    pub(super) fn new(plan: Plan, view: View, repair: Option<Repair>) -> Self {
+        Self {
+            plan,
+            values: Arc::clone(view.values()),
+            tasks: [Task::Rows(view.rows_after(None), view)].into(),
+            marks: Marks::new(),
+            slice_sizes: BTreeMap::new(),
+            repair,
+        }
+    }
+
+    /// Marks some rows or one slice. Returns `false` once all values are marked.
+    pub(super) fn step(&mut self, lookup: &Lookup<'_>) -> Result<bool, String> {
+        let Some(task) = self.tasks.pop_front() else {
+            return Ok(false);
+        };
+        match task {
+            Task::Rows(_, view) if view.blocks_reopening() => {
+                return Err("the tables are being closed".to_owned());
+            }
+            Task::Rows(mut rows, view) => match self.mark_rows(&mut rows, Some(lookup))? {
+                true => self.tasks.push_front(Task::Rows(rows, view)),
+                false => self.tasks.push_back(Task::Snapshots),
+            },
+            Task::Slice(id) => {
+                let marked = self.mark_slice(id);
+                marked.map_err(|error| format!("history slice {id}: {error}"))?;
+            }
+            Task::Snapshots => self.list_snapshots(),
+            Task::SnapshotRows(mut rows, source) => {
+                // An aborted snapshot needs nothing.
+                if source.check_view().is_ok() && self.mark_rows(&mut rows, None)? {
+                    self.tasks.push_front(Task::SnapshotRows(rows, source));
+                }
+            }
+            Task::SnapshotSlice(source, position) => {
+                if let Some(slice) = &source.files[position] {
+                    for reference in slice.references().map_err(|error| error.to_string())? {
+                        self.mark(Owner::Snapshot, reference);
+                    }
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Finishes the repair, if any, and returns the marks.
+    pub(super) fn finish(self, collected: &mut Collected) -> io::Result<Marks> {
+        collected.slice_sizes = self.slice_sizes;
+        self.repair.map_or(Ok(()), |it| it.finish(collected))?;
+        Ok(self.marks)
+    }
+
+    /// Returns `false` if the value is missing.
+    fn mark(&mut self, owner: Owner, reference: ValueRef) -> bool {
+        let location = self.values.locate(&reference);
+        if let Some(location) = location {
+            let file = self.marks.entry(location.file).or_default();
+            file.push((location, owner, reference));
+        }
+        location.is_some()
+    }
+
+    /// Marks the next rows: those of the checkpoint with a `lookup`, and those of a snapshot
+    /// without. Returns whether there may be more.
+    fn mark_rows(
+        &mut self,
+        rows: &mut RowIterator,
+        lookup: Option<&Lookup<'_>>,
+    ) -> Result<bool, String> {
+        for _ in 0..self.values.disk().limits().step_rows {
+            let Some(row) = rows.next() else {
+                return Ok(false);
+            };
+            let (key, row) = row.map_err(|error| error.what)?;
+            let (kind, packed) = (Kind::of(&key), Packed::of_row(&key, &row));
+            let references = packed.iter().flat_map(Packed::references);
+            let Some(lookup) = lookup else {
+                references.for_each(|reference| _ = self.mark(Owner::Snapshot, reference));
+                continue;
+            };
+            let is_needed = !(self.plan.has_lost_events && kind == Some(Kind::Event));
+            for reference in references {
+                let is_stored = self.mark(Owner::Row, reference);
+                if let Some(repair) = &mut self.repair {
+                    let saved = repair.save_row_value(&key, reference, is_needed, lookup);
+                    saved.map_err(|error| error.to_string())?;
+                } else if is_needed && !is_stored {
+                    self.values.note_corruption(None);
+                }
+            }
+            if kind.is_none()
+                && let Some(RowKey::Slice(id)) = RowKey::decode(&key)
+            {
+                self.tasks.push_back(Task::Slice(id));
+            }
+        }
+        Ok(true)
+    }
+
+    fn mark_slice(&mut self, id: SliceId) -> io::Result<()> {
+        if let Some(repair) = &mut self.repair {
+            repair.save_slice(&self.plan.history, id)?;
+        }
+        let read = history::open(&self.plan.history, id).and_then(|slice| {
+            let describe = |it: history::OpenSlice| Ok((it.file_bytes, it.references()?));
+            slice.map(describe).transpose()
+        });
+        let (file_bytes, references) = match read {
+            // The slice was trimmed, evicted or lost.
+            Ok(slice) => slice.unwrap_or_default(),
+            // If it cannot be read on the next try either, the repair marks it as lost.
+            Err(error) if is_corruption(&error) || is_unreadable(&error) => {
+                self.values.note_corruption(None);
+                return Err(error);
+            }
+            Err(error) => return Err(error),
+        };
+        self.slice_sizes.entry(id).or_default().file_bytes = file_bytes;
+        for reference in references {
+            self.mark(Owner::Slice(Reverse(id)), reference);
+        }
+        Ok(())
+    }
+
+    /// A broken stream resumes a little before what has been sent. That part is given up only when
+    /// space is short, at the risk that the transfer has to start over.
+    fn list_snapshots(&mut self) {
+        let is_routine = matches!(self.plan.collection, Collection::Routine { .. });
+        for source in self.plan.pins.sources() {
+            let sent = Some(source.sent())
+                .filter(|_| !is_routine)
+                .unwrap_or_default();
+            for position in sent.slices..source.files.len() {
+                let task = Task::SnapshotSlice(Arc::clone(&source), position);
+                self.tasks.push_back(task);
+            }
+            let rows = source.view.rows_after(sent.key.as_deref());
+            self.tasks.push_back(Task::SnapshotRows(rows, source));
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Collects the garbage in the value files.
+//!
+//! It *marks* the values that one checkpoint and the outgoing snapshots refer to, copies those out
+//! of the files that core's [`Collection`] selects, and deletes these files. Later checkpoints
+//! continue meanwhile. Their new values go to other files, and [`Values`] keeps any existing one
+//! that they refer to.
+
+mod mark;
+mod repair;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{Builder, JoinHandle};
+
+use quorate_core::space::{Collection, ValueFile};
+use quorate_core::store::SliceId;
+
+use crate::files::Directory;
+use crate::snapshot::source::Pins;
+use crate::snapshot::{Lookup, SharedLookup};
+use crate::tables::Tables;
+use crate::values::{Reader, Values, Writer};
+use mark::{Marker, Marks, Owner};
+use repair::Repair;
+
+/// What a collection is to do.
+pub(crate) struct Plan {
+    pub(crate) collection: Collection,
+    pub(crate) history: Directory,
+    pub(crate) pins: Pins,
+    /// The copies take about this much disk space before the originals are deleted.
+    pub(crate) batch_bytes: u64,
+    /// Whether the tables have events whose values were lost before this member started.
+    pub(crate) has_lost_events: bool,
+}
+
+/// The result of a collection.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Collected {
+    pub(crate) copied_bytes: u64,
+    pub(crate) deleted_bytes: u64,
+    /// The selected files that had to stay, because a checkpoint referred to their garbage again.
+    pub(crate) kept_files: usize,
+    /// The garbage in the files that remain.
+    pub(crate) garbage_bytes: u64,
+    /// The values that only outgoing snapshots need.
+    pub(crate) pinned_bytes: u64,
+    pub(crate) slice_sizes: BTreeMap<SliceId, SliceSize>,
+    pub(crate) repaired_files: u64,
+    pub(crate) lost_slices: u64,
+    /// Whether a corrupt file had to stay, because the checkpoint needs a value in it that memory
+    /// no longer has.
+    pub(crate) is_unrepaired: bool,
+}
+
+/// The disk space that evicting a slice frees, after all older ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SliceSize {
+    pub(crate) file_bytes: u64,
+    /// The values that no row and no later slice needs. Only a collection frees them.
+    pub(crate) value_bytes: u64,
+}
+
+type Outcome = Result<Collected, String>;
+
+/// A collection in progress. Dropping it cancels the collection, and waits for its thread.
+pub(crate) struct Collector(Progress);
+
+enum Progress {
+    /// The caller takes the steps.
+    Stepped(Box<Job>),
+    OnThread {
+        thread: JoinHandle<Outcome>,
+        is_canceled: Arc<AtomicBool>,
+    },
+    Ended(Option<Outcome>),
+}
+
+impl Collector {
+    /// Starts a collection for the checkpoint in `tables`. With a `lookup` for values in memory, it
+    /// runs on its own thread. Otherwise the caller calls [`step`](Self::step).
+    ///
+    /// No checkpoint or other collection may be in progress, and every open view must be pinned.
+    pub(crate) fn start(
+        plan: Plan,
+        tables: &Tables,
+        lookup: Option<Arc<SharedLookup>>,
+    ) -> io::Result<Self> {
+        let mut job = Box::new(Job::new(plan, tables));
+        let Some(lookup) = lookup else {
+            return Ok(Self(Progress::Stepped(job)));
+        };
+        let is_canceled = Arc::new(AtomicBool::new(false));
+        let must_end = Arc::clone(&is_canceled);
+        let run = move || {
+            while !must_end.load(Ordering::Relaxed) {
+                if let Some(collected) = job.step(&*lookup)? {
+                    return Ok(collected);
+                }
+            }
+            Err("the collection was canceled".to_owned())
+        };
+        let thread = Builder::new().name("quorate-collect".to_owned());
+        Ok(Self(Progress::OnThread {
+            thread: thread.spawn(run)?,
+            is_canceled,
+        }))
+    }
+
+    /// Takes one step of a collection that has no thread.
+    pub(crate) fn step(&mut self, lookup: &Lookup<'_>) {
+        if let Progress::Stepped(job) = &mut self.0
+            && let Some(outcome) = job.step(lookup).transpose()
+        {
+            self.0 = Progress::Ended(Some(outcome));
+        }
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        match &self.0 {
+            Progress::Stepped(_) => false,
+            Progress::OnThread { thread, .. } => thread.is_finished(),
+            Progress::Ended(_) => true,
+        }
+    }
+
+    /// Waits for the thread, if any, and returns the result.
+    pub(crate) fn join(&mut self) -> Outcome {
+        let outcome = match mem::replace(&mut self.0, Progress::Ended(None)) {
+            Progress::Stepped(_) => None,
+            Progress::OnThread { thread, .. } => thread.join().ok(),
+            Progress::Ended(outcome) => outcome,
+        };
+        outcome.unwrap_or_else(|| Err("the collection did not finish".to_owned()))
+    }
+}
+
+impl Drop for Collector {
+    fn drop(&mut self) {
+        if let Progress::OnThread { is_canceled, .. } = &self.0 {
+            is_canceled.store(true, Ordering::Relaxed);
+        }
+        let _ = self.join();
+    }
+}
+
+struct Job {
+    values: Arc<Values>,
+    collection: Collection,
+    batch_bytes: u64,
+    /// The size of each file that may be removed.
+    files: BTreeMap<u32, u64>,
+    /// The corrupt value files, if the collection also has to check history and repair.
+    corrupt_files: Option<BTreeSet<u32>>,
+    /// `None` once all values are marked.
+    marker: Option<Marker>,
+    marks: Marks,
+    /// The files that have yet to be copied, and those that are copied but not deleted.
+    selected: VecDeque<ValueFile>,
+    batch: Vec<ValueFile>,
+    writer: Writer,
+    collected: Collected,
+}
+
+impl Job {
+    fn new(plan: Plan, tables: &Tables) -> Self {
+        let values = Arc::clone(tables.values());
+        let corrupt_files = values.take_corruption();
+        let repair = (corrupt_files.clone()).map(|files| Repair::new(&values, files));
+        Self {
+            collection: plan.collection,
+            batch_bytes: plan.batch_bytes,
+            files: values.begin_collection(),
+            corrupt_files,
+            marker: Some(Marker::new(plan, tables.view(), repair)),
+            marks: Marks::new(),
+            selected: VecDeque::new(),
+            batch: Vec::new(),
+            writer: Writer::new(&values),
+            collected: Collected::default(),
+            values,
+        }
+    }
+
+    /// Marks some rows or a slice, copies a file, or deletes one. Returns the result at the end.
+    fn step(&mut self, lookup: &Lookup<'_>) -> Result<Option<Collected>, String> {
+        if let Some(marker) = &mut self.marker {
+            if !marker.step(lookup)?
+                && let Some(marker) = self.marker.take()
+            {
+                self.select(marker).map_err(|error| error.to_string())?;
+            }
+            return Ok(None);
+        }
+        self.sweep().map_err(|error| error.to_string())?;
+        if !self.selected.is_empty() || !self.batch.is_empty() {
+            return Ok(None);
+        }
+        self.corrupt_files
+            .take_if(|_| !self.collected.is_unrepaired);
+        Ok(Some(mem::take(&mut self.collected)))
+    }
+
+    /// Selects the files to copy and delete, once all values are marked.
+    fn select(&mut self, marker: Marker) -> io::Result<()> {
+        let collected = &mut self.collected;
+        self.marks = marker.finish(collected)?;
+        for number in self.corrupt_files.iter().flatten() {
+            // A file without marks is deleted.
+            self.marks.remove(number);
+            if collected.is_unrepaired {
+                self.files.remove(number);
+            }
+        }
+        let mut files = Vec::new();
+        for (&number, &bytes) in &self.files {
+            let live = self.marks.entry(number).or_default();
+            // Of a value's owners, the one that needs it longest comes first.
+            live.sort_unstable();
+            live.dedup_by_key(|(location, ..)| *location);
+            let mut live_bytes = 0;
+            for (_, owner, value) in live {
+                let length = u64::from(value.length);
+                live_bytes += length;
+                match owner {
+                    Owner::Row => {}
+                    Owner::Slice(id) => {
+                        collected.slice_sizes.entry(id.0).or_default().value_bytes += length;
+                    }
+                    Owner::Snapshot => collected.pinned_bytes += length,
+                }
+            }
+            collected.garbage_bytes += bytes.saturating_sub(live_bytes);
+            files.push(ValueFile::new(number, bytes, live_bytes));
+        }
+        self.selected = self.collection.select(files).into();
+        Ok(())
+    }
+
+    /// Copies the next file, or deletes one whose copies are durable.
+    fn sweep(&mut self) -> io::Result<()> {
+        let is_copying = self.batch.is_empty() || self.writer.written() > 0;
+        if let Some(file) = is_copying.then(|| self.selected.pop_front()).flatten() {
+            // An open reader would keep the space of a deleted file in use.
+            let mut reader = Reader::sequential(&self.values);
+            for (.., reference) in self.marks.remove(&file.number).unwrap_or_default() {
+                self.writer.append(reference, reader.read(&reference)?);
+            }
+            self.batch.push(file);
+            if self.writer.written() >= self.batch_bytes || self.selected.is_empty() {
+                let full = mem::replace(&mut self.writer, Writer::new(&self.values));
+                self.collected.copied_bytes += full.finish()?;
+            }
+        } else if let Some(file) = self.batch.pop() {
+            let collected = &mut self.collected;
+            if self.values.remove(file.number)? {
+                let was_corrupt = self
+                    .corrupt_files
+                    .iter()
+                    .any(|it| it.contains(&file.number));
+                collected.repaired_files += u64::from(was_corrupt);
+                collected.deleted_bytes += file.bytes;
+                collected.garbage_bytes -= file.bytes.saturating_sub(file.live_bytes);
+            } else {
+                collected.kept_files += 1;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        if self.corrupt_files.is_some() {
+            self.values.note_corruption(None);
+        }
+        self.values.end_collection();
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,454 @@
+//! Checkpoints with value files: what they write, what a collection keeps, and what loads again.
+
+use std::fs;
+use std::path::PathBuf;
+
+use arc_swap::ArcSwap;
+use quorate_core::snapshot::Framer;
+use quorate_core::store::{Command, Content, Operation, Path, Put, Settings, Store, Value, When};
+use quorate_core::{ClusterTime, Index, LogId, Term, wal};
+
+use super::*;
+use crate::history::{self, SliceFiles};
+use crate::load::{load, load_with};
+use crate::os::Os;
+use crate::rows::{Bytes, Compaction};
+use crate::snapshot::{FrameReader, SnapshotSource, Summary};
+use crate::testing::{Corruption, Scratch, files_below};
+use crate::values;
+use crate::values::packed::Kind;
+
+const VALUE_BYTES: u64 = 2000;
+
+struct Member {
+    scratch: Scratch,
+    store: Store,
+    tables: Tables,
+    pins: Pins,
+}
+
+fn value(number: u64) -> Vec<u8> {
+    format!("<{number:08}>").repeat(200).into_bytes()
+}
+
+impl Member {
+    /// History keeps about 20 overwrites, in slices of three. Nothing compacts in the background,
+    /// because `check` copies the files.
+    fn new() -> Self {
+        let scratch = Scratch::new();
+        fs::create_dir(scratch.path().join("history")).expect("made");
+        let tables = Tables::open(&Os::disk(), &scratch.path().join("tables"));
+        let mut member = Self {
+            tables: tables
+                .and_then(|it| it.reopen(Compaction::Paused))
+                .expect("opens"),
+            pins: Pins::default(),
+            store: Store::new(),
+            scratch,
+        };
+        member.apply(Operation::Configure(Settings {
+            history_bytes: 80_000,
+            ..Settings::default()
+        }));
+        member
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.scratch.path().join(name)
+    }
+
+    fn history(&self) -> Directory {
+        Directory::new(self.path("history"), Os::disk())
+    }
+
+    fn apply(&mut self, operation: Operation) {
+        let (term, index) = (Term(1), Index(self.store.applied().index.0 + 1));
+        let command = Command {
+            client: None,
+            admitted: None,
+            operation,
+        };
+        let applied = (self.store).apply(LogId { term, index }, ClusterTime(index.0), &command);
+        applied.expect("nothing is refused");
+    }
+
+    fn put(&mut self, key: u64, number: u64) {
+        self.apply(Operation::Put(Put {
+            path: Path::root().child(key.to_string().as_bytes()),
+            content: Content::Value(Value::from(value(number))),
+            when: When::Always,
+            ttl: None,
+        }));
+    }
+
+    fn checkpoint(&mut self) {
+        self.checkpoint_with(Some(Writer::new(self.tables.values())));
+    }
+
+    fn checkpoint_with(&mut self, mut writer: Option<Writer>) {
+        let changes = self.store.take_changes();
+        for closed in &changes.closed {
+            history::write(&self.history(), closed, writer.as_mut()).expect("written");
+        }
+        (self.tables.ingest_with(writer, &mut changes.encode())).expect("ingested");
+        history::remove_others(&mut self.history(), &changes.slices);
+        self.store.checkpointed(changes.applied, 0);
+    }
+
+    fn start(&self, collection: Collection) -> Collector {
+        let keys = self
+            .tables
+            .rows()
+            .map(|row| row.expect("readable").0.to_vec());
+        let live =
+            BTreeMap::from_iter(keys.map(|key| (key.clone(), self.store.values_of_row(&key))));
+        let lookup = move |keys: Vec<Bytes>| {
+            Some(Vec::from_iter(keys.iter().map(|key| live[&**key].clone())))
+        };
+        let plan = Plan {
+            collection,
+            history: self.history(),
+            pins: self.pins.clone(),
+            batch_bytes: 10_000,
+            has_lost_events: false,
+        };
+        Collector::start(plan, &self.tables, Some(Arc::new(lookup))).expect("started")
+    }
+
+    /// Collects all garbage, which may find corruption, and then again to repair that.
+    fn repair(&self) -> Result<Collected, String> {
+        let _ = self.start(Collection::Complete).join();
+        self.start(Collection::Complete).join()
+    }
+
+    fn lost_slices(&self) -> usize {
+        let names = files_below(&self.path("history"));
+        let is_marker = |name: &&PathBuf| name.extension().is_some_and(|it| it == "lost");
+        names.iter().filter(is_marker).count()
+    }
+
+    /// Whether any file contains a value.
+    fn has(&self, number: u64) -> bool {
+        let text = &value(number)[..20];
+        files_below(&self.path("tables/values")).iter().any(|name| {
+            let bytes = fs::read(self.path("tables/values").join(name)).expect("readable");
+            bytes.windows(text.len()).any(|window| window == text)
+        })
+    }
+
+    /// Checks that a copy of the files has the last checkpoint, with all of its history.
+    fn check(&self) -> Result<(), String> {
+        let copy = Scratch::copy_of(self.scratch.path());
+        let (disk, path) = (Os::disk(), copy.path().join("tables"));
+        disk.verify_rows(&path).map_err(|error| error.to_string())?;
+        let tables = Tables::open(&disk, &path).map_err(|error| error.what)?;
+        let store = load(&tables)?;
+        assert_eq!(store.hash(), self.store.hash());
+        let files = SliceFiles {
+            directory: self.history(),
+            values: ArcSwap::new(Arc::clone(tables.values())),
+        };
+        let survey = history::survey(&files.directory).expect("readable");
+        let lost = history::verify(&files.directory, survey, tables.values(), store.slices());
+        assert_eq!(lost.expect("readable"), []);
+        for slice in store.slices() {
+            let marker = history::lost_marker(&wal::slice::file_name(slice.id));
+            if !files.directory.path().join(marker).exists() {
+                assert!(slice.describes(&history::read(&files, slice.id)?));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn each_value_is_written_once() {
+    let mut member = Member::new();
+    for number in 0..60 {
+        member.put(number % 7, number);
+        if number % 4 == 3 {
+            member.checkpoint();
+        }
+    }
+    assert_eq!(member.tables.values().usage().0, 60 * VALUE_BYTES);
+    let mut rows = member.tables.rows().map(|row| row.expect("readable"));
+    assert!(rows.all(|(_, row)| row.len() < 200));
+    assert_eq!(member.check(), Ok(()));
+}
+
+#[test]
+fn collections_during_checkpoints_keep_every_live_value() {
+    let mut member = Member::new();
+    let mut collector: Option<Collector> = None;
+    for number in 0..600 {
+        // Some keys are overwritten often, and others once in a hundred writes.
+        member.put(number * number % 101, number);
+        if number % 5 == 4 {
+            member.checkpoint();
+        }
+        if number % 50 == 49 {
+            let joined = collector.take().map(|mut it| it.join()).transpose();
+            joined.expect("collected");
+            member.tables.compact().expect("compacted");
+            assert_eq!(member.check(), Ok(()));
+            collector = Some(member.start(Collection::Thorough));
+        }
+    }
+    collector
+        .map(|mut it| it.join())
+        .transpose()
+        .expect("collected");
+    member
+        .start(Collection::Complete)
+        .join()
+        .expect("collected");
+    assert_eq!(member.check(), Ok(()));
+    // 51 keys, and the previous values in history.
+    assert!(member.tables.values().usage().0 <= (51 + 21) * VALUE_BYTES);
+}
+
+#[test]
+fn a_complete_collection_erases_a_value_once_history_has_lost_it() {
+    let mut member = Member::new();
+    member.put(0, 1000);
+    for number in 1..60 {
+        member.put(number, number);
+    }
+    member.checkpoint();
+    member.put(0, 0);
+    for (is_kept, writes) in [(true, 5), (false, 60)] {
+        for number in 0..writes {
+            member.put(100, number);
+        }
+        member.checkpoint();
+        member
+            .start(Collection::Complete)
+            .join()
+            .expect("collected");
+        assert_eq!((member.has(1000), member.has(1)), (is_kept, true));
+        assert_eq!(member.check(), Ok(()));
+    }
+}
+
+/// The values of a failed checkpoint are garbage, until its retry refers to them.
+#[test]
+fn a_value_that_is_referenced_again_during_a_collection_stays() {
+    let mut member = Member::new();
+    member.put(0, 0);
+    let (changes, values) = (
+        member.store.take_changes(),
+        Arc::clone(member.tables.values()),
+    );
+    let mut writer = Writer::new(&values);
+    for (key, row) in changes.encode() {
+        if let (Some(kind), Some(row)) = (Kind::of(&key), row) {
+            writer.pack(kind, row);
+        }
+    }
+    assert_eq!(writer.finish().expect("written"), VALUE_BYTES);
+    member.store.merge_back(changes);
+
+    assert_eq!(values.begin_collection().len(), 1);
+    member.checkpoint();
+    assert!(!values.remove(0).expect("readable"));
+    assert_eq!(member.check(), Ok(()));
+}
+
+#[test]
+fn rows_of_an_older_format_are_packed_in_steps() {
+    let mut member = Member::new();
+    for number in 0..30 {
+        member.put(number, number);
+    }
+    member.checkpoint_with(None);
+    assert!(!member.path("tables").join(values::DIRECTORY).exists());
+    assert!(member.tables.values().take_has_unpacked_rows());
+    let (mut cursor, mut steps) = (Some(Vec::new()), 0);
+    while let Some(after) = cursor {
+        cursor = member.tables.pack_rows(&after, 9000).expect("packed");
+        member.put(29 - steps, 100 + steps);
+        member.checkpoint();
+        assert_eq!(member.check(), Ok(()));
+        steps += 1;
+    }
+    assert!(steps > 3, "{steps} steps");
+    load(&member.tables).expect("loads");
+    assert!(!member.tables.values().take_has_unpacked_rows());
+}
+
+#[test]
+fn any_corruption_of_a_value_file_is_reported() {
+    let mut member = Member::new();
+    for number in 0..6 {
+        member.put(number % 3, number);
+    }
+    member.checkpoint();
+    let path = member.path("tables/values/0000000000");
+    let intact = fs::read(&path).expect("readable");
+    let contents = (6 * VALUE_BYTES..intact.len() as u64).step_by(5);
+    let flips = contents.map(|at| Corruption::Flip { at, mask: 1 });
+    for corruption in Corruption::of(&path, 12).into_iter().chain(flips) {
+        corruption.apply(&path);
+        let error = member.check().expect_err("the file is corrupt");
+        assert!(error.contains("value"), "{corruption:?}: {error}");
+        fs::write(&path, &intact).expect("restored");
+    }
+}
+
+/// A member with one value file. It has the live values 100 to 103, and the overwritten 0 to 39,
+/// of which history keeps the later ones.
+fn member_with_garbage() -> Member {
+    let mut member = Member::new();
+    for number in 100..103 {
+        member.put(number, number);
+    }
+    for number in (0..40).chain([103]) {
+        member.put(0, number);
+    }
+    member.checkpoint();
+    member.put(200, 200);
+    member
+}
+
+fn corrupt_value(member: &Member, number: u64) {
+    let path = member.path("tables/values/0000000000");
+    let (bytes, text) = (fs::read(&path).expect("readable"), &value(number)[..20]);
+    let at = bytes.windows(20).position(|it| it == text).expect("stored") as u64;
+    Corruption::Flip { at, mask: 1 }.apply(&path);
+}
+
+#[test]
+fn a_corrupt_value_is_restored_from_memory_or_costs_only_its_slices() {
+    for (number, lost_slices) in [(100, 0..=0), (30, 1..=2)] {
+        let mut member = member_with_garbage();
+        // Garbage makes the collection rewrite the file.
+        for _ in 0..4 {
+            member.put(0, 104);
+        }
+        member.checkpoint();
+        corrupt_value(&member, number);
+        member.repair().expect("repaired");
+        assert!(lost_slices.contains(&member.lost_slices()), "{number}");
+        assert!(!member.tables.values().needs_repair());
+        assert!(!member.path("tables/values/0000000000").exists());
+        assert_eq!(member.check(), Ok(()));
+    }
+}
+
+#[test]
+fn a_deleted_or_truncated_value_file_is_replaced() {
+    for is_deleted in [true, false] {
+        let mut member = member_with_garbage();
+        for _ in 0..4 {
+            member.put(0, 104);
+        }
+        member.checkpoint();
+        let path = member.path("tables/values/0000000000");
+        match is_deleted {
+            true => fs::remove_file(path).expect("removed"),
+            false => fs::write(path, b"").expect("truncated"),
+        }
+        member.repair().expect("repaired");
+        assert!(!member.tables.values().needs_repair());
+        assert_eq!(member.check(), Ok(()));
+    }
+}
+
+#[test]
+fn a_corrupt_file_stays_while_the_checkpoint_needs_an_overwritten_value_in_it() {
+    let mut member = member_with_garbage();
+    member.checkpoint();
+    corrupt_value(&member, 100);
+    member.tables.values().note_corruption(Some(0));
+    member.put(100, 300);
+    assert!(member.repair().expect("collected").is_unrepaired);
+    assert!(member.path("tables/values/0000000000").exists());
+    member.checkpoint();
+    member.repair().expect("repaired");
+    assert_eq!((member.check(), member.lost_slices()), (Ok(()), 0));
+}
+
+#[test]
+fn an_overwritten_value_in_the_open_slice_is_repaired_from_memory_or_given_up_at_a_start() {
+    let mut member = Member::new();
+    member.put(0, 0);
+    member.put(0, 1);
+    member.checkpoint();
+    corrupt_value(&member, 0);
+    let store = load_with(&member.tables, member.tables.values()).expect("no key needs it");
+    assert_eq!(store.hash(), member.store.hash());
+    assert_eq!(store.oldest_available(), store.revision().next());
+    assert!(!member.repair().expect("collected").is_unrepaired);
+    assert_eq!((member.check(), member.lost_slices()), (Ok(()), 0));
+}
+
+#[test]
+fn a_collection_keeps_what_a_snapshot_needs_and_frees_the_rest() {
+    let mut member = Member::new();
+    let overwrite = |member: &mut Member, round: u64| {
+        (0..60).for_each(|key| member.put(key, round * 100 + key));
+        member.checkpoint();
+    };
+    overwrite(&mut member, 0);
+    let source = SnapshotSource::open(
+        &Summary::from(&member.store),
+        member.tables.view(),
+        &member.history(),
+    );
+    let source = Arc::new(source.expect("pinned"));
+    member.pins.add(&source);
+    (1..4).for_each(|round| overwrite(&mut member, round));
+    let collected = member
+        .start(Collection::Complete)
+        .join()
+        .expect("collected");
+    assert_eq!(collected.pinned_bytes, 60 * VALUE_BYTES);
+    assert!(member.has(0) && !member.has(100));
+    let mut reader = FrameReader::new(
+        Arc::clone(&source),
+        Framer::new(source.header().next(0, &[]), Vec::new(), 5000),
+    );
+    while let Some(frame) = reader.next_frame(&|_| None) {
+        frame.expect("readable");
+    }
+    member
+        .start(Collection::Complete)
+        .join()
+        .expect("collected");
+    assert!(!member.has(0), "it has been sent");
+}
+
+#[test]
+fn history_whose_values_are_live_frees_only_its_files() {
+    let mut member = Member::new();
+    (0..30).for_each(|key| member.put(key, key));
+    (0..6).for_each(|number| member.put(0, 100 + number));
+    member.checkpoint();
+    let sizes = member
+        .start(Collection::Thorough)
+        .join()
+        .expect("collected")
+        .slice_sizes;
+    let (first, last) = (sizes.values().next(), sizes.values().next_back());
+    assert!(first.is_some_and(|it| it.value_bytes == 0 && it.file_bytes < VALUE_BYTES));
+    assert!(last.is_some_and(|it| it.value_bytes >= VALUE_BYTES));
+}
+
+#[test]
+fn a_corrupt_slice_is_marked_lost_after_a_read_has_failed() {
+    let mut member = member_with_garbage();
+    member.checkpoint();
+    let id = member.store.slices().next().expect("a slice").id;
+    let path = member.path("history").join(wal::slice::file_name(id));
+    Corruption::Flip { at: 70, mask: 1 }.apply(&path);
+    let files = SliceFiles {
+        directory: member.history(),
+        values: ArcSwap::new(Arc::clone(member.tables.values())),
+    };
+    for needs_repair in [true, false] {
+        history::read(&files, id).expect_err("it is corrupt");
+        assert_eq!(member.tables.values().needs_repair(), needs_repair);
+        member.repair().expect("repaired");
+    }
+    assert_eq!((member.check(), member.lost_slices()), (Ok(()), 1));
+}

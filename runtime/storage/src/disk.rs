@@ -1,0 +1,239 @@
+//! The file system that holds a member's data, and the sizes by which the storage works on it.
+
+use std::fmt::Debug;
+use std::io::{self, ErrorKind};
+use std::ops::Deref;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use crate::error::StartError;
+use crate::rows::{Compaction, Rows, TablesError};
+
+/// A file system with POSIX's guarantees: data is durable once its file is synced, and a name once
+/// its directory is. All methods block, and fail as their system calls do.
+pub trait FileSystem: Debug + Send + Sync {
+    /// Opens a file. A new one is accessible only to its owner.
+    fn open(&self, path: &Path, mode: Mode) -> io::Result<Box<dyn File>>;
+    /// Describes a file or a directory.
+    fn metadata(&self, path: &Path) -> io::Result<Metadata>;
+    /// Lists a directory, in any order.
+    fn list(&self, path: &Path) -> io::Result<Vec<Entry>>;
+    /// Creates a directory and any missing ancestors.
+    fn make_directory(&self, path: &Path) -> io::Result<()>;
+    /// Makes creations, renames and removals in a directory durable.
+    fn sync_directory(&self, path: &Path) -> io::Result<()>;
+    /// Renames a file or a directory, and replaces any file at `to`.
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+    /// Removes a file. It stays readable, and keeps its space, while it is open.
+    fn remove_file(&self, path: &Path) -> io::Result<()>;
+    /// Removes a directory with all its contents.
+    fn remove_directory(&self, path: &Path) -> io::Result<()>;
+    /// The volume that holds `path`; `None` if it does not report its size.
+    fn volume(&self, path: &Path) -> Option<Volume>;
+    /// The time by which files are dated.
+    fn wall_clock(&self) -> SystemTime;
+    /// Opens the table store in a directory, or creates an empty one. It has a file `version`.
+    fn open_rows(&self, path: &Path, mode: Compaction) -> Result<Box<dyn Rows>, TablesError>;
+    /// Checks the files of a table store that is not open.
+    fn verify_rows(&self, path: &Path) -> Result<(), StartError>;
+}
+
+/// An open file.
+pub trait File: Debug + Send + Sync {
+    /// Fills `buffer`, or fails with `UnexpectedEof`.
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+    /// Writes all of `bytes` at `offset`.
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    /// Writes all of `bytes` after those of the previous call.
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
+    /// The file's length.
+    fn length(&self) -> io::Result<u64>;
+    /// Truncates the file, or extends it by a hole, which takes no space.
+    fn set_length(&self, bytes: u64) -> io::Result<()>;
+    /// Takes disk space for the first `bytes` without writing them, or fails with `Unsupported`.
+    fn allocate(&self, bytes: u64) -> io::Result<()>;
+    /// Sets the modification time.
+    fn set_modified(&self, time: SystemTime) -> io::Result<()>;
+    /// Makes the data and the length durable.
+    fn sync_data(&self) -> io::Result<()>;
+    /// Makes all other metadata durable too.
+    fn sync_all(&self) -> io::Result<()>;
+    /// Drops the file from the page cache, if that is possible.
+    fn evict_from_cache(&self) {}
+}
+
+/// How a file is opened. All modes can read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// An existing file, only to read or sync it.
+    Read,
+    /// An existing file.
+    Write,
+    /// An existing file or a new one.
+    Create,
+    /// The same, but an existing file is emptied.
+    Truncate,
+    /// A new file.
+    CreateNew,
+}
+
+/// Describes a file or a directory.
+#[derive(Clone, Copy, Debug)]
+pub struct Metadata {
+    /// The file's length.
+    pub length: u64,
+    /// The disk space that it takes.
+    pub allocated: u64,
+    /// When it was last written.
+    pub modified: SystemTime,
+}
+
+/// An entry of a directory.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    /// Its name. Invalid UTF-8 is replaced.
+    pub name: String,
+    /// Whether it is a regular file.
+    pub is_file: bool,
+    /// Whether it is a directory, and not a link to one.
+    pub is_directory: bool,
+}
+
+/// The size of a file system in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Volume {
+    /// The free space.
+    pub available: u64,
+    /// The capacity.
+    pub total: u64,
+}
+
+/// The sizes and intervals that select code paths. The default is production's, and the simulator
+/// lowers them.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Whether loading, collections and the filling of WAL segments have threads of their own.
+    pub uses_threads: bool,
+    /// Smaller values stay in their rows, because each separate one costs memory and a read.
+    pub value_bytes_min: usize,
+    /// A value file is finished once it has this many bytes of values.
+    pub value_file_bytes: u64,
+    /// Values are written and read in pieces of this size, which fit the processor's cache.
+    pub piece_bytes: usize,
+    /// A collection copies at most this much before it deletes the originals.
+    pub collection_batch_bytes: u64,
+    /// The most rows that one step of a collection marks, or that a snapshot reads at a time.
+    pub step_rows: usize,
+    /// The most bytes of rows that one step of packing reads, and so holds in memory.
+    pub pack_step_bytes: usize,
+    /// Smaller WAL segments are filled quickly enough when they are needed.
+    pub prefill_bytes_min: u64,
+    /// A start reads only this many slices, the newest, so that its time does not grow with
+    /// history.
+    pub surveyed_slices_max: usize,
+    /// How often free space is checked and files are scrubbed, between checkpoints.
+    pub check_interval: Duration,
+    /// The pause after a collection or a purge has failed.
+    pub retry_interval: Duration,
+    /// How long a purge waits, so that a continuous backup can fetch the entries that it deletes.
+    pub purge_grace: Duration,
+    /// How much the scrubber reads in each `check_interval`.
+    pub scrub_step_bytes: u64,
+    /// The least time from the start of one pass of the scrubber to the next.
+    pub scrub_interval: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            uses_threads: true,
+            value_bytes_min: 1024,
+            value_file_bytes: 64 << 20,
+            piece_bytes: 256 << 10,
+            collection_batch_bytes: 32 << 20,
+            step_rows: 256,
+            pack_step_bytes: 32 << 20,
+            prefill_bytes_min: 1 << 20,
+            surveyed_slices_max: 128,
+            check_interval: Duration::from_millis(500),
+            retry_interval: Duration::from_secs(5),
+            purge_grace: Duration::from_secs(5),
+            scrub_step_bytes: 2 << 20,
+            scrub_interval: Duration::from_secs(600),
+        }
+    }
+}
+
+/// A handle to a file system, with the limits for working on it.
+#[derive(Clone, Debug)]
+pub struct Disk(Arc<(Box<dyn FileSystem>, Limits)>);
+
+impl Disk {
+    /// Wraps `files`.
+    pub fn new(files: impl FileSystem + 'static, limits: Limits) -> Self {
+        Self(Arc::new((Box::new(files), limits)))
+    }
+
+    /// The limits.
+    #[must_use]
+    pub fn limits(&self) -> &Limits {
+        &self.0.1
+    }
+
+    /// Whether `path` exists. Unlike `Path::exists`, this reports I/O errors.
+    pub fn exists(&self, path: &Path) -> io::Result<bool> {
+        Ok(unless_missing(self.metadata(path))?.is_some())
+    }
+
+    /// The names in a directory, in order.
+    pub fn names(&self, path: &Path) -> io::Result<Vec<String>> {
+        let mut names = Vec::from_iter(self.list(path)?.into_iter().map(|entry| entry.name));
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// The disk space used by the files below `directory`. Unreadable ones count as empty.
+    #[must_use]
+    pub fn usage(&self, directory: &Path) -> u64 {
+        let usage = self.list(directory).into_iter().flatten().map(|entry| {
+            let path = directory.join(entry.name);
+            match entry.is_directory {
+                true => self.usage(&path),
+                false => self.metadata(&path).map_or(0, |found| found.allocated),
+            }
+        });
+        usage.sum()
+    }
+
+    /// The free space of the volume that holds `path`, which is unlimited if it is unknown.
+    pub(crate) fn available(&self, path: &Path) -> u64 {
+        self.volume(path).map_or(u64::MAX, |it| it.available)
+    }
+
+    pub(crate) fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        read_all(&*self.open(path, Mode::Read)?)
+    }
+}
+
+impl Deref for Disk {
+    type Target = dyn FileSystem;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.0.0
+    }
+}
+
+pub(crate) fn read_all(file: &dyn File) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(file.length()?).map_err(io::Error::other)?];
+    file.read_at(&mut bytes, 0)?;
+    Ok(bytes)
+}
+
+/// Turns `NotFound` into `None`.
+pub fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}

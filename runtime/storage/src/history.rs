@@ -1,0 +1,526 @@
+//! Writes, verifies, reads and removes history slices, which are immutable files that each hold a
+//! run of past events.
+//!
+//! The events of a *packed* slice refer to value files, and follow a record with a
+//! [`PackedHeader`]. A snapshot carries such a slice unpacked.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use postcard::experimental::serialized_size;
+use quorate_core::store::{
+    ClosedSlice, Event, Row, RowKey, SliceEvents, SliceId, SliceInfo, SliceSum,
+};
+use quorate_core::wal::slice::SliceRecords;
+use quorate_core::wal::{FileError, Files, WalError, slice};
+use serde::{Deserialize, Serialize};
+use tracing::{error, warn};
+
+use crate::disk::{File, Mode, read_all, unless_missing};
+use crate::error::{StartError, is_unreadable};
+use crate::files::Directory;
+use crate::layout::{INCOMING, wal_error};
+use crate::values::packed::{Kind, Packed};
+use crate::values::{Reader, ValueRef, Values, Writer};
+
+/// Starts the first record of a packed slice. No event starts like this, packed or not.
+const HEADER_MARKER: [u8; 2] = [0x81, 0];
+/// That record ends within this many bytes of the file.
+const HEADER_END_MAX: usize = 256;
+
+/// Describes a packed slice, which could otherwise be checked only by reading all its values.
+#[derive(Debug, Serialize, Deserialize)]
+struct PackedHeader {
+    /// The length of the unpacked file.
+    file_bytes: u64,
+    info: SliceInfo,
+}
+
+impl PackedHeader {
+    fn parse(record: &[u8]) -> Option<Self> {
+        postcard::from_bytes(record.strip_prefix(&HEADER_MARKER)?).ok()
+    }
+
+    /// The encoded header for a slice, if it has a value that is worth packing.
+    fn encode(closed: &ClosedSlice, value_bytes_min: usize) -> Option<Vec<u8>> {
+        let events = closed.events.iter();
+        let nodes = (events.clone()).flat_map(|it| [Some(&it.node), it.previous.as_ref()]);
+        let mut values = nodes.filter_map(|node| node?.value.as_ref());
+        values.find(|value| value.len() >= value_bytes_min)?;
+        let lengths = events.map(|event| serialized_size(&**event).expect("plain data encodes"));
+        let header = Self {
+            file_bytes: slice::file_bytes(lengths),
+            info: (*closed.info).clone(),
+        };
+        postcard::to_extend(&header, HEADER_MARKER.to_vec()).ok()
+    }
+}
+
+/// The slices of a running member, for reading on any thread.
+#[derive(Debug)]
+pub struct SliceFiles {
+    /// The directory of the slices.
+    pub directory: Directory,
+    /// The value files of the current tables.
+    pub values: ArcSwap<Values>,
+}
+
+impl SliceFiles {
+    /// The replica uses a snapshot's history while its files are still being moved into place.
+    fn read_records(&self, id: SliceId) -> Result<SliceRecords, WalError> {
+        let in_place = || read_records(&self.directory, id);
+        let received = || {
+            let path = self.directory.path().with_file_name(INCOMING);
+            read_records(&Directory::new(path, self.directory.disk().clone()), id)
+        };
+        (in_place().or_else(|_| received())).or_else(|_| in_place())
+    }
+}
+
+/// Writes a closed slice durably, and returns the size of its records. With a `writer` it may be
+/// packed, and that writer must be finished before a checkpoint lists the slice.
+pub fn write(
+    files: &Directory,
+    closed: &ClosedSlice,
+    writer: Option<&mut Writer>,
+) -> Result<u64, WalError> {
+    let bytes_min = files.disk().limits().value_bytes_min;
+    let mut header = (writer.as_ref()).and_then(|_| PackedHeader::encode(closed, bytes_min));
+    let mut writer = writer.filter(|_| header.is_some());
+    let (first, mut bytes) = (usize::from(header.is_some()), 0);
+    let records = (0..first + closed.events.len()).map(|position| {
+        let record = header.take().unwrap_or_else(|| {
+            let row = Row::Event(Arc::clone(&closed.events[position - first])).encode();
+            match &mut writer {
+                Some(writer) => writer.pack(Kind::Event, row),
+                None => row,
+            }
+        });
+        bytes += record.len() as u64;
+        record
+    });
+    let name = slice::file_name(closed.info.id);
+    match files.replace(&name, slice::encode(closed.info.id, records)) {
+        Ok(()) => Ok(bytes),
+        Err(FileError::Full) => Err(WalError::Full),
+        Err(error) => Err(file_error(&name, error)),
+    }
+}
+
+/// Removes the slices that are not in `kept`: those trimmed from history or never listed by a
+/// checkpoint. A failure only wastes disk space until the next call, so it is just logged.
+pub(crate) fn remove_others<'a>(
+    files: &mut Directory,
+    kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
+) {
+    if let Err(error) = try_remove_others(files, kept) {
+        warn!(%error, "cannot remove old history slices; will retry");
+    }
+}
+
+/// Like [`remove_others`], but fails unless those slices are durably gone. That includes the ones
+/// whose removal an earlier call could not sync.
+pub(crate) fn erase_others<'a>(
+    files: &mut Directory,
+    kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
+) -> Result<(), WalError> {
+    try_remove_others(files, kept)?;
+    files.sync_dir().map_err(|e| file_error("", e))
+}
+
+/// Continues past a failed removal, and returns the first error.
+fn try_remove_others<'a>(
+    files: &mut Directory,
+    kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
+) -> Result<(), WalError> {
+    let kept: BTreeSet<String> = kept
+        .into_iter()
+        .map(|info| slice::file_name(info.id))
+        .collect();
+    let mut result = Ok(());
+    let mut is_changed = false;
+    for name in files.list().map_err(|e| file_error("", e))? {
+        // Remove only slices, their `.lost` markers and the leftovers of interrupted writes.
+        let stem = name.strip_suffix(".new").or(name.strip_suffix(".lost"));
+        let is_slice = slice::id_of(stem.unwrap_or(&name)).is_some();
+        let is_kept = kept.contains(name.strip_suffix(".lost").unwrap_or(&name));
+        if is_slice && !is_kept {
+            let removed = files.remove(&name).map_err(|e| file_error(&name, e));
+            is_changed |= removed.is_ok();
+            result = result.and(removed);
+        }
+    }
+    if is_changed {
+        result = result.and(files.sync_dir().map_err(|e| file_error("", e)));
+    }
+    result
+}
+
+/// The summary of each slice file, or the error from reading it.
+#[derive(Debug)]
+pub struct Survey(BTreeMap<SliceId, Result<Surveyed, WalError>>);
+
+/// The summary of a slice file.
+#[derive(Debug)]
+enum Surveyed {
+    /// Its checksums are verified when a watch or a read needs it.
+    Unread,
+    /// `None` if a record is not an event.
+    Unpacked(Option<SliceSum>),
+    /// What its header says, and its values.
+    Packed(SliceInfo, Vec<ValueRef>),
+}
+
+impl Surveyed {
+    fn of(records: &SliceRecords) -> Self {
+        match records.iter().next().and_then(PackedHeader::parse) {
+            Some(header) => Self::Packed(header.info, references_in(records)),
+            None => Self::Unpacked(SliceSum::of(records.iter())),
+        }
+    }
+
+    fn matches(&self, info: &SliceInfo, values: &Values) -> bool {
+        match self {
+            Self::Unread => true,
+            Self::Unpacked(sum) => sum.is_some_and(|sum| info.adds_up_to(&sum)),
+            Self::Packed(found, references) => {
+                found == info && references.iter().all(|it| values.locate(it).is_some())
+            }
+        }
+    }
+}
+
+/// Lists all slice files, including obsolete ones, and reads the newest. This runs in parallel with
+/// loading the tables, so the list of live slices is not known yet.
+///
+/// # Errors
+///
+/// The directory cannot be read.
+pub fn survey(files: &Directory) -> Result<Survey, StartError> {
+    let names = files.list();
+    let names = names.map_err(|error| wal_error(files.path(), file_error("", error)))?;
+    let ids = BTreeSet::from_iter(names.iter().filter_map(|name| slice::id_of(name)));
+    let sum = |id| read_records(files, id).map(|records| Surveyed::of(&records));
+    let survey = ids.into_iter().rev().enumerate().map(|(age, id)| {
+        match age < files.disk().limits().surveyed_slices_max {
+            true => (id, sum(id)),
+            false => (id, Ok(Surveyed::Unread)),
+        }
+    });
+    Ok(Survey(survey.collect()))
+}
+
+/// Returns the slices in `kept` that are missing or corrupt and not yet marked, each with its
+/// problem.
+///
+/// # Errors
+///
+/// A slice cannot be read for another reason, such as its permissions or a newer format.
+pub fn verify<'a>(
+    files: &Directory,
+    mut survey: Survey,
+    values: &Values,
+    kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
+) -> Result<Vec<(SliceId, String)>, StartError> {
+    let mut lost = Vec::new();
+    for info in kept {
+        if is_evicted(files, info.id) {
+            continue;
+        }
+        if is_marked(files, info.id) {
+            warn!(slice = %info.id, "skipping a history slice marked .lost");
+            continue;
+        }
+        let problem = match survey.0.remove(&info.id) {
+            Some(Ok(found)) if found.matches(info, values) => continue,
+            Some(Ok(Surveyed::Packed(found, _))) if found == **info => {
+                "a value file that it needs is missing or corrupt".to_owned()
+            }
+            Some(Ok(_)) => "it does not match the checkpoint".to_owned(),
+            Some(Err(error @ WalError::Damaged { .. })) => error.to_string(),
+            Some(Err(WalError::Missing { .. })) | None => "its file is missing".to_owned(),
+            Some(Err(error)) => return Err(wal_error(files.path(), error)),
+        };
+        lost.push((info.id, problem));
+    }
+    Ok(lost)
+}
+
+/// Reads and verifies the file of a slice. An unreadable sector counts as corruption.
+pub(crate) fn read_records(files: &Directory, id: SliceId) -> Result<SliceRecords, WalError> {
+    let file = slice::file_name(id);
+    match files.disk().read(&files.path().join(&file)) {
+        Ok(bytes) => slice::parse(id, bytes),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(WalError::Missing { file }),
+        Err(error) if is_unreadable(&error) => Err(WalError::Damaged {
+            file,
+            offset: 0,
+            what: "the file cannot be read",
+        }),
+        Err(error) => Err(file_error(&file, FileError::Other(error.to_string()))),
+    }
+}
+
+/// Opens the file of a slice, unless it is missing or marked `.lost`, in which case it may be
+/// corrupt.
+pub(crate) fn open(files: &Directory, id: SliceId) -> io::Result<Option<OpenSlice>> {
+    let path = files.path().join(slice::file_name(id));
+    let file = unless_missing(files.disk().open(&path, Mode::Read))?;
+    let Some(file) = file.filter(|_| !is_marked(files, id)) else {
+        return Ok(None);
+    };
+    let length = file.length()?;
+    let mut start =
+        vec![0; usize::try_from(length).map_or(HEADER_END_MAX, |it| it.min(HEADER_END_MAX))];
+    file.read_at(&mut start, 0)?;
+    let header = slice::first_record(id, &start).and_then(PackedHeader::parse);
+    Ok(Some(OpenSlice {
+        id,
+        file,
+        file_bytes: length,
+        is_packed: header.is_some(),
+        unpacked_bytes: header.map_or(length, |header| header.file_bytes),
+    }))
+}
+
+/// The open file of a slice, which stays readable if a checkpoint removes it.
+#[derive(Debug)]
+pub(crate) struct OpenSlice {
+    id: SliceId,
+    pub(crate) file: Box<dyn File>,
+    pub(crate) file_bytes: u64,
+    pub(crate) is_packed: bool,
+    /// Its length in a snapshot.
+    pub(crate) unpacked_bytes: u64,
+}
+
+impl OpenSlice {
+    /// The values that the slice refers to. A corrupt one has none.
+    pub(crate) fn references(&self) -> io::Result<Vec<ValueRef>> {
+        if !self.is_packed {
+            return Ok(Vec::new());
+        }
+        let records = slice::parse(self.id, read_all(&*self.file)?);
+        Ok(records.map_or(Vec::new(), |records| references_in(&records)))
+    }
+
+    /// The unpacked file of a packed slice, in pieces.
+    pub(crate) fn unpack(
+        &self,
+        values: Arc<Values>,
+    ) -> Result<impl Iterator<Item = Vec<u8>> + use<>, String> {
+        let id = self.id;
+        let bytes = read_all(&*self.file).map_err(|error| error.to_string())?;
+        let records = slice::parse(id, bytes).map_err(|error| error.to_string())?;
+        let records = Vec::from_iter(records.iter().skip(1).map(<[u8]>::to_vec));
+        // The deletion of many large values is a single slice, so they are read one at a time.
+        let events = records.into_iter().map(move |record| {
+            let Some(packed) = Packed::parse(&record) else {
+                return record;
+            };
+            let (mut reader, mut row) = (Reader::new(&values), Vec::new());
+            let unpacked = packed.unpack(&mut row, |reference, row| {
+                row.extend_from_slice(reader.read(reference)?);
+                Ok(())
+            });
+            if let Err(error) = unpacked {
+                // The file then ends too early.
+                warn!(slice = %id, %error, "cannot read history slice");
+                row.clear();
+            }
+            row
+        });
+        Ok(slice::encode(id, events))
+    }
+}
+
+/// Summarizes a slice for verification. The values of a packed one are added to `writer`, and then
+/// it is copied into the directory `to`, so that both stay when the current tables are replaced.
+pub(crate) fn adopt(
+    files: &SliceFiles,
+    id: SliceId,
+    writer: &mut Writer,
+    to: &Directory,
+) -> Result<Option<SliceSum>, FileError> {
+    let Ok(records) = read_records(&files.directory, id) else {
+        return Ok(None);
+    };
+    if records
+        .iter()
+        .next()
+        .and_then(PackedHeader::parse)
+        .is_none()
+    {
+        return Ok(SliceSum::of(records.iter()));
+    }
+    let values = files.values.load_full();
+    let (mut reader, mut is_intact) = (Reader::new(&values), true);
+    let sum = SliceSum::of_owned(records.iter().skip(1).map(|record| {
+        let (Some(packed), mut row) = (Packed::parse(record), Vec::new()) else {
+            return record.to_vec();
+        };
+        let unpacked = packed.unpack(&mut row, |reference, row| {
+            let value = reader.read(reference)?;
+            writer.add(*reference, value);
+            row.extend_from_slice(value);
+            Ok(())
+        });
+        is_intact &= unpacked.is_ok();
+        row
+    }));
+    to.replace(&slice::file_name(id), slice::encode(id, records.iter()))?;
+    Ok(sum.filter(|_| is_intact))
+}
+
+/// Reads and decodes one slice. After a failure, the next collection checks the history.
+pub fn read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
+    try_read(files, id).inspect_err(|_| {
+        let exists = files.directory.len(&slice::file_name(id)).is_ok();
+        if exists && !is_marked(&files.directory, id) {
+            files.values.load().note_corruption(None);
+        }
+    })
+}
+
+fn try_read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
+    let records = files.read_records(id).map_err(|error| error.to_string())?;
+    let mut events = Vec::new();
+    for_each_event(&records, &files.values.load_full(), |record| {
+        events.push(decode(record).ok_or("it contains an invalid event record")?);
+        Ok(())
+    })?;
+    Ok(events.into())
+}
+
+/// Reads a slice in full. Returns the values that it refers to, or `None` if it is corrupt.
+pub(crate) fn verified_references(
+    files: &Directory,
+    id: SliceId,
+) -> Result<Option<Vec<ValueRef>>, WalError> {
+    match read_records(files, id) {
+        Ok(records) => Ok(Some(references_in(&records))),
+        // It was trimmed or evicted.
+        Err(WalError::Missing { .. }) => Ok(Some(Vec::new())),
+        Err(WalError::Damaged { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+pub(crate) fn references_in(records: &SliceRecords) -> Vec<ValueRef> {
+    let mut references = Vec::new();
+    for packed in records.iter().filter_map(Packed::parse) {
+        references.extend(packed.references());
+    }
+    references
+}
+
+/// Passes the canonical encoding of each event to `visit`.
+fn for_each_event(
+    records: &SliceRecords,
+    values: &Values,
+    mut visit: impl FnMut(&[u8]) -> Result<(), String>,
+) -> Result<(), String> {
+    // New values are adjacent on disk, and previous ones are scattered.
+    let (mut readers, mut row) = ([Reader::new(values), Reader::new(values)], Vec::new());
+    for record in records.iter().filter(|it| !it.starts_with(&HEADER_MARKER)) {
+        let Some(packed) = Packed::parse(record) else {
+            visit(record)?;
+            continue;
+        };
+        let mut next = 0;
+        let unpacked = packed.unpack(&mut row, |reference, row| {
+            row.extend_from_slice(readers[next].read(reference)?);
+            next = 1;
+            Ok(())
+        });
+        unpacked.map_err(|error| error.to_string())?;
+        visit(&row)?;
+    }
+    Ok(())
+}
+
+fn decode(record: &[u8]) -> Option<Arc<Event>> {
+    match Row::decode(&RowKey::Event(SliceId::ZERO), record)? {
+        Row::Event(event) => Some(event),
+        // Unreachable: an event key decodes only to an event.
+        Row::Head(_)
+        | Row::Settings(_)
+        | Row::Configuration(_)
+        | Row::Member(_)
+        | Row::Key(_)
+        | Row::Tombstone(_)
+        | Row::Directory(_)
+        | Row::Lease(_)
+        | Row::Answer(_)
+        | Row::Session(_)
+        | Row::Slice(_)
+        | Row::Auth(_)
+        | Row::User(_)
+        | Row::Role(_)
+        | Row::Forgotten(_) => None,
+    }
+}
+
+fn file_error(file: &str, error: FileError) -> WalError {
+    WalError::File {
+        file: file.to_owned(),
+        error,
+    }
+}
+
+/// The name of the marker file that says that this slice is not to be used.
+pub fn lost_marker(name: &str) -> String {
+    format!("{name}.lost")
+}
+
+/// Whether a slice is marked as lost or evicted.
+#[must_use]
+pub fn is_marked(files: &Directory, id: SliceId) -> bool {
+    files.len(&lost_marker(&slice::file_name(id))).is_ok()
+}
+
+/// Marks a slice as lost, durably, and logs why. Returns `false` if it had a marker.
+pub(crate) fn mark_lost(files: &Directory, id: SliceId, problem: &str) -> io::Result<bool> {
+    let path = files.path().join(slice::file_name(id));
+    let marker = files.path().join(lost_marker(&slice::file_name(id)));
+    let is_new = match files.disk().open(&marker, Mode::CreateNew) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
+        created => created.map(|_| true)?,
+    };
+    if is_new {
+        error!(
+            ?path,
+            problem,
+            "dropped a corrupt history slice; no key is lost, but watches and reads that need it \
+             fail at this member; check the disk"
+        );
+    }
+    files.disk().sync_directory(files.path())?;
+    Ok(is_new)
+}
+
+/// The length of a `.lost` marker for a slice that was evicted, that is, deleted early to free disk
+/// space. An operator's marker is empty.
+const EVICTED_MARKER_BYTES: u64 = 1;
+
+/// Replaces a slice, which need not exist, by a durable marker. The marker is a sparse file, so
+/// this works on a full disk.
+pub(crate) fn evict(files: &Directory, id: SliceId) -> io::Result<()> {
+    let (disk, directory, name) = (files.disk(), files.path(), slice::file_name(id));
+    let marker = disk.open(&directory.join(lost_marker(&name)), Mode::Create)?;
+    // Each start marks thousands of slices again. Unchanged files sync quickly.
+    if marker.length()? != EVICTED_MARKER_BYTES {
+        marker.set_length(EVICTED_MARKER_BYTES)?;
+    }
+    marker.sync_all()?;
+    disk.sync_directory(directory)?;
+    unless_missing(disk.remove_file(&directory.join(name))).map(drop)
+}
+
+/// Whether a slice was deleted to free disk space.
+#[must_use]
+pub fn is_evicted(files: &Directory, id: SliceId) -> bool {
+    files.len(&lost_marker(&slice::file_name(id))) == Ok(EVICTED_MARKER_BYTES)
+}

@@ -1,0 +1,149 @@
+//! Loads the store from the tables and their value files, on several threads.
+
+use std::num::NonZeroUsize;
+use std::sync::{OnceLock, mpsc};
+use std::thread;
+
+use quorate_core::store::{DecodedRow, Loader, Store};
+
+use crate::rows::{Bytes, TablesError};
+use crate::tables::Tables;
+use crate::values::packed::{Kind, Packed};
+use crate::values::{Reader, Values, is_corruption};
+
+/// The rows that pass from the scanning thread at a time.
+const BATCH_BYTES: usize = 256 << 10;
+/// Values are read by two threads per core, so that some decode while others wait for the disk.
+const THREADS_MAX: usize = 16;
+const THREAD_ROWS_MIN: usize = 1024;
+
+type Row = (Bytes, Bytes);
+
+/// A packed row after decoding.
+enum Unpacked {
+    Intact(DecodedRow),
+    /// An event in which zeros replace a corrupt value.
+    Lost(DecodedRow),
+}
+
+/// Loads and verifies the store.
+pub fn load(tables: &Tables) -> Result<Store, String> {
+    let store = load_with(tables, tables.values())?;
+    match store.lost_slice() {
+        Some(_) => Err("a value in the latest history is corrupt".to_owned()),
+        None => Ok(store),
+    }
+}
+
+/// Like [`load`], but gives up history whose values are corrupt: see [`Store::lost_slice`]. The
+/// value files may be those of another copy of the tables.
+pub fn load_with(tables: &Tables, values: &Values) -> Result<Store, String> {
+    let (mut loader, mut scratch) = (Loader::default(), Vec::new());
+    let (mut packed, mut is_empty) = (Vec::new(), true);
+    scan(tables, |(key, row)| {
+        is_empty = false;
+        if Packed::of_row(&key, &row).is_some() {
+            packed.push((key, row));
+            return Ok(());
+        }
+        if Kind::of(&key).is_some_and(|kind| tables.can_pack(kind, &row)) {
+            values.note_unpacked_row();
+        }
+        let added = DecodedRow::new(&key, &row, &mut scratch).and_then(|row| loader.add(row));
+        added.map_err(|error| error.to_string())
+    })?;
+    // Before the first checkpoint there are no rows, and the WAL holds every entry.
+    if is_empty {
+        return Ok(Store::new());
+    }
+    let decoded = unpack(&packed, values).map_err(|what| values.open_error().unwrap_or(what))?;
+    drop(packed);
+    for row in decoded.into_iter().filter_map(OnceLock::into_inner) {
+        let added = match row {
+            Unpacked::Intact(row) => loader.add(row),
+            Unpacked::Lost(row) => loader.add_lost(row),
+        };
+        added.map_err(|error| error.to_string())?;
+    }
+    loader.finish().map_err(|error| error.to_string())
+}
+
+/// Passes each row to `visit`. Reading takes about as long as that, so it has a thread of its own.
+fn scan(tables: &Tables, mut visit: impl FnMut(Row) -> Result<(), String>) -> Result<(), String> {
+    if !tables.values().disk().limits().uses_threads {
+        return (tables.rows()).try_for_each(|row| visit(row.map_err(|it| it.what)?));
+    }
+    thread::scope(|scope| {
+        let (sender, batches) = mpsc::sync_channel::<Vec<Result<Row, TablesError>>>(4);
+        scope.spawn(move || {
+            let mut rows = tables.rows().peekable();
+            while rows.peek().is_some() {
+                let (mut batch, mut bytes) = (Vec::new(), 0);
+                while bytes < BATCH_BYTES
+                    && let Some(row) = rows.next()
+                {
+                    bytes += row
+                        .as_ref()
+                        .map_or(BATCH_BYTES, |it| it.0.len() + it.1.len());
+                    batch.push(row);
+                }
+                if sender.send(batch).is_err() {
+                    return;
+                }
+            }
+        });
+        (batches.into_iter().flatten()).try_for_each(|row| visit(row.map_err(|it| it.what)?))
+    })
+}
+
+/// Decodes the packed `rows`, in the order of their values on disk. The result is in their order.
+fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, String> {
+    let location = |(_, row): &Row| values.locate(&Packed::parse(row)?.references().next()?);
+    let mut order = Vec::from_iter(rows.iter().map(location).zip(0_usize..));
+    order.sort_unstable();
+    let decoded = Vec::from_iter(rows.iter().map(|_| OnceLock::new()));
+    let decode = |part: &[(_, usize)]| -> Result<(), String> {
+        let (mut sequential, mut random) = (Reader::uncached(values), Reader::new(values));
+        let (mut row, mut scratch) = (Vec::new(), Vec::new());
+        for (_, position) in part {
+            let (key, packed) = &rows[*position];
+            let packed = Packed::parse(packed).ok_or("a packed row is malformed")?;
+            let reader = match packed.references().len() {
+                1 => &mut sequential,
+                _ => &mut random,
+            };
+            let mut is_lost = false;
+            let unpacked = packed.unpack(&mut row, |reference, row| {
+                match reader.read(reference) {
+                    Ok(value) => row.extend_from_slice(value),
+                    Err(error) if is_corruption(&error) && Kind::of(key) == Some(Kind::Event) => {
+                        row.resize(row.len() + reference.length as usize, 0);
+                        is_lost = true;
+                    }
+                    Err(error) => return Err(error),
+                }
+                Ok(())
+            });
+            unpacked.map_err(|error| error.to_string())?;
+            let row = DecodedRow::new(key, &row, &mut scratch).map_err(|it| it.to_string())?;
+            decoded[*position].get_or_init(|| match is_lost {
+                true => Unpacked::Lost(row),
+                false => Unpacked::Intact(row),
+            });
+        }
+        Ok(())
+    };
+    if !values.disk().limits().uses_threads {
+        return decode(&order).map(|()| decoded);
+    }
+    let cores = thread::available_parallelism().map_or(1, NonZeroUsize::get);
+    let part_rows = order.len().div_ceil(THREADS_MAX.min(2 * cores));
+    let mut parts = order.chunks(part_rows.max(THREAD_ROWS_MIN));
+    let first = parts.next().unwrap_or_default();
+    thread::scope(|scope| {
+        let others = Vec::from_iter(parts.map(|part| scope.spawn(move || decode(part))));
+        decode(first)?;
+        (others.into_iter()).try_for_each(|it| it.join().expect("decoding does not panic"))
+    })?;
+    Ok(decoded)
+}

@@ -1,0 +1,165 @@
+//! The operating system's file system, with tables in fjall.
+
+mod tables;
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::SystemTime;
+
+use crate::disk::{Disk, Entry, File, FileSystem, Limits, Metadata, Mode, Volume};
+use crate::error::StartError;
+use crate::rows::{Compaction, Rows, TablesError};
+
+/// The mode of new files, which hold the member's private key and all client data.
+const OWNER_ONLY: u32 = 0o600;
+
+/// The mode of directories, for the same reason.
+const OWNER_ONLY_DIRECTORY: u32 = 0o700;
+
+/// The operating system's file system.
+#[derive(Clone, Copy, Debug)]
+pub struct Os;
+
+impl Os {
+    /// This file system, with production's limits.
+    #[must_use]
+    pub fn disk() -> Disk {
+        Disk::new(Self, Limits::default())
+    }
+}
+
+impl FileSystem for Os {
+    fn open(&self, path: &Path, mode: Mode) -> io::Result<Box<dyn File>> {
+        let mut options = fs::File::options();
+        options
+            .read(true)
+            .write(mode != Mode::Read)
+            .create(matches!(mode, Mode::Create | Mode::Truncate))
+            .truncate(mode == Mode::Truncate)
+            .create_new(mode == Mode::CreateNew)
+            .mode(OWNER_ONLY);
+        Ok(Box::new(OsFile(options.open(path)?)))
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        let found = fs::metadata(path)?;
+        Ok(Metadata {
+            length: found.len(),
+            allocated: found.blocks() * 512,
+            modified: found.modified()?,
+        })
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<Entry>> {
+        let describe = |entry: fs::DirEntry| {
+            let kind = entry.file_type()?;
+            Ok(Entry {
+                name: entry.file_name().to_string_lossy().into_owned(),
+                is_file: kind.is_file(),
+                is_directory: kind.is_dir(),
+            })
+        };
+        fs::read_dir(path)?.map(|entry| describe(entry?)).collect()
+    }
+
+    fn make_directory(&self, path: &Path) -> io::Result<()> {
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(OWNER_ONLY_DIRECTORY);
+        builder.create(path)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        fs::File::open(path)?.sync_all()
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        fs::remove_file(path)
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        fs::remove_dir_all(path)
+    }
+
+    fn volume(&self, path: &Path) -> Option<Volume> {
+        let stats = rustix::fs::statvfs(path).ok()?;
+        let total = stats.f_blocks.saturating_mul(stats.f_frsize);
+        let available = stats.f_bavail.saturating_mul(stats.f_frsize);
+        (total > 0).then_some(Volume { available, total })
+    }
+
+    fn wall_clock(&self) -> SystemTime {
+        SystemTime::now()
+    }
+
+    fn open_rows(&self, path: &Path, mode: Compaction) -> Result<Box<dyn Rows>, TablesError> {
+        Ok(Box::new(tables::Fjall::open(path, mode)?))
+    }
+
+    fn verify_rows(&self, path: &Path) -> Result<(), StartError> {
+        tables::verify(path)
+    }
+}
+
+#[derive(Debug)]
+struct OsFile(fs::File);
+
+impl File for OsFile {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.0.read_exact_at(buffer, offset)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_all_at(bytes, offset)
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_all(bytes)
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+
+    fn set_length(&self, bytes: u64) -> io::Result<()> {
+        self.0.set_len(bytes)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        use rustix::io::Errno;
+
+        match rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), 0, bytes) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => Err(io::ErrorKind::Unsupported.into()),
+            result => Ok(result?),
+        }
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn allocate(&self, _: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn set_modified(&self, time: SystemTime) -> io::Result<()> {
+        self.0.set_modified(time)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.0.sync_all()
+    }
+
+    #[cfg(target_os = "linux")]
+    fn evict_from_cache(&self) {
+        // A failure only costs time.
+        let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
+    }
+}

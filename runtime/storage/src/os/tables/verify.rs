@@ -1,0 +1,280 @@
+//! Verifies the table store's files before fjall opens them. fjall does not: a corrupt manifest may
+//! open as wrong data, a missing journal resurrects old values, and a missing `current` makes it
+//! delete everything.
+//!
+//! The layout, as fjall 3.1 and lsm-tree 3.1 write it:
+//!
+//! ```text
+//! version                  "FJL" 3
+//! lock                     empty
+//! 0.jnl                    zeros or empty: the journal is never written
+//! keyspaces/0, keyspaces/1 fjall's catalog and the only keyspace, each with
+//!   current                manifest number (8 bytes), its xxh3-128 (16), 0: all little-endian
+//!   v<number>              the manifest: the ID and xxh3-128 of each table
+//!   tables/<id>            the tables
+//! ```
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::thread;
+
+use tracing::warn;
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+
+use crate::error::Damage;
+use crate::error::StartError;
+use crate::values;
+
+const VERSION: &[u8] = b"FJL\x03";
+/// fjall's own catalog, and the keyspace created when the directory was formatted.
+const KEYSPACES: [&str; 2] = ["0", "1"];
+const JOURNAL: &str = "0.jnl";
+/// The size of `current`: a manifest number, a checksum and the checksum's type.
+const CURRENT_BYTES: usize = 8 + 16 + 1;
+/// The tables are read by up to this many threads, which helps with a cold disk on few cores too.
+const THREADS_MAX: usize = 8;
+const THREAD_TABLES_MIN: usize = 8;
+
+/// Checks every file of the store in `directory` against fjall's own checksums. Repairs the lock
+/// file and the journal, which are known to be empty.
+///
+/// Reading every file also warms the page cache for the scan that follows.
+pub(in crate::os) fn verify(directory: &Path) -> Result<(), StartError> {
+    let version = directory.join("version");
+    if read(&version)? != VERSION {
+        return Err(Damage::new(&version, None, "not the version file of this table store").into());
+    }
+    for name in KEYSPACES {
+        verify_keyspace(&directory.join("keyspaces").join(name))?;
+    }
+    for name in names(&directory.join("keyspaces"))? {
+        if !KEYSPACES.contains(&name.as_str()) && !name.starts_with('.') {
+            let path = directory.join("keyspaces").join(name);
+            return Err(Damage::new(&path, None, "unexpected file in the table store").into());
+        }
+    }
+    for name in names(directory)? {
+        let known =
+            ["version", "lock", "keyspaces", JOURNAL, values::DIRECTORY].contains(&name.as_str());
+        if !known && !name.starts_with('.') {
+            let path = directory.join(name);
+            return Err(Damage::new(&path, None, "unexpected file in the table store").into());
+        }
+    }
+    ensure_empty(&directory.join("lock"))?;
+    ensure_empty(&directory.join(JOURNAL))
+}
+
+/// Checks one keyspace's `current` file, manifest and tables.
+fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
+    let current = directory.join("current");
+    let pointer = read(&current)?;
+    if pointer.len() != CURRENT_BYTES || pointer[24] != 0 {
+        return Err(Damage::new(&current, None, "not a pointer to a manifest").into());
+    }
+    let number = u64::from_le_bytes(array(&pointer, 0));
+    let sum = u128::from_le_bytes(array(&pointer, 8));
+
+    let path = directory.join(format!("v{number}"));
+    let manifest = read(&path)?;
+    if xxh3_128(&manifest) != sum {
+        let description = format!("checksum does not match {}", current.display());
+        return Err(Damage::new(&path, None, description).into());
+    }
+    let Some(tables) = listed_tables(&manifest) else {
+        return Err(Damage::new(&path, None, "unknown manifest format").into());
+    };
+    verify_tables(&directory.join("tables"), &Vec::from_iter(tables))?;
+    // An unlisted table is left over from an interrupted checkpoint or compaction, and fjall
+    // deletes it. Any other file would make fjall fail.
+    for name in names(&directory.join("tables"))? {
+        let is_table = name.parse::<u64>().is_ok();
+        if !is_table && !name.starts_with("._") && name != ".DS_Store" {
+            let path = directory.join("tables").join(name);
+            return Err(Damage::new(&path, None, "unexpected file in the table store").into());
+        }
+    }
+    Ok(())
+}
+
+/// Compares the tables with their checksums on several threads, and reports the first that fails.
+fn verify_tables(directory: &Path, tables: &[(u64, u128)]) -> Result<(), StartError> {
+    let verify_part = |part: &[(u64, u128)]| -> Result<(), StartError> {
+        for (id, sum) in part {
+            let path = directory.join(id.to_string());
+            if file_sum(&path)? != *sum {
+                return Err(Damage::new(&path, None, "checksum mismatch").into());
+            }
+        }
+        Ok(())
+    };
+    let mut parts = tables.chunks(tables.len().div_ceil(THREADS_MAX).max(THREAD_TABLES_MIN));
+    let first = parts.next().unwrap_or_default();
+    thread::scope(|scope| {
+        let others = Vec::from_iter(parts.map(|part| scope.spawn(move || verify_part(part))));
+        verify_part(first)?;
+        (others.into_iter()).try_for_each(|it| it.join().expect("verifying does not panic"))
+    })
+}
+
+/// Returns the ID and checksum of each table in a manifest, or `None` if it is malformed.
+///
+/// The file is an archive of named sections. Its last 38 bytes locate the table of contents, which
+/// locates the section `tables`. That section nests three lists, each preceded by its length:
+/// levels, their runs, and their tables. A table has an ID, a checksum type (0), a checksum and a
+/// sequence number.
+fn listed_tables(manifest: &[u8]) -> Option<BTreeMap<u64, u128>> {
+    let mut trailer = Cursor(manifest.get(manifest.len().checked_sub(38)?..)?);
+    if trailer.take(4)? != b"SFA!" {
+        return None;
+    }
+    trailer.take(2 + 16)?;
+    let contents = usize::try_from(trailer.u64()?).ok()?;
+
+    let mut contents = Cursor(manifest.get(contents..)?);
+    if contents.take(4)? != b"TOC!" {
+        return None;
+    }
+    let mut section = None;
+    for _ in 0..contents.u32()? {
+        let begin = usize::try_from(contents.u64()?).ok()?;
+        let length = usize::try_from(contents.u64()?).ok()?;
+        let name_length = contents.u16()?;
+        if contents.take(name_length.into())? == b"tables" {
+            section = manifest.get(begin..begin.checked_add(length)?);
+        }
+    }
+
+    let mut section = Cursor(section?);
+    let mut tables = BTreeMap::new();
+    for _ in 0..section.u8()? {
+        for _ in 0..section.u8()? {
+            for _ in 0..section.u32()? {
+                let id = section.u64()?;
+                if section.u8()? != 0 {
+                    return None;
+                }
+                tables.insert(id, section.u128()?);
+                section.u64()?;
+            }
+        }
+    }
+    section.0.is_empty().then_some(tables)
+}
+
+/// Recreates `path` as an empty file if it is missing or holds data. A file of zeros counts as
+/// empty, because fjall creates its journal as a sparse file.
+fn ensure_empty(path: &Path) -> Result<(), StartError> {
+    let is_empty = match File::open(path) {
+        Ok(file) => {
+            let found = file
+                .metadata()
+                .map_err(|e| StartError::io("stat", path, e))?;
+            // A file without blocks is entirely sparse, and reads as zeros.
+            found.blocks() == 0 || all_zero(file).map_err(|e| StartError::io("read", path, e))?
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        Err(error) => return Err(StartError::io("open", path, error)),
+    };
+    if !is_empty {
+        warn!(path = %path.display(), "recreated a table store file that must exist and be empty");
+        File::create(path)
+            .and_then(|file| file.sync_all())
+            .map_err(|e| StartError::io("repair", path, e))?;
+    }
+    Ok(())
+}
+
+fn all_zero(mut file: File) -> io::Result<bool> {
+    let mut block = vec![0; 1 << 20];
+    loop {
+        match file.read(&mut block)? {
+            0 => return Ok(true),
+            length if block[..length].iter().any(|&byte| byte != 0) => return Ok(false),
+            _ => {}
+        }
+    }
+}
+
+/// The xxh3-128 of a file.
+fn file_sum(path: &Path) -> Result<u128, StartError> {
+    let mut file = File::open(path).map_err(|error| missing_or("open", path, error))?;
+    let mut hasher = Xxh3::new();
+    let mut block = vec![0; 1 << 20];
+    loop {
+        match file
+            .read(&mut block)
+            .map_err(|e| StartError::io("read", path, e))?
+        {
+            0 => return Ok(hasher.digest128()),
+            length => hasher.update(&block[..length]),
+        }
+    }
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, StartError> {
+    fs::read(path).map_err(|error| missing_or("read", path, error))
+}
+
+fn names(directory: &Path) -> Result<Vec<String>, StartError> {
+    let list = || -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(directory)? {
+            names.push(entry?.file_name().to_string_lossy().into_owned());
+        }
+        Ok(names)
+    };
+    list().map_err(|error| missing_or("list", directory, error))
+}
+
+fn missing_or(doing: &'static str, path: &Path, error: io::Error) -> StartError {
+    if error.kind() == io::ErrorKind::NotFound {
+        Damage::missing(path).into()
+    } else {
+        StartError::io(doing, path, error)
+    }
+}
+
+fn array<const N: usize>(bytes: &[u8], from: usize) -> [u8; N] {
+    bytes[from..from + N]
+        .try_into()
+        .expect("the length was checked")
+}
+
+/// Reads little-endian numbers from the front; `None` past the end.
+struct Cursor<'a>(&'a [u8]);
+
+impl<'a> Cursor<'a> {
+    fn take(&mut self, length: usize) -> Option<&'a [u8]> {
+        let (head, rest) = self.0.split_at_checked(length)?;
+        self.0 = rest;
+        Some(head)
+    }
+
+    fn number<const N: usize>(&mut self) -> Option<[u8; N]> {
+        self.take(N)?.try_into().ok()
+    }
+
+    fn u8(&mut self) -> Option<u8> {
+        self.number().map(u8::from_le_bytes)
+    }
+
+    fn u16(&mut self) -> Option<u16> {
+        self.number().map(u16::from_le_bytes)
+    }
+
+    fn u32(&mut self) -> Option<u32> {
+        self.number().map(u32::from_le_bytes)
+    }
+
+    fn u64(&mut self) -> Option<u64> {
+        self.number().map(u64::from_le_bytes)
+    }
+
+    fn u128(&mut self) -> Option<u128> {
+        self.number().map(u128::from_le_bytes)
+    }
+}

@@ -1,0 +1,102 @@
+//! A file that reserves disk space and is deleted when the disk fills up.
+
+use std::io;
+use std::path::PathBuf;
+
+use crate::disk::{Disk, Mode};
+use crate::prefill::write_zeros;
+
+/// Disk space that is released when the disk fills up, so that a segment or checkpoint in progress
+/// can finish, and is reserved again once space is free. The file is never read and need not
+/// survive a power loss, so it is not synced, and is written only where `fallocate` is unavailable.
+#[derive(Debug)]
+pub(crate) struct Reserve {
+    path: PathBuf,
+    bytes: u64,
+    disk: Disk,
+}
+
+impl Reserve {
+    pub(crate) const fn new(path: PathBuf, bytes: u64, disk: Disk) -> Self {
+        Self { path, bytes, disk }
+    }
+
+    /// Creates the reserve unless it is already fully allocated.
+    ///
+    /// # Errors
+    ///
+    /// `StorageFull` or another I/O error. No space is reserved in that case.
+    pub(crate) fn hold(&self) -> io::Result<()> {
+        if self.bytes == 0 {
+            self.release();
+            return Ok(());
+        }
+        // Copying the directory may have made the file sparse, and a sparse file reserves nothing.
+        let is_held = self.disk.metadata(&self.path).is_ok_and(|found| {
+            found.length == self.bytes && found.allocated / 512 >= self.bytes / 512
+        });
+        if is_held {
+            return Ok(());
+        }
+        self.fill().inspect_err(|_| self.release())
+    }
+
+    /// Frees the reserved space.
+    pub(crate) fn release(&self) {
+        // The file may already be gone.
+        let _ = self.disk.remove_file(&self.path);
+    }
+
+    fn fill(&self) -> io::Result<()> {
+        let mut file = self.disk.open(&self.path, Mode::Truncate)?;
+        match file.allocate(self.bytes) {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                write_zeros(&mut *file, self.bytes)
+            }
+            result => result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+    use std::os::unix::fs::MetadataExt as _;
+
+    use super::*;
+    use crate::testing::{DiskSpace, Scratch};
+
+    #[test]
+    fn space_is_reserved_and_released() {
+        let scratch = Scratch::new();
+        let path = scratch.path().join("reserve");
+        let space = DiskSpace::default();
+        let held = || fs::metadata(&path).map_or(0, |found| found.blocks() * 512);
+        let reserve = Reserve::new(path.clone(), 3 << 20, space.disk());
+        reserve.hold().expect("room");
+        assert!(held() >= 3 << 20);
+        reserve.release();
+        assert!(!path.exists());
+
+        // A sparse file of the right length reserves nothing.
+        File::create(&path)
+            .and_then(|file| file.set_len(3 << 20))
+            .expect("made");
+        reserve.hold().expect("room");
+        assert!(held() >= 3 << 20);
+
+        // Resize the reserve, then disable it.
+        Reserve::new(path.clone(), 1 << 20, space.disk())
+            .hold()
+            .expect("room");
+        assert_eq!(fs::metadata(&path).map_or(0, |found| found.len()), 1 << 20);
+        Reserve::new(path.clone(), 0, space.disk())
+            .hold()
+            .expect("nothing to hold");
+        assert!(!path.exists());
+
+        space.set_has_space(false);
+        assert!(reserve.hold().is_err());
+        assert!(!path.exists());
+    }
+}

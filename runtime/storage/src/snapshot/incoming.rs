@@ -1,0 +1,333 @@
+//! Receives snapshots from peers, and installs them in the data directory.
+//!
+//! Core's [`Receiver`] decides what to accept. A builder writes the snapshot's history files
+//! (*slices*) and a new *generation* (numbered directory) of tables.
+
+use std::any::Any;
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+
+use quorate_core::snapshot::{
+    Part, Receiver, SnapshotFrame, SnapshotHeader, SnapshotReply, TransferLimits,
+};
+use quorate_core::store::Store;
+use quorate_core::wal::slice;
+use quorate_core::{Index, Instant, LogId};
+use tracing::info;
+
+use super::build::{BuildError, Builder, VerifiedSnapshot};
+use super::source::Summary;
+use crate::disk::unless_missing;
+use crate::error::StartError;
+use crate::history::{self, SliceFiles};
+use crate::layout::Layout;
+use crate::tables::Tables;
+
+/// The receiving side of snapshot transfers.
+pub struct Incoming {
+    layout: Layout,
+    local: Arc<SliceFiles>,
+    /// Held by a builder until it has finished cleaning up, because the next snapshot uses the same
+    /// directories.
+    building: Mutex<()>,
+    /// Never held during disk I/O, because async tasks lock it.
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The generation of tables in use.
+    generation: u64,
+    receiver: Receiver,
+    interrupted: Option<Suspended>,
+    /// The verified snapshot, unless its files are being moved or removed.
+    verified: Option<Verified>,
+}
+
+/// The caller's handle to the builder of an interrupted snapshot. Dropping it must end the parts of
+/// that builder, which then removes what it wrote.
+pub type Suspended = Box<dyn Any + Send>;
+
+/// What follows the reply to a header.
+#[derive(Debug)]
+pub enum Next {
+    /// The stream ends.
+    End,
+    /// Its frames are parts of this new snapshot, for [`Incoming::build`].
+    Build(SnapshotHeader),
+    /// Its frames continue an interrupted snapshot; `None` if the member is stopping.
+    Resume(Option<Suspended>),
+}
+
+struct Verified {
+    summary: Summary,
+    tables: Tables,
+    slices: Vec<String>,
+}
+
+/// The tables of a newly installed snapshot.
+#[derive(Debug)]
+pub struct Installed {
+    /// The open tables.
+    pub tables: Tables,
+    pub(crate) directory: PathBuf,
+    /// Their checkpoint.
+    pub summary: Summary,
+    /// The directory of the previous tables, which can be removed.
+    pub(crate) superseded: PathBuf,
+}
+
+impl Incoming {
+    /// `generation` is that of the tables in use, and `local` is this member's history.
+    #[must_use]
+    pub const fn new(
+        layout: Layout,
+        generation: u64,
+        local: Arc<SliceFiles>,
+        limits: &TransferLimits,
+    ) -> Self {
+        Self {
+            layout,
+            local,
+            building: Mutex::new(()),
+            state: Mutex::new(State {
+                generation,
+                receiver: Receiver::new(limits),
+                interrupted: None,
+                verified: None,
+            }),
+        }
+    }
+
+    /// Handles the header of a new stream. Blocks.
+    pub fn on_header(&self, header: SnapshotHeader) -> (SnapshotReply, Next) {
+        let history = &self.local.directory;
+        let volume = self.layout.disk().volume(history.path());
+        let mut available = volume.map_or(u64::MAX, |volume| volume.available);
+        let mut local = vec![None; header.slices.len()];
+        for (length, file) in local.iter_mut().zip(&header.slices).rev() {
+            let Ok(Some(slice)) = history::open(history, file.id) else {
+                continue;
+            };
+            // The values of a packed slice are copied to the new tables. Like a received slice, it
+            // takes its space out of the half that is not left for the tables.
+            let needed = match slice.is_packed {
+                true => slice.unpacked_bytes.saturating_mul(2),
+                false => 0,
+            };
+            if let Some(rest) = available.checked_sub(needed) {
+                (available, *length) = (rest, Some(slice.unpacked_bytes));
+            }
+        }
+        let mut state = self.lock();
+        let available = volume.map(|_| available);
+        let offer = state.receiver.on_header(header, &local, available);
+        if !matches!(offer.reply, SnapshotReply::From { .. }) {
+            return (offer.reply, Next::End);
+        }
+        let interrupted = state.interrupted.take();
+        let next = offer.build.map_or(Next::Resume(interrupted), Next::Build);
+        (offer.reply, next)
+    }
+
+    /// See [`Receiver::on_frame`].
+    pub fn on_frame(&self, frame: SnapshotFrame) -> Result<Part, &'static str> {
+        self.lock().receiver.on_frame(frame)
+    }
+
+    /// See [`Receiver::on_aborted`].
+    pub fn on_aborted(&self) {
+        self.lock().receiver.on_aborted();
+    }
+
+    /// Keeps the builder of a snapshot whose stream has broken. Returns when to call
+    /// [`on_deadline`](Self::on_deadline).
+    pub fn on_interrupted(&self, now: Instant, builder: Suspended) -> Instant {
+        let mut state = self.lock();
+        state.receiver.on_interrupted(now);
+        state.interrupted = Some(builder);
+        state.receiver.deadline().unwrap_or(now)
+    }
+
+    /// Drops an interrupted snapshot whose time is up.
+    pub fn on_deadline(&self, now: Instant) {
+        let mut state = self.lock();
+        if state.receiver.on_deadline(now) {
+            info!("discarding an interrupted snapshot");
+            state.interrupted = None;
+        }
+    }
+
+    /// Drops an interrupted snapshot, because the member stops.
+    pub fn end(&self) {
+        self.lock().interrupted = None;
+    }
+
+    /// Writes and verifies the snapshot `header` as its parts arrive, and passes the result to
+    /// `finish`. That returns `false` if the snapshot was dropped meanwhile. Blocks.
+    ///
+    /// If `parts` is `None` once the previous builder has ended, this does nothing: a later builder
+    /// may have run first, and its files must stay.
+    pub fn build<P: Iterator<Item = Part>>(
+        &self,
+        header: &SnapshotHeader,
+        parts: impl FnOnce() -> Option<P>,
+        finish: impl FnOnce(Result<VerifiedSnapshot, BuildError>) -> bool,
+    ) {
+        let _guard = self.building.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(mut parts) = parts() else {
+            return;
+        };
+        let builder = self.builder();
+        let built = builder.build(header, &mut parts, &self.local);
+        drop(parts);
+        if !finish(built) {
+            builder.clear();
+        }
+    }
+
+    /// Takes the builder's result. Returns the last reply, and the store for the replica or why
+    /// there is none.
+    pub fn on_built(
+        &self,
+        built: Result<VerifiedSnapshot, BuildError>,
+    ) -> (SnapshotReply, Result<Box<Store>, String>) {
+        let mut state = self.lock();
+        match built {
+            Ok(built) => {
+                state.verified = Some(Verified {
+                    summary: Summary::from(&*built.store),
+                    tables: built.tables,
+                    slices: built.slices,
+                });
+                let reply = state.receiver.on_verified(Ok(built.store.applied()));
+                (reply, Ok(built.store))
+            }
+            Err(error) => (
+                state.receiver.on_verified(Err(error.refusal)),
+                Err(error.what),
+            ),
+        }
+    }
+
+    /// Takes the verified snapshot as of `last`. The receiver refuses other snapshots until this
+    /// one is reported as installed or discarded.
+    fn take_verified(&self, last: LogId) -> Option<Verified> {
+        let mut state = self.lock();
+        let is_ready = state.receiver.ready() == Some(last);
+        state.verified.take_if(|_| is_ready)
+    }
+
+    /// Installs the snapshot on disk: moves its slices into place, then atomically switches to its
+    /// tables. Blocks, and can be retried.
+    ///
+    /// # Errors
+    ///
+    /// A disk operation failed.
+    ///
+    /// # Panics
+    ///
+    /// That snapshot has not been received. Core installs only snapshots that it was given.
+    pub fn install(&self, last: LogId) -> Result<Installed, StartError> {
+        let Some(snapshot) = self.take_verified(last) else {
+            panic!("{last} never arrived");
+        };
+        let (builder, previous_generation) = (self.builder(), self.lock().generation);
+        let generation = previous_generation + 1;
+        let switched = self.switch(&builder, &snapshot.slices, generation);
+        let mut state = self.lock();
+        if let Err(error) = switched {
+            state.verified = Some(snapshot);
+            return Err(error);
+        }
+        state.generation = generation;
+        state.receiver.on_installed();
+        Ok(Installed {
+            tables: snapshot.tables,
+            directory: builder.tables,
+            summary: snapshot.summary,
+            superseded: self.layout.tables(previous_generation),
+        })
+    }
+
+    fn switch(&self, builder: &Builder<'_>, slices: &[String], to: u64) -> Result<(), StartError> {
+        let (incoming, history) = (builder.incoming.path(), self.local.directory.path());
+        let moved = self.move_slices(incoming, slices);
+        moved.map_err(|error| StartError::io("move slices to", history, error))?;
+        self.layout.set_generation(to)?;
+        // Any leftovers are removed before the next snapshot, or at the next start.
+        let _ = self.layout.disk().remove_directory(incoming);
+        Ok(())
+    }
+
+    /// Moves the received slices into the history directory. A retry skips those already moved.
+    fn move_slices(&self, from: &Path, slices: &[String]) -> io::Result<()> {
+        let (disk, history) = (self.layout.disk(), &self.local.directory);
+        for name in slices {
+            let target = history.path().join(name);
+            match disk.rename(&from.join(name), &target) {
+                Err(error) if error.kind() == ErrorKind::NotFound => drop(disk.metadata(&target)?),
+                moved => moved?,
+            }
+            // The slice replaces one that this member had lost.
+            if slice::id_of(name).is_some_and(|id| !history::is_evicted(history, id)) {
+                let marker = history.path().join(history::lost_marker(name));
+                unless_missing(disk.remove_file(&marker))?;
+            }
+        }
+        disk.sync_directory(history.path())
+    }
+
+    /// Removes the received snapshot at `last`, which core does not need. Blocks.
+    pub fn discard(&self, last: LogId) {
+        let Some(snapshot) = self.take_verified(last) else {
+            return;
+        };
+        info!(%last, "discarding an unneeded snapshot");
+        // Closes its tables.
+        drop(snapshot);
+        self.builder().clear();
+        self.lock().receiver.on_discarded();
+    }
+
+    /// Prepares for the purge (erasure of history) at `index`: refuses older snapshots, and drops
+    /// an interrupted one. Then runs `clean`, provided that no snapshot has files in use and
+    /// `tables` are the current ones. Otherwise returns `None`, and the caller retries.
+    pub(crate) fn purge<T>(
+        &self,
+        index: Index,
+        tables: &Path,
+        clean: impl FnOnce(&Layout) -> T,
+    ) -> Option<T> {
+        let guard = match self.building.try_lock() {
+            Ok(guard) => Some(guard),
+            Err(TryLockError::Poisoned(guard)) => Some(guard.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        };
+        let mut state = self.lock();
+        if !state.receiver.on_purge(index) {
+            return None;
+        }
+        state.interrupted = None;
+        let is_current = self.layout.tables(state.generation) == tables;
+        drop(state);
+        (guard.is_some() && is_current).then(|| clean(&self.layout))
+    }
+
+    /// The builder of the next generation.
+    fn builder(&self) -> Builder<'_> {
+        Builder::new(&self.layout, self.lock().generation + 1)
+    }
+
+    /// Ignores poisoning: no operation under this lock can leave the state half updated.
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for Incoming {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Incoming({})", self.lock().generation)
+    }
+}

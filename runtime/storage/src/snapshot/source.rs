@@ -1,0 +1,336 @@
+//! Pins a checkpoint (its tables and history slices) and reads it as snapshot frames.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use quorate_core::LogId;
+use quorate_core::snapshot::{CheckpointReader, Framer, SliceFile, SnapshotFrame, SnapshotHeader};
+use quorate_core::store::{Changes, SliceInfo, Store, Value};
+
+use crate::files::Directory;
+use crate::history::{self, OpenSlice};
+use crate::rows::{Bytes, RowIterator};
+use crate::tables::View;
+use crate::values;
+use crate::values::packed::Packed;
+
+/// The limit on the rows whose values are looked up in memory together.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// Looks up [`Store::values_of_row`] for each of these keys, unless the store is unavailable. Most
+/// values are still those of the checkpoint, and each would cost a random read from its file.
+pub type Lookup<'a> = dyn Fn(Vec<Bytes>) -> Option<Vec<Vec<Value>>> + 'a;
+
+/// A [`Lookup`] that any thread can call.
+pub type SharedLookup = dyn Fn(Vec<Bytes>) -> Option<Vec<Vec<Value>>> + Send + Sync;
+
+/// A checkpoint's last entry, state hash and history slices.
+#[derive(Clone, Debug)]
+pub struct Summary {
+    last: LogId,
+    hash: u128,
+    slices: Vec<Arc<SliceInfo>>,
+}
+
+impl Summary {
+    /// The last entry it contains.
+    pub const fn last(&self) -> LogId {
+        self.last
+    }
+
+    /// The history slices that it lists, oldest first.
+    pub fn slices(&self) -> &[Arc<SliceInfo>] {
+        &self.slices
+    }
+}
+
+impl From<&Store> for Summary {
+    fn from(store: &Store) -> Self {
+        Self {
+            last: store.applied(),
+            hash: store.hash(),
+            slices: store.slices().cloned().collect(),
+        }
+    }
+}
+
+impl From<&Changes> for Summary {
+    fn from(changes: &Changes) -> Self {
+        Self {
+            last: changes.applied,
+            hash: changes.hash,
+            slices: changes.slices.clone(),
+        }
+    }
+}
+
+/// A pinned checkpoint to be sent as a snapshot. Reading it blocks.
+#[derive(Debug)]
+pub struct SnapshotSource {
+    header: SnapshotHeader,
+    pub(crate) files: Vec<Option<OpenSlice>>,
+    pub(crate) view: View,
+    sent: Mutex<Sent>,
+}
+
+/// The part of a snapshot that has been read.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sent {
+    /// The number of slices.
+    pub(crate) slices: usize,
+    /// The last key of the rows.
+    pub(crate) key: Option<Value>,
+}
+
+/// The snapshots that are being sent, whose values a collection must keep.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Pins(Arc<Mutex<Vec<Weak<SnapshotSource>>>>);
+
+impl Pins {
+    pub(crate) fn add(&self, source: &Arc<SnapshotSource>) {
+        lock(&self.0).push(Arc::downgrade(source));
+    }
+
+    pub(crate) fn sources(&self) -> Vec<Arc<SnapshotSource>> {
+        let mut pins = lock(&self.0);
+        pins.retain(|pin| pin.strong_count() > 0);
+        pins.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        lock(&self.0).iter().all(|pin| pin.strong_count() == 0)
+    }
+}
+
+impl SnapshotSource {
+    /// Pins the checkpoint `summary`, of which `view` must be a view. It goes without the slices
+    /// that this member has evicted or lost.
+    ///
+    /// # Errors
+    ///
+    /// A slice file cannot be opened.
+    pub fn open(summary: &Summary, view: View, history: &Directory) -> Result<Self, String> {
+        let (mut slices, mut files) = (Vec::new(), Vec::new());
+        for info in &summary.slices {
+            let file = history::open(history, info.id).map_err(|error| {
+                view.values().note_corruption(None);
+                format!("slice {} in {}: {error}", info.id, history.path().display())
+            })?;
+            let bytes = file.as_ref().map(|file| file.unpacked_bytes);
+            slices.push(SliceFile { id: info.id, bytes });
+            files.push(file);
+        }
+        let header = SnapshotHeader {
+            last: summary.last,
+            hash: summary.hash,
+            slices,
+        };
+        Ok(Self {
+            header,
+            files,
+            view,
+            sent: Mutex::default(),
+        })
+    }
+
+    /// Makes the next collection check the history, so that a later snapshot leaves out what is
+    /// corrupt.
+    pub fn note_corruption(&self) {
+        self.view.values().note_corruption(None);
+    }
+
+    /// Fails if the checkpoint thread waits for this view to be dropped.
+    pub fn check_view(&self) -> Result<(), String> {
+        match self.view.blocks_reopening() {
+            true => Err("the tables must be rewritten, for disk space or a purge".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    /// Describes the snapshot.
+    #[must_use]
+    pub const fn header(&self) -> &SnapshotHeader {
+        &self.header
+    }
+
+    pub(crate) fn sent(&self) -> Sent {
+        lock(&self.sent).clone()
+    }
+}
+
+/// Reads a pinned checkpoint as the frames of one stream.
+pub struct FrameReader {
+    framer: Framer,
+    position: Position,
+}
+
+/// What a stream has read ahead.
+struct Position {
+    source: Arc<SnapshotSource>,
+    rows: Option<RowIterator>,
+    /// The next rows as they are stored, each with its values in memory.
+    batch: VecDeque<(Bytes, Bytes, Vec<Value>)>,
+    row: Vec<u8>,
+    unpacking: Option<Unpacking>,
+}
+
+/// The rest of a packed slice, from `offset` in its unpacked file.
+struct Unpacking {
+    position: usize,
+    offset: u64,
+    bytes: Vec<u8>,
+    pieces: Box<dyn Iterator<Item = Vec<u8>>>,
+}
+
+impl FrameReader {
+    /// Reads the frames that `framer` produces.
+    #[must_use]
+    pub fn new(source: Arc<SnapshotSource>, framer: Framer) -> Self {
+        *lock(&source.sent) = Sent::default();
+        let position = Position {
+            source,
+            rows: None,
+            batch: VecDeque::new(),
+            row: Vec::new(),
+            unpacking: None,
+        };
+        Self { framer, position }
+    }
+
+    /// The next frame; `None` after `End` or an error.
+    pub fn next_frame(&mut self, lookup: &Lookup<'_>) -> Option<Result<SnapshotFrame, String>> {
+        let source = Arc::clone(&self.position.source);
+        let mut reader = Reader {
+            position: &mut self.position,
+            source: &source,
+            values: values::Reader::new(source.view.values()),
+            lookup,
+        };
+        let frame = self.framer.next_frame(&source.header, &mut reader)?;
+        let mut sent = lock(&source.sent);
+        if let Ok(SnapshotFrame::Slice { place, .. }) = &frame {
+            sent.slices = *place as usize;
+        } else if let Ok(SnapshotFrame::Rows(rows)) = &frame {
+            sent.slices = source.files.len();
+            sent.key = rows.last().map(|(key, _)| key.clone());
+        }
+        Some(frame)
+    }
+}
+
+impl fmt::Debug for FrameReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.framer.fmt(f)
+    }
+}
+
+struct Reader<'a> {
+    position: &'a mut Position,
+    source: &'a SnapshotSource,
+    values: values::Reader<'a>,
+    lookup: &'a Lookup<'a>,
+}
+
+impl Reader<'_> {
+    fn read_batch(&mut self, after: Option<&[u8]>) -> Result<(), String> {
+        let (view, Position { rows, batch, .. }) = (&self.source.view, &mut *self.position);
+        let rows = rows.get_or_insert_with(|| view.rows_after(after));
+        let (mut bytes, mut packed) = (0, Vec::new());
+        while batch.len() < view.values().disk().limits().step_rows
+            && bytes < BATCH_BYTES
+            && let Some(row) = rows.next()
+        {
+            let (key, row) = row.map_err(|error| error.what)?;
+            bytes += key.len() + row.len();
+            if let Some(row) = Packed::of_row(&key, &row) {
+                bytes += row.references().map(|it| it.length as usize).sum::<usize>();
+                packed.push(batch.len());
+            }
+            batch.push_back((key, row, Vec::new()));
+        }
+        if !packed.is_empty()
+            && let Some(found) =
+                (self.lookup)(packed.iter().map(|at| batch[*at].0.clone()).collect())
+        {
+            for (at, values) in packed.into_iter().zip(found) {
+                batch[at].2 = values;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_packed(
+        &mut self,
+        position: usize,
+        slice: &OpenSlice,
+        offset: u64,
+        length: usize,
+    ) -> Result<Vec<u8>, String> {
+        let current = self.position.unpacking.take();
+        let mut rest = match current.filter(|it| it.position == position && it.offset <= offset) {
+            Some(rest) => rest,
+            None => Unpacking {
+                position,
+                offset: 0,
+                bytes: Vec::new(),
+                pieces: Box::new(slice.unpack(Arc::clone(self.source.view.values()))?),
+            },
+        };
+        loop {
+            let skipped = usize::try_from(offset - rest.offset).unwrap_or(usize::MAX);
+            rest.offset += rest.bytes.drain(..skipped.min(rest.bytes.len())).len() as u64;
+            if let Some(chunk) = rest.bytes.get(..length).map(<[u8]>::to_vec) {
+                self.position.unpacking = Some(rest);
+                return Ok(chunk);
+            }
+            rest.bytes
+                .extend(rest.pieces.next().ok_or("a value cannot be read")?);
+        }
+    }
+}
+
+impl CheckpointReader for Reader<'_> {
+    fn read_slice(&mut self, position: usize, offset: u64, length: usize) -> Result<Value, String> {
+        self.source.check_view()?;
+        let slice = self.source.files.get(position).and_then(Option::as_ref);
+        let slice = slice.ok_or_else(|| format!("there is no slice {position}"))?;
+        let chunk = match slice.is_packed {
+            true => self.read_packed(position, slice, offset, length),
+            false => {
+                let mut chunk = vec![0; length];
+                let read = slice.file.read_at(&mut chunk, offset);
+                read.map(|()| chunk).map_err(|error| error.to_string())
+            }
+        };
+        let chunk = chunk.inspect_err(|_| self.source.note_corruption());
+        let chunk = chunk.map_err(|error| format!("slice {position}: {error}"))?;
+        Ok(Value::new(&chunk))
+    }
+
+    fn next_row(&mut self, after: Option<&[u8]>) -> Result<Option<(Value, Value)>, String> {
+        self.source.check_view()?;
+        if self.position.batch.is_empty() {
+            self.read_batch(after)?;
+        }
+        let Some((key, row, live)) = self.position.batch.pop_front() else {
+            return Ok(None);
+        };
+        let Some(packed) = Packed::of_row(&key, &row) else {
+            return Ok(Some((Value::new(&key), Value::new(&row))));
+        };
+        let unpacked = packed.unpack(&mut self.position.row, |reference, row| {
+            row.extend_from_slice(match live.iter().find(|it| reference.matches(it)) {
+                Some(value) => value,
+                None => self.values.read(reference)?,
+            });
+            Ok(())
+        });
+        unpacked.map_err(|error| error.to_string())?;
+        Ok(Some((Value::new(&key), Value::new(&self.position.row))))
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,249 @@
+//! The tables, which hold the last checkpoint: its rows in a table store, and their large values in
+//! value files.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::disk::Disk;
+use crate::rows::{
+    Change, Compaction, MergeKind, RowIterator, RowView, Rows, Stats, TablesError, UNMERGED_MAX,
+};
+use crate::values::packed::Kind;
+use crate::values::{Values, Writer};
+
+/// Open tables. Their methods block, so they must not run on an async thread.
+///
+/// After any error they are reopened. That skips verification: the member has the data in memory,
+/// and its next start verifies the files.
+pub struct Tables {
+    directory: PathBuf,
+    rows: Box<dyn Rows>,
+    values: Arc<Values>,
+    /// Asks the holders of views to drop them, because the store cannot close while any exists.
+    closing: Arc<AtomicBool>,
+}
+
+impl Tables {
+    /// Opens the tables in `directory`, which the caller has verified, or creates empty ones.
+    pub fn open(disk: &Disk, directory: &Path) -> Result<Self, TablesError> {
+        let values = Arc::new(Values::open(disk, directory)?);
+        Self::open_rows(directory, Compaction::Background, values)
+    }
+
+    /// Opens tables that were open before. If their files are gone, empty ones must not replace
+    /// them: checkpoints would succeed there, and the log that they lack would be trimmed.
+    pub(crate) fn open_existing(
+        directory: &Path,
+        compaction: Compaction,
+        values: Arc<Values>,
+    ) -> Result<Self, TablesError> {
+        values.disk().metadata(&directory.join("version"))?;
+        Self::open_rows(directory, compaction, values)
+    }
+
+    fn open_rows(
+        directory: &Path,
+        compaction: Compaction,
+        values: Arc<Values>,
+    ) -> Result<Self, TablesError> {
+        Ok(Self {
+            directory: directory.to_owned(),
+            rows: values.disk().open_rows(directory, compaction)?,
+            values,
+            closing: Arc::default(),
+        })
+    }
+
+    /// Closes and reopens the tables, because compaction never resumes after an error. Fails while
+    /// any view is open, but asks the holders of views to drop them.
+    pub fn reopen(self, compaction: Compaction) -> Result<Self, TablesError> {
+        self.close_views();
+        let (directory, values) = (self.directory.clone(), Arc::clone(&self.values));
+        drop(self);
+        Self::open_existing(&directory, compaction, values)
+    }
+
+    /// The value files, which stay open when the tables are reopened.
+    #[must_use]
+    pub const fn values(&self) -> &Arc<Values> {
+        &self.values
+    }
+
+    /// Atomically and durably writes `changes`, which must be sorted by key. Returns the total size
+    /// of their keys and values.
+    pub fn ingest(&self, changes: impl IntoIterator<Item = Change>) -> Result<u64, TablesError> {
+        self.ingest_with(None, &mut changes.into_iter())
+    }
+
+    /// Like [`ingest`](Self::ingest). With a `writer`, it packs the rows, and first makes all of
+    /// that writer's values durable.
+    pub fn ingest_with(
+        &self,
+        writer: Option<Writer>,
+        changes: &mut dyn Iterator<Item = Change>,
+    ) -> Result<u64, TablesError> {
+        let (writer, mut row_bytes, mut value_bytes) = (RefCell::new(writer), 0, 0);
+        let packed = changes.map(|(key, mut row)| {
+            match (Kind::of(&key), &mut *writer.borrow_mut()) {
+                (Some(kind), Some(writer)) => row = row.map(|row| writer.pack(kind, row)),
+                (Some(kind), None) if row.as_ref().is_some_and(|it| self.can_pack(kind, it)) => {
+                    self.values.note_unpacked_row();
+                }
+                _ => {}
+            }
+            row_bytes += (key.len() + row.as_ref().map_or(0, Vec::len)) as u64;
+            Ok((key, row))
+        });
+        let failure = std::iter::from_fn(|| {
+            let finished = writer.take()?.finish().map(|bytes| value_bytes = bytes);
+            finished.err().map(|error| Err(error.into()))
+        });
+        self.rows.ingest(&mut packed.chain(failure))?;
+        Ok(row_bytes + value_bytes)
+    }
+
+    /// Packs the unpacked rows among about `bytes` of those with keys above `after`. Returns the
+    /// last key that it examined, or `None` at the end.
+    pub(crate) fn pack_rows(
+        &self,
+        after: &[u8],
+        bytes: usize,
+    ) -> Result<Option<Vec<u8>>, TablesError> {
+        let (mut changes, mut examined, mut last) = (Vec::new(), 0, None);
+        let after = Some(after).filter(|it| !it.is_empty());
+        for row in self.view().rows_after(after) {
+            let (key, row) = row?;
+            if Kind::of(&key).is_some_and(|kind| self.can_pack(kind, &row)) {
+                changes.push((key.to_vec(), Some(row.to_vec())));
+            }
+            examined += key.len() + row.len();
+            if examined >= bytes {
+                last = Some(key.to_vec());
+                break;
+            }
+        }
+        if !changes.is_empty() {
+            self.ingest_with(Some(Writer::new(&self.values)), &mut changes.into_iter())?;
+        }
+        Ok(last)
+    }
+
+    pub(crate) fn can_pack(&self, kind: Kind, row: &[u8]) -> bool {
+        kind.can_pack(row, self.values.disk().limits().value_bytes_min)
+    }
+
+    /// See [`Rows::compact`].
+    pub(crate) fn compact(&self) -> Result<(), TablesError> {
+        self.rows.compact()
+    }
+
+    /// See [`Rows::start_merge`].
+    pub(crate) fn start_merge(&mut self, kind: MergeKind) -> Result<(), TablesError> {
+        let needs_old_rows = kind == MergeKind::Purge && self.has_views();
+        assert!(!needs_old_rows, "a view needs the old rows");
+        self.rows.start_merge(kind)
+    }
+
+    pub(crate) fn take_merged(&mut self) -> Option<Result<(), TablesError>> {
+        self.rows.take_merged()
+    }
+
+    pub(crate) fn is_poisoned(&self) -> bool {
+        self.rows.is_poisoned()
+    }
+
+    pub(crate) fn sync_deletions(&self) -> io::Result<()> {
+        self.rows.sync_deletions()
+    }
+
+    pub(crate) fn stats(&self) -> Stats {
+        self.rows.stats()
+    }
+
+    pub(crate) fn is_merging(&self) -> bool {
+        self.stats().is_merging
+    }
+
+    /// Whether so many checkpoints are unmerged that they need a [`MergeKind::CatchUp`].
+    pub(crate) fn is_compaction_behind(&self) -> bool {
+        let stats = self.stats();
+        stats.unmerged > UNMERGED_MAX && !stats.is_merging
+    }
+
+    /// All rows as they are stored.
+    #[must_use]
+    pub fn rows(&self) -> RowIterator {
+        self.rows.view().rows_after(None)
+    }
+
+    /// A snapshot that later ingestions do not affect. While it is held, the disk space of replaced
+    /// rows cannot be freed.
+    #[must_use]
+    pub fn view(&self) -> View {
+        View {
+            rows: self.rows.view(),
+            values: Arc::clone(&self.values),
+            closing: Arc::clone(&self.closing),
+        }
+    }
+
+    /// Whether any view is open, which prevents reopening the tables.
+    pub(crate) fn has_views(&self) -> bool {
+        Arc::strong_count(&self.closing) > 1
+    }
+
+    /// Asks the holders of views to drop them. New views fail too, until that is undone or the
+    /// tables are reopened.
+    pub(crate) fn close_views(&self) {
+        self.closing.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.closing.load(Ordering::Relaxed)
+    }
+
+    /// Undoes [`close_views`](Self::close_views).
+    pub(crate) fn allow_views(&self) {
+        self.closing.store(false, Ordering::Relaxed);
+    }
+}
+
+/// A snapshot of the tables. Reading it blocks.
+pub struct View {
+    rows: Box<dyn RowView>,
+    values: Arc<Values>,
+    closing: Arc<AtomicBool>,
+}
+
+impl View {
+    /// Whether the tables wait for this view to be dropped, so that they can reopen.
+    pub(crate) fn blocks_reopening(&self) -> bool {
+        self.closing.load(Ordering::Relaxed)
+    }
+
+    /// The values that its packed rows refer to.
+    pub(crate) const fn values(&self) -> &Arc<Values> {
+        &self.values
+    }
+
+    /// The stored rows with keys above `after`, or all of them.
+    pub(crate) fn rows_after(&self, after: Option<&[u8]>) -> RowIterator {
+        self.rows.rows_after(after)
+    }
+}
+
+impl fmt::Debug for View {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "View({:?})", self.values)
+    }
+}
+
+impl fmt::Debug for Tables {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Tables({})", self.directory.display())
+    }
+}

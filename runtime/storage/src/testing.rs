@@ -1,0 +1,294 @@
+//! Test helpers: scratch directories, file corruption and a disk that fills up on request.
+
+#![expect(
+    missing_docs,
+    clippy::new_without_default,
+    reason = "only tests use this"
+)]
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
+
+use crate::disk::{self, Disk, Entry, FileSystem, Limits, Metadata, Mode, Volume};
+use crate::error::StartError;
+use crate::os::Os;
+use crate::rows::{Change, Compaction, MergeKind, RowView, Rows, Stats, TablesError};
+
+/// A temporary directory that is removed on drop.
+#[derive(Debug)]
+pub struct Scratch(PathBuf);
+
+impl Scratch {
+    pub fn new() -> Self {
+        static COUNT: AtomicU64 = AtomicU64::new(0);
+        // Prefer tmpfs: these tests sync thousands of times, and inject corruption themselves.
+        let shm = Path::new("/dev/shm");
+        let base = if shm.is_dir() {
+            shm.to_owned()
+        } else {
+            std::env::temp_dir()
+        };
+        let number = COUNT.fetch_add(1, Ordering::Relaxed);
+        let path = base.join(format!("quorate-test-{}-{number}", std::process::id()));
+        fs::create_dir_all(&path).expect("a scratch directory");
+        Self(path)
+    }
+
+    pub fn copy_of(from: &Path) -> Self {
+        let copy = Self::new();
+        copy_tree(from, &copy.0).expect("copied");
+        copy
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        let found = entry.metadata()?;
+        if found.is_dir() {
+            fs::create_dir(&target)?;
+            copy_tree(&entry.path(), &target)?;
+        } else if found.blocks() == 0 {
+            // Keep sparse files sparse: the table store's journal is a 64 MiB hole.
+            File::create(&target)?.set_len(found.len())?;
+        } else {
+            fs::copy(entry.path(), &target)?;
+        }
+    }
+    Ok(())
+}
+
+/// All files below `root`, relative to it, in order.
+pub fn files_below(root: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    let mut open = vec![root.to_owned()];
+    while let Some(directory) = open.pop() {
+        for entry in fs::read_dir(directory).expect("readable") {
+            let path = entry.expect("readable").path();
+            if path.is_dir() {
+                open.push(path);
+            } else {
+                found.push(path.strip_prefix(root).expect("below").to_owned());
+            }
+        }
+    }
+    found.sort();
+    found
+}
+
+/// Files up to this length are corrupted at every byte.
+const SMALL_BYTES: u64 = 256;
+
+/// One way to corrupt a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Corruption {
+    Flip { at: u64, mask: u8 },
+    Truncate { to: u64 },
+    Delete,
+}
+
+impl Corruption {
+    /// The corruptions to try on `file`: deletion, truncations, and a bit flip in every byte of a
+    /// small file or in about `sampled` bytes of a large one.
+    pub fn of(file: &Path, sampled: u64) -> Vec<Self> {
+        let length = fs::metadata(file).expect("there").len();
+        let small = length <= SMALL_BYTES;
+        let step = if small { 1 } else { length.div_ceil(sampled) };
+        let mut all = vec![Self::Delete];
+        for (n, at) in (0..length)
+            .step_by(usize::try_from(step).expect("small"))
+            .enumerate()
+        {
+            // Vary the bit, and the offset within the step.
+            let shift = u32::try_from(n % 8).expect("below 8");
+            let at = (at + (n as u64 * 7919) % step).min(length - 1);
+            all.push(Self::Flip {
+                at,
+                mask: 1 << shift,
+            });
+        }
+        if length > 0 {
+            all.extend([0, length / 2, length - 1].map(|to| Self::Truncate { to }));
+        }
+        all.dedup();
+        all
+    }
+
+    pub fn apply(self, file: &Path) {
+        let open = || {
+            OpenOptions::new()
+                .read(true)
+                .write(true)
+                .open(file)
+                .expect("opens")
+        };
+        match self {
+            Self::Flip { at, mask } => {
+                let file = open();
+                let mut byte = [0];
+                file.read_exact_at(&mut byte, at).expect("a byte");
+                file.write_all_at(&[byte[0] ^ mask], at).expect("flipped");
+            }
+            Self::Truncate { to } => open().set_len(to).expect("cut"),
+            Self::Delete if file.is_dir() => fs::remove_dir_all(file).expect("deleted"),
+            Self::Delete => fs::remove_file(file).expect("deleted"),
+        }
+    }
+}
+
+type AvailableBytes = dyn Fn() -> u64 + Send + Sync;
+
+/// The operating system's file system, with the free space that a test chooses.
+#[derive(Clone, Default)]
+pub struct DiskSpace {
+    is_full: Arc<AtomicBool>,
+    /// There is space for everything except the tables.
+    is_scarce: Arc<AtomicBool>,
+    available: Arc<OnceLock<Box<AvailableBytes>>>,
+}
+
+impl DiskSpace {
+    pub fn disk(&self) -> Disk {
+        Disk::new(self.clone(), Limits::default())
+    }
+
+    pub fn report_available(&self, bytes: impl Fn() -> u64 + Send + Sync + 'static) {
+        assert!(self.available.set(Box::new(bytes)).is_ok(), "set twice");
+    }
+
+    pub fn set_has_space(&self, has_space: bool) {
+        self.is_full.store(!has_space, Ordering::SeqCst);
+    }
+
+    pub fn set_scarce(&self, is_scarce: bool) {
+        self.is_scarce.store(is_scarce, Ordering::SeqCst);
+    }
+}
+
+fn fail_if(is_full: &AtomicBool) -> io::Result<()> {
+    match is_full.load(Ordering::SeqCst) {
+        true => Err(io::ErrorKind::StorageFull.into()),
+        false => Ok(()),
+    }
+}
+
+impl std::fmt::Debug for DiskSpace {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("DiskSpace")
+    }
+}
+
+impl FileSystem for DiskSpace {
+    fn open(&self, path: &Path, mode: Mode) -> io::Result<Box<dyn disk::File>> {
+        if mode == Mode::Truncate {
+            fail_if(&self.is_full)?;
+        }
+        Os.open(path, mode)
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        Os.metadata(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<Entry>> {
+        Os.list(path)
+    }
+
+    fn make_directory(&self, path: &Path) -> io::Result<()> {
+        fail_if(&self.is_full)?;
+        Os.make_directory(path)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        Os.sync_directory(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        Os.rename(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        Os.remove_file(path)
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        Os.remove_directory(path)
+    }
+
+    fn volume(&self, path: &Path) -> Option<Volume> {
+        let mut volume = Os.volume(path)?;
+        volume.available = self.available.get().map_or(volume.available, |it| it());
+        Some(volume)
+    }
+
+    fn wall_clock(&self) -> SystemTime {
+        Os.wall_clock()
+    }
+
+    fn open_rows(&self, path: &Path, mode: Compaction) -> Result<Box<dyn Rows>, TablesError> {
+        Ok(Box::new(ScarceRows(
+            Os.open_rows(path, mode)?,
+            self.clone(),
+        )))
+    }
+
+    fn verify_rows(&self, path: &Path) -> Result<(), StartError> {
+        Os.verify_rows(path)
+    }
+}
+
+struct ScarceRows(Box<dyn Rows>, DiskSpace);
+
+impl Rows for ScarceRows {
+    fn ingest(
+        &self,
+        changes: &mut dyn Iterator<Item = Result<Change, TablesError>>,
+    ) -> Result<(), TablesError> {
+        fail_if(&self.1.is_scarce).and(fail_if(&self.1.is_full))?;
+        self.0.ingest(changes)
+    }
+
+    fn view(&self) -> Box<dyn RowView> {
+        self.0.view()
+    }
+
+    fn compact(&self) -> Result<(), TablesError> {
+        self.0.compact()
+    }
+
+    fn start_merge(&mut self, kind: MergeKind) -> Result<(), TablesError> {
+        self.0.start_merge(kind)
+    }
+
+    fn take_merged(&mut self) -> Option<Result<(), TablesError>> {
+        self.0.take_merged()
+    }
+
+    fn sync_deletions(&self) -> io::Result<()> {
+        self.0.sync_deletions()
+    }
+
+    fn is_poisoned(&self) -> bool {
+        self.0.is_poisoned()
+    }
+
+    fn stats(&self) -> Stats {
+        self.0.stats()
+    }
+}

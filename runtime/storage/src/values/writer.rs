@@ -1,0 +1,159 @@
+//! Writes new value files.
+
+use std::collections::HashSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::packed::{Kind, pack};
+use super::{ValueId, ValueRef, Values, file};
+use crate::disk::{Disk, File, Mode};
+
+/// The most unsynced bytes, so that the WAL's syncs never queue behind a large one.
+const SYNC_BYTES: u64 = 2 << 20;
+
+/// Adds values. If it is dropped before [`finish`](Self::finish), some of them may be missing.
+#[derive(Debug)]
+pub struct Writer {
+    values: Arc<Values>,
+    open: Option<OpenFile>,
+    /// The first error. Later values are ignored, and `finish` reports it.
+    error: Option<io::Error>,
+    written: u64,
+}
+
+/// An unfinished file, which is removed on drop.
+#[derive(Debug)]
+struct OpenFile {
+    disk: Disk,
+    number: u32,
+    path: PathBuf,
+    file: Box<dyn File>,
+    piece: Vec<u8>,
+    bytes: u64,
+    synced: u64,
+    contents: Vec<ValueRef>,
+    ids: HashSet<ValueId>,
+}
+
+impl Writer {
+    /// A writer that has added nothing.
+    pub fn new(values: &Arc<Values>) -> Self {
+        Self {
+            values: Arc::clone(values),
+            open: None,
+            error: None,
+            written: 0,
+        }
+    }
+
+    /// Returns `row` as it is to be stored, and adds those of its large values that are new.
+    pub(crate) fn pack(&mut self, kind: Kind, row: Vec<u8>) -> Vec<u8> {
+        let bytes_min = self.values.disk.limits().value_bytes_min;
+        let packed = pack(kind, &row, bytes_min, |it, value| self.add(it, value));
+        packed.unwrap_or(row)
+    }
+
+    /// Adds a value, unless it is stored already.
+    pub(crate) fn add(&mut self, reference: ValueRef, value: &[u8]) {
+        let is_open = |open: &OpenFile| open.ids.contains(&reference.id);
+        if !self.open.as_ref().is_some_and(is_open) && !self.values.retain(reference.id) {
+            self.append(reference, value);
+        }
+    }
+
+    /// Adds a value, even if it is stored already.
+    pub(crate) fn append(&mut self, reference: ValueRef, value: &[u8]) {
+        if self.error.is_none() {
+            self.error = self.try_append(reference, value).err();
+            self.written += value.len() as u64;
+        }
+    }
+
+    /// The size of the values added.
+    pub(crate) const fn written(&self) -> u64 {
+        self.written
+    }
+
+    /// Makes all values durable, and returns their size.
+    pub(crate) fn finish(mut self) -> io::Result<u64> {
+        self.error.take().map_or(Ok(()), Err)?;
+        self.finish_file()?;
+        Ok(self.written)
+    }
+
+    fn try_append(&mut self, reference: ValueRef, value: &[u8]) -> io::Result<()> {
+        let limits = self.values.disk.limits();
+        let open = match &mut self.open {
+            Some(open) => open,
+            None => self.open.insert(OpenFile::create(&self.values)?),
+        };
+        open.piece.extend_from_slice(value);
+        open.bytes += value.len() as u64;
+        open.contents.push(reference);
+        open.ids.insert(reference.id);
+        if open.bytes >= limits.value_file_bytes {
+            return self.finish_file();
+        }
+        if open.piece.len() >= limits.piece_bytes {
+            open.file.append(&open.piece)?;
+            open.piece.clear();
+            if open.bytes - open.synced >= SYNC_BYTES {
+                open.file.sync_data()?;
+                open.synced = open.bytes;
+            }
+        }
+        Ok(())
+    }
+
+    fn finish_file(&mut self) -> io::Result<()> {
+        let Some(mut open) = self.open.take() else {
+            return Ok(());
+        };
+        (open.piece).extend(file::encode_contents(&open.contents, open.number));
+        open.file.append(&open.piece)?;
+        open.file.sync_data()?;
+        let path = self.values.path(open.number);
+        open.disk.rename(&open.path, &path)?;
+        if let Err(error) = open.disk.sync_directory(&self.values.directory) {
+            // Collections must know the file, or a purge would miss its values.
+            self.values.lock().files.insert(open.number, open.bytes);
+            return Err(error);
+        }
+        self.values.publish(open.number, &open.contents);
+        Ok(())
+    }
+}
+
+impl OpenFile {
+    fn create(values: &Values) -> io::Result<Self> {
+        let disk = &values.disk;
+        if values.lock().files.is_empty() || !disk.exists(&values.directory)? {
+            // If the tables are gone, they must not come back as an empty directory.
+            let tables = values.directory.parent().unwrap_or(&values.directory);
+            disk.metadata(tables)?;
+            disk.make_directory(&values.directory)?;
+            disk.sync_directory(tables)?;
+        }
+        let number = values.next_file();
+        let path = (values.directory).join(file::name(number) + file::UNFINISHED);
+        Ok(Self {
+            number,
+            disk: disk.clone(),
+            file: disk.open(&path, Mode::CreateNew)?,
+            path,
+            piece: Vec::new(),
+            bytes: 0,
+            synced: 0,
+            contents: Vec::new(),
+            ids: HashSet::new(),
+        })
+    }
+}
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        // A finished file has been renamed. The next start removes any other.
+        let _ = self.disk.remove_file(&self.path);
+    }
+}

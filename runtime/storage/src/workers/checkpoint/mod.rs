@@ -1,0 +1,448 @@
+//! Writes checkpoints to the tables.
+//!
+//! A checkpoint saves the store's changed rows and its newly closed history files (*slices*), so
+//! that the WAL can be trimmed. This worker also pins checkpoints for sending as snapshots, frees
+//! disk space, and starts *merges* (full compactions of the tables).
+
+mod purge;
+mod values;
+
+use std::fmt;
+use std::io;
+use std::mem;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quorate_core::replica::Input;
+use quorate_core::store::{Changes, SliceId, Store};
+use quorate_core::wal::WalError;
+use quorate_core::{Instant, LogId, NodeId};
+use tracing::{debug, error, info, warn};
+
+use super::Policies;
+use super::reclaim::SpaceManager;
+use super::scrub::Scrubber;
+use crate::files::Directory;
+use crate::history;
+use crate::metrics::gauge;
+use crate::rows::{Compaction, MergeKind, TablesError};
+use crate::shared::{CheckpointMail, LogMail, Report, Shared};
+use crate::snapshot::source::Pins;
+use crate::snapshot::{Incoming, Installed, SnapshotSource, Summary};
+use crate::tables::Tables;
+use crate::values::Writer;
+use purge::Purge;
+use values::Maintenance;
+
+/// Owns the table store.
+pub struct Checkpointer {
+    /// Declared before the tables, because a collection may keep them open.
+    maintenance: Maintenance,
+    /// `None` after reopening failed. It is retried when the tables are next needed.
+    tables: Option<Tables>,
+    directory: PathBuf,
+    /// Describes the checkpoint that is in the tables.
+    summary: Summary,
+    history: Directory,
+    /// The slice that must be evicted instead of being written: see [`Store::lost_slice`].
+    lost_slice: Option<SliceId>,
+    incoming: Arc<Incoming>,
+    shared: Arc<Shared>,
+    pins: Pins,
+    scrubber: Scrubber,
+    /// The WAL thread has been notified that a checkpoint lacks disk space.
+    is_out_of_space: bool,
+    reclaimer: SpaceManager,
+    compaction: Compaction,
+    /// The number of merges so far.
+    merges: usize,
+    /// Whether the files that the last merge replaced are still on disk.
+    has_merged_files: bool,
+    purge: Option<Purge>,
+    /// The members whose snapshots have yet to be pinned.
+    pending_pins: Vec<NodeId>,
+}
+
+/// Why a checkpoint failed.
+#[derive(Debug)]
+struct Failure {
+    full: bool,
+    what: String,
+}
+
+impl Checkpointer {
+    pub(super) fn new(
+        tables: Tables,
+        directory: PathBuf,
+        store: &Store,
+        shared: &Arc<Shared>,
+        incoming: &Arc<Incoming>,
+        policies: Policies,
+    ) -> Self {
+        let (summary, mut reclaimer) = (Summary::from(store), SpaceManager::new(shared, policies));
+        reclaimer.adopt(summary.slices());
+        let mut checkpointer = Self {
+            maintenance: Maintenance::default(),
+            tables: Some(tables),
+            directory,
+            summary,
+            history: shared.layout.history(),
+            lost_slice: store.lost_slice(),
+            incoming: Arc::clone(incoming),
+            shared: Arc::clone(shared),
+            pins: Pins::default(),
+            scrubber: Scrubber::default(),
+            is_out_of_space: false,
+            reclaimer,
+            compaction: Compaction::Background,
+            merges: 0,
+            has_merged_files: false,
+            purge: None,
+            pending_pins: Vec::new(),
+        };
+        checkpointer.publish_table_metrics();
+        checkpointer
+    }
+
+    /// Handles a batch of mail, and then the background work. Call it at least every
+    /// [`check_interval`](Self::check_interval). No failure here is fatal, because the WAL still
+    /// holds the changes.
+    pub fn step(&mut self, now: Instant, batch: &mut Vec<CheckpointMail>) {
+        self.reclaimer.now = now;
+        for mail in batch.drain(..) {
+            match mail {
+                CheckpointMail::Write(changes) => self.checkpoint(*changes),
+                CheckpointMail::PinSnapshot(to) => {
+                    self.pending_pins.push(to);
+                    self.pin_pending_snapshots();
+                }
+                CheckpointMail::Purge(index) => self.begin_purge(index),
+                CheckpointMail::Replace(installed) => self.replace(*installed),
+                CheckpointMail::Discard(last) => self.incoming.discard(last),
+                CheckpointMail::Free(garbage) => drop(garbage),
+                CheckpointMail::FreeViews(views) => drop(views),
+            }
+        }
+        self.flush_backup_log(false);
+        self.advance_purge(now);
+        self.pin_pending_snapshots();
+        self.reclaim();
+        self.maintain_values(now);
+    }
+
+    fn pin_pending_snapshots(&mut self) {
+        if !self.purge_needs_tables() {
+            for to in mem::take(&mut self.pending_pins) {
+                let source = self.pin_snapshot();
+                self.shared.send(Report::SnapshotPinned(to, source));
+            }
+        }
+    }
+
+    fn flush_backup_log(&self, should_sync: bool) {
+        let is_full = self.shared.is_full.load(Ordering::Relaxed);
+        let is_low_on_space = is_full || self.reclaimer.policy.is_under_pressure();
+        let (log, metrics) = (&self.shared.backup_log, &self.shared.metrics().files);
+        log.flush(is_low_on_space, should_sync);
+        metrics.backup_log_bytes.set(gauge(log.disk_bytes()));
+    }
+
+    /// Frees disk space if it is low: first history, then the dead rows in the tables.
+    fn reclaim(&mut self) {
+        self.reclaimer.make_room(self.summary.slices(), None);
+        if self.purge_needs_tables() {
+            return;
+        }
+        self.finish_merge();
+        if let Some(tables) = self.tables.as_ref().filter(|it| !it.is_merging()) {
+            self.reclaimer.observe_tables(tables.stats().unmerged);
+        }
+        self.reclaim_tables();
+        if let Some(tables) = &mut self.tables
+            && self.compaction == Compaction::Paused
+            && !tables.is_merging()
+            && self.reclaimer.should_merge(tables.stats().unmerged)
+            && let Err(error) = tables.start_merge(MergeKind::Full)
+        {
+            warn!(what = error.what, "cannot start merging the tables");
+            self.reclaimer.merges.on_failure();
+        }
+    }
+
+    fn finish_merge(&mut self) {
+        let Some(merged) = self.tables.as_mut().and_then(Tables::take_merged) else {
+            return;
+        };
+        // Background compaction deletes the replaced files itself, but not those of a failed merge.
+        self.has_merged_files = self.compaction == Compaction::Paused || merged.is_err();
+        if let Err(error) = merged {
+            warn!(what = error.what, "cannot merge the tables");
+            self.reclaimer.merges.on_failure();
+        }
+        self.merges += 1;
+        self.publish_table_metrics();
+    }
+
+    /// Pauses or resumes compaction, deletes the files that a merge replaced, and rewrites the
+    /// tables if space is low. Each of these reopens the tables.
+    fn reclaim_tables(&mut self) {
+        // Reopening would abort the snapshots being sent, or wait for a merge.
+        let is_idle = |tables: &&Tables| !tables.has_views() && !tables.is_merging();
+        let Some(tables) = self.tables.as_ref().filter(is_idle) else {
+            return;
+        };
+        let is_paused = self.compaction == Compaction::Paused;
+        let compaction = match self.reclaimer.policy.pauses_compaction(is_paused)
+            || self.reclaimer.merges.is_deferring()
+        {
+            true => Compaction::Paused,
+            false => Compaction::Background,
+        };
+        // Without compaction, a large level 0 would soon make checkpoints fail.
+        let is_allowed = compaction == Compaction::Background || !tables.is_compaction_behind();
+        if compaction != self.compaction && is_allowed {
+            self.compaction = compaction;
+            self.reopen_uncounted();
+        } else if self.has_merged_files {
+            self.reopen_uncounted();
+        }
+        if !self.reclaimer.should_rewrite(&self.directory) {
+            return;
+        }
+        // Reopen first, or the compaction would keep the rows that an earlier view could see.
+        self.reopen();
+        match self.tables().and_then(|tables| tables.compact()) {
+            Ok(()) => info!("compacted the tables to free disk space"),
+            Err(error) => warn!(what = error.what, "cannot compact the tables"),
+        }
+        self.reopen();
+        self.publish_table_metrics();
+    }
+
+    fn checkpoint(&mut self, changes: Changes) {
+        // Sync the backup log first: after the checkpoint, a restart would not apply these entries
+        // again.
+        self.flush_backup_log(true);
+        let input = match self.write(&changes) {
+            Ok(()) => {
+                self.summary = Summary::from(&changes);
+                self.reclaimer.policy.on_checkpoint();
+                self.reclaimer.collections.on_change();
+                if self.is_out_of_space {
+                    // Compact while the reserve is still released.
+                    self.reclaim();
+                }
+                self.clear_out_of_space();
+                Input::Checkpointed {
+                    applied: changes.applied,
+                }
+            }
+            Err(failure) => {
+                self.handle_failure(&failure);
+                Input::CheckpointFailed { changes }
+            }
+        };
+        self.shared.notify(input);
+    }
+
+    /// Pins the last checkpoint as the source of a snapshot.
+    fn pin_snapshot(&mut self) -> Result<Arc<SnapshotSource>, String> {
+        if self.summary.last() == LogId::ZERO {
+            return Err("there is no checkpoint yet".to_owned());
+        }
+        let view = self.tables().map_err(|error| error.what)?.view();
+        let source = Arc::new(SnapshotSource::open(&self.summary, view, &self.history)?);
+        self.pins.add(&source);
+        Ok(source)
+    }
+
+    /// The tables, which are opened again if an earlier reopening failed.
+    fn tables(&mut self) -> Result<&mut Tables, TablesError> {
+        let tables = match self.tables.take() {
+            Some(tables) => tables,
+            None => {
+                let values = self.shared.history.values.load_full();
+                Tables::open_existing(&self.directory, self.compaction, values)?
+            }
+        };
+        Ok(self.tables.insert(tables))
+    }
+
+    /// Switches to a snapshot's tables and removes the previous ones.
+    fn replace(&mut self, installed: Installed) {
+        let Installed {
+            tables,
+            directory,
+            summary,
+            superseded,
+        } = installed;
+        self.maintenance = Maintenance::default();
+        (self.pins, self.scrubber) = Default::default();
+        self.lost_slice = None;
+        (self.shared.history.values).store(Arc::clone(tables.values()));
+        // Closes the previous tables.
+        self.tables = Some(tables);
+        self.directory = directory;
+        self.compaction = Compaction::Background;
+        self.reclaimer.adopt(summary.slices());
+        self.summary = summary;
+        self.clear_out_of_space();
+        self.publish_table_metrics();
+        if let Err(error) = self.shared.layout.disk().remove_directory(&superseded) {
+            // The next start removes them.
+            warn!(path = %superseded.display(), %error, "cannot remove old tables; will retry");
+        }
+    }
+
+    /// Writes a checkpoint in a crash-safe order: first the new slices and values, durably; then,
+    /// atomically, the rows that refer to them; and only then removes the slices that are no longer
+    /// listed.
+    fn write(&mut self, changes: &Changes) -> Result<(), Failure> {
+        let begun = std::time::Instant::now();
+        self.reclaimer
+            .make_room(self.summary.slices(), Some(changes));
+        if let Some(lost) = self.lost_slice
+            && changes.slices.last().is_some_and(|slice| slice.id >= lost)
+            && !self.reclaimer.evict_through(&changes.slices, lost)
+        {
+            return Err(io::Error::other("cannot discard the corrupt history").into());
+        }
+        let shared = Arc::clone(&self.shared);
+        shared.format_gate.ensure().map_err(|error| Failure {
+            full: error.is_full(),
+            what: error.to_string(),
+        })?;
+        let metrics = &shared.metrics().checkpoint;
+        let values = shared.history.values.load_full();
+        let mut writer = (shared.format_gate.allows_value_files()).then(|| Writer::new(&values));
+        for closed in &changes.closed {
+            if self.reclaimer.policy.is_evicted(&closed.info) {
+                continue;
+            }
+            metrics
+                .slice_bytes
+                .inc_by(history::write(&self.history, closed, writer.as_mut())?);
+        }
+        // The handle stays in `self` after an error, so that `handle_failure` can close it before
+        // reopening.
+        let tables = self.tables()?;
+        let bytes = tables.ingest_with(writer, &mut changes.encode())?;
+        let is_behind = tables.is_compaction_behind();
+        history::remove_others(&mut self.history, &changes.slices);
+        let is_closed = |lost: &mut SliceId| changes.closed.iter().any(|it| it.info.id >= *lost);
+        self.lost_slice.take_if(is_closed);
+
+        let took = begun.elapsed();
+        metrics.count(bytes, took);
+        debug!(applied = %changes.applied, bytes, ?took, "checkpoint");
+        self.publish_table_metrics();
+        if is_behind {
+            self.catch_up();
+        }
+        Ok(())
+    }
+
+    /// Compacts the checkpoints that have accumulated in the tables, while further ones continue.
+    fn catch_up(&mut self) {
+        if self.tables.as_ref().is_some_and(Tables::is_poisoned) {
+            warn!("table compaction failed; reopening the tables");
+            self.reopen();
+        }
+        if let Err(error) = self
+            .tables()
+            .and_then(|it| it.start_merge(MergeKind::CatchUp))
+        {
+            warn!(what = error.what, "cannot start compacting the tables");
+        }
+    }
+
+    /// Updates the metrics for the tables' size and compaction.
+    fn publish_table_metrics(&mut self) {
+        if let Some(tables) = &self.tables {
+            let metrics = &self.shared.metrics().checkpoint;
+            let stats = tables.stats();
+            self.reclaimer.table_bytes = stats.bytes;
+            let (value_bytes, _) = tables.values().usage();
+            (metrics.table_bytes).set(gauge(self.reclaimer.table_bytes + value_bytes));
+            metrics.level0.set(gauge(stats.level0));
+            metrics
+                .compactions
+                .set(gauge(stats.compactions + self.merges));
+        }
+    }
+
+    /// Handles a failed checkpoint. Reopens the tables, because compaction never resumes after an
+    /// error.
+    fn handle_failure(&mut self, failure: &Failure) {
+        error!(
+            what = failure.what,
+            "checkpoint failed; its changes remain in the WAL and it will be retried"
+        );
+        self.shared.metrics().checkpoint.failed.inc();
+        if failure.full {
+            self.is_out_of_space = true;
+            self.compaction = Compaction::Paused;
+            self.shared.send(Report::Log(LogMail::CheckpointOutOfSpace));
+        }
+        self.reopen();
+    }
+
+    /// Notifies the WAL thread that checkpoints no longer lack disk space.
+    fn clear_out_of_space(&mut self) {
+        if mem::take(&mut self.is_out_of_space) {
+            self.shared.send(Report::Log(LogMail::CheckpointSucceeded));
+        }
+    }
+
+    fn reopen(&mut self) {
+        self.shared.metrics().checkpoint.reopened.inc();
+        self.reopen_uncounted();
+    }
+
+    /// Reopens the tables without counting that as a fault.
+    fn reopen_uncounted(&mut self) {
+        self.has_merged_files = false;
+        if self.tables.as_ref().is_some_and(Tables::has_views) {
+            self.maintenance.cancel();
+            self.reclaimer.collections.on_change();
+        }
+        let Some(tables) = self.tables.take() else {
+            return;
+        };
+        match tables.reopen(self.compaction) {
+            Ok(tables) => self.tables = Some(tables),
+            Err(error) => error!(what = error.what, "cannot reopen the tables"),
+        }
+    }
+}
+
+impl fmt::Debug for Checkpointer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Checkpointer({})", self.summary.last())
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        TablesError::from(error).into()
+    }
+}
+
+impl From<TablesError> for Failure {
+    fn from(error: TablesError) -> Self {
+        Self {
+            full: error.full,
+            what: error.what,
+        }
+    }
+}
+
+impl From<WalError> for Failure {
+    fn from(error: WalError) -> Self {
+        Self {
+            full: error == WalError::Full,
+            what: error.to_string(),
+        }
+    }
+}

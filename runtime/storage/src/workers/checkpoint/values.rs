@@ -1,0 +1,198 @@
+//! Maintains the value files between checkpoints: scrubs them, starts collections of their garbage,
+//! and packs the rows that were stored before cluster format 5, or by a restore.
+
+use quorate_core::Instant;
+use quorate_core::replica::Input;
+use quorate_core::space::Collection;
+use tracing::{debug, info, warn};
+
+use super::Checkpointer;
+use crate::collector::{Collector, Plan};
+use crate::metrics::gauge;
+use crate::rows::MergeKind;
+use crate::snapshot::Lookup;
+use crate::tables::Tables;
+
+/// Packing needs this much disk space besides a second copy of the tables.
+const PACK_SPARE_BYTES: u64 = 1 << 30;
+
+/// The work in progress on the value files.
+#[derive(Default)]
+pub(super) struct Maintenance {
+    collector: Option<Collector>,
+    /// The last attempt failed, and the next one waits until then.
+    retry_at: Option<Instant>,
+    /// While rows are being packed, the last key that was examined.
+    packed_through: Option<Vec<u8>>,
+}
+
+impl Maintenance {
+    pub(super) const fn is_collecting(&self) -> bool {
+        self.collector.is_some()
+    }
+
+    /// Cancels the collection, if any. It has a view of the tables at first.
+    pub(super) fn cancel(&mut self) {
+        self.collector = None;
+    }
+}
+
+impl Checkpointer {
+    /// Whether a collection without a thread waits for [`step_collection`](Self::step_collection).
+    #[must_use]
+    pub fn has_collection_work(&self) -> bool {
+        let collector = self.maintenance.collector.as_ref();
+        collector.is_some_and(|collector| !collector.has_ended())
+    }
+
+    /// Takes one step of the collection, as its thread would.
+    pub fn step_collection(&mut self, lookup: &Lookup<'_>) {
+        if let Some(collector) = &mut self.maintenance.collector {
+            collector.step(lookup);
+        }
+    }
+
+    pub(super) fn maintain_values(&mut self, now: Instant) {
+        if self.purge_needs_tables() {
+            return;
+        }
+        if let Err(what) = self.try_maintain_values(now) {
+            warn!(what, "cannot rewrite the value files; will retry");
+            let pause = self.shared.layout.disk().limits().retry_interval;
+            self.maintenance.retry_at = Some(now + pause);
+            self.reclaimer.collections.on_change();
+        }
+        self.reclaimer.can_collect = self.maintenance.is_collecting()
+            || self.maintenance.retry_at.is_none() && self.tables.is_some();
+        let (corrupt, found) = self.shared.history.values.load().report_corruption();
+        let metrics = &self.shared.metrics().files;
+        metrics.corrupt_files.set(gauge(corrupt));
+        metrics.corruptions.inc_by(found);
+    }
+
+    fn try_maintain_values(&mut self, now: Instant) -> Result<(), String> {
+        if self.take_collected()?.is_some() {
+            self.maintenance.retry_at = None;
+        }
+        if self.maintenance.is_collecting() {
+            return Ok(());
+        }
+        self.scrubber.step(now, &self.shared, self.summary.slices());
+        let is_waiting = (self.maintenance.retry_at).is_some_and(|at| now < at);
+        if !self.release_snapshots() || is_waiting {
+            return Ok(());
+        }
+        let needs_repair = (self.tables.as_ref()).is_some_and(|it| it.values().needs_repair());
+        let repair = needs_repair.then_some(Collection::Routine {
+            target_bytes: u64::MAX,
+        });
+        let due = self.reclaimer.poll_collection(self.summary.slices());
+        match due.or(repair) {
+            Some(collection) => self.start_collection(collection),
+            None => self.pack_step(),
+        }
+    }
+
+    /// Aborts the outgoing snapshots if they keep the disk from being freed. Returns whether the
+    /// tables are open and wait for no snapshot to end.
+    fn release_snapshots(&mut self) -> bool {
+        let Some(tables) = &self.tables else {
+            return false;
+        };
+        if !tables.has_views() {
+            tables.allow_views();
+        }
+        if self.pins.is_empty() {
+            self.reclaimer.on_unpinned();
+        }
+        let usage = self.reclaimer.value_usage(self.summary.slices());
+        if usage.needs_pinned_space(self.reclaimer.policy.is_under_pressure()) {
+            tables.close_views();
+        }
+        !tables.is_closing()
+    }
+
+    /// No collection may be in progress.
+    pub(super) fn start_collection(&mut self, collection: Collection) -> Result<(), String> {
+        let batch_bytes_max = self.shared.layout.disk().limits().collection_batch_bytes;
+        let plan = Plan {
+            collection,
+            history: self.shared.layout.history(),
+            pins: self.pins.clone(),
+            batch_bytes: batch_bytes_max.min(self.available_bytes() / 4),
+            has_lost_events: self.lost_slice.is_some(),
+        };
+        let lookup = self.shared.links.lookup.clone();
+        let tables = self.tables().map_err(|error| error.what)?;
+        let started = Collector::start(plan, tables, lookup);
+        self.maintenance.collector = Some(started.map_err(|error| error.to_string())?);
+        Ok(())
+    }
+
+    /// Takes the result of the collection, once it has ended. Returns the number of files that it
+    /// had to keep with their garbage.
+    pub(super) fn take_collected(&mut self) -> Result<Option<usize>, String> {
+        let Some(mut collector) = self.maintenance.collector.take_if(|it| it.has_ended()) else {
+            return Ok(None);
+        };
+        self.publish_table_metrics();
+        let collected = collector.join()?;
+        let (copied_bytes, deleted_bytes) = (collected.copied_bytes, collected.deleted_bytes);
+        debug!(
+            copied_bytes,
+            deleted_bytes, "collected the garbage in the value files"
+        );
+        let metrics = &self.shared.metrics().files;
+        metrics.repairs.inc_by(collected.repaired_files);
+        metrics.lost_slices.inc_by(collected.lost_slices);
+        let (kept_files, is_unrepaired) = (collected.kept_files, collected.is_unrepaired);
+        self.reclaimer.on_collected(collected);
+        if is_unrepaired {
+            self.shared.notify(Input::CheckpointCorrupt);
+            return Err("a corrupt value of the last checkpoint is no longer in memory".to_owned());
+        }
+        Ok(Some(kept_files))
+    }
+
+    /// Packs the next rows, if any need that. The last step starts a merge, which drops the
+    /// originals. Unpacked rows remain valid, so without enough space they stay as they are.
+    fn pack_step(&mut self) -> Result<(), String> {
+        let available_bytes = self.available_bytes();
+        let is_idle = |tables: &&mut Tables| !tables.is_merging() && !tables.has_views();
+        let Some(tables) = self.tables.as_mut().filter(is_idle) else {
+            return Ok(());
+        };
+        let cursor = &mut self.maintenance.packed_through;
+        if !self.shared.format_gate.allows_value_files()
+            || available_bytes < tables.stats().bytes.saturating_add(PACK_SPARE_BYTES)
+            || cursor.is_none() && !tables.values().take_has_unpacked_rows()
+        {
+            return Ok(());
+        }
+        let after = cursor.get_or_insert_with(|| {
+            info!("moving large values from the tables to value files");
+            Vec::new()
+        });
+        match tables.pack_rows(after, self.shared.layout.disk().limits().pack_step_bytes) {
+            Ok(next) => *cursor = next,
+            Err(error) => {
+                self.reopen();
+                return Err(error.what);
+            }
+        }
+        if cursor.is_none() {
+            info!("moved all large values to value files");
+            tables
+                .start_merge(MergeKind::Full)
+                .map_err(|error| error.what)?;
+        } else if tables.is_compaction_behind() {
+            self.catch_up();
+        }
+        self.publish_table_metrics();
+        Ok(())
+    }
+
+    fn available_bytes(&self) -> u64 {
+        self.shared.layout.disk().available(&self.directory)
+    }
+}

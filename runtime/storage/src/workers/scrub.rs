@@ -1,0 +1,151 @@
+//! Verifies the value files and the history in the background.
+//!
+//! A member reads most of these files only when it starts. Corruption must be found before that,
+//! while the live values are still in memory and a collection can repair their files.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::Instant;
+use quorate_core::store::{SliceId, SliceInfo};
+use quorate_core::wal::{WalError, slice};
+
+use crate::history;
+use crate::shared::Shared;
+use crate::values::{Reader, ValueRef, Values, is_corruption};
+
+/// The directories are listed at every this many steps, which finds a deleted file long before a
+/// pass over a large store would.
+const STEPS_PER_LISTING: u32 = 10;
+
+/// A file counts as at least this many bytes, since opening it has a cost too.
+const FILE_BYTES_MIN: u64 = 16 << 10;
+
+/// The progress of the current pass.
+#[derive(Default)]
+pub(super) struct Scrubber {
+    next_step: Instant,
+    next_pass: Option<Instant>,
+    steps: u32,
+    files: VecDeque<u32>,
+    /// The file that is being verified, and its remaining values.
+    current: (u32, VecDeque<ValueRef>),
+    slices: VecDeque<SliceId>,
+}
+
+impl Scrubber {
+    /// Verifies the next files, if that is due. `slices` are those of the last checkpoint. No
+    /// collection may be in progress, since the files that it deletes would seem lost.
+    pub(super) fn step(&mut self, now: Instant, shared: &Shared, slices: &[Arc<SliceInfo>]) {
+        if now < self.next_step {
+            return;
+        }
+        let (limits, values) = (
+            shared.layout.disk().limits(),
+            shared.history.values.load_full(),
+        );
+        self.next_step = now + limits.check_interval;
+        self.steps = (self.steps + 1) % STEPS_PER_LISTING;
+        if self.steps == 0 {
+            // Any other error than a missing file is for the next write to report.
+            let _ = values.check_presence();
+            check_presence(shared, slices);
+        }
+        // The start has just read the live values.
+        if self.is_idle() && now >= *self.next_pass.get_or_insert(now + first_pause(shared)) {
+            self.next_pass = Some(now + limits.scrub_interval);
+            self.files = values.numbers().into();
+            self.slices = slices.iter().map(|slice| slice.id).collect();
+        }
+        let (metrics, mut spent) = (&shared.metrics().files, 0);
+        while !self.is_idle() && spent < limits.scrub_step_bytes {
+            let bytes = self.verify_next(shared, &values, limits.scrub_step_bytes - spent);
+            metrics.scrubbed_bytes.inc_by(bytes);
+            spent += bytes.max(FILE_BYTES_MIN);
+            metrics.scrub_passes.inc_by(self.is_idle().into());
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.files.is_empty() && self.current.1.is_empty() && self.slices.is_empty()
+    }
+
+    /// Verifies a slice, or about `budget` bytes of one value file. Returns how much it has read.
+    fn verify_next(&mut self, shared: &Shared, values: &Values, budget: u64) -> u64 {
+        if self.current.1.is_empty() {
+            let Some(number) = self.files.pop_front() else {
+                return (self.slices.pop_front()).map_or(0, |id| verify_slice(shared, values, id));
+            };
+            // The cache would hide what the disk has.
+            values.evict_from_cache(number);
+            match values.contents(number) {
+                Ok(contents) => self.current = (number, contents.into()),
+                Err(error) if is_corruption(&error) => values.note_corruption(Some(number)),
+                Err(_) => {}
+            }
+        }
+        let ((number, rest), mut bytes) = (&mut self.current, 0);
+        let mut reader = Reader::sequential(values);
+        while bytes < budget
+            && let Some(reference) = rest.pop_front()
+        {
+            bytes += u64::from(reference.length);
+            // The reader notes corruption. A collection may have moved or dropped the value.
+            let is_here = values
+                .locate(&reference)
+                .is_some_and(|it| it.file == *number);
+            if is_here && reader.read(&reference).is_err() {
+                rest.clear();
+            }
+        }
+        if rest.is_empty() {
+            values.evict_from_cache(*number);
+        }
+        bytes
+    }
+}
+
+fn first_pause(shared: &Shared) -> Duration {
+    shared.layout.disk().limits().scrub_interval / 10
+}
+
+/// Verifies the file of a slice and that its values exist. Returns its size.
+fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64 {
+    let files = &shared.history.directory;
+    if history::is_marked(files, id) {
+        return 0;
+    }
+    match history::read_records(files, id) {
+        Ok(records) => {
+            let references = history::references_in(&records);
+            if references.iter().any(|it| values.locate(it).is_none()) {
+                values.note_corruption(None);
+            }
+            records.iter().map(|record| record.len() as u64).sum()
+        }
+        Err(error) => {
+            if matches!(error, WalError::Damaged { .. }) {
+                values.note_corruption(None);
+            }
+            0
+        }
+    }
+}
+
+/// Marks the slices as lost whose files have disappeared.
+fn check_presence(shared: &Shared, slices: &[Arc<SliceInfo>]) {
+    let files = &shared.history.directory;
+    let Ok(names) = shared.layout.disk().names(files.path()) else {
+        return;
+    };
+    for info in slices {
+        let name = slice::file_name(info.id);
+        let exists = |name: &String| names.binary_search(name).is_ok();
+        if !exists(&name) && !exists(&history::lost_marker(&name)) {
+            let marked = history::mark_lost(files, info.id, "its file is missing");
+            let is_new = marked.unwrap_or(false);
+            shared.metrics().files.lost_slices.inc_by(is_new.into());
+        }
+    }
+}

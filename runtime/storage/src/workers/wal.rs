@@ -1,0 +1,228 @@
+//! Writes the WAL. Writes that arrive during one sync form the next batch.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use quorate_core::replica::Input;
+use quorate_core::space::FullDisk;
+use quorate_core::wal::{Wal, WalError};
+use quorate_core::{Index, LogId, Write};
+use tracing::{error, info, warn};
+
+use crate::files::Directory;
+use crate::metrics::gauge;
+use crate::reserve::Reserve;
+use crate::shared::{CheckpointMail, LogMail, Report, Shared};
+use crate::snapshot::Incoming;
+
+/// The retry interval while the disk is full.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Owns the WAL.
+#[derive(Debug)]
+pub struct WalWriter {
+    log: Wal<Directory>,
+    shared: Arc<Shared>,
+    reserve: Reserve,
+    incoming: Arc<Incoming>,
+    /// The last installed snapshot, so that a retried write does not install it twice.
+    installed: Option<LogId>,
+    /// Writes that are not durable yet. There is more than one batch only while the disk is full.
+    waiting: Vec<Write>,
+    disk: FullDisk,
+}
+
+impl WalWriter {
+    pub(super) fn new(
+        log: Wal<Directory>,
+        shared: &Arc<Shared>,
+        incoming: &Arc<Incoming>,
+        reserve_bytes: u64,
+    ) -> Self {
+        let layout = &shared.layout;
+        Self {
+            log,
+            shared: Arc::clone(shared),
+            reserve: Reserve::new(layout.reserve(), reserve_bytes, layout.disk().clone()),
+            incoming: Arc::clone(incoming),
+            installed: None,
+            waiting: Vec::new(),
+            disk: FullDisk::default(),
+        }
+    }
+
+    /// Allocates the reserve. Call it before the first step.
+    pub fn start(&mut self) {
+        if let Err(error) = self.reserve.hold() {
+            warn!(%error, "cannot allocate the disk space reserve");
+            self.enter_full_disk_mode();
+        }
+    }
+
+    /// When to take the next step even if there is no mail.
+    #[must_use]
+    pub fn retry_interval(&self) -> Option<Duration> {
+        self.disk.is_full().then_some(RETRY_INTERVAL)
+    }
+
+    /// The disk space that the WAL uses.
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        self.log.disk_bytes()
+    }
+
+    /// Handles a batch of mail.
+    ///
+    /// # Errors
+    ///
+    /// A write or a sync failed. Nothing more may be written or acknowledged.
+    pub fn step(&mut self, batch: &mut Vec<LogMail>) -> Result<(), String> {
+        let (mut trim, mut purge) = (None, None);
+        for mail in batch.drain(..) {
+            match mail {
+                LogMail::Write(write) => self.waiting.push(write),
+                LogMail::Trim(below) => trim = trim.max(Some(below)),
+                LogMail::Purge { index, below } => purge = Some((index, below)),
+                LogMail::CheckpointOutOfSpace => {
+                    self.disk.set_checkpoint_waiting(true);
+                    self.enter_full_disk_mode();
+                }
+                LogMail::CheckpointSucceeded => self.disk.set_checkpoint_waiting(false),
+            }
+        }
+        // Trim first, because that may free the space that the writes need.
+        if let Some(below) = trim {
+            self.trim(below)?;
+        }
+        self.write()?;
+        if let Some((index, below)) = purge {
+            self.purge(index, below)?;
+        }
+        self.try_recover_from_full_disk()
+    }
+
+    fn write(&mut self) -> Result<(), String> {
+        let Some(last) = self.waiting.last() else {
+            return Ok(());
+        };
+        let through = last.seq;
+        let begun = Instant::now();
+        let mut outcome = self.append()?;
+        if outcome == Err(WalError::Full) && self.enter_full_disk_mode() {
+            // Retry this batch in the space that the reserve released. Core refuses further writes.
+            outcome = self.append()?;
+        }
+        match outcome {
+            Ok(()) => {
+                self.record_metrics(begun.elapsed());
+                self.waiting.clear();
+                self.shared.notify(Input::Persisted { through });
+                self.prepare()
+            }
+            Err(WalError::Full) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Appends the waiting writes. A snapshot is installed before the WAL records it.
+    fn append(&mut self) -> Result<Result<(), WalError>, String> {
+        match self.shared.format_gate.ensure() {
+            Ok(()) => {}
+            Err(error) if error.is_full() => return Ok(Err(WalError::Full)),
+            Err(error) => return Err(error.to_string()),
+        }
+        let last = self.waiting.iter().find_map(|write| write.install);
+        if let Some(last) = last
+            && self.installed != Some(last)
+        {
+            match self.incoming.install(last) {
+                Ok(installed) => {
+                    let mail = CheckpointMail::Replace(Box::new(installed));
+                    self.shared.send(Report::Checkpoint(mail));
+                    self.installed = Some(last);
+                }
+                Err(error) if error.is_full() => return Ok(Err(WalError::Full)),
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        Ok(self.log.append_all(&self.waiting))
+    }
+
+    /// Readies the next segment between writes, so that a full disk is noticed before a write needs
+    /// the space. While the segment is being filled in the background, a later call finishes this.
+    fn prepare(&mut self) -> Result<(), String> {
+        if let Some(bytes) = self.log.next_allocation()
+            && self.log.files_mut().prefill(bytes)
+        {
+            return Ok(());
+        }
+        match self.log.prepare() {
+            Ok(()) => Ok(()),
+            Err(WalError::Full) => {
+                self.enter_full_disk_mode();
+                Ok(())
+            }
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    fn trim(&mut self, below: Index) -> Result<(), String> {
+        match self.log.trim(below) {
+            // Without space for a new segment list, the segments stay until the next trim.
+            Ok(()) | Err(WalError::Full) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    fn purge(&mut self, index: Index, below: Index) -> Result<(), String> {
+        let result = self.log.purge(index, below).map_err(|e| e.to_string())?;
+        self.shared.notify(Input::LogPurged { index, result });
+        let metrics = &self.shared.metrics().log;
+        metrics.disk_bytes.set(gauge(self.log.disk_bytes()));
+        self.prepare()
+    }
+
+    /// Handles a failed allocation. Returns whether that released the reserve, the disk space that
+    /// is set aside for this case.
+    fn enter_full_disk_mode(&mut self) -> bool {
+        let releases_reserve = self.disk.on_no_space();
+        if releases_reserve {
+            error!("disk is full: refusing writes, still serving reads");
+            self.reserve.release();
+            self.log.files_mut().discard_prefill();
+            self.report_full(true);
+        }
+        releases_reserve
+    }
+
+    fn try_recover_from_full_disk(&mut self) -> Result<(), String> {
+        let allocate = || match self.log.prepare() {
+            Ok(()) => Ok(self.reserve.hold().is_ok()),
+            Err(WalError::Full) => Ok(false),
+            Err(error) => Err(error.to_string()),
+        };
+        if self.disk.try_recover(!self.waiting.is_empty(), allocate)? {
+            info!("disk space is available again: accepting writes");
+            self.report_full(false);
+        }
+        Ok(())
+    }
+
+    fn report_full(&self, is_full: bool) {
+        self.shared.is_full.store(is_full, Ordering::Relaxed);
+        self.shared.metrics().log.full.set(is_full.into());
+        self.shared.notify(Input::DiskFull(is_full));
+    }
+
+    fn record_metrics(&self, took: Duration) {
+        let metrics = &self.shared.metrics().log;
+        metrics.disk_bytes.set(gauge(self.log.disk_bytes()));
+        metrics.written_bytes.set(gauge(self.log.files().written()));
+        metrics.sync_seconds.observe(took.as_secs_f64());
+        let entries: usize = self.waiting.iter().map(|write| write.entries.len()).sum();
+        metrics
+            .batch_entries
+            .observe(f64::from(u32::try_from(entries).unwrap_or(u32::MAX)));
+    }
+}
