@@ -80,6 +80,12 @@ marks! {
     JointRead "joint-read" "both halves of a joint configuration confirm a read",
     FollowerCommitted "follower-committed" "a follower commits an entry before its leader does",
     LongGrace "long-grace" "a key expires five election timeouts late, after an outage",
+    ValuesCollected "values-collected" "a collection deletes a value file",
+    CollectedWhileSending "collected-while-sending" "it does so while a snapshot is being sent",
+    ValuesRepaired "values-repaired" "a running member replaces a corrupt value file",
+    StartedWithoutHistory "started-without-history" "a start drops history that is corrupt",
+    PackedSliceReused "packed-slice-reused" "a snapshot leaves out a slice with large values",
+    RejoinedUnderLoad "rejoined-under-load" "a slow snapshot from a small disk outlasts writes",
 }
 
 /// The marks that one run has reached.

@@ -160,6 +160,26 @@ impl Checks {
         States::check_round_trip(node_index, store, rows)
     }
 
+    /// Checks a checkpoint that was recovered from a copy of the disk of `node_index`.
+    pub(crate) fn check_stored(&mut self, node_index: usize, store: &Store) -> Verdict {
+        if store.applied() == LogId::ZERO {
+            return Ok(());
+        }
+        (self.states).check_snapshot(node_index, StoreSummary::of(store), &self.ledger)
+    }
+
+    /// Allows the next checkpoint of `node_index` to come early.
+    pub(crate) fn allow_early_checkpoint(&mut self, node_index: usize) {
+        self.records[node_index]
+            .maintenance
+            .allow_early_checkpoint();
+    }
+
+    /// Whether the last checkpoint of `node_index` has succeeded, so that it waits for no retry.
+    pub(crate) fn has_checkpoints(&self, node_index: usize) -> bool {
+        !self.records[node_index].maintenance.is_failing()
+    }
+
     /// Checks the images recovered from copies of all disks after a simulated power cut.
     ///
     /// # Errors

@@ -4,6 +4,7 @@ pub(crate) mod bandwidth;
 pub mod clock;
 mod compat;
 pub mod disk;
+pub(crate) mod file_system;
 pub mod network;
 pub mod process;
 pub mod recovery;

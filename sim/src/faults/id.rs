@@ -79,6 +79,12 @@ faults! {
         runs: 40 gap: 0 disturbs: false,
     O1 "an operator takes a backup of a member, and later restores it"
         runs: 60 gap: 10 disturbs: false,
+    D16 "members run the production storage code, on a file system that may be small"
+        runs: 42 gap: 0 disturbs: false,
+    D17 "with D16, operations on one kind of file fail or hang for a while"
+        runs: 60 gap: 4 disturbs: true,
+    D18 "with D16, a value file or a history slice gets a flipped bit, or is deleted"
+        runs: 50 gap: 6 disturbs: false,
 }
 
 /// The number of kinds.
@@ -89,6 +95,9 @@ impl FaultId {
     pub(crate) const LOW_THRESHOLDS: Self = Self::P12;
     pub(crate) const QUICK_CANCEL: Self = Self::K10;
     pub(crate) const BACKUP: Self = Self::O1;
+    pub(crate) const REAL_STORAGE: Self = Self::D16;
+    pub(crate) const FAILING_FILES: Self = Self::D17;
+    pub(crate) const CORRUPT_FILE: Self = Self::D18;
 
     /// Every kind.
     pub fn all() -> impl Iterator<Item = Self> {

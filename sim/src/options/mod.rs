@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use self::mix::Mix;
 use crate::env::clock::nanos;
 use crate::faults::catalog::MEMBERSHIP;
-use crate::faults::id::ADDED;
+use crate::faults::id::{ADDED, FaultId};
 use crate::faults::kind::{Fault, Intensities};
 use crate::rng::{Draw, Purpose, Seed};
 
@@ -348,6 +348,14 @@ impl Options {
                 options.dials.set_level(kind.id, draw.between(10, 100));
             }
         }
+        // These profiles are about corruption in the log, which only the sector-level disk has.
+        if matches!(run.profile, Profile::Rot | Profile::Beyond) {
+            options.dials.set_level(FaultId::REAL_STORAGE, 0);
+        }
+        if !options.has_real_storage() {
+            options.dials.set_level(FaultId::FAILING_FILES, 0);
+            options.dials.set_level(FaultId::CORRUPT_FILE, 0);
+        }
         if run.has_v3() {
             options.clients = options.clients.max(2);
         }
@@ -369,6 +377,11 @@ impl Options {
     /// Whether the members change during the run.
     pub(crate) fn has_churn(&self) -> bool {
         self.run.is_churn()
+    }
+
+    /// Whether the members run the production storage code (D16).
+    pub(crate) fn has_real_storage(&self) -> bool {
+        self.dials.level(FaultId::REAL_STORAGE) > 0
     }
 
     /// Whether a client uses the v3 API. The extra client that probes the cluster never does.

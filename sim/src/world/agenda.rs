@@ -4,6 +4,7 @@
 use super::deferred::{Backup, DeferredReply};
 use super::queue::{Queue, Ranked};
 use super::session::SessionEvent;
+use super::storage::StorageEvent;
 use crate::env::clock::Time;
 use crate::faults::id::FaultId;
 use crate::trace::event::Event;
@@ -24,6 +25,8 @@ pub(crate) enum Scheduled {
     Restore(Box<Backup>),
     /// A restricted client or one of its tasks acts.
     Session(SessionEvent),
+    /// The storage code of a member takes a step in the background.
+    Storage(StorageEvent),
 }
 
 impl From<Event> for Scheduled {
@@ -40,6 +43,7 @@ impl Ranked for Scheduled {
             Self::Evaluate(_) => (129, 0),
             Self::Restore(_) => (130, 0),
             Self::Session(_) => (140, 0),
+            Self::Storage(_) => (141, 0),
         }
     }
 }

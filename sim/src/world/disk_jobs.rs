@@ -12,7 +12,8 @@ use quorate_core::wal::{Files, LogPurge};
 use super::{Simulation, streams};
 use crate::check::{Verdict, Violation, durability, ensure, reclaim};
 use crate::env::disk::{LatencyModel, SimFiles};
-use crate::env::tables::{read_slice, write_slices};
+use crate::env::file_system::FileKind;
+use crate::env::tables::write_slices;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::{FaultSite, Place};
 use crate::rng::{Draw, Purpose};
@@ -33,6 +34,12 @@ impl Simulation {
             return Ok(());
         }
         let job = self.nodes[node_index].jobs;
+        if self.has_storage() {
+            if self.begin_log_step(node_index, job) {
+                self.schedule_wal_done(node_index, job);
+            }
+            return Ok(());
+        }
         self.arm_sync_error(node_index, job, 100);
         let disk = self.nodes[node_index].disk.clone();
         let process = self.nodes[node_index].running_mut();
@@ -47,7 +54,6 @@ impl Simulation {
         // After an error, the WAL must also reject any further use.
         let is_poisoned = started.is_err() && process.wal.prepare().is_err();
         let fails = self.sync_failed(node_index, job, is_poisoned)?;
-        let incarnation = self.nodes[node_index].incarnation;
         let process = self.nodes[node_index].running_mut();
         if fails {
             process.writing = Some(WalJob {
@@ -65,9 +71,16 @@ impl Simulation {
         } else if !has_job {
             return Ok(());
         }
-        let crashes = process.take_wal_write_crash();
+        self.schedule_wal_done(node_index, job);
+        Ok(())
+    }
+
+    fn schedule_wal_done(&mut self, node_index: usize, job: u64) {
+        let incarnation = self.nodes[node_index].incarnation;
+        let crashes = self.nodes[node_index].running_mut().take_wal_write_crash();
         let latency = self.disk_latency(node_index, LatencyModel::sync_latency)
-            + self.extra_write_latency(node_index);
+            + self.extra_write_latency(node_index)
+            + self.hang_left(node_index, &[FileKind::Log]);
         if crashes {
             // Crash in the middle of the write (P2).
             let mut draw = self.seed.draw(
@@ -82,13 +95,12 @@ impl Simulation {
             self.now + latency,
             Event::wal_done(node_index, incarnation, job),
         );
-        Ok(())
     }
 
     /// May make a sync of this job fail (D11). At full intensity, that is one job in `one_in`.
     pub(super) fn arm_sync_error(&self, node_index: usize, job: u64, one_in: u64) {
         let intensity = self.faults.intensity(Fault::SYNC_ERROR);
-        if intensity == 0 {
+        if intensity == 0 || self.has_storage() {
             return;
         }
         let mut draw = self.seed.draw(
@@ -141,6 +153,9 @@ impl Simulation {
         let Some(finished) = process.writing.take_if(|it| it.number == job) else {
             return Ok(());
         };
+        if !self.storages.is_empty() {
+            return self.finish_log_step(node_index, &finished);
+        }
         if finished.fails {
             let mut draw = self.seed.draw(
                 Purpose::DiskLatency,
@@ -242,6 +257,10 @@ impl Simulation {
         }
         self.checks
             .on_checkpoint_start(self.now, node_index, &changes)?;
+        if self.has_storage() {
+            self.queue_checkpoint(node_index, changes);
+            return Ok(());
+        }
         self.reclaim_space(node_index, Some(&changes))?;
         let jobs = self.nodes[node_index].jobs;
         let mut draw = self.seed.draw(Purpose::Checkpoint, node_index as u64, jobs);
@@ -277,6 +296,14 @@ impl Simulation {
     pub(super) fn on_checkpoint_done(&mut self, node_index: usize, incarnation: u64) -> Verdict {
         if !self.is_current_process(node_index, incarnation) {
             return Ok(());
+        }
+        if self.has_storage() {
+            let is_pending = self.nodes[node_index].running().checkpoint.is_some();
+            return if is_pending {
+                self.step_checkpointer(node_index)
+            } else {
+                Ok(())
+            };
         }
         let node = &mut self.nodes[node_index];
         let process = node.running_mut();
@@ -334,15 +361,16 @@ impl Simulation {
             .draw(Purpose::DISK_CORRUPTION, node_index as u64, count);
         let fails = draw.percent(self.faults.scale(Fault::READ_ERROR, 30));
         let place = Place::Node(node_index);
-        let events = if self
+        let fails = self
             .faults
-            .try_inject(Fault::READ_ERROR, place, count, fails)
-        {
-            self.checks.on_history_unreadable(node_index);
-            Err(HistoryLost)
-        } else {
-            read_slice(&SimFiles::new(self.nodes[node_index].disk.clone()), slice)
+            .try_inject(Fault::READ_ERROR, place, count, fails);
+        let events = match fails {
+            true => Err(HistoryLost),
+            false => self.read_history(node_index, slice),
         };
+        if fails || events.is_err() && self.may_lose_history {
+            self.checks.on_history_unreadable(node_index);
+        }
         self.step_replica(node_index, Input::HistoryRead { slice, events })
     }
 
@@ -352,6 +380,9 @@ impl Simulation {
         let Some(process) = node.process().filter(|_| self.checks.is_enabled()) else {
             return Ok(());
         };
+        if self.has_storage() {
+            return self.check_idle_files(node_index);
+        }
         let files = SimFiles::new(node.disk.clone());
         let names: Vec<_> = files
             .list()

@@ -222,8 +222,9 @@ impl Simulation {
                 return Ok(());
             }
         }
+        self.retain_applied(node_index);
         if let Some(process) = self.nodes[node_index].process() {
-            let jobs = (process.received.len(), process.reading.len());
+            let jobs = (self.held_snapshots(node_index), process.reading.len());
             self.checks
                 .on_idle(self.now, node_index, &process.replica, jobs)?;
         }
@@ -301,7 +302,7 @@ impl Simulation {
 
     /// Checks and carries out one output of a replica.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
-    fn handle_output(&mut self, node_index: usize, output: Output) -> Verdict {
+    fn handle_output(&mut self, node_index: usize, mut output: Output) -> Verdict {
         let step = self.trace.steps();
         self.log.line(self.now, step, &[node_index], || {
             trace::log::output_line(node_index, &output)
@@ -311,6 +312,12 @@ impl Simulation {
             self.checks
                 .check_output(self.now, node_index, &output, &process.replica)?;
         }
+        if self.has_storage() {
+            match self.route_to_storage(node_index, output)? {
+                Some(unhandled) => output = unhandled,
+                None => return Ok(()),
+            }
+        }
         match output {
             Output::Persist(write) => {
                 self.record_write(node_index, &write);
@@ -318,7 +325,10 @@ impl Simulation {
                 self.trace
                     .event(self.now, trace::PERSIST, node_index as u64, write.seq.0);
                 if let Some(last) = write.install {
-                    return self.install(node_index, last, write);
+                    if !self.has_storage() {
+                        return self.install(node_index, last, write);
+                    }
+                    self.on_install_submitted(node_index);
                 }
                 if let Some(process) = self.nodes[node_index].process_mut() {
                     process.backlog.push_back(LogTask::Append(write));

@@ -105,6 +105,14 @@ impl Simulation {
             .record_and_count(fault, Place::Node(node_index), count);
         match fault {
             FaultId::BACKUP => self.take_backup(node_index, &mut draw),
+            FaultId::FAILING_FILES => {
+                self.fail_files(node_index, &mut draw);
+                Ok(())
+            }
+            FaultId::CORRUPT_FILE => {
+                self.corrupt_file(node_index, &mut draw);
+                Ok(())
+            }
             _ => unreachable!("{fault} is not scheduled"),
         }
     }

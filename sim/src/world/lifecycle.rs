@@ -64,15 +64,12 @@ impl Simulation {
             node.disk.borrow_mut().set_full(false);
         }
         let (impaired, replica_seed) = (node.impaired, draw.next_u64());
-        let recovered = recover(
-            bootstrap,
-            id,
-            &node.disk,
-            &node.tables,
-            limits,
-            impaired,
-            replica_seed,
-        );
+        let recovered = if self.storages.is_empty() {
+            let (disk, tables) = (&node.disk, &node.tables);
+            recover(bootstrap, id, disk, tables, limits, impaired, replica_seed)
+        } else {
+            self.recover_storage(node_index, &mut draw, replica_seed)?
+        };
         if self.sync_failed(node_index, RECOVERY_BIT | incarnation, recovered.is_err())? {
             let disk = &self.nodes[node_index].disk;
             let job = disk.borrow_mut().take_job();
@@ -138,8 +135,10 @@ impl Simulation {
         self.checks.on_restart(
             self.now, node_index, hard_state, start, entries, applied, lost_tail,
         )?;
-        self.checks.on_wal_recovered(node_index, wal.disk_bytes());
         let local = node.clock.read(self.now);
+        let log_bytes = self.recovered_log_bytes(node_index);
+        self.checks
+            .on_wal_recovered(node_index, log_bytes.unwrap_or(wal.disk_bytes()));
         self.on_start_after_rollback(node_index);
         let options = self.select_version(node_index, &recovered);
         let mut replica =
@@ -158,7 +157,9 @@ impl Simulation {
                 )
             });
         self.maybe_crash_in_repair(node_index, incarnation);
-        if !self.nodes[node_index].disk.borrow_mut().hold_reserve() {
+        if self.has_storage() {
+            self.start_storage(node_index)?;
+        } else if !self.nodes[node_index].disk.borrow_mut().hold_reserve() {
             // The previous process released the reserve, and the disk is still full (D12).
             let process = self.nodes[node_index].running_mut();
             process.disk_full = true;
@@ -255,11 +256,14 @@ impl Simulation {
         self.drop_tasks(node_index);
         self.operator.pending.retain(|&(at, _), _| at != node_index);
         let before_crash = self.cover_before_crash(node_index);
+        if self.has_storage() {
+            self.end_storage(node_index, loses_power, &mut draw);
+        }
         let node = &mut self.nodes[node_index];
         let site = self.faults.site(Place::Node(node_index), incarnation);
         let Waiting { callers, watchers } = node.crash(loses_power, site, &mut draw);
         self.cover_after_crash(node_index, &before_crash);
-        if loses_power {
+        if loses_power && !self.has_storage() {
             self.maybe_corrupt_disk(node_index, incarnation);
         }
         self.maybe_copy_disk(node_index, incarnation);

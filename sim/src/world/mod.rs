@@ -29,6 +29,7 @@ mod roster;
 mod session;
 mod snapshots;
 mod space;
+mod storage;
 mod streams;
 mod timeline;
 mod transfers;
@@ -134,6 +135,10 @@ pub(crate) struct Simulation {
     pub(crate) nodes: Vec<Node>,
     /// By node index, once it has started.
     hosts: Vec<Option<Host>>,
+    /// By node index, if the members run the production storage code (D16).
+    storages: Vec<storage::Storage>,
+    /// Whether an injected fault may have cost some member history.
+    may_lose_history: bool,
     /// By node index: the history files (slices) that are durably marked as evicted to free space.
     evicted: Vec<BTreeSet<SliceId>>,
     /// By node index: the last purge (erasure of old values) that is durably marked as finished.
@@ -269,6 +274,8 @@ impl Simulation {
             ),
             nodes,
             hosts: (0..node_count).map(|_| None).collect(),
+            storages: storage::format_all(&options, seed, limits, node_count),
+            may_lose_history: false,
             evicted: vec![BTreeSet::new(); node_count],
             purged: vec![None; node_count],
             state_hashes: BTreeMap::new(),
@@ -432,6 +439,7 @@ impl Simulation {
             } => return self.inject_added(fault, count, node_index),
             Scheduled::Evaluate(deferred) => return self.evaluate(*deferred),
             Scheduled::Session(event) => return self.on_session_event(event),
+            Scheduled::Storage(event) => return self.on_storage_event(event),
             Scheduled::Restore(backup) => return self.restore(*backup),
         };
         if let Some(node_index) = event.node_index()

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_core::RecoveredState;
+
 use super::Simulation;
 use crate::check::durability::{Image, check_unreadable_tail};
 use crate::check::{Verdict, Violation};
@@ -46,6 +48,12 @@ impl Simulation {
         }
         let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, count, u64::MAX);
         let node_index = draw.index(self.options.members);
+        if self.has_storage() {
+            let state = self.state_after_power_cut(node_index, &mut draw)?;
+            return self
+                .checks
+                .check_recovery(node_index, state.store, &state.entries);
+        }
         let node = &self.nodes[node_index];
         let mut faults = FaultSchedule::random(Intensities::off());
         let (disk, tables) =
@@ -73,6 +81,21 @@ impl Simulation {
         // Beyond the fault model, an acknowledged write may have no intact copy.
         if !self.checks.is_enabled() || self.options.exceeds_fault_model() {
             return Ok(());
+        }
+        if self.has_storage() {
+            let image = |node_index| {
+                let mut draw =
+                    self.seed
+                        .draw(Purpose::POWER_CUT_CHECK, count, node_index as u64 + 1);
+                match self.has_joined(node_index) {
+                    true => self
+                        .state_after_power_cut(node_index, &mut draw)
+                        .map(image_of),
+                    false => Ok(Image::default()),
+                }
+            };
+            let images: Result<Vec<_>, _> = (0..self.nodes.len()).map(image).collect();
+            return self.checks.check_power_loss(&images?);
         }
         let mut images = Vec::new();
         for node_index in 0..self.nodes.len() {
@@ -144,14 +167,17 @@ impl Simulation {
             || self.options.has_churn()
         {
             let (recovered, _) = recover(bootstrap, node.id, &disk, &tables, limits, impaired, 0)?;
-            let (hard_state, applied) = (recovered.hard_state, recovered.store.applied());
-            let image =
-                Image::recovered(hard_state, applied, recovered.log_start, &recovered.entries);
-            return Ok(image.needing_repair(recovered.held));
+            return Ok(image_of(recovered));
         }
         let log = recover_log(bootstrap, &disk, &tables, limits, impaired)?;
         let tail = log.tail;
         let image = Image::recovered(log.hard_state, tables.applied, tail.start, &tail.entries);
         Ok(image.needing_repair(tail.held))
     }
+}
+
+fn image_of(state: RecoveredState) -> Image {
+    let (hard_state, applied) = (state.hard_state, state.store.applied());
+    Image::recovered(hard_state, applied, state.log_start, &state.entries)
+        .needing_repair(state.held)
 }

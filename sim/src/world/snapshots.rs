@@ -113,6 +113,9 @@ impl Simulation {
         if !self.is_current_process(node_index, incarnation) {
             return Ok(());
         }
+        if self.has_storage() {
+            return self.build_snapshot(node_index, number);
+        }
         let node = &mut self.nodes[node_index];
         let disk = node.disk.clone();
         let process = node.running_mut();

@@ -4,6 +4,7 @@
 //! *slice* is an immutable file that holds a part of the event history.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::codec::{
@@ -17,18 +18,19 @@ use quorate_core::snapshot::{
 use quorate_core::store::Store;
 use quorate_core::wal::{Files, slice};
 use quorate_core::{LogId, NodeId};
+use quorate_storage::snapshot::{FrameReader, SnapshotSource};
 
-use super::Simulation;
+use super::{Simulation, storage};
 use crate::check::transfer::CheckedSender;
 use crate::check::{Verdict, Violation};
 use crate::env::bandwidth::Lane;
-use crate::env::clock::Time;
+use crate::env::clock::{Time, nanos};
 use crate::env::disk::{LatencyModel, SimFiles};
 use crate::env::network::SNAPSHOT;
 use crate::env::snapshot::{Incoming, Outgoing, SnapshotData};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
-use crate::rng::Purpose;
+use crate::rng::{Draw, Purpose};
 use crate::trace::event::Event;
 use crate::trace::timeline::ActiveTransfer;
 
@@ -56,8 +58,25 @@ pub(crate) struct Transfer {
 
 #[derive(Debug)]
 struct Sending {
-    snapshot: Rc<Outgoing>,
+    source: Source,
     sender: CheckedSender,
+}
+
+/// A sender's checkpoint.
+#[derive(Debug)]
+enum Source {
+    Modeled(Rc<Outgoing>),
+    /// Pinned by the production storage code, with the reader of the current stream.
+    Pinned(Arc<SnapshotSource>, Option<FrameReader>),
+}
+
+impl Source {
+    fn header(&self) -> &SnapshotHeader {
+        match self {
+            Self::Modeled(snapshot) => &snapshot.header,
+            Self::Pinned(source, _) => source.header(),
+        }
+    }
 }
 
 /// The state of a transfer's current stream.
@@ -89,7 +108,7 @@ impl Transfer {
 
     /// The snapshot's last entry, once the sender has opened its checkpoint.
     fn last(&self) -> Option<LogId> {
-        Some(self.sending.as_ref()?.snapshot.header.last)
+        Some(self.sending.as_ref()?.source.header().last)
     }
 
     const fn is_complete(&self) -> bool {
@@ -104,12 +123,12 @@ impl Transfer {
             .sender
     }
 
-    fn snapshot(&self) -> Rc<Outgoing> {
-        self.sending
-            .as_ref()
+    fn source(&mut self) -> &mut Source {
+        &mut self
+            .sending
+            .as_mut()
             .expect("the transfer has begun")
-            .snapshot
-            .clone()
+            .source
     }
 }
 
@@ -144,6 +163,80 @@ impl Simulation {
 
     /// Starts a snapshot transfer that a leader has requested.
     pub(super) fn send_snapshot(&mut self, from: usize, to: NodeId) -> Verdict {
+        let number = self.add_transfer(from, to);
+        let at = self.now + self.disk_latency(from, LatencyModel::read_latency);
+        self.schedule_transfer(number, at);
+        Ok(())
+    }
+
+    /// Starts the transfer of a checkpoint that the storage code has pinned, or failed to.
+    pub(super) fn send_pinned_snapshot(
+        &mut self,
+        from: usize,
+        to: NodeId,
+        source: Result<Arc<SnapshotSource>, String>,
+    ) {
+        let number = self.add_transfer(from, to);
+        let mut draw = self.seed.draw(Purpose::Snapshot, number, 2);
+        let is_running = self.nodes[self.transfers[&number].to].process().is_some();
+        let Some(source) = source.ok().filter(|_| is_running) else {
+            let pause = draw.duration_below(self.options.election_timeout_max() / 2);
+            return self.finish_transfer(number, false, pause);
+        };
+        let history: u64 = source
+            .header()
+            .slices
+            .iter()
+            .filter_map(|it| it.bytes)
+            .sum();
+        let bytes = history + self.nodes[from].running().replica.store().row_bytes();
+        let bytes = usize::try_from(bytes).expect("snapshots are small");
+        let input = self.open_transfer(number, Source::Pinned(source, None), bytes, &mut draw);
+        self.feed_input(from, input);
+    }
+
+    /// Sends the header of a snapshot of about `bytes`, and returns the input for its sender.
+    fn open_transfer(
+        &mut self,
+        number: u64,
+        source: Source,
+        bytes: usize,
+        draw: &mut Draw,
+    ) -> Input {
+        let Transfer { from, to, .. } = self.transfers[&number];
+        let mut limits = self.transfer_limits();
+        limits.frame_bytes = limits.frame_bytes.max(bytes / FRAMES);
+        limits.bytes_per_second = limits.frame_bytes as u64 * (25 << draw.below(11));
+        if let Some(duration) = self.take_snapshot_duration() {
+            limits.bytes_per_second = bytes as u64 * 1_000_000_000 / nanos(duration) + 1;
+        }
+        let (to, last) = (self.nodes[to].id, source.header().last);
+        let sender = CheckedSender::new(from, limits);
+        self.transfer_mut(number).sending = Some(Sending { source, sender });
+        self.transmit_frame(number, Duration::ZERO);
+        Input::SnapshotStarted { to, last }
+    }
+
+    /// Gives up the transfers whose checkpoint `node_index` has to release.
+    pub(super) fn abort_transfers(&mut self, node_index: usize) {
+        let incarnation = self.nodes[node_index].incarnation;
+        let is_aborted = |transfer: &Transfer| {
+            let source = transfer.sending.as_ref().map(|it| &it.source);
+            (transfer.from, transfer.incarnation) == (node_index, incarnation)
+                && matches!(source, Some(Source::Pinned(source, _)) if source.check_view().is_err())
+        };
+        let numbers = self.transfers.iter().filter(|(_, it)| is_aborted(it));
+        for number in Vec::from_iter(numbers.map(|(&number, _)| number)) {
+            self.give_up_transfer(number);
+        }
+    }
+
+    fn give_up_transfer(&mut self, number: u64) {
+        self.close_stream(number);
+        self.finish_transfer(number, false, self.options.election_timeout_max());
+    }
+
+    fn add_transfer(&mut self, from: usize, to: NodeId) -> u64 {
         let to = self.node_index_of(to).expect("members send to members");
         self.snapshots += 1;
         let transfer = Transfer {
@@ -158,9 +251,7 @@ impl Simulation {
             steps: 0,
         };
         self.transfers.insert(self.snapshots, transfer);
-        let at = self.now + self.disk_latency(from, LatencyModel::read_latency);
-        self.schedule_transfer(self.snapshots, at);
-        Ok(())
+        self.snapshots
     }
 
     /// Advances a transfer whose header or next frame is due at the receiver.
@@ -234,18 +325,10 @@ impl Simulation {
             self.finish_transfer(number, false, pause);
             return Ok(());
         }
-        let mut limits = self.transfer_limits();
-        limits.frame_bytes = limits.frame_bytes.max(data.bytes() / FRAMES);
-        limits.bytes_per_second = limits.frame_bytes as u64 * (25 << draw.below(11));
-        let snapshot = self.outgoing(from, Rc::new(data))?;
-        let (to, last) = (self.nodes[to].id, snapshot.header.last);
-        let sender = CheckedSender::new(from, limits);
-        self.transfer_mut(number).sending = Some(Sending {
-            snapshot: Rc::new(snapshot),
-            sender,
-        });
-        self.transmit_frame(number, Duration::ZERO);
-        self.step_replica(from, Input::SnapshotStarted { to, last })
+        let bytes = data.bytes();
+        let source = Source::Modeled(Rc::new(self.outgoing(from, Rc::new(data))?));
+        let input = self.open_transfer(number, source, bytes, &mut draw);
+        self.step_replica(from, input)
     }
 
     /// `data` with its header, which omits the slices that `node_index` has evicted.
@@ -280,12 +363,13 @@ impl Simulation {
     }
 
     fn deliver_header(&mut self, number: u64) -> Verdict {
-        let (to, snapshot) = (
-            self.transfer_mut(number).to,
-            self.transfer_mut(number).snapshot(),
-        );
+        let transfer = self.transfer_mut(number);
+        let (to, header) = (transfer.to, transfer.source().header().clone());
         self.transfer_mut(number).receiver = self.nodes[to].incarnation;
-        let reply = self.offer_snapshot(to, number, &snapshot.header)?;
+        let reply = match self.has_storage() {
+            true => self.offer_to_storage(to, &header)?,
+            false => self.offer_snapshot(to, number, &header)?,
+        };
         self.deliver_reply(number, &reply, Duration::ZERO)
     }
 
@@ -329,6 +413,10 @@ impl Simulation {
 
     /// Discards an interrupted snapshot whose time is up.
     pub(super) fn expire_snapshot(&mut self, node_index: usize) -> Verdict {
+        if self.has_storage() {
+            self.expire_interrupted(node_index);
+            return Ok(());
+        }
         let now = self.nodes[node_index].clock.read(self.now);
         if self.nodes[node_index].process().is_some()
             && self.host_mut(node_index).receiver.on_time(now)?
@@ -342,7 +430,14 @@ impl Simulation {
     /// Gives the sender a reply, which takes `latency` to reach it.
     fn deliver_reply(&mut self, number: u64, reply: &SnapshotReply, latency: Duration) -> Verdict {
         let reply = decode_snapshot_reply(&encode_snapshot_reply(reply)).expect("just encoded");
-        let step = self.transfer_mut(number).sender().on_reply(&reply)?;
+        let transfer = self.transfer_mut(number);
+        if let Source::Pinned(source, reader) = transfer.source() {
+            *reader = None;
+            if reply == SnapshotReply::Refused(SnapshotRefusal::Damaged) {
+                source.note_corruption();
+            }
+        }
+        let step = transfer.sender().on_reply(&reply)?;
         self.apply_send_step(number, step, latency)
     }
 
@@ -361,11 +456,28 @@ impl Simulation {
     fn send_frame(&mut self, number: u64, mut framer: Framer) -> Verdict {
         let from = self.transfer_mut(number).from;
         let now = self.nodes[from].clock.read(self.now);
-        let transfer = self.transfer_mut(number);
-        let snapshot = transfer.snapshot();
-        let bytes = encode_snapshot(&next_frame(from, &snapshot, &mut framer)?);
+        let transfer = self
+            .transfers
+            .get_mut(&number)
+            .expect("the transfer is in progress");
+        let frame = match transfer.source() {
+            Source::Modeled(snapshot) => next_frame(from, snapshot, &mut framer)?,
+            Source::Pinned(source, reader) => {
+                let store = self.nodes[from].running().replica.store();
+                let reader = reader
+                    .get_or_insert_with(|| FrameReader::new(Arc::clone(source), framer.clone()));
+                let Some(Ok(frame)) = reader.next_frame(&storage::lookup(store)) else {
+                    transfer.stream = Stream::Sending(framer, SnapshotFrame::End { rows: 0 });
+                    self.give_up_transfer(number);
+                    return Ok(());
+                };
+                frame
+            }
+        };
+        let bytes = encode_snapshot(&frame);
         let frame = decode_snapshot(&bytes).expect("just encoded");
-        transfer.sender().check_size(&snapshot.header, &frame)?;
+        let sending = transfer.sending.as_ref().expect("the transfer has begun");
+        sending.sender.check_size(sending.source.header(), &frame)?;
         let delay = transfer.sender().delay(now, bytes.len())?;
         transfer.stream = Stream::Sending(framer, frame);
         self.transmit_frame(number, delay);
@@ -379,16 +491,21 @@ impl Simulation {
         }
         let transfer = self.transfer_mut(number);
         transfer.stream = Stream::Complete;
-        let (sent, timeout) = (
-            transfer.snapshot(),
-            transfer.sender().limits().reply_timeout,
-        );
+        let timeout = transfer.sender().limits().reply_timeout;
         self.schedule_transfer(number, self.now + timeout);
+        let Source::Modeled(sent) = self.transfer_mut(number).source() else {
+            self.queue_build(to, number);
+            return Ok(());
+        };
+        let sent = Rc::clone(sent);
         self.store_snapshot(to, number, &sent, true)
     }
 
     /// Passes a frame to the receiver, and returns whether it was the last one.
     fn store_frame(&mut self, node_index: usize, frame: SnapshotFrame) -> Result<bool, Violation> {
+        if self.has_storage() {
+            return self.receive_frame(node_index, frame);
+        }
         let part = self.host_mut(node_index).receiver.on_frame(frame)?;
         let is_end = part == Part::End;
         let process = self.nodes[node_index].running_mut();
@@ -408,6 +525,16 @@ impl Simulation {
         result: Result<LogId, SnapshotRefusal>,
     ) -> Verdict {
         let reply = self.host_mut(node_index).receiver.on_verified(result)?;
+        self.send_last_reply(node_index, number, &reply)
+    }
+
+    /// Sends the reply that follows a verification, if the sender still waits.
+    pub(super) fn send_last_reply(
+        &mut self,
+        node_index: usize,
+        number: u64,
+        reply: &SnapshotReply,
+    ) -> Verdict {
         let Some(transfer) = self.transfers.get(&number).filter(|it| it.is_complete()) else {
             return Ok(());
         };
@@ -423,7 +550,7 @@ impl Simulation {
         let at = self
             .network
             .stream_arrival(self.now, node_index, from, &mut draw);
-        self.deliver_reply(number, &reply, at.since(self.now))
+        self.deliver_reply(number, reply, at.since(self.now))
     }
 
     /// Breaks a transfer's current stream, and notifies the receiver.
@@ -433,6 +560,9 @@ impl Simulation {
         transfer.stalled_since = None;
         let stream = std::mem::replace(&mut transfer.stream, Stream::Header);
         if matches!(stream, Stream::Sending(..)) && self.is_current_process(to, receiver) {
+            if self.has_storage() {
+                return self.interrupt_receiver(to);
+            }
             let now = self.nodes[to].clock.read(self.now);
             self.host_mut(to).receiver.on_interrupted(now);
         }
@@ -450,6 +580,7 @@ impl Simulation {
             .remove(&number)
             .expect("the transfer is in progress");
         let last = transfer.last().unwrap_or(LogId::ZERO);
+        self.on_scenario_snapshot(delivered);
         let event = Event::snapshot_result(
             transfer.from,
             transfer.incarnation,

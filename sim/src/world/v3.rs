@@ -14,8 +14,6 @@ use super::session::task_of;
 use crate::check::model::V3Response;
 use crate::check::v3::request::Access;
 use crate::check::{Verdict, Violation, failover_of};
-use crate::env::disk::SimFiles;
-use crate::env::tables::read_slice;
 use crate::marks::CoverageMark;
 use crate::rng::Purpose;
 use crate::trace::event::Event;
@@ -68,9 +66,7 @@ impl Simulation {
         header: Header,
         outcome: Option<Outcome>,
     ) -> Result<V3Response, Violation> {
-        let node = &mut self.nodes[node_index];
-        let (local, files) = (node.clock.read(self.now), SimFiles::new(node.disk.clone()));
-        let replica = &mut node.running_mut().replica;
+        let local = self.nodes[node_index].clock.read(self.now);
         let Some(outcome) = outcome else {
             return Err(Violation::new(
                 "A1",
@@ -79,11 +75,17 @@ impl Simulation {
             ));
         };
         let revision = outcome.revision();
+        let (mut is_cold, mut is_lost) = (false, false);
         let (reply, view) = outcome.evaluate(|slice| {
-            self.checks.model.marks.add(CoverageMark::ColdRead);
-            read_slice(&files, slice)
+            is_cold = true;
+            (self.read_history(node_index, slice)).inspect_err(|_| is_lost = self.may_lose_history)
         });
+        self.checks
+            .model
+            .marks
+            .add_if(is_cold, CoverageMark::ColdRead);
         if let Some(view) = view {
+            let replica = &mut self.nodes[node_index].running_mut().replica;
             replica.handle_input(local, Input::CacheView(Box::new(view)));
         }
         let response = (revision, reply);
@@ -98,8 +100,11 @@ impl Simulation {
             .line(self.now, self.trace.steps(), &[node_index], || {
                 labels::truncate(format!("n{node_index} > {request} {response:?}"))
             });
-        self.checks
-            .check_v3_response(node_index, call, header, &response)?;
+        // A request that needs a corrupt slice may fail.
+        if !(is_lost && response.1.is_err()) {
+            self.checks
+                .check_v3_response(node_index, call, header, &response)?;
+        }
         self.clients[client].v3.learn(&call.request, &response);
         Ok(response)
     }

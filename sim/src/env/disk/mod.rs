@@ -19,6 +19,7 @@ use quorate_core::wal::{FileError, Files};
 
 pub use latency::LatencyModel;
 
+use crate::env::file_system::Fullness;
 use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;
 use device::{Device, NameChange, StoredFile};
@@ -174,6 +175,15 @@ impl Disk {
     #[must_use]
     pub fn has_no_space(&self) -> bool {
         self.full && self.free_bytes == Some(0)
+    }
+
+    /// How full it is, for a member whose files are on a simulated file system instead.
+    pub(crate) fn fullness(&mut self) -> Fullness {
+        match (self.hold_reserve(), self.free_bytes) {
+            (false, Some(bytes)) => Fullness::AllBut(bytes as u64),
+            _ if self.full => Fullness::Full,
+            _ => Fullness::None,
+        }
     }
 
     /// Releases the reserved space, so that work in progress can finish.

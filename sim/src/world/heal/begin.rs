@@ -82,6 +82,7 @@ impl Simulation {
     /// Ends all faults at `node_index`.
     fn end_faults(&mut self, node_index: usize) {
         self.nodes[node_index].disk.borrow_mut().set_full(false);
+        self.end_storage_faults(node_index);
         self.nodes[node_index].paused_until = Time(0);
         self.nodes[node_index].clock.wake(self.now);
         self.resume(node_index);
@@ -128,7 +129,9 @@ impl Simulation {
         let storing = process
             .storing
             .iter()
-            .map(|storing| Event::snapshot_stored(node_index, incarnation, storing.number));
+            .map(|storing| storing.number)
+            .chain(self.snapshot_in_build(node_index))
+            .map(|number| Event::snapshot_stored(node_index, incarnation, number));
         let reading = process
             .reading
             .iter()

@@ -54,7 +54,7 @@ impl Simulation {
     /// Sometimes crashes the isolated leader and corrupts the end of its log.
     fn maybe_corrupt_log_tail(&mut self, node_index: usize) {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 7);
-        if draw.percent(60) && self.can_repair(node_index) {
+        if draw.percent(60) && self.can_repair(node_index) && !self.has_storage() {
             self.crash(node_index, Some(Duration::from_millis(1)));
             let node = &mut self.nodes[node_index];
             node.impaired |= node.disk.borrow_mut().corrupt(Fault::BIT_ROT, 0, &mut draw);

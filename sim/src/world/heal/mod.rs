@@ -14,6 +14,7 @@ mod membership;
 mod outage;
 mod partition;
 mod probe;
+mod rejoin;
 mod rollback;
 mod scenario;
 mod shutdown;

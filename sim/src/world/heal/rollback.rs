@@ -64,6 +64,7 @@ impl Simulation {
         if !node.impaired {
             let copy = Box::new((node.disk.borrow().clone(), node.tables.clone()));
             self.disk_copies.insert(node_index, DiskCopy::Taken(copy));
+            self.copy_volume(node_index);
         }
     }
 
@@ -142,6 +143,7 @@ impl Simulation {
         self.crash(node_index, SHORT_DOWNTIME);
         let node = &mut self.nodes[node_index];
         (*node.disk.borrow_mut(), node.tables) = *copy;
+        self.restore_volume(node_index);
         self.purged[node_index] = None;
         self.faults.count(Fault::DISK_ROLLBACK);
         self.checks.on_disk_rollback(node_index);

@@ -1,6 +1,9 @@
 //! Selects and runs the scenarios that keep their own state and end the run.
 
+use std::time::Duration;
+
 use super::outage::Outage;
+use super::rejoin::Rejoin;
 use super::rollback::Rollback;
 use super::step_aside::StepAside;
 use super::{Heal, Stage};
@@ -12,6 +15,7 @@ use crate::world::Simulation;
 #[derive(Clone, Debug)]
 pub(super) enum Scenario {
     Outage(Outage),
+    Rejoin(Rejoin),
     Rollback(Rollback),
     StepAside(StepAside),
 }
@@ -23,7 +27,7 @@ impl Scenario {
         match self {
             Self::Outage(outage) => outage.disk_stalled_until(node_index),
             Self::StepAside(scenario) => scenario.disk_stalled_until(node_index),
-            Self::Rollback(_) => None,
+            Self::Rejoin(_) | Self::Rollback(_) => None,
         }
     }
 }
@@ -40,7 +44,7 @@ impl Simulation {
             0..14 | 88.. => self.plan_outage(&mut draw).map(Scenario::Outage),
             14..28 => self.plan_rollback(&mut draw).map(Scenario::Rollback),
             28..42 => self.plan_step_aside(&mut draw).map(Scenario::StepAside),
-            _ => None,
+            _ => self.plan_rejoin(&mut draw).map(Scenario::Rejoin),
         };
         if heal.scenario.is_some() {
             self.enter_stage(heal, Stage::Scenario);
@@ -56,9 +60,29 @@ impl Simulation {
         }
     }
 
+    /// Called when a snapshot transfer has ended.
+    pub(crate) fn on_scenario_snapshot(&mut self, is_delivered: bool) {
+        if let Some(rejoin) = self.rejoin() {
+            rejoin.on_snapshot(is_delivered);
+        }
+    }
+
+    /// How long the transfer that begins now is to take, if a scenario says so.
+    pub(crate) fn take_snapshot_duration(&mut self) -> Option<Duration> {
+        self.rejoin()?.take_duration()
+    }
+
+    fn rejoin(&mut self) -> Option<&mut Rejoin> {
+        let Scenario::Rejoin(rejoin) = self.heal.as_mut()?.scenario.as_mut()? else {
+            return None;
+        };
+        Some(rejoin)
+    }
+
     pub(super) fn continue_scenario(&mut self, heal: &mut Heal) -> Verdict {
         match heal.scenario.as_mut().expect("the stage has a scenario") {
             Scenario::Outage(outage) => self.continue_outage(outage),
+            Scenario::Rejoin(rejoin) => self.continue_rejoin(rejoin),
             Scenario::Rollback(rollback) => self.continue_rollback(rollback),
             Scenario::StepAside(scenario) => self.continue_step_aside(scenario),
         }

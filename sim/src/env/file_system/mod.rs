@@ -1,0 +1,572 @@
+//! A file system in memory, on which members run the production storage code.
+//!
+//! It promises only what POSIX does. A power cut loses and reorders unsynced data and directory
+//! entries, and tears writes. The volume can fill up, operations on one kind of file can fail, and
+//! the process can die after any operation. Operations take no time: the caller delays whole steps.
+
+mod rows;
+mod tree;
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use quorate_storage::disk::{Entry, File, FileSystem, Metadata, Mode, Volume};
+use quorate_storage::error::{Damage, StartError};
+use quorate_storage::rows::{Compaction, Rows, TablesError};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::env::clock::Time;
+use crate::rng::Draw;
+use tree::{Inode, Tree, text};
+
+/// The size of a volume that never fills up.
+pub(crate) const AMPLE_BYTES: u64 = 1 << 40;
+
+const EIO: i32 = 5;
+
+/// The files that fail or hang together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileKind {
+    Log,
+    Tables,
+    Values,
+    History,
+    Incoming,
+    BackupLog,
+    Reserve,
+    /// The data directory itself, and its small files.
+    Metadata,
+}
+
+impl FileKind {
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Log,
+        Self::Tables,
+        Self::Values,
+        Self::History,
+        Self::Incoming,
+        Self::BackupLog,
+        Self::Reserve,
+        Self::Metadata,
+    ];
+
+    pub(crate) fn of(path: &Path) -> Self {
+        let mut names = text(path).split('/').filter(|name| !name.is_empty());
+        match (names.next().unwrap_or_default(), names.next()) {
+            ("wal", _) => Self::Log,
+            ("history", _) => Self::History,
+            ("incoming", _) => Self::Incoming,
+            ("backup-log", _) => Self::BackupLog,
+            ("reserve", _) => Self::Reserve,
+            (name, Some("values")) if name.starts_with("tables.") => Self::Values,
+            (name, _) if name.starts_with("tables.") => Self::Tables,
+            _ => Self::Metadata,
+        }
+    }
+}
+
+/// The operations that fail together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Read,
+    Write,
+    Sync,
+    /// Creating, renaming or removing.
+    Name,
+}
+
+/// Makes `percent` of these operations on these files fail with `EIO`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Failure {
+    pub(crate) kind: FileKind,
+    pub(crate) operation: Operation,
+    pub(crate) percent: u64,
+}
+
+/// How much of the volume another program has taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fullness {
+    None,
+    /// All that was free. The member can reuse what it frees.
+    Full,
+    /// All but this much for the log and as much for the other files. The reserve does not fit.
+    AllBut(u64),
+}
+
+#[derive(Clone, Debug)]
+struct State {
+    tree: Tree,
+    capacity: u64,
+    used: u64,
+    fullness: Fullness,
+    /// The free space of a full volume: for the other files, and for the log if it has its own.
+    free: [u64; 2],
+    now: Time,
+    /// The number of the running process. The operations of earlier ones fail.
+    process: u64,
+    /// The number of changes after which the process dies.
+    changes_left: Option<u64>,
+    failure: Option<Failure>,
+    /// The operations so far, and those that failed with `EIO`.
+    operations: u64,
+    failures: u64,
+    /// Background compaction runs once this many checkpoints are unmerged.
+    compacts_at: usize,
+}
+
+/// One node's volume, as one of its processes sees it.
+#[derive(Clone, Debug)]
+pub(crate) struct SimFileSystem {
+    state: Arc<Mutex<State>>,
+    process: u64,
+}
+
+impl SimFileSystem {
+    pub(crate) fn new(compacts_at: usize) -> Self {
+        Self::with(State {
+            tree: Tree::new(),
+            capacity: AMPLE_BYTES,
+            used: 0,
+            fullness: Fullness::None,
+            free: [0; 2],
+            now: Time(0),
+            process: 0,
+            changes_left: None,
+            failure: None,
+            operations: 0,
+            failures: 0,
+            compacts_at,
+        })
+    }
+
+    fn with(state: State) -> Self {
+        Self {
+            process: state.process,
+            state: Arc::new(Mutex::new(state)),
+        }
+    }
+
+    /// An independent copy on an ample volume without faults, as if the process had been killed.
+    pub(crate) fn copy(&self) -> Self {
+        let mut copy = Self::with(self.lock().clone());
+        copy.set_capacity(AMPLE_BYTES);
+        copy.set_fullness(Fullness::None);
+        copy.end_process(None);
+        copy
+    }
+
+    /// Ends the process and any failure. With `power_loss`, unsynced changes may be lost.
+    pub(crate) fn end_process(&mut self, power_loss: Option<&mut Draw>) {
+        let mut state = self.lock();
+        if let Some(draw) = power_loss {
+            state.tree.lose_power(draw);
+        }
+        state.used = state.tree.close_all();
+        (state.changes_left, state.failure) = (None, None);
+        state.process += 1;
+        let process = state.process;
+        drop(state);
+        self.process = process;
+    }
+
+    /// Makes all operations of this process fail after `changes` more have changed something.
+    pub(crate) fn die_after(&self, changes: u64) {
+        self.lock().changes_left = Some(changes);
+    }
+
+    pub(crate) fn set_time(&self, now: Time) {
+        self.lock().now = now;
+    }
+
+    pub(crate) fn set_failure(&self, failure: Option<Failure>) {
+        self.lock().failure = failure;
+    }
+
+    /// The number of operations that have failed with `EIO`.
+    pub(crate) fn failures(&self) -> u64 {
+        self.lock().failures
+    }
+
+    pub(crate) fn set_capacity(&self, bytes: u64) {
+        self.lock().capacity = bytes;
+    }
+
+    pub(crate) fn used(&self) -> u64 {
+        self.lock().used
+    }
+
+    pub(crate) fn set_fullness(&self, fullness: Fullness) {
+        let mut state = self.lock();
+        if std::mem::replace(&mut state.fullness, fullness) != fullness {
+            state.free = match fullness {
+                Fullness::None | Fullness::Full => [0; 2],
+                Fullness::AllBut(bytes) => [bytes; 2],
+            };
+        }
+    }
+
+    /// The paths and contents of all files of a kind, without the effects of an operation.
+    pub(crate) fn contents(&self, kind: FileKind) -> Vec<(PathBuf, Arc<Vec<u8>>)> {
+        let (tree, mut found) = (&self.lock().tree, Vec::new());
+        let mut open = vec![PathBuf::from("/")];
+        while let Some(directory) = open.pop() {
+            for (name, is_file) in tree.list(&directory).expect("it was just listed") {
+                let path = directory.join(name);
+                if !is_file {
+                    open.push(path);
+                } else if FileKind::of(&path) == kind {
+                    let inode = tree.find(&path).expect("it was just listed");
+                    found.push((path, Arc::clone(&tree.files[&inode].bytes)));
+                }
+            }
+        }
+        found
+    }
+
+    /// Durably replaces or deletes a file behind the back of the process. Without its directory,
+    /// nothing happens.
+    pub(crate) fn overwrite(&self, path: &Path, bytes: Option<Arc<Vec<u8>>>) {
+        let mut state = self.lock();
+        let found = state.tree.find(path);
+        match (found, bytes) {
+            (Ok(_), None) => drop(state.unlink(path)),
+            (found, Some(bytes)) => {
+                let Ok(inode) = found.or_else(|_| state.tree.create(path, true)) else {
+                    return;
+                };
+                let file = state.tree.file(inode);
+                (file.bytes, file.durable) = (Arc::clone(&bytes), bytes);
+            }
+            (Err(_), None) => {}
+        }
+        // This also makes earlier changes durable, which a file system may do at any time.
+        let _ = state.tree.sync_directory(path.parent().unwrap_or(path));
+    }
+
+    /// A number that grows with each change to a table store.
+    pub(crate) fn change_number(&self) -> u64 {
+        self.lock().operations
+    }
+
+    /// When the oldest overwritten or deleted row that a table store's files still have died.
+    pub(crate) fn oldest_dead_row(&self) -> Option<u64> {
+        let state = self.lock();
+        let files = state.tree.files.values().filter(|file| file.references > 0);
+        files
+            .filter_map(|file| file.tables.as_ref()?.oldest_dead_row())
+            .min()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins an operation, unless the process is dead or the operation fails.
+    fn begin(&self, kind: FileKind, operation: Operation) -> io::Result<MutexGuard<'_, State>> {
+        let mut state = self.inspect()?;
+        state.operations += 1;
+        if operation != Operation::Read {
+            state.changes_left = state.changes_left.map(|left| left - 1);
+        }
+        let applies = |it: &Failure| it.kind == kind && it.operation == operation;
+        if let Some(failure) = state.failure.filter(applies)
+            && xxh3_64(&state.operations.to_le_bytes()) % 100 < failure.percent
+        {
+            state.failures += 1;
+            return Err(io::Error::from_raw_os_error(EIO));
+        }
+        Ok(state)
+    }
+
+    /// Begins an operation that only the death of the process can make fail.
+    fn inspect(&self) -> io::Result<MutexGuard<'_, State>> {
+        let state = self.lock();
+        match state.process == self.process && state.changes_left != Some(0) {
+            true => Ok(state),
+            false => Err(io::Error::other("the process is dead")),
+        }
+    }
+
+    fn handle(&self, state: &mut State, inode: Inode, kind: FileKind) -> SimFile {
+        state.tree.file(inode).references += 1;
+        SimFile {
+            volume: self.clone(),
+            inode,
+            kind,
+            position: 0,
+        }
+    }
+}
+
+impl State {
+    fn pool(&mut self, kind: FileKind) -> Option<&mut u64> {
+        match self.fullness {
+            Fullness::None => None,
+            Fullness::Full => Some(&mut self.free[0]),
+            Fullness::AllBut(_) => Some(&mut self.free[usize::from(kind == FileKind::Log)]),
+        }
+    }
+
+    fn available(&mut self, kind: FileKind) -> u64 {
+        let available = self.capacity.saturating_sub(self.used);
+        match (self.fullness, kind) {
+            (Fullness::AllBut(_), FileKind::Reserve) => 0,
+            _ => self
+                .pool(kind)
+                .map_or(available, |free| available.min(*free)),
+        }
+    }
+
+    /// Changes the disk space that a file takes.
+    fn allocate(&mut self, inode: Inode, kind: FileKind, bytes: u64) -> io::Result<()> {
+        let before = self.tree.file(inode).allocated;
+        if bytes.saturating_sub(before) > self.available(kind) {
+            return Err(ErrorKind::StorageFull.into());
+        }
+        self.tree.file(inode).allocated = bytes;
+        self.account(kind, before, bytes);
+        Ok(())
+    }
+
+    fn account(&mut self, kind: FileKind, before: u64, after: u64) {
+        self.used = self.used + after - before;
+        if let Some(free) = self.pool(kind) {
+            *free = (*free + before).saturating_sub(after);
+        }
+    }
+
+    fn release(&mut self, inode: Inode, kind: FileKind) {
+        let file = self.tree.file(inode);
+        file.references -= 1;
+        if file.references == 0 {
+            let bytes = file.allocated;
+            self.account(kind, bytes, 0);
+        }
+    }
+
+    fn unlink(&mut self, path: &Path) -> io::Result<()> {
+        let inode = self.tree.find(path)?;
+        self.tree.change(path, None, None)?;
+        if self.tree.files.contains_key(&inode) {
+            self.release(inode, FileKind::of(path));
+        }
+        if inode.is_multiple_of(256) {
+            self.tree.forget_unreachable(true);
+        }
+        Ok(())
+    }
+}
+
+impl FileSystem for SimFileSystem {
+    fn open(&self, path: &Path, mode: Mode) -> io::Result<Box<dyn File>> {
+        let kind = FileKind::of(path);
+        let creates = !matches!(mode, Mode::Read | Mode::Write);
+        let mut state = match creates {
+            true => self.begin(kind, Operation::Name)?,
+            false => self.inspect()?,
+        };
+        let inode = match state.tree.find(path) {
+            Ok(_) if mode == Mode::CreateNew => return Err(ErrorKind::AlreadyExists.into()),
+            Err(_) if creates => state.tree.create(path, true)?,
+            found => found?,
+        };
+        if mode == Mode::Truncate {
+            state.allocate(inode, kind, 0)?;
+            state.tree.file(inode).bytes = Arc::default();
+        }
+        if creates {
+            state.tree.file(inode).modified_nanos = state.now.0;
+        }
+        Ok(Box::new(self.handle(&mut state, inode, kind)))
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        let state = self.inspect()?;
+        let file = state.tree.files.get(&state.tree.find(path)?);
+        Ok(Metadata {
+            length: file.map_or(0, |file| file.bytes.len() as u64),
+            allocated: file.map_or(0, |file| file.allocated),
+            modified: date(file.map_or(0, |file| file.modified_nanos)),
+        })
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<Entry>> {
+        // Not in order, which no caller may rely on.
+        let names = self.inspect()?.tree.list(path)?.into_iter().rev();
+        let describe = |(name, is_file): (String, bool)| Entry {
+            name,
+            is_file,
+            is_directory: !is_file,
+        };
+        Ok(names.map(describe).collect())
+    }
+
+    fn make_directory(&self, path: &Path) -> io::Result<()> {
+        if self.inspect()?.tree.find(path).is_ok() {
+            return Ok(());
+        }
+        path.parent().map_or(Ok(()), |it| self.make_directory(it))?;
+        let mut state = self.begin(FileKind::of(path), Operation::Name)?;
+        state.tree.create(path, false).map(drop)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.begin(FileKind::of(path), Operation::Sync)?;
+        state.tree.sync_directory(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut state = self.begin(FileKind::of(to), Operation::Name)?;
+        let (inode, replaced) = (state.tree.find(from)?, state.tree.find(to));
+        if from.parent() == to.parent() {
+            state.tree.change(to, Some(from), Some(inode))?;
+        } else {
+            state.tree.change(to, None, Some(inode))?;
+            state.tree.change(from, None, None)?;
+        }
+        if let Ok(replaced) = replaced {
+            state.release(replaced, FileKind::of(to));
+        }
+        Ok(())
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.begin(FileKind::of(path), Operation::Name)?
+            .unlink(path)
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        for entry in self.list(path)? {
+            match entry.is_file {
+                true => self.remove_file(&path.join(entry.name))?,
+                false => self.remove_directory(&path.join(entry.name))?,
+            }
+        }
+        self.remove_file(path)
+    }
+
+    fn volume(&self, path: &Path) -> Option<Volume> {
+        let mut state = self.inspect().ok()?;
+        Some(Volume {
+            available: state.available(FileKind::of(path)),
+            total: state.capacity,
+        })
+    }
+
+    fn wall_clock(&self) -> SystemTime {
+        date(self.lock().now.0)
+    }
+
+    fn open_rows(&self, path: &Path, mode: Compaction) -> Result<Box<dyn Rows>, TablesError> {
+        Ok(Box::new(rows::SimRows::open(self, path, mode)?))
+    }
+
+    fn verify_rows(&self, path: &Path) -> Result<(), StartError> {
+        let state = self.inspect();
+        let state = state.map_err(|error| StartError::io("read", path, error))?;
+        let found = state.tree.find(&path.join(rows::FILE_NAME));
+        found.map(drop).map_err(|_| Damage::missing(path).into())
+    }
+}
+
+fn date(nanos: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(1 << 30) + Duration::from_nanos(nanos)
+}
+
+#[derive(Debug)]
+struct SimFile {
+    volume: SimFileSystem,
+    inode: Inode,
+    kind: FileKind,
+    /// Where the next append goes.
+    position: u64,
+}
+
+impl SimFile {
+    fn resize(&self, bytes: u64, is_hole: bool) -> io::Result<()> {
+        let mut state = self.volume.begin(self.kind, Operation::Write)?;
+        let allocated = state.tree.file(self.inode).allocated;
+        let allocated = if is_hole { allocated.min(bytes) } else { bytes };
+        state.allocate(self.inode, self.kind, allocated)?;
+        Arc::make_mut(&mut state.tree.file(self.inode).bytes).resize(to_usize(bytes), 0);
+        Ok(())
+    }
+}
+
+impl File for SimFile {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let mut state = self.volume.begin(self.kind, Operation::Read)?;
+        let rest = state.tree.file(self.inode).bytes.get(to_usize(offset)..);
+        let part = rest.and_then(|rest| rest.get(..buffer.len()));
+        buffer.copy_from_slice(part.ok_or(ErrorKind::UnexpectedEof)?);
+        Ok(())
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let mut state = self.volume.begin(self.kind, Operation::Write)?;
+        let (end, now) = (offset + bytes.len() as u64, state.now.0);
+        let allocated = state.tree.file(self.inode).allocated.max(end);
+        state.allocate(self.inode, self.kind, allocated)?;
+        let file = state.tree.file(self.inode);
+        file.modified_nanos = now;
+        let contents = Arc::make_mut(&mut file.bytes);
+        contents.resize(contents.len().max(to_usize(end)), 0);
+        contents[to_usize(offset)..to_usize(end)].copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.write_at(bytes, self.position)?;
+        self.position += bytes.len() as u64;
+        Ok(())
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.volume.inspect()?.tree.file(self.inode).bytes.len() as u64)
+    }
+
+    fn set_length(&self, bytes: u64) -> io::Result<()> {
+        self.resize(bytes, true)
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        // Some file systems lack this.
+        match self.inode.is_multiple_of(4) {
+            true => Err(ErrorKind::Unsupported.into()),
+            false => self.resize(bytes, false),
+        }
+    }
+
+    fn set_modified(&self, time: SystemTime) -> io::Result<()> {
+        let mut state = self.volume.begin(self.kind, Operation::Write)?;
+        let since = time.duration_since(date(0)).map_err(io::Error::other)?;
+        state.tree.file(self.inode).modified_nanos = crate::time::nanos(since);
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        let mut state = self.volume.begin(self.kind, Operation::Sync)?;
+        let file = state.tree.file(self.inode);
+        file.durable = Arc::clone(&file.bytes);
+        Ok(())
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.sync_data()
+    }
+}
+
+impl Drop for SimFile {
+    fn drop(&mut self) {
+        let mut state = self.volume.lock();
+        if state.process == self.volume.process {
+            state.release(self.inode, self.kind);
+        }
+    }
+}
+
+fn to_usize(number: u64) -> usize {
+    usize::try_from(number).expect("simulated files are small")
+}

@@ -1,0 +1,509 @@
+//! Checks what a member's files promise, by recovering copies of them.
+//!
+//! * **F5.** After a power cut, a member has its last checkpoint, all history that it has not
+//!   evicted, and the log that it had retained for a backup.
+//! * **F6.** Corruption stops a start only if live data needs the file. A running member finds and
+//!   repairs all corruption by itself.
+//!
+//! Stray files violate B3, and purged values A8.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use quorate_core::raft::Entry;
+use quorate_core::store::{Event, Row, RowKey, Store};
+use quorate_core::wal::slice;
+use quorate_core::{Index, RecoveredState};
+use quorate_storage::error::StartError;
+use quorate_storage::history;
+use quorate_storage::log_batch::LogBatch;
+use quorate_storage::metrics::{Metrics, Registry};
+use quorate_storage::recovery::OpenFiles;
+use quorate_storage::shared::{Links, Shared};
+
+use super::STREAM;
+use super::faults::Damage;
+use crate::check::{Verdict, Violation, ensure};
+use crate::env::file_system::{FileKind, SimFileSystem};
+use crate::env::tables::Tables;
+use crate::marks::CoverageMark;
+use crate::rng::{Draw, Purpose};
+use crate::world::Simulation;
+
+/// What a purge may keep, as of when its last stage began.
+#[derive(Debug)]
+pub(super) struct PurgeStart {
+    change_number: u64,
+    /// The v2 index of the checkpoint, and those of the values that it needs.
+    index: u64,
+    needed: BTreeSet<u64>,
+}
+
+/// A member that was recovered from a copy of its volume.
+struct Recovered {
+    volume: SimFileSystem,
+    state: RecoveredState,
+    files: OpenFiles,
+    shared: Shared,
+}
+
+impl Simulation {
+    /// Recovers a copy of a node's volume, after a power cut if there is a `draw`.
+    fn recover_copy(
+        &self,
+        node_index: usize,
+        draw: Option<&mut Draw>,
+    ) -> Result<Recovered, Violation> {
+        let storage = &self.storages[node_index];
+        let mut volume = storage.files.copy();
+        volume.end_process(draw);
+        self.undo_fatal_damage(node_index, &volume)?;
+        let (state, files) = self.recover_from(node_index, &volume, 0).map_err(|error| {
+            let description = format!("n{node_index} could not start after a power cut: {error}");
+            Violation::new("R11", &[node_index], description)
+        })?;
+        self.check_nothing_lost(node_index, &files)?;
+        let links = Links {
+            send: Box::new(drop),
+            lookup: None,
+            metrics: Arc::new(Metrics::registered(&mut Registry::default())),
+        };
+        let (layout, cluster) = (storage.layout_of(&volume), self.bootstrap.cluster_id());
+        Ok(Recovered {
+            shared: Shared::new(layout, &files.tables, cluster, None, links),
+            volume,
+            state,
+            files,
+        })
+    }
+
+    /// The state that a node would recover after a power cut now.
+    pub(in crate::world) fn state_after_power_cut(
+        &self,
+        node_index: usize,
+        draw: &mut Draw,
+    ) -> Result<RecoveredState, Violation> {
+        let copy = self.recover_copy(node_index, Some(draw))?;
+        if draw.one_in(4) {
+            self.check_rebuild(node_index, &copy)?;
+        }
+        Ok(copy.state)
+    }
+
+    /// A member that has lost its tables refuses to start, unless its log replaces them.
+    fn check_rebuild(&self, node_index: usize, intact: &Recovered) -> Verdict {
+        let volume = intact.volume.copy();
+        for (path, _) in volume.contents(FileKind::Tables) {
+            volume.overwrite(&path, None);
+        }
+        let Ok((mut state, _)) = self.recover_from(node_index, &volume, 0) else {
+            return Ok(());
+        };
+        let applied = intact.state.store.applied().index;
+        state.entries.retain(|entry| entry.id.index <= applied);
+        state.store.replay_log(&state.entries);
+        ensure(
+            state.store.applied().index == applied,
+            "F5",
+            &[node_index],
+            || format!("n{node_index} starts without its tables, but its log lacks {applied}"),
+        )
+    }
+
+    pub(super) fn check_nothing_lost(&self, node_index: usize, files: &OpenFiles) -> Verdict {
+        ensure(
+            files.lost_slices == 0 || self.may_lose_history,
+            "F5",
+            &[node_index],
+            || {
+                format!(
+                    "n{node_index} starts without {} history slices",
+                    files.lost_slices
+                )
+            },
+        )
+    }
+
+    /// Undoes the corruption that would stop a node's start.
+    pub(super) fn repair_before_start(&mut self, node_index: usize) -> Verdict {
+        let has_lost = self.undo_fatal_damage(node_index, &self.storages[node_index].files)?;
+        self.checks
+            .model
+            .marks
+            .add_if(has_lost, CoverageMark::StartedWithoutHistory);
+        Ok(())
+    }
+
+    /// Tries a start on a copy of `volume`, and undoes the corruption if live data or the open
+    /// slice needs that. The checkers cannot follow a store with placeholders in that slice.
+    /// Returns whether the start dropped history.
+    fn undo_fatal_damage(
+        &self,
+        node_index: usize,
+        volume: &SimFileSystem,
+    ) -> Result<bool, Violation> {
+        let damage = &self.storages[node_index].damage;
+        if damage.is_empty() {
+            return Ok(false);
+        }
+        let tried = match self.recover_from(node_index, &volume.copy(), 0) {
+            Ok((state, files))
+                if state.store.lost_slice().is_none() && state.store.applied().index > Index(0) =>
+            {
+                return Ok(files.lost_slices > 0);
+            }
+            tried => tried.map(|(state, _)| state.store),
+        };
+        damage.iter().for_each(|it| it.undo(volume));
+        let Ok((intact, _)) = self.recover_from(node_index, &volume.copy(), 0) else {
+            return Ok(false);
+        };
+        let is_right = match &tried {
+            Ok(store) if store.lost_slice().is_some() => {
+                store.hash() == intact.store.hash()
+                    && store.oldest_available() > store.revision()
+                    && rows(store)
+                        .filter(|it| !it.1)
+                        .eq(rows(&intact.store).filter(|it| !it.1))
+            }
+            // The log has replaced the tables.
+            Ok(_) => true,
+            Err(StartError::Damaged(_)) => hits_live_value(damage, &intact.store),
+            Err(_) => false,
+        };
+        ensure(is_right, "F6", &[node_index], || {
+            let (tried, paths) = (
+                tried.as_ref().map(Store::applied),
+                damage.iter().map(|it| (&it.path, it.offset)),
+            );
+            format!(
+                "with {:?} corrupt, the start of n{node_index} gives {tried:?}",
+                Vec::from_iter(paths)
+            )
+        })?;
+        Ok(tried.is_ok_and(|store| store.lost_slice().is_some()))
+    }
+
+    /// In `percent` of the calls, checks a power cut at a node that has just changed its files.
+    pub(super) fn maybe_audit(&mut self, node_index: usize, percent: u64) -> Verdict {
+        let mut draw = self.seed.draw(
+            Purpose::POWER_CUT_CHECK,
+            STREAM | node_index as u64,
+            self.now.0,
+        );
+        if !self.checks.is_enabled() || !draw.percent(percent) {
+            return Ok(());
+        }
+        let copy = self.recover_copy(node_index, Some(&mut draw))?;
+        let (found, acknowledged) = (
+            copy.state.store.applied(),
+            self.nodes[node_index].tables.applied,
+        );
+        ensure(found >= acknowledged, "F5", &[node_index], || {
+            format!(
+                "after a power cut, n{node_index} has the checkpoint {found}, not {acknowledged}"
+            )
+        })?;
+        self.checks.check_stored(node_index, &copy.state.store)?;
+        self.check_history_files(node_index, &copy, self.may_lose_history)?;
+        self.check_backup_log(node_index, &copy)
+    }
+
+    fn check_history_files(
+        &self,
+        node_index: usize,
+        copy: &Recovered,
+        may_be_corrupt: bool,
+    ) -> Verdict {
+        let (files, mut has_begun) = (&copy.shared.history, false);
+        for info in copy.state.store.slices() {
+            let is_evicted = !has_begun && history::is_evicted(&files.directory, info.id);
+            if is_evicted || self.may_lose_history && history::is_marked(&files.directory, info.id)
+            {
+                continue;
+            }
+            has_begun = true;
+            let read = history::read(files, info.id).map(|events| info.describes(&events));
+            ensure(
+                read == Ok(true) || read.is_err() && may_be_corrupt,
+                "F5",
+                &[node_index],
+                || format!("n{node_index} has lost the slice {}: {read:?}", info.id),
+            )?;
+        }
+        Ok(())
+    }
+
+    /// The retained log has only committed entries, without gaps. If it has the last entry of the
+    /// checkpoint, a power cut does not take that away, since the WAL may drop it.
+    fn check_backup_log(&self, node_index: usize, cut: &Recovered) -> Verdict {
+        if self.storages[node_index]
+            .files
+            .contents(FileKind::BackupLog)
+            .len()
+            < 2
+        {
+            return Ok(());
+        }
+        let (killed, last) = (
+            self.recover_copy(node_index, None)?,
+            cut.state.store.applied().index.0,
+        );
+        for after in [last.saturating_sub(1), last.saturating_sub(20), last / 2] {
+            let [before, found] = [&killed, cut].map(|copy| {
+                let page = copy
+                    .shared
+                    .backup_log
+                    .read(after, false)
+                    .unwrap_or_default();
+                let mut page = &page[..];
+                let batches = std::iter::from_fn(|| LogBatch::read(&mut page).ok().flatten());
+                Vec::from_iter(
+                    batches
+                        .flat_map(|batch| batch.entries)
+                        .map(|(_, entry)| entry),
+                )
+            });
+            let has_last = |entries: &[Entry]| entries.iter().any(|it| it.id.index.0 == last);
+            let is_intact = |entries: &[Entry]| {
+                let committed = |index| Some(self.checks.ledger.get(index)?.entry().redacted());
+                entries.is_sorted_by(|a, b| a.id.index.next() == b.id.index)
+                    && entries
+                        .iter()
+                        .all(|it| committed(it.id.index).as_ref() == Some(it))
+            };
+            let is_durable = has_last(&found) || !has_last(&before);
+            ensure(
+                is_intact(&before) && is_intact(&found) && is_durable,
+                "F5",
+                &[node_index],
+                || {
+                    let ids =
+                        |entries: &[Entry]| Vec::from_iter(entries.iter().map(|it| it.id.index.0));
+                    format!(
+                        "n{node_index} with the checkpoint {last} retains {:?} for a backup, and {:?} after a power cut",
+                        ids(&before),
+                        ids(&found)
+                    )
+                },
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Checks the files of a member that has long been healthy and idle.
+    pub(in crate::world) fn check_idle_files(&self, node_index: usize) -> Verdict {
+        let (storage, process) = (&self.storages[node_index], self.nodes[node_index].running());
+        let running = storage.running();
+        if !self.checks.has_checkpoints(node_index) || process.replica.is_removed() {
+            return Ok(());
+        }
+        let started = self.recover_from(node_index, &storage.files.copy(), 0);
+        let found = started.as_ref().map(|(_, files)| files.lost_slices);
+        let corrupt = running.metrics.files.corrupt_files.get();
+        ensure(
+            matches!(found, Ok(0)) && corrupt == 0,
+            "F6",
+            &[node_index],
+            || {
+                format!(
+                    "n{node_index} has not repaired {corrupt} files, and a start loses {found:?}"
+                )
+            },
+        )?;
+        let copy = self.recover_copy(node_index, None)?;
+        self.check_history_files(node_index, &copy, false)?;
+        let is_busy = running.workers.checkpoints.has_collection_work()
+            || running.building.is_some()
+            || running.has_snapshot
+            || !running.checkpoint_mail.is_empty()
+            || process.writing.is_some();
+        let stray =
+            strays(&storage.files, &copy).filter(|_| !is_busy && storage.files.failures() == 0);
+        ensure(
+            stray.is_none() && !process.disk_full,
+            "B3",
+            &[node_index],
+            || format!("n{node_index} keeps {stray:?}, or still reports a full disk"),
+        )
+    }
+
+    pub(super) fn note_purge_start(&mut self, node_index: usize) -> Verdict {
+        if !self.checks.is_enabled() {
+            return Ok(());
+        }
+        let copy = self.recover_copy(node_index, None)?;
+        let store = &copy.state.store;
+        let mut needed = BTreeSet::from_iter(rows(store).flat_map(|(row, _)| written_at(&row)));
+        for info in store.slices() {
+            let events = history::read(&copy.shared.history, info.id).unwrap_or_default();
+            needed.extend(events.iter().flat_map(|event| nodes_written_at(event)));
+        }
+        let storage = &mut self.storages[node_index];
+        storage.running_mut().purge = Some(PurgeStart {
+            change_number: storage.files.change_number(),
+            index: store.revision().0,
+            needed,
+        });
+        Ok(())
+    }
+
+    /// Checks that not even a power cut brings back what the purge at `index` has erased.
+    pub(super) fn check_purged_files(&mut self, node_index: usize, index: Index) -> Verdict {
+        let Some(start) = self.storages[node_index].running_mut().purge.take() else {
+            return Ok(());
+        };
+        let mut draw = self
+            .seed
+            .draw(Purpose::POWER_CUT_CHECK, STREAM | 1 << 32, self.now.0);
+        let (mut volume, copy) = (
+            self.storages[node_index].files.copy(),
+            self.recover_copy(node_index, None)?,
+        );
+        volume.end_process(Some(&mut draw));
+        let values = volume.contents(FileKind::Values).into_iter();
+        let mut indexes = values
+            .flat_map(|(_, bytes)| values_in(&bytes))
+            .map(|it| it.0);
+        let value = indexes.find(|it| *it <= start.index && !start.needed.contains(it));
+        let has_dead_rows = volume
+            .oldest_dead_row()
+            .is_some_and(|it| it <= start.change_number);
+        let stray = strays(&volume, &copy)
+            .filter(|path| !path.contains("/values/") && !is_recent(path, start.index));
+        // The purge does not wait for a slice that cannot be read here.
+        let value = value.filter(|_| !self.may_lose_history);
+        ensure(
+            value.is_none() && !has_dead_rows && stray.is_none(),
+            "A8",
+            &[node_index],
+            || {
+                format!(
+                    "n{node_index} finishes the purge at {index}, but keeps the value of {value:?}, \
+                 the file {stray:?}, or overwritten rows: {has_dead_rows}"
+                )
+            },
+        )?;
+        let logs = [FileKind::Log, FileKind::BackupLog].map(|kind| volume.contents(kind));
+        let logs = logs.into_iter().flatten();
+        let logs =
+            Vec::from_iter(logs.map(|(path, bytes)| (path.display().to_string(), bytes.to_vec())));
+        let tables = Tables {
+            rows: Rc::new(copy.state.store.encode().collect()),
+            applied: copy.state.store.applied(),
+            slices: BTreeSet::new(),
+        };
+        let replica = &self.nodes[node_index].running().replica;
+        self.checks
+            .check_purged(node_index, index, replica, &tables, &logs)
+    }
+}
+
+/// Whether `path` is a slice that began after the v2 index `index`.
+fn is_recent(path: &str, index: u64) -> bool {
+    let id = path
+        .strip_prefix("/history/")
+        .and_then(|it| slice::id_of(it.trim_end_matches(".new")));
+    id.is_some_and(|id| id.revision.0 > index)
+}
+
+/// A file on `volume` that recovery has removed from its `copy`.
+fn strays(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
+    let kinds = [
+        FileKind::Tables,
+        FileKind::Values,
+        FileKind::History,
+        FileKind::Incoming,
+    ];
+    let paths = |volume: &SimFileSystem| {
+        BTreeSet::from_iter(
+            kinds
+                .iter()
+                .flat_map(|&it| volume.contents(it))
+                .map(|it| it.0),
+        )
+    };
+    let current = copy.shared.layout.tables(copy.files.generation);
+    let kept = paths(&copy.volume);
+    let is_stray = |path: &PathBuf| {
+        let is_marker = path.extension().is_some_and(|it| it == "lost");
+        let is_other = path.starts_with("/history") || path.starts_with(&current);
+        !is_marker && !(is_other && kept.contains(path))
+    };
+    paths(volume)
+        .into_iter()
+        .find(is_stray)
+        .map(|path| path.display().to_string())
+}
+
+/// The rows of a store, each with whether it is history.
+fn rows(store: &Store) -> impl Iterator<Item = (Row, bool)> {
+    store.encode().filter_map(|(key, row)| {
+        let key = RowKey::decode(&key)?;
+        Some((Row::decode(&key, &row)?, matches!(key, RowKey::Event(_))))
+    })
+}
+
+/// The v2 indexes at which the values of a row were written.
+#[expect(clippy::wildcard_enum_match_arm, reason = "other rows have no values")]
+fn written_at(row: &Row) -> Vec<u64> {
+    match row {
+        Row::Key(key) => vec![key.changed.modified().revision.0],
+        Row::Event(event) => nodes_written_at(event),
+        Row::Answer(response) => response
+            .outcome
+            .iter()
+            .flatten()
+            .flat_map(|it| nodes_written_at(it))
+            .collect(),
+        _ => Vec::new(),
+    }
+}
+
+fn nodes_written_at(event: &Event) -> Vec<u64> {
+    let nodes = [Some(&event.node), event.previous.as_ref()];
+    nodes
+        .into_iter()
+        .flatten()
+        .map(|node| node.modified.revision.0)
+        .collect()
+}
+
+/// The v2 index and the position of each value in a value file. A corrupt list has none.
+fn values_in(file: &[u8]) -> Vec<(u64, Range<usize>)> {
+    let contents = || {
+        let (rest, trailer) = file.split_last_chunk::<16>()?;
+        let length = u32::from_le_bytes(*trailer.first_chunk()?) as usize;
+        postcard::from_bytes::<Vec<(u64, [u8; 8], usize)>>(&rest[rest.len().checked_sub(length)?..])
+            .ok()
+    };
+    let mut end = 0_usize;
+    let locate = |(index, _, length): (u64, _, usize)| {
+        let start = end;
+        end = end.saturating_add(length);
+        (index, start..end)
+    };
+    contents().into_iter().flatten().map(locate).collect()
+}
+
+/// Whether any of the corruption affects a value of a key or of a stored response.
+fn hits_live_value(damage: &[Damage], store: &Store) -> bool {
+    let live = rows(store).filter(|(_, is_history)| !is_history);
+    let live = BTreeSet::from_iter(live.flat_map(|(row, _)| written_at(&row)));
+    let mut files = damage
+        .iter()
+        .filter(|it| FileKind::of(&it.path) == FileKind::Values);
+    files.any(|damage| {
+        let values = values_in(&damage.intact);
+        let hit = values
+            .iter()
+            .find(|(_, range)| damage.offset.is_some_and(|at| range.contains(&at)));
+        // Without its list, all values of a file are lost.
+        hit.map_or(values.iter().any(|it| live.contains(&it.0)), |it| {
+            live.contains(&it.0)
+        })
+    })
+}

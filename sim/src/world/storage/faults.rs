@@ -1,0 +1,137 @@
+//! Injects faults into the simulated file system: failures and hangs (D17), corruption (D18), and
+//! the return of an older copy (P8).
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::env::file_system::{AMPLE_BYTES, Failure, FileKind, Operation, SimFileSystem};
+use crate::faults::id::FaultId;
+use crate::rng::Draw;
+use crate::world::Simulation;
+
+/// A file that was corrupted or deleted.
+#[derive(Clone, Debug)]
+pub(super) struct Damage {
+    pub(super) path: PathBuf,
+    pub(super) intact: Arc<Vec<u8>>,
+    /// What the file became; `None` if it was deleted.
+    corrupt: Option<Arc<Vec<u8>>>,
+    /// The offset of the flipped bit.
+    pub(super) offset: Option<usize>,
+}
+
+impl Damage {
+    /// Puts the intact file back, as an operator with a copy of it would.
+    pub(super) fn undo(&self, files: &SimFileSystem) {
+        let found = files.contents(FileKind::of(&self.path));
+        let found = found.into_iter().find(|(path, _)| *path == self.path);
+        if found.map(|(_, bytes)| bytes) == self.corrupt {
+            files.overwrite(&self.path, Some(Arc::clone(&self.intact)));
+        }
+    }
+}
+
+impl Simulation {
+    /// Makes one kind of operation on one kind of file fail, or all of them hang, for a while.
+    pub(in crate::world) fn fail_files(&mut self, node_index: usize, draw: &mut Draw) {
+        if !self.has_storage() || self.nodes[node_index].process().is_none() {
+            return;
+        }
+        let kind = *draw.pick(&FileKind::ALL);
+        let until = self.now + draw.duration_around(self.options.election_timeout_max() * 2);
+        let operations = [Operation::Write, Operation::Sync, Operation::Name];
+        let mut failure = Failure {
+            kind,
+            operation: *draw.pick(&operations),
+            percent: *draw.pick(&[10, 50, 100]),
+        };
+        // A member takes an unreadable sector for a lost one.
+        let may_corrupt = self.options.intensities().level(FaultId::CORRUPT_FILE) > 0;
+        if may_corrupt && draw.one_in(4) {
+            (failure.operation, self.may_lose_history) = (Operation::Read, true);
+        }
+        let hangs = draw.one_in(4);
+        let storage = &mut self.storages[node_index];
+        storage.trouble = Some((until, hangs.then_some(kind)));
+        storage.files.set_failure((!hangs).then_some(failure));
+    }
+
+    /// How much longer an operation on one of these files hangs.
+    pub(in crate::world) fn hang_left(&self, node_index: usize, kinds: &[FileKind]) -> Duration {
+        match self.storages.get(node_index).and_then(|it| it.trouble) {
+            Some((until, Some(kind))) if kinds.contains(&kind) && until > self.now => {
+                until.since(self.now)
+            }
+            Some(_) | None => Duration::ZERO,
+        }
+    }
+
+    /// Flips a bit in a value file or a history slice, or deletes the file. New files are likelier,
+    /// since the open slice and the live keys need their values.
+    pub(in crate::world) fn corrupt_file(&mut self, node_index: usize, draw: &mut Draw) {
+        let Some(storage) = self.storages.get_mut(node_index) else {
+            return;
+        };
+        let kind = *draw.pick(&[FileKind::Values, FileKind::Values, FileKind::History]);
+        let mut files = storage.files.contents(kind);
+        let is_damaged = |path: &PathBuf| storage.damage.iter().any(|it| it.path == *path);
+        files.retain(|(path, bytes)| bytes.len() > 1 && !is_damaged(path));
+        // The files of a snapshot are verified once, between their arrival and their installation.
+        let current = storage
+            .layout()
+            .generation()
+            .map(|it| storage.layout().tables(it));
+        files.retain(|(path, _)| {
+            kind == FileKind::History || current.as_ref().is_ok_and(|it| path.starts_with(it))
+        });
+        let newest = files.len().min(*draw.pick(&[2, usize::MAX]));
+        if newest == 0 {
+            return;
+        }
+        let (path, intact) = files.swap_remove(files.len() - 1 - draw.index(newest));
+        let offset = (!draw.one_in(4)).then(|| draw.index(intact.len()));
+        let corrupt = offset.map(|offset| {
+            let mut bytes = intact.to_vec();
+            bytes[offset] ^= 1 << draw.below(8);
+            Arc::new(bytes)
+        });
+        self.log
+            .line(self.now, self.trace.steps(), &[node_index], || {
+                format!("n{node_index} loses {} at {offset:?}", path.display())
+            });
+        storage.files.overwrite(&path, corrupt.clone());
+        storage.damage.push(Damage {
+            path,
+            intact,
+            corrupt,
+            offset,
+        });
+        self.may_lose_history = true;
+    }
+
+    /// Ends the failures and the hangs at a node, and enlarges its volume.
+    pub(in crate::world) fn end_storage_faults(&mut self, node_index: usize) {
+        if let Some(storage) = self.storages.get_mut(node_index) {
+            storage.trouble = None;
+            storage.files.set_failure(None);
+            storage.files.set_capacity(AMPLE_BYTES);
+        }
+    }
+
+    /// Keeps a copy of a node's volume.
+    pub(in crate::world) fn copy_volume(&mut self, node_index: usize) {
+        if let Some(storage) = self.storages.get_mut(node_index) {
+            storage.older_copy = Some((storage.files.copy(), storage.damage.clone()));
+        }
+    }
+
+    /// Replaces the volume of a node that is down by that copy.
+    pub(in crate::world) fn restore_volume(&mut self, node_index: usize) {
+        if let Some(storage) = self.storages.get_mut(node_index)
+            && let Some(copy) = storage.older_copy.take()
+        {
+            (storage.files, storage.damage) = copy;
+        }
+    }
+}

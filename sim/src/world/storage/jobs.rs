@@ -1,0 +1,407 @@
+//! Steps the WAL writer, the checkpointer and its collections, and delivers what they report.
+
+use std::mem;
+use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quorate_core::replica::Input;
+use quorate_core::store::{Changes, HistoryLost, SliceEvents, SliceId, Store, Value};
+use quorate_core::wal::LogPurge;
+use quorate_core::{LogId, Write};
+use quorate_storage::history;
+use quorate_storage::rows::Bytes;
+use quorate_storage::shared::{CheckpointMail, LogMail, Report};
+
+use crate::check::{Verdict, ensure};
+use crate::env::disk::{LatencyModel, SimFiles};
+use crate::env::file_system::FileKind;
+use crate::env::tables::read_slice;
+use crate::faults::kind::Fault;
+use crate::faults::schedule::Place;
+use crate::marks::CoverageMark;
+use crate::rng::{Draw, Purpose};
+use crate::trace;
+use crate::trace::coverage::Mark;
+use crate::trace::event::Event;
+use crate::world::agenda::Scheduled;
+use crate::world::node::{Checkpointing, LogTask, Retry, WalJob};
+use crate::world::{Simulation, streams};
+
+/// The files that the checkpoint thread and the collections write.
+pub(super) const CHECKPOINT_FILES: [FileKind; 4] = [
+    FileKind::Tables,
+    FileKind::Values,
+    FileKind::History,
+    FileKind::BackupLog,
+];
+
+/// A step that no output of the replica waits for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StorageEvent {
+    node_index: usize,
+    incarnation: u64,
+    /// The number of a wake-up of the checkpoint thread, or `None` for a step of a collection.
+    wake_up: Option<u64>,
+}
+
+/// Looks up values in `store`, for the storage code.
+pub(in crate::world) fn lookup(store: &Store) -> impl Fn(Vec<Bytes>) -> Option<Vec<Vec<Value>>> {
+    |keys| Some(keys.iter().map(|key| store.values_of_row(key)).collect())
+}
+
+impl Simulation {
+    /// Gives the idle WAL thread its mail. Returns whether it has a job now.
+    pub(in crate::world) fn begin_log_step(&mut self, node_index: usize, number: u64) -> bool {
+        let purge = self.host_mut(node_index).log_purge.request.take();
+        let is_fault_phase = self.is_fault_phase();
+        let process = self.nodes[node_index].running_mut();
+        let running = self.storages[node_index].running_mut();
+        let (batch, mut trims) = (&mut running.log_batch, 0);
+        batch.append(&mut running.log_mail);
+        for task in process.backlog.drain(..) {
+            batch.push(match task {
+                LogTask::Append(write) => {
+                    running.unsynced.push_back(write.clone());
+                    LogMail::Write(write)
+                }
+                LogTask::Trim(below) => {
+                    trims += 1;
+                    LogMail::Trim(below)
+                }
+                LogTask::NoRoom => LogMail::CheckpointOutOfSpace,
+            });
+        }
+        batch.extend(purge.map(|(index, below)| LogMail::Purge { index, below }));
+        if batch.is_empty() && process.retry != Retry::Now {
+            return false;
+        }
+        if !is_fault_phase {
+            // The retry of a checkpoint can take 32 s, which is more than this phase allows for.
+            batch.push(LogMail::CheckpointSucceeded);
+        }
+        if process.retry == Retry::Now {
+            process.retry = Retry::Never;
+        }
+        process.writing = Some(WalJob {
+            number,
+            job: Vec::new(),
+            writes: running.unsynced.iter().cloned().collect(),
+            trims: (trims, true),
+            full: false,
+            replaces: false,
+            fails: false,
+        });
+        true
+    }
+
+    /// Takes the WAL thread's step, whose latency has passed.
+    pub(in crate::world) fn finish_log_step(&mut self, node_index: usize, job: &WalJob) -> Verdict {
+        let incarnation = self.nodes[node_index].incarnation;
+        let storage = self.storage_now(node_index);
+        let failures = storage.files.failures();
+        let running = storage.running_mut();
+        if let Err(error) = running.workers.log.step(&mut running.log_batch) {
+            let is_injected = storage.files.failures() > failures;
+            ensure(is_injected, "D11", &[node_index], || {
+                format!("n{node_index} stops although no operation has failed: {error}")
+            })?;
+            self.exit_on_sync_error(node_index);
+            return Ok(());
+        }
+        let was_full = self.nodes[node_index].running().disk_full;
+        self.deliver_reports(node_index)?;
+        let is_full = self.nodes[node_index].running().disk_full;
+        self.checks
+            .on_trimmed(node_index, job.trims.0, was_full || is_full);
+        self.request_poll(node_index)?;
+        if self.is_current_process(node_index, incarnation) {
+            self.start_wal_job(node_index)?;
+        }
+        Ok(())
+    }
+
+    /// Queues a checkpoint, and schedules the step that writes it.
+    pub(in crate::world) fn queue_checkpoint(&mut self, node_index: usize, changes: Changes) {
+        let mail = CheckpointMail::Write(Box::new(changes.clone()));
+        self.storages[node_index]
+            .running_mut()
+            .checkpoint_mail
+            .push(mail);
+        self.nodes[node_index].running_mut().checkpoint = Some(Checkpointing {
+            job: Vec::new(),
+            changes,
+            fails: false,
+        });
+        let latency = self.disk_latency(node_index, LatencyModel::sync_latency) * 4
+            + self.hang_left(node_index, &CHECKPOINT_FILES);
+        self.arm_crash_within(node_index, latency, 3, streams::CRASH_IN_SNAPSHOT_WRITE);
+        let incarnation = self.nodes[node_index].incarnation;
+        self.queue.push(
+            self.now + latency,
+            Event::checkpoint_done(node_index, incarnation),
+        );
+    }
+
+    /// Schedules the next step of the checkpoint thread, instead of any other.
+    pub(super) fn wake_checkpointer(&mut self, node_index: usize, after: Duration) {
+        let running = self.storages[node_index].running_mut();
+        running.wake_up += 1;
+        let wake_up = Some(running.wake_up);
+        self.schedule_storage(node_index, wake_up, after);
+    }
+
+    fn schedule_storage(&mut self, node_index: usize, wake_up: Option<u64>, after: Duration) {
+        let event = StorageEvent {
+            node_index,
+            incarnation: self.nodes[node_index].incarnation,
+            wake_up,
+        };
+        let mut draw = self.seed.draw(
+            Purpose::Checkpoint,
+            super::STREAM | node_index as u64,
+            self.now.0,
+        );
+        // Slow collections let checkpoints and snapshots come in between.
+        let mean = match wake_up.is_none() && self.is_fault_phase() && draw.one_in(8) {
+            true => self.options.election_timeout_max() / 4,
+            false => Duration::from_micros(200),
+        };
+        let at = self.now + after + draw.duration_around(mean);
+        self.queue.push(at, Scheduled::Storage(event));
+    }
+
+    pub(in crate::world) fn on_storage_event(&mut self, event: StorageEvent) -> Verdict {
+        let StorageEvent {
+            node_index,
+            wake_up,
+            ..
+        } = event;
+        if !self.is_current_process(node_index, event.incarnation)
+            || wake_up.is_some_and(|it| it != self.storages[node_index].running().wake_up)
+        {
+            return Ok(());
+        }
+        let is_hung = !self.hang_left(node_index, &CHECKPOINT_FILES).is_zero();
+        if is_hung || !self.is_unpaused(node_index) {
+            self.schedule_storage(node_index, wake_up, self.options.election_timeout_max() / 4);
+            return Ok(());
+        }
+        let used = self.storages[node_index].files.used();
+        self.trace
+            .event(self.now, trace::STORAGE, node_index as u64, used);
+        match wake_up {
+            None => self.step_collection(node_index),
+            // The step that writes the checkpoint takes all mail.
+            Some(_) if self.nodes[node_index].running().checkpoint.is_some() => Ok(()),
+            Some(_) => self.step_checkpointer(node_index),
+        }
+    }
+
+    pub(in crate::world) fn step_checkpointer(&mut self, node_index: usize) -> Verdict {
+        let now = self.nodes[node_index].clock.read(self.now);
+        let running = self.storage_now(node_index).running_mut();
+        let (checkpointer, repairs) = (
+            &mut running.workers.checkpoints,
+            &running.metrics.files.repairs,
+        );
+        let repaired = repairs.get();
+        checkpointer.step(now, &mut running.checkpoint_mail);
+        let (interval, has_repaired) = (checkpointer.check_interval(), repairs.get() > repaired);
+        if checkpointer.has_collection_work()
+            && !mem::replace(&mut running.is_collection_scheduled, true)
+        {
+            self.schedule_storage(node_index, None, Duration::ZERO);
+        }
+        self.checks
+            .model
+            .marks
+            .add_if(has_repaired, CoverageMark::ValuesRepaired);
+        self.wake_checkpointer(node_index, interval);
+        let incarnation = self.nodes[node_index].incarnation;
+        let has_reports = !self.storages[node_index].running().reports().is_empty();
+        self.abort_transfers(node_index);
+        if !has_reports {
+            return Ok(());
+        }
+        self.deliver_reports(node_index)?;
+        if self.is_current_process(node_index, incarnation) {
+            self.start_wal_job(node_index)?;
+            self.request_poll(node_index)?;
+        }
+        Ok(())
+    }
+
+    fn step_collection(&mut self, node_index: usize) -> Verdict {
+        self.storage_now(node_index);
+        let store = self.nodes[node_index].running().replica.store();
+        let storage = &mut self.storages[node_index];
+        let used = storage.files.used();
+        let running = storage.running_mut();
+        running.workers.checkpoints.step_collection(&lookup(store));
+        running.is_collection_scheduled = running.workers.checkpoints.has_collection_work();
+        if running.is_collection_scheduled {
+            self.schedule_storage(node_index, None, Duration::ZERO);
+        }
+        if self.storages[node_index].files.used() >= used {
+            return Ok(());
+        }
+        let is_sending = self.is_sending(node_index);
+        let marks = &mut self.checks.model.marks;
+        marks.add(CoverageMark::ValuesCollected);
+        marks.add_if(is_sending, CoverageMark::CollectedWhileSending);
+        self.maybe_audit(node_index, 10)
+    }
+
+    /// Runs one of the jobs in progress until the process dies.
+    pub(super) fn run_unfinished_job(&mut self, node_index: usize, draw: &mut Draw) {
+        let node = &mut self.nodes[node_index];
+        let now = node.clock.read(self.now);
+        let (Some(process), Some(running)) =
+            (node.process_mut(), &mut self.storages[node_index].running)
+        else {
+            return;
+        };
+        process.checkpoint = None;
+        let mut jobs = [0, 1, 2, 3];
+        draw.shuffle(&mut jobs);
+        for job in jobs {
+            let workers = &mut running.workers;
+            match job {
+                0 if process.writing.is_some() => drop(workers.log.step(&mut running.log_batch)),
+                1 => workers.checkpoints.step(now, &mut running.checkpoint_mail),
+                2 => workers
+                    .checkpoints
+                    .step_collection(&lookup(process.replica.store())),
+                3 => running.build_unfinished(),
+                _ => {}
+            }
+        }
+    }
+
+    /// Passes on what the workers have reported, without polling the replica.
+    pub(super) fn deliver_reports(&mut self, node_index: usize) -> Verdict {
+        let reports = mem::take(&mut *self.storages[node_index].running().reports());
+        let mut pinned = Vec::new();
+        for report in reports {
+            match report {
+                Report::Input(input) => {
+                    self.before_storage_input(node_index, &input)?;
+                    self.feed_input(node_index, input);
+                }
+                Report::SnapshotPinned(to, source) => pinned.push((to, source)),
+                Report::Log(mail) => self.storages[node_index].running_mut().log_mail.push(mail),
+                Report::Checkpoint(mail) => {
+                    if let CheckpointMail::Replace(installed) = &mail {
+                        let slices = installed.summary.slices().iter().map(|it| it.id);
+                        self.nodes[node_index].tables.slices = slices.collect();
+                        self.on_installed(node_index, installed.summary.last());
+                    }
+                    self.storages[node_index]
+                        .running_mut()
+                        .checkpoint_mail
+                        .push(mail);
+                    self.wake_checkpointer(node_index, Duration::ZERO);
+                }
+            }
+        }
+        if self.nodes[node_index].running().disk_full {
+            self.faults.count(Fault::FULL_DISK);
+            self.schedule_wal_retry(node_index);
+        }
+        for (to, source) in pinned {
+            self.send_pinned_snapshot(node_index, to, source);
+        }
+        Ok(())
+    }
+
+    /// Tells the checkers what an input from a worker means.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "`Input` is non-exhaustive")]
+    fn before_storage_input(&mut self, node_index: usize, input: &Input) -> Verdict {
+        let node = &mut self.nodes[node_index];
+        match input {
+            Input::Persisted { through } => {
+                let unsynced = &mut self.storages[node_index].running_mut().unsynced;
+                let count = unsynced.partition_point(|write| write.seq <= *through);
+                let writes: Vec<Write> = unsynced.drain(..count).collect();
+                self.checks.on_writes_durable(node_index, &writes);
+                self.record_durable(node_index, &writes);
+                self.coverage.on_durable(node_index, &writes);
+                if writes.iter().any(|write| write.install.is_some()) {
+                    return self.maybe_audit(node_index, 100);
+                }
+            }
+            Input::DiskFull(is_full) => node.running_mut().disk_full = *is_full,
+            Input::LogPurged {
+                result: LogPurge::Awaits(last),
+                ..
+            } => {
+                self.checks
+                    .on_log_rotated(node_index, *last, self.limits.segment_bytes);
+            }
+            Input::Checkpointed { applied } => {
+                let written = node.running_mut().checkpoint.take();
+                let slices = written.iter().flat_map(|it| &it.changes.slices);
+                node.tables.slices = slices.map(|slice| slice.id).collect();
+                node.tables.applied = *applied;
+                return self.maybe_audit(node_index, 4);
+            }
+            Input::CheckpointFailed { .. } => node.running_mut().checkpoint = None,
+            Input::CheckpointCorrupt => self.checks.allow_early_checkpoint(node_index),
+            Input::Purged { index } => return self.check_purged_files(node_index, *index),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Records that the replica installs a snapshot with the WAL write that it has just submitted.
+    pub(in crate::world) fn on_install_submitted(&mut self, node_index: usize) {
+        self.storages[node_index].running_mut().has_snapshot = false;
+        self.nodes[node_index].running_mut().hide_outcomes();
+        let jobs = self.nodes[node_index].jobs;
+        let stream = streams::CRASH_AFTER_SWITCH | node_index as u64;
+        let crashes = (self.seed.draw(Purpose::Fault, stream, jobs))
+            .percent(self.faults.scale(Fault::CRASH_MID_STEP, 40));
+        let (place, count) = (Place::Node(node_index), streams::CRASH_AFTER_SWITCH | jobs);
+        if self
+            .faults
+            .try_arm(Fault::CRASH_MID_STEP, place, count, crashes)
+        {
+            self.nodes[node_index].running_mut().arm_wal_write_crash();
+        }
+    }
+
+    fn on_installed(&mut self, node_index: usize, last: LogId) {
+        let running = self.storages[node_index].running_mut();
+        (running.has_refused_snapshot, running.purge) = (false, None);
+        let node = &mut self.nodes[node_index];
+        node.tables.applied = last;
+        self.coverage.on_install(node_index, node.running());
+        let is_changing = self.roster.is_changing();
+        self.coverage
+            .marks
+            .add_if(is_changing, Mark::InstalledInConfiguration);
+        self.snapshots_installed += 1;
+        self.checks.on_snapshot_installed(node_index, last);
+        self.record_install(node_index, last);
+    }
+
+    /// Reads a history slice from a running node's disk.
+    pub(in crate::world) fn read_history(
+        &self,
+        node_index: usize,
+        slice: SliceId,
+    ) -> Result<SliceEvents, HistoryLost> {
+        match self.storages.get(node_index) {
+            Some(storage) => {
+                history::read(&storage.running().shared.history, slice).map_err(|_| HistoryLost)
+            }
+            None => read_slice(&SimFiles::new(self.nodes[node_index].disk.clone()), slice),
+        }
+    }
+}
+
+impl super::Running {
+    fn reports(&self) -> MutexGuard<'_, Vec<Report>> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

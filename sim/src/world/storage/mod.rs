@@ -1,0 +1,419 @@
+//! Runs the production storage code of each member on a simulated file system (D16).
+//!
+//! This stands in for the runtime's threads. A worker's step takes effect as a whole at the end of
+//! its latency. A crash before that runs a prefix of its operations, and reports nothing.
+//!
+//! The members of the other runs have the production WAL on a sector-level disk, which can corrupt
+//! the log, and a model for the other files.
+
+mod audit;
+mod faults;
+mod jobs;
+mod snapshots;
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use quorate_core::replica::Output;
+use quorate_core::space::{MergePolicy, SpaceLimits};
+use quorate_core::wal::{Wal, WalLimits};
+use quorate_core::{RecoveredState, Write};
+use quorate_storage::backup_log::Cursor;
+use quorate_storage::disk::{Disk, Limits};
+use quorate_storage::error::StartError;
+use quorate_storage::layout::Layout;
+use quorate_storage::metrics::{Metrics, Registry};
+use quorate_storage::recovery::{self, OpenFiles};
+use quorate_storage::shared::{CheckpointMail, Links, LogMail, Report, Shared};
+use quorate_storage::workers::{Policies, Workers};
+
+use super::Simulation;
+use crate::check::{Verdict, Violation};
+use crate::env::clock::Time;
+use crate::env::disk::SimFiles;
+use crate::env::file_system::{AMPLE_BYTES, FileKind, SimFileSystem};
+use crate::env::recovery::Refusal;
+use crate::faults::id::FaultId;
+use crate::faults::kind::Fault;
+use crate::options::Options;
+use crate::rng::{Draw, Purpose, Seed};
+use faults::Damage;
+pub(crate) use jobs::StorageEvent;
+pub(super) use jobs::lookup;
+use snapshots::Receiving;
+
+/// Separates these draws from those of the other options.
+const STREAM: u64 = 1 << 54;
+
+/// The reserved space: enough for a few small segments or for most checkpoints.
+const RESERVE_BYTES: u64 = 20_000;
+
+/// One node's volume, and the storage code that runs on it.
+#[derive(Debug)]
+pub(super) struct Storage {
+    pub(super) files: SimFileSystem,
+    limits: Limits,
+    /// The injected corruption that the member may not have noticed yet.
+    damage: Vec<Damage>,
+    /// When the failure or the hang of one kind of file ends, and which kind hangs.
+    trouble: Option<(Time, Option<FileKind>)>,
+    /// A copy of the volume, for a later rollback (P8).
+    older_copy: Option<(SimFileSystem, Vec<Damage>)>,
+    /// The files that recovery has opened, until the process runs.
+    recovered: Option<OpenFiles>,
+    running: Option<Running>,
+}
+
+/// The storage of a running process.
+#[derive(Debug)]
+struct Running {
+    workers: Workers,
+    shared: Arc<Shared>,
+    metrics: Arc<Metrics>,
+    /// The messages of the step that is being taken.
+    reports: Arc<Mutex<Vec<Report>>>,
+    log_mail: Vec<LogMail>,
+    /// The mail of the WAL job in progress.
+    log_batch: Vec<LogMail>,
+    /// The writes that the WAL has been given, and that are not durable yet.
+    unsynced: VecDeque<Write>,
+    checkpoint_mail: Vec<CheckpointMail>,
+    /// The number of the only valid wake-up of the checkpoint thread.
+    wake_up: u64,
+    is_collection_scheduled: bool,
+    backup_cursor: Cursor,
+    /// The snapshot whose frames are arriving, and one that is being built, with its number.
+    receiving: Option<Receiving>,
+    building: Option<(u64, Receiving)>,
+    /// Whether the replica has a snapshot that it has neither installed nor dropped.
+    has_snapshot: bool,
+    /// Whether a received snapshot has failed verification since the last installation.
+    has_refused_snapshot: bool,
+    purge: Option<audit::PurgeStart>,
+}
+
+impl Storage {
+    fn layout_of(&self, files: &SimFileSystem) -> Layout {
+        Layout::new(PathBuf::from("/"), Disk::new(files.clone(), self.limits))
+    }
+
+    fn layout(&self) -> Layout {
+        self.layout_of(&self.files)
+    }
+
+    #[track_caller]
+    const fn running(&self) -> &Running {
+        self.running.as_ref().expect("the node is running")
+    }
+
+    #[track_caller]
+    const fn running_mut(&mut self) -> &mut Running {
+        self.running.as_mut().expect("the node is running")
+    }
+}
+
+/// Formats the volumes of all nodes, if the run has them.
+pub(super) fn format_all(
+    options: &Options,
+    seed: Seed,
+    wal: WalLimits,
+    nodes: usize,
+) -> Vec<Storage> {
+    let format = |node_index: usize| {
+        let mut draw = seed.draw(Purpose::Options, STREAM, node_index as u64);
+        let storage = Storage {
+            files: SimFileSystem::new(*draw.pick(&[2, 8, 8, 100])),
+            limits: limits(options, seed, &mut draw),
+            damage: Vec::new(),
+            trouble: None,
+            older_copy: None,
+            recovered: None,
+            running: None,
+        };
+        let layout = storage.layout();
+        let created = layout.create(wal, draw.next_u64());
+        (created.and_then(|_| layout.finish_formatting())).expect("an empty volume takes a member");
+        if draw.percent(options.intensities().level(FaultId::REAL_STORAGE) * 2 / 3) {
+            let fixed = 5 * wal.segment_bytes + 2 * RESERVE_BYTES;
+            storage
+                .files
+                .set_capacity(fixed + draw.between(40_000, 400_000));
+        }
+        storage
+    };
+    (0..nodes)
+        .filter(|_| options.has_real_storage())
+        .map(format)
+        .collect()
+}
+
+/// Production's limits, lowered so that short runs with small values reach all paths.
+fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
+    let (usual, timeout_max) = (Limits::default(), options.election_timeout_max());
+    let has_damage = options.intensities().level(FaultId::CORRUPT_FILE) > 0;
+    let mut shared = seed.draw(Purpose::Options, STREAM, u64::MAX);
+    Limits {
+        uses_threads: false,
+        value_bytes_min: *shared.pick(&[1, 1, 8, usual.value_bytes_min]),
+        value_file_bytes: *draw.pick(&[200, 4_000, usual.value_file_bytes]),
+        piece_bytes: *draw.pick(&[64, usual.piece_bytes]),
+        collection_batch_bytes: *draw.pick(&[1, 2_000, usual.collection_batch_bytes]),
+        step_rows: *draw.pick(&[16, 64, usual.step_rows]),
+        pack_step_bytes: *draw.pick(&[2_000, usual.pack_step_bytes]),
+        prefill_bytes_min: *draw.pick(&[1, usual.prefill_bytes_min]),
+        surveyed_slices_max: *draw.pick(&[2, usual.surveyed_slices_max]),
+        check_interval: usual.check_interval.min(timeout_max / 2),
+        retry_interval: usual.retry_interval.min(timeout_max),
+        purge_grace: usual.purge_grace.min(timeout_max),
+        scrub_step_bytes: usual.scrub_step_bytes,
+        scrub_interval: timeout_max * if has_damage { 6 } else { 100 },
+    }
+}
+
+impl Simulation {
+    /// Whether the members run the production storage code.
+    pub(super) const fn has_storage(&self) -> bool {
+        !self.storages.is_empty()
+    }
+
+    /// Brings a node's volume up to date with the time and the injected faults.
+    fn storage_now(&mut self, node_index: usize) -> &mut Storage {
+        let storage = &mut self.storages[node_index];
+        storage.files.set_time(self.now);
+        let fullness = self.nodes[node_index].disk.borrow_mut().fullness();
+        storage.files.set_fullness(fullness);
+        if storage
+            .trouble
+            .take_if(|(until, _)| *until <= self.now)
+            .is_some()
+        {
+            storage.files.set_failure(None);
+        }
+        storage
+    }
+
+    /// Recovers a node from `files`, which may be a copy of its volume.
+    fn recover_from(
+        &self,
+        node_index: usize,
+        files: &SimFileSystem,
+        seed: u64,
+    ) -> Result<(RecoveredState, OpenFiles), StartError> {
+        let layout = self.storages[node_index].layout_of(files);
+        layout.check_version()?;
+        layout.sync()?;
+        let (bootstrap, id) = (self.bootstrap.clone(), self.nodes[node_index].id);
+        recovery::recover(&layout, self.limits, bootstrap, id, seed)
+    }
+
+    /// Recovers a starting node. The log that this returns is an unused one, on its other disk.
+    pub(super) fn recover_storage(
+        &mut self,
+        node_index: usize,
+        draw: &mut Draw,
+        seed: u64,
+    ) -> Result<Result<(RecoveredState, Wal<SimFiles>), Refusal>, Violation> {
+        self.faults.counters.record(FaultId::REAL_STORAGE);
+        self.storage_now(node_index);
+        if draw.percent(self.faults.scale(Fault::CRASH_IN_RECOVERY, 60)) {
+            self.storages[node_index].files.die_after(draw.skewed(5));
+            drop(self.recover_from(node_index, &self.storages[node_index].files, seed));
+            let loses_power = draw.percent(50);
+            (self.storages[node_index].files).end_process(loses_power.then_some(draw));
+        }
+        if !self.storages[node_index].damage.is_empty() {
+            self.repair_before_start(node_index)?;
+        }
+        let full = std::io::ErrorKind::StorageFull;
+        let (state, files) =
+            match self.recover_from(node_index, &self.storages[node_index].files, seed) {
+                Ok(recovered) => recovered,
+                Err(error) if error.to_string().ends_with(&full.to_string()) => {
+                    // The operator enlarges the volume.
+                    self.storages[node_index].files.set_capacity(AMPLE_BYTES);
+                    return Ok(Err(Refusal::Full));
+                }
+                Err(error) => return Ok(Err(Refusal::Broken(error.to_string()))),
+            };
+        self.check_nothing_lost(node_index, &files)?;
+        let (storage, node) = (&mut self.storages[node_index], &mut self.nodes[node_index]);
+        storage.recovered = Some(files);
+        self.purged[node_index] = storage.layout().purged();
+        node.tables = Default::default();
+        node.tables.applied = state.store.applied();
+        node.tables.slices = state.store.slices().map(|slice| slice.id).collect();
+        let unused = SimFiles::new(Default::default());
+        let unused = Wal::create(unused, self.limits, 0).expect("an empty disk takes a new log");
+        Ok(Ok((state, unused)))
+    }
+
+    /// The size of the log that a starting node has recovered.
+    pub(super) fn recovered_log_bytes(&self, node_index: usize) -> Option<u64> {
+        Some(
+            self.storages
+                .get(node_index)?
+                .recovered
+                .as_ref()?
+                .log
+                .disk_bytes(),
+        )
+    }
+
+    /// Starts the workers of a process whose replica has just been created.
+    pub(super) fn start_storage(&mut self, node_index: usize) -> Verdict {
+        let mut draw = self
+            .seed
+            .draw(Purpose::Options, STREAM | 1, node_index as u64);
+        let (config, transfer) = (&self.options.config, self.transfer_limits());
+        let mut space = SpaceLimits::new(config, &self.limits, RESERVE_BYTES);
+        space.compaction_bytes_max = *draw.pick(&[5_000, space.compaction_bytes_max]);
+        let policies = Policies {
+            space,
+            merges: MergePolicy::new(config).with_scaled_checkpoints(true),
+            transfer,
+        };
+        let storage = &mut self.storages[node_index];
+        let files = storage.recovered.take().expect("the node has recovered");
+        let reports = Arc::<Mutex<Vec<Report>>>::default();
+        let (sent, metrics) = (
+            Arc::clone(&reports),
+            Metrics::registered(&mut Registry::default()),
+        );
+        let metrics = Arc::new(metrics);
+        let links = Links {
+            send: Box::new(move |it| sent.lock().unwrap_or_else(PoisonError::into_inner).push(it)),
+            lookup: None,
+            metrics: Arc::clone(&metrics),
+        };
+        let (cluster, retained) = (
+            self.bootstrap.cluster_id(),
+            *draw.pick(&[Some(8_000), None]),
+        );
+        let shared = Arc::new(Shared::new(
+            storage.layout(),
+            &files.tables,
+            cluster,
+            retained,
+            links,
+        ));
+        if draw.percent(50) {
+            // On a full disk, the next start tries again.
+            let _ = shared.backup_log.request();
+        }
+        let replica = &self.nodes[node_index].running().replica;
+        shared
+            .row_bytes
+            .store(replica.store().row_bytes(), Ordering::Relaxed);
+        let mut workers = Workers::new(files, replica.store(), &shared, policies);
+        workers.log.start();
+        storage.running = Some(Running {
+            workers,
+            shared,
+            metrics,
+            reports,
+            log_mail: Vec::new(),
+            log_batch: Vec::new(),
+            unsynced: VecDeque::new(),
+            checkpoint_mail: Vec::new(),
+            wake_up: 0,
+            is_collection_scheduled: false,
+            backup_cursor: Cursor::new(replica),
+            receiving: None,
+            building: None,
+            has_snapshot: false,
+            has_refused_snapshot: false,
+            purge: None,
+        });
+        self.wake_checkpointer(node_index, Duration::ZERO);
+        self.deliver_reports(node_index)
+    }
+
+    /// Ends a node's process in the middle of one of its jobs, if it has any.
+    pub(super) fn end_storage(&mut self, node_index: usize, loses_power: bool, draw: &mut Draw) {
+        self.storage_now(node_index);
+        self.storages[node_index].files.die_after(draw.skewed(8));
+        self.run_unfinished_job(node_index, draw);
+        let storage = &mut self.storages[node_index];
+        // The destructors of a dead process do not run.
+        storage.files.die_after(0);
+        (storage.running, storage.recovered, storage.trouble) = (None, None, None);
+        storage.files.end_process(loses_power.then_some(draw));
+    }
+
+    /// Does what the runtime's driver does for the storage before it carries out `output`. Returns
+    /// the output unless that is all.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
+    pub(super) fn route_to_storage(
+        &mut self,
+        node_index: usize,
+        output: Output,
+    ) -> Result<Option<Output>, Violation> {
+        if matches!(output, Output::Persist(_) | Output::Checkpoint(_)) {
+            let replica = &self.nodes[node_index].running().replica;
+            let shared = &self.storages[node_index].running().shared;
+            shared.format_gate.require(replica.required_format());
+            if matches!(output, Output::Checkpoint(_)) {
+                shared
+                    .row_bytes
+                    .store(replica.store().row_bytes(), Ordering::Relaxed);
+                self.retain_applied(node_index);
+            }
+        }
+        let mail = match output {
+            Output::SendSnapshot { to } => {
+                let term = self.nodes[node_index]
+                    .running()
+                    .replica
+                    .raft()
+                    .hard_state()
+                    .term;
+                self.checks
+                    .on_snapshot_request(self.now, node_index, to, term)?;
+                CheckpointMail::PinSnapshot(to)
+            }
+            Output::DropSnapshot { last } => {
+                self.storages[node_index].running_mut().has_snapshot = false;
+                CheckpointMail::Discard(last)
+            }
+            Output::PurgeTables { index } => {
+                self.note_purge_start(node_index)?;
+                CheckpointMail::Purge(index)
+            }
+            other => return Ok(Some(other)),
+        };
+        self.storages[node_index]
+            .running_mut()
+            .checkpoint_mail
+            .push(mail);
+        self.wake_checkpointer(node_index, Duration::ZERO);
+        Ok(None)
+    }
+
+    /// Queues the applied entries for the log that a continuous backup reads.
+    pub(super) fn retain_applied(&mut self, node_index: usize) {
+        let running = self
+            .storages
+            .get_mut(node_index)
+            .and_then(|it| it.running.as_mut());
+        let node = &self.nodes[node_index];
+        if let (Some(running), Some(process)) = (running, node.process()) {
+            let (log, now) = (&running.shared.backup_log, node.clock.read(self.now));
+            if let Some(batch) = running.backup_cursor.advance(log, &process.replica, now) {
+                log.push(batch);
+            }
+        }
+    }
+
+    /// The number of received snapshots that a node's replica has neither installed nor dropped.
+    pub(super) fn held_snapshots(&self, node_index: usize) -> usize {
+        let running = self
+            .storages
+            .get(node_index)
+            .and_then(|it| it.running.as_ref());
+        let modeled = self.nodes[node_index].running().received.len();
+        running.map_or(modeled, |it| it.has_snapshot.into())
+    }
+}

@@ -1,0 +1,263 @@
+//! Gives the frames of a snapshot to the production receiver and builder.
+
+use std::sync::Arc;
+
+use quorate_core::replica::Input;
+use quorate_core::snapshot::{Part, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply};
+use quorate_core::store::Value;
+use quorate_core::wal::{Files as _, slice};
+use quorate_storage::disk::FileSystem as _;
+use quorate_storage::history;
+use quorate_storage::snapshot::Next;
+
+use super::Running;
+use crate::check::{Verdict, Violation, ensure};
+use crate::env::disk::LatencyModel;
+use crate::env::file_system::FileKind;
+use crate::env::tables::Rows;
+use crate::faults::kind::Fault;
+use crate::faults::schedule::Place;
+use crate::marks::CoverageMark;
+use crate::rng::{Draw, Purpose};
+use crate::trace::event::Event;
+use crate::world::{Simulation, streams};
+
+/// The parts of a snapshot that have arrived. The builder takes them all in one step.
+#[derive(Debug)]
+pub(super) struct Receiving {
+    header: SnapshotHeader,
+    parts: Vec<Part>,
+    /// Whether a part was corrupted in transit (D14).
+    is_corrupt: bool,
+}
+
+impl Receiving {
+    fn corrupt(&mut self, draw: &mut Draw) {
+        let position = draw.index(self.parts.len());
+        let bytes = match &mut self.parts[position] {
+            Part::Slice { bytes, .. } => bytes,
+            Part::Rows(rows) => {
+                let position = draw.index(rows.len());
+                &mut rows[position].1
+            }
+            Part::End => return,
+        };
+        let mut flipped = bytes.to_vec();
+        if let Some(byte) = flipped.get_mut(draw.index(bytes.len().max(1))) {
+            *byte ^= 1 << draw.below(8);
+            (*bytes, self.is_corrupt) = (Value::new(&flipped), true);
+        }
+    }
+
+    fn rows(&self) -> Rows {
+        let rows = self.parts.iter().filter_map(|part| match part {
+            Part::Rows(rows) => Some(rows),
+            Part::Slice { .. } | Part::End => None,
+        });
+        rows.flatten()
+            .map(|(key, row)| (key.to_vec(), row.to_vec()))
+            .collect()
+    }
+}
+
+impl Running {
+    /// Writes what has arrived of a snapshot, in a process that is about to die.
+    pub(super) fn build_unfinished(&mut self) {
+        let building = self.building.take().map(|(_, snapshot)| snapshot);
+        if let Some(Receiving { header, parts, .. }) = building.or(self.receiving.take()) {
+            (self.workers.incoming).build(&header, || Some(parts.into_iter()), |_| true);
+        }
+    }
+}
+
+impl Simulation {
+    /// Gives a header to the receiver, and checks that it declines the slices that it has (H2).
+    pub(in crate::world) fn offer_to_storage(
+        &mut self,
+        node_index: usize,
+        header: &SnapshotHeader,
+    ) -> Result<SnapshotReply, Violation> {
+        self.expire_interrupted(node_index);
+        let running = self.storage_now(node_index).running_mut();
+        let (reply, next) = running.workers.incoming.on_header(header.clone());
+        let is_new = matches!(next, Next::Build(_));
+        let receiving = match next {
+            Next::End => return Ok(reply),
+            Next::Build(header) => Receiving {
+                header,
+                parts: Vec::new(),
+                is_corrupt: false,
+            },
+            Next::Resume(job) => *job
+                .and_then(|it| it.downcast().ok())
+                .expect("it was suspended"),
+        };
+        let has_begun = !receiving.parts.is_empty();
+        running.receiving = Some(receiving);
+        self.coverage.on_transfer_start(has_begun);
+        if let SnapshotReply::From { have, .. } = &reply
+            && is_new
+        {
+            self.check_reuse(node_index, header, have)?;
+        }
+        Ok(reply)
+    }
+
+    fn check_reuse(
+        &mut self,
+        node_index: usize,
+        header: &SnapshotHeader,
+        skipped: &[u32],
+    ) -> Verdict {
+        let storage = &self.storages[node_index];
+        let total: u64 = header.slices.iter().filter_map(|file| file.bytes).sum();
+        let has_space =
+            (storage.files.volume("/history".as_ref())).is_some_and(|it| it.available / 2 > total);
+        if !self.checks.is_enabled()
+            || !has_space
+            || self.may_lose_history
+            || storage.running().has_refused_snapshot
+        {
+            return Ok(());
+        }
+        let files = storage.layout_of(&storage.files.copy()).history();
+        for (position, file) in (0..).zip(&header.slices) {
+            let name = slice::file_name(file.id);
+            let length = files.len(&name).ok();
+            if file.bytes.is_some() && length.is_some() && !history::is_marked(&files, file.id) {
+                ensure(skipped.contains(&position), "H2", &[node_index], || {
+                    format!("n{node_index} is sent the slice {}, which it has", file.id)
+                })?;
+                let marks = &mut self.checks.model.marks;
+                marks.add_if(length != file.bytes, CoverageMark::PackedSliceReused);
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops an interrupted snapshot whose time is up.
+    pub(in crate::world) fn expire_interrupted(&self, node_index: usize) {
+        if let Some(running) = &self.storages[node_index].running {
+            running
+                .workers
+                .incoming
+                .on_deadline(self.nodes[node_index].clock.read(self.now));
+        }
+    }
+
+    pub(in crate::world) fn interrupt_receiver(&mut self, node_index: usize) {
+        let running = self.storages[node_index].running_mut();
+        let receiving = running
+            .receiving
+            .take()
+            .expect("a snapshot is being received");
+        let now = self.nodes[node_index].clock.read(self.now);
+        running
+            .workers
+            .incoming
+            .on_interrupted(now, Box::new(receiving));
+    }
+
+    /// Passes a frame to the receiver, and returns whether it was the last one.
+    pub(in crate::world) fn receive_frame(
+        &mut self,
+        node_index: usize,
+        frame: SnapshotFrame,
+    ) -> Result<bool, Violation> {
+        let running = self.storages[node_index].running_mut();
+        let part = running.workers.incoming.on_frame(frame).map_err(|what| {
+            let description = format!("n{node_index} rejects a valid snapshot frame: {what}");
+            Violation::new("R15", &[node_index], description)
+        })?;
+        let is_end = part == Part::End;
+        let receiving = running
+            .receiving
+            .as_mut()
+            .expect("a snapshot is being received");
+        receiving.parts.push(part);
+        Ok(is_end)
+    }
+
+    /// Schedules the building of a snapshot whose frames have all arrived, perhaps corrupted (D14).
+    pub(in crate::world) fn queue_build(&mut self, node_index: usize, number: u64) {
+        let running = self.storages[node_index].running_mut();
+        let mut receiving = running
+            .receiving
+            .take()
+            .expect("a snapshot is being received");
+        let mut draw = self.seed.draw(Purpose::Snapshot, number, 1);
+        let corrupts = draw.percent(self.faults.scale(Fault::CORRUPT_SNAPSHOT, 80));
+        if self.faults.try_inject(
+            Fault::CORRUPT_SNAPSHOT,
+            Place::Snapshot(number),
+            0,
+            corrupts,
+        ) {
+            receiving.corrupt(&mut draw);
+        }
+        running.building = Some((number, receiving));
+        let latency = self.disk_latency(node_index, LatencyModel::sync_latency) * 4
+            + self.hang_left(
+                node_index,
+                &[FileKind::Incoming, FileKind::Tables, FileKind::Values],
+            );
+        self.arm_crash_within(node_index, latency, 20, streams::CRASH_IN_SNAPSHOT_WRITE);
+        let incarnation = self.nodes[node_index].incarnation;
+        self.queue.push(
+            self.now + latency,
+            Event::snapshot_stored(node_index, incarnation, number),
+        );
+    }
+
+    /// The number of the snapshot that a node is building, if any.
+    pub(in crate::world) fn snapshot_in_build(&self, node_index: usize) -> Option<u64> {
+        Some(
+            self.storages
+                .get(node_index)?
+                .running
+                .as_ref()?
+                .building
+                .as_ref()?
+                .0,
+        )
+    }
+
+    /// Builds and verifies a snapshot, and passes it to the replica.
+    pub(in crate::world) fn build_snapshot(&mut self, node_index: usize, number: u64) -> Verdict {
+        let running = self.storage_now(node_index).running_mut();
+        let Some((_, receiving)) = running.building.take_if(|(it, _)| *it == number) else {
+            return Ok(());
+        };
+        let (incoming, rows) = (Arc::clone(&running.workers.incoming), receiving.rows());
+        let mut result = None;
+        incoming.build(
+            &receiving.header,
+            || Some(receiving.parts.into_iter()),
+            |built| {
+                result = Some(incoming.on_built(built));
+                true
+            },
+        );
+        let (reply, store) = result.expect("the builder has run");
+        let is_refused = reply == SnapshotReply::Refused(SnapshotRefusal::Damaged);
+        running.has_refused_snapshot |= is_refused;
+        running.has_snapshot = store.is_ok();
+        let is_justified = receiving.is_corrupt || self.may_lose_history;
+        ensure(!is_refused || is_justified, "R15", &[node_index], || {
+            format!(
+                "n{node_index} rejects an intact snapshot: {:?}",
+                store.as_ref().err()
+            )
+        })?;
+        self.send_last_reply(node_index, number, &reply)?;
+        let Ok(store) = store else {
+            return Ok(());
+        };
+        self.checks
+            .on_snapshot_received(node_index, &store, &rows)?;
+        // Check the watches now, before the snapshot replaces the history.
+        let process = self.nodes[node_index].running();
+        (self.checks).check_idle_watches(node_index, &process.replica, process.reads_history())?;
+        self.step_replica(node_index, Input::SnapshotReceived { store })
+    }
+}
