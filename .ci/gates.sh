@@ -219,7 +219,7 @@ file_faults() {
 # Not run by default. The sample changes with the code that it tests.
 gate_file_faults() {
     local tree
-    tree=$(git rev-parse HEAD:runtime/src | cksum)
+    tree=$(git rev-parse HEAD:runtime | cksum)
     file_faults --sample 3 --seed "${tree%% *}"
 }
 

@@ -1,5 +1,6 @@
 """The procedures to interrupt. Each prepares a directory, runs on it, and checks the next start."""
 
+import random
 import re
 import signal
 import time
@@ -38,6 +39,7 @@ class Scenario:
     paths = ".*"
     flags: list[str] = []
     size = 1
+    seed = 0
 
     def __init__(self, server: Path, ports: list[int]) -> None:
         self.server, self.ports = server, ports
@@ -97,6 +99,12 @@ class Scenario:
 
         member.until(f"the operations {landmarks}", is_settled)
 
+    def await_purge(self, member: Program) -> None:
+        def is_done() -> bool:
+            return bool(member.request("GET", "/admin/status")[0]["purge"]["stage"] == "done")
+
+        member.until("the end of the purge", is_done)
+
     def verify(self, promise: Promise, trial: Trial | None = None, is_copy: bool = False) -> None:
         """Checks the next start. `is_copy` means that the other members no longer match it."""
         with self.start(*self.flags, trial=trial) as member:
@@ -129,6 +137,31 @@ class Checkpoint(Scenario):
             self.settle(member, trial)
             if member.stop(signal.SIGTERM):
                 raise Exited("the shutdown failed")
+
+
+class Random(Scenario):
+    """Puts and deletes of random sizes, between restarts and merges of the tables."""
+
+    # Stored in a row, in a value file, closing a slice, and half of a checkpoint.
+    sizes = [1, 900, 1_100, 40_000, 500_000]
+
+    def run(self, trial: Trial) -> None:
+        rng = random.Random(self.seed)
+        trial.is_armed = False
+        for _ in range(2):
+            with self.start(trial=trial) as member:
+                member.check(trial.promise)
+                self.settle(member, trial)
+                trial.is_armed = True
+                for step in range(12):
+                    value = f"{step}-" + rng.choice("abcdef") * rng.choice(self.sizes)
+                    member.put(rng.choice("abcd"), value if rng.random() < 0.8 else None)
+                    if rng.random() < 0.1:
+                        member.request("POST", "/admin/purge", '{"revision":"now"}')
+                        self.await_purge(member)
+                self.settle(member, trial)
+                if rng.random() < 0.5 and member.stop(signal.SIGTERM):
+                    raise Exited("the shutdown failed")
 
 
 class Upgrade(Scenario):
@@ -175,12 +208,6 @@ class Purge(Scenario):
             self.await_purge(member)
             trial.add_fact("erased")
             self.work(member, trial)
-
-    def await_purge(self, member: Program) -> None:
-        def is_done() -> bool:
-            return bool(member.request("GET", "/admin/status")[0]["purge"]["stage"] == "done")
-
-        member.until("the end of the purge", is_done)
 
     def copies(self) -> list[str]:
         secret = self.secret.encode()
@@ -433,6 +460,7 @@ SCENARIOS: dict[str, type[Scenario]] = {
     "first-start": FirstStart,
     "join": Join,
     "checkpoint": Checkpoint,
+    "random": Random,
     "snapshot": Snapshot,
     "upgrade": Upgrade,
     "purge": Purge,

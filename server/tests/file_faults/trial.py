@@ -161,13 +161,16 @@ class Program(Process):
             response = request(method, url, body, headers={"Content-Type": f"application/{kind}"})
             if response.status in (500, 503, 507):
                 raise ConnectionError(response.text)
-            assert response.status < 300, (method, target, response.status, response.text)
+            # An attempt that was answered with an error may have deleted the key.
+            is_gone = method == "DELETE" and response.status == 404
+            assert response.status < 300 or is_gone, (method, target, response.status, response.text)
             return response.json(), response.headers
 
         result: tuple[Any, Any] = self.until(f"{method} {target}", attempt)
         return result
 
-    def put(self, key: str, value: str) -> None:
+    def put(self, key: str, value: str | None) -> None:
+        """None deletes the key."""
         trial = self.trial
 
         def promise(*values: str | None, index: int = 0) -> None:
@@ -177,7 +180,8 @@ class Program(Process):
                 trial.promise = replace(old, values=allowed, index=max(old.index, index))
 
         promise(value, *(trial.promise.values.get(key, [None]) if trial else []))
-        _, headers = self.request("PUT", f"/v2/keys/{key}", f"value={value}")
+        method, body = ("DELETE", "") if value is None else ("PUT", f"value={value}")
+        _, headers = self.request(method, f"/v2/keys/{key}", body)
         promise(value, index=int(headers["X-Etcd-Index"]))
 
     def check(self, promise: Promise) -> None:
