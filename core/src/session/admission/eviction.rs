@@ -42,7 +42,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 pub struct Eviction<H> {
     /// The driver's handle to it.
     pub handle: H,
-    /// What to do with it.
+    /// How it gives up its memory.
     pub measure: Measure,
     /// The limit that was reached.
     pub cause: Cause,
@@ -132,7 +132,7 @@ pub(super) struct Timers {
     no_vacancy: Option<(Arc<str>, Instant)>,
 }
 
-/// What the requests of one connection are doing.
+/// The activity of the requests of one connection.
 #[derive(Clone, Copy, Default)]
 struct Activity {
     is_served: bool,

@@ -14,7 +14,7 @@
 //! | 15 | A login or probe; one upload, and the rest of those that have begun |
 //! | 16 | A tiny request of a connection that holds little |
 //!
-//! What is returned soon has the higher levels, so watches cannot starve the writes that feed them.
+//! Memory that is returned soon has the higher levels, so watches cannot starve the writes that feed them.
 //! A stream's level counts only the *established* connections, those that have been granted one.
 //! The others can be evicted, so there is always room for a probe or a login. *Guests*, the
 //! connections without a login, together hold at most eleven sixteenths.
@@ -78,7 +78,7 @@ pub struct QueuePlace {
     rank: (Instant, u64),
 }
 
-/// What the driver must do.
+/// An action for the driver.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum AdmissionOutput<H, W> {
@@ -338,7 +338,9 @@ impl<H: Clone, W> Admission<H, W> {
         };
         // Guests can be closed, so they do not get another client refused.
         let used = self.usage.trusted + self.usage.guests * usize::from(connection.is_guest);
-        if is_hopeless || self.waiting_bytes + cost > waiting_max || used > used_max {
+        // One large response can overdraw the budget by any amount, until its stream has ended.
+        let is_overdrawn = used > used_max && self.waiting_bytes + cost > self.level(1);
+        if is_hopeless || self.waiting_bytes + cost > waiting_max || is_overdrawn {
             return Err(handle);
         }
         let held = connection.bytes + self.owners[connection.owner].bytes;
@@ -694,5 +696,29 @@ impl Usage {
             self.established = self.established.saturating_sub(bytes);
         }
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_connection_waits_while_another_clients_overdraft_is_evicted() {
+        let (now, total) = (Instant::default(), 16 << 20);
+        let mut admission = Admission::<(), ()>::new(total, Duration::ZERO);
+        let reader = admission.open_connection(now, &"reader".into(), ());
+        let response = admission.open_request(reader, ());
+        admission.force(response, 2 * total);
+        let probe = admission.open_connection(now, &"probe".into(), ());
+        assert!(!admission.take(now, probe, ChargeKind::Lasting, 16 << 10));
+        assert!(
+            admission
+                .wait(now, probe, ChargeKind::Lasting, 16 << 10, ())
+                .is_ok()
+        );
+        admission.close(now, response);
+        let is_granted = |output: &_| matches!(output, AdmissionOutput::Granted(()));
+        assert!(admission.poll(now).iter().any(is_granted));
     }
 }
