@@ -797,7 +797,7 @@ impl Replica {
         self.raft.tick(now);
         self.assess_fitness(now);
         self.check_keepalives(now);
-        self.update_throttle();
+        self.update_throttle(now);
         self.maybe_activate(now);
         self.reserve_first_indexes(now);
         self.maybe_close(now);

@@ -325,6 +325,7 @@ impl Raft {
             announced: Index::ZERO,
             transfer: None,
             last_transfer_target: self.id,
+            throttle_test: None,
             quorum_full: false,
         });
         self.update_tracked_peers(now, last.next());

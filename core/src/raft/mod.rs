@@ -117,6 +117,7 @@ pub struct Raft {
     /// Committed entries are withheld, because the caller is not ready to apply the next one.
     delivery_paused: bool,
     pub(crate) throttle: Throttle,
+    throttled_since: Option<Instant>,
     write_slots: catch_up::WriteSlots,
     applied: LogId,
     /// The repair target: the highest index that the log held before entries were lost. The member

@@ -124,6 +124,7 @@ impl Raft {
             delivered: opening.applied.index,
             delivery_paused: false,
             throttle: Throttle::Off,
+            throttled_since: None,
             write_slots: Default::default(),
             applied: opening.applied,
             held: opening.held.filter(|&held| held > persisted),

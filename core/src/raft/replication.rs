@@ -290,6 +290,7 @@ impl Raft {
         }
         self.update_quorum_full(now);
         self.maybe_hand_over_stalled(now);
+        self.maybe_hand_over_throttled(now);
         self.timers
             .set(Timer::Heartbeat, now + self.config.heartbeat_interval);
         self.maybe_trim();

@@ -8,6 +8,7 @@ use crate::raft::Role;
 use crate::raft::progress::Progress;
 use crate::raft::quorum::{VoteResult, vote_result};
 use crate::raft::read::Reads;
+use crate::raft::throttle::ThrottleTest;
 use crate::time::Instant;
 
 /// A role and its state (Raft figure 4; thesis §9.6).
@@ -87,6 +88,7 @@ pub(super) struct Leadership {
     pub(super) transfer: Option<Transfer>,
     /// The target of the last transfer; initially this member.
     pub(super) last_transfer_target: NodeId,
+    pub(super) throttle_test: Option<ThrottleTest>,
     /// Whether full disks leave no quorum that could store a client's write.
     pub(super) quorum_full: bool,
 }

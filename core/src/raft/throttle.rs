@@ -1,6 +1,11 @@
-//! Stops the log from growing while a member cannot apply or save it fast enough.
+//! Stops the log from growing while a member cannot apply or save it fast enough, and moves
+//! leadership away from a member for which that lasts.
 
+use crate::ids::Index;
+use crate::raft::progress::Progress;
+use crate::raft::role::RoleState;
 use crate::raft::{Payload, Raft};
+use crate::time::Instant;
 
 /// The writes that a leader refuses. A throttled follower writes and acknowledges no entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +27,75 @@ impl Throttle {
     }
 }
 
+/// The latest entry by which a throttled leader tests whether its peers are throttled too.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ThrottleTest {
+    index: Index,
+    appended: Instant,
+    /// Since when a quorum of the peers has acknowledged each test promptly.
+    passing_since: Instant,
+}
+
 impl Raft {
+    /// Sets the throttle, and returns the previous one.
+    pub(crate) fn set_throttle(&mut self, now: Instant, throttle: Throttle) -> Throttle {
+        let since = self.throttled_since.unwrap_or(now);
+        self.throttled_since = (throttle != Throttle::Off).then_some(since);
+        core::mem::replace(&mut self.throttle, throttle)
+    }
+
+    /// Whether this member has been throttled for an election timeout without a break.
+    pub(crate) fn is_throttle_lasting(&self, now: Instant) -> bool {
+        let since = self.throttled_since;
+        since.is_some_and(|since| now.since(since) >= self.config.election_timeout)
+    }
+
+    /// Whether a lasting throttle keeps this member from storing any entry of the current term. The
+    /// leader then sends it no more than the first batch, so it cannot even serve from memory.
+    pub(crate) fn is_term_throttled(&self, now: Instant) -> bool {
+        let stored = self.log.term_at(self.durability.persisted());
+        self.is_throttle_lasting(now) && stored < Some(self.hard_state.term)
+    }
+
+    /// Transfers leadership once the other voters have shown, for an election timeout in which this
+    /// leader was throttled throughout, that they can commit without it.
+    ///
+    /// A peer in the same trouble may well have the whole log, so the leader appends empty entries
+    /// as tests: a throttled follower does not acknowledge them. One healthy peer is not enough,
+    /// because this member will acknowledge nothing as a follower either. Leadership therefore
+    /// stays where it is if all members are throttled, even if the others recover a little sooner.
+    pub(super) fn maybe_hand_over_throttled(&mut self, now: Instant) {
+        let (RoleState::Leader(leadership), Some(since)) = (&self.role, self.throttled_since)
+        else {
+            return;
+        };
+        let test = leadership.throttle_test.filter(|it| it.appended >= since);
+        let has_passed = |node| {
+            let matched = leadership.progress.get(&node).map(Progress::matched);
+            self.could_lead(now, node) && matched >= test.map(|it| it.index)
+        };
+        if !self.is_quorum(has_passed) {
+            return;
+        }
+        let timeout = self.config.election_timeout;
+        let delay_max = timeout / 2 + self.config.heartbeat_interval;
+        let prompt = test.filter(|it| now.since(it.appended) <= delay_max);
+        let passing_since = prompt.map_or(now, |it| it.passing_since);
+        let next = if now.since(passing_since) >= timeout {
+            self.transfer_to_best_voter(now);
+            None
+        } else {
+            self.propose(now, Payload::Empty).ok()
+        };
+        if let RoleState::Leader(leadership) = &mut self.role {
+            leadership.throttle_test = next.map(|id| ThrottleTest {
+                index: id.index,
+                appended: now,
+                passing_since,
+            });
+        }
+    }
+
     /// The size in bytes of the committed entries that this member has yet to apply.
     ///
     /// A leader also counts those that it has yet to write, because its followers can commit

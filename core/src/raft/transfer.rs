@@ -171,7 +171,7 @@ impl Raft {
     /// If this member is leader, starts a transfer to the most up-to-date active voter. On a full
     /// disk, the attempt is repeated. Ties rotate by ID so that every voter gets a turn, because a
     /// target whose disk is also full transfers leadership again.
-    fn transfer_to_best_voter(&mut self, now: Instant) {
+    pub(super) fn transfer_to_best_voter(&mut self, now: Instant) {
         let RoleState::Leader(leadership) = &self.role else {
             return;
         };

@@ -328,6 +328,12 @@ impl Expiry {
         self.not_before = now + self.interval;
     }
 
+    /// Proposes nothing before `until`, not even the entries that advance cluster time. Unless
+    /// other entries commit, a long wait is thus an outage: TTLs stop, and a grace period follows.
+    pub(super) fn postpone(&mut self, until: Instant) {
+        self.not_before = self.not_before.max(until);
+    }
+
     /// Postpones the next attempt by one interval, after Raft refused a proposal.
     pub(super) fn refused(&mut self, now: Instant) {
         self.not_before = now + self.interval;

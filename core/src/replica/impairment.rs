@@ -276,10 +276,11 @@ impl Replica {
             Some(committed) => {
                 let stored = raft.committed().min(raft.persisted_index());
                 fitness.track_lag(now, stored, committed, unit);
-                fitness.is_behind |= raft.is_stalled_by_full_disk()
-                    || stored < committed && raft.is_term_stalled(now, unit);
+                let is_stuck = raft.is_term_stalled(now, unit) || raft.is_term_throttled(now);
+                fitness.is_behind |=
+                    raft.is_stalled_by_full_disk() || stored < committed && is_stuck;
             }
-            // The leader applies from memory, and transfers leadership if its disk is stuck.
+            // The leader applies from memory, and transfers leadership if it cannot keep up.
             None => (fitness.target, fitness.is_behind) = (None, false),
         }
         // In cluster format 1, a member cannot know whether the others have space.

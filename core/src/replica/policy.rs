@@ -32,6 +32,10 @@ const CHECKPOINT_BACKLOG_BYTES: usize = 256 << 20;
 /// is less than the timeout of a request.
 const APPLY_BACKLOG_BYTES: usize = 64 << 20;
 
+/// After a throttle, expiry waits this many heartbeat intervals for the renewals that were refused.
+/// Members retry them once per interval.
+const RENEWAL_RETRY_HEARTBEATS: u32 = 3;
+
 /// Behavior that a driver opts into. The default enables nothing; servers use
 /// [`production`](Self::production).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +63,7 @@ pub struct Policy {
     pub full_disk_allowance: usize,
     /// While a checkpoint is due or being written, at most about this many bytes of log are applied
     /// beyond the previous one. Then a leader delays new data, and a follower stops acknowledging.
+    /// If that lasts, the leader transfers leadership to a member that keeps up.
     pub checkpoint_backlog_max: Option<usize>,
     /// The same limit for the committed log that waits to be applied. If either backlog exceeds its
     /// limit by this much, a leader refuses deletes and keepalives.
@@ -168,7 +173,7 @@ impl Replica {
 
     /// Throttles writes that arrive faster than this member can apply and checkpoint them, because
     /// they stay in memory until then.
-    pub(super) fn update_throttle(&mut self) {
+    pub(super) fn update_throttle(&mut self, now: Instant) {
         let excess =
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
         let unsaved = excess(self.schedule.backlog(), self.policy.checkpoint_backlog_max);
@@ -178,10 +183,31 @@ impl Replica {
             bytes if excess(bytes, self.policy.apply_backlog_max) == 0 => Throttle::NewData,
             _ => Throttle::AllWrites,
         };
-        let before = core::mem::replace(&mut self.raft.throttle, throttle);
+        let before = self.raft.set_throttle(now, throttle);
         if before != Throttle::Off && throttle == Throttle::Off && self.raft.is_leader() {
             // The queued writes go first, or new ones could use up the capacity each time.
             self.forwards.retry_throttled();
+        }
+        if self.throttles_renewals(now) {
+            let delay = self.config.heartbeat_interval * RENEWAL_RETRY_HEARTBEATS;
+            self.expiry.postpone(now + delay);
+        }
+    }
+
+    /// Whether the throttle keeps clients from renewing their TTLs, so that none may expire.
+    ///
+    /// A v2 client may renew a key by writing its value again, which is new data. Clients leave a
+    /// margin that covers a short delay of that write, and full disks need the space that expiry
+    /// frees.
+    fn throttles_renewals(&self, now: Instant) -> bool {
+        let raft = &self.raft;
+        match raft.throttle {
+            Throttle::Off => false,
+            Throttle::NewData => {
+                let is_full = raft.is_disk_full() || raft.is_quorum_full();
+                self.store.lease_count() > 0 && raft.is_throttle_lasting(now) && !is_full
+            }
+            Throttle::AllWrites => true,
         }
     }
 

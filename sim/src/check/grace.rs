@@ -193,7 +193,13 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         || record.shutdown_term.is_some()
         || !raft.configuration().is_voter(raft.id());
     if std::mem::replace(&mut member.is_busy, is_busy) || is_busy {
-        member.busy_at = local;
+        member.busy_at = member.busy_at.max(local);
+    }
+    // Expiry waits while renewals are throttled, and then until they have been retried.
+    if record.decisions.may_refuse_all()
+        || store.lease_count() > 0 && step.replica.holdings().is_throttled
+    {
+        member.busy_at = local + checks.config.heartbeat_interval * 4;
     }
     let Some(previous) = member.applied.replace(applied.index) else {
         member.last_applied_at = step.now;

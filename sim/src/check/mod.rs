@@ -503,6 +503,7 @@ impl Checks {
                 let weight = command.weight() + ENTRY_BYTES;
                 let may_refuse = queues::may_refuse(&queued, weight, &self.config);
                 if !(may_refuse
+                    || record.decisions.may_refuse_all()
                     || record.decisions.may_throttle() && decisions::is_new_data(command))
                 {
                     record.within_capacity.insert(*request);

@@ -257,6 +257,16 @@ impl Simulation {
         }
         self.checks
             .on_checkpoint_start(self.now, node_index, &changes)?;
+        self.pass_obstruction(node_index, changes)
+            .map_or(Ok(()), |changes| self.write_checkpoint(node_index, changes))
+    }
+
+    /// Hands a checkpoint to the disk.
+    pub(super) fn write_checkpoint(
+        &mut self,
+        node_index: usize,
+        changes: quorate_core::store::Changes,
+    ) -> Verdict {
         if self.has_storage() {
             self.queue_checkpoint(node_index, changes);
             return Ok(());

@@ -154,6 +154,8 @@ pub(crate) struct Simulation {
     versions: Vec<Version>,
     /// P8: copies of disks, by node index.
     disk_copies: BTreeMap<usize, DiskCopy>,
+    /// The members whose checkpoints a scenario keeps from completing.
+    obstructions: BTreeMap<usize, heal::Obstruction>,
     /// Whether the last initial member has a slow CPU (P6).
     has_slow_cpu: bool,
     /// Each node's counted work at the end of its last poll.
@@ -287,6 +289,7 @@ impl Simulation {
                 .map(|node_index| Version::initial(&options, node_index))
                 .collect(),
             disk_copies: BTreeMap::new(),
+            obstructions: BTreeMap::new(),
             has_slow_cpu,
             work_done: BTreeMap::new(),
             clients: (0..=options.clients)

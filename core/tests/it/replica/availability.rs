@@ -218,7 +218,7 @@ fn writes_do_not_outrun_a_slow_checkpoint() {
     for _ in 0..3 {
         cluster.write(leader, large_write()).unwrap();
     }
-    let last = cluster.replica(leader).raft().last().index;
+    let revision = cluster.store(leader).revision();
     let [cancelled, waiting] = [(); 2].map(|()| cluster.member(leader).propose(large_write()));
     cluster.run_for(millis(500));
     cluster.input(leader, Input::Cancel { request: cancelled });
@@ -232,9 +232,9 @@ fn writes_do_not_outrun_a_slow_checkpoint() {
         Some(Err(RequestError::Busy))
     );
     assert_eq!(reply(&mut cluster, waiting), None);
-    assert_eq!(cluster.replica(leader).raft().last().index, last);
+    assert_eq!(cluster.store(leader).revision(), revision);
     resume_checkpoints(&mut cluster, leader);
     cluster.run_for(millis(1));
     assert_eq!(reply(&mut cluster, waiting), Some(Ok(())));
-    assert_eq!(cluster.replica(leader).raft().last().index, last.next());
+    assert_eq!(cluster.store(leader).revision(), revision.next());
 }

@@ -16,4 +16,5 @@ mod requests;
 mod shutdown;
 mod snapshots;
 mod step_aside;
+mod throttle;
 mod watches;

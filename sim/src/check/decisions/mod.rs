@@ -70,9 +70,16 @@ impl Member {
         self.throttle.was_behind
     }
 
+    /// Whether it may refuse keepalives and deletes too.
+    pub(super) const fn may_refuse_all(&self) -> bool {
+        self.throttle.was_behind && self.throttle.has_low_margin
+    }
+
     pub(super) fn on_input(&mut self, input: &Input) {
         if let Input::Cancel { request } = input {
             self.requests.cancel(*request);
+        } else if let Input::SetPolicy(policy) = input {
+            self.throttle.on_new_policy(policy);
         } else if matches!(
             input,
             Input::Checkpointed { .. } | Input::CheckpointFailed { .. }

@@ -233,6 +233,7 @@ impl Checks {
         let (record, raft) = (&mut self.records[node_index], replica.raft());
         let no_space = record.is_disk_full || replica.is_quorum_full();
         let member = &mut record.decisions;
+        let may_refuse_all = member.may_refuse_all();
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
         for (request, pending) in &mut member.requests.0 {
             let is_sent_away = replica.sends_away(failover_of(request.0));
@@ -244,7 +245,8 @@ impl Checks {
             pending.justifications.stalled |= is_stalled;
             pending.justifications.stalled |= record.is_disk_full && !raft.is_leader() && is_behind;
             pending.justifications.overloaded |= pending.kind == Kind::KeepAlive
-                && queues::may_refuse(&replica.queues(), KEEPALIVES_BYTES, &self.config);
+                && (may_refuse_all
+                    || queues::may_refuse(&replica.queues(), KEEPALIVES_BYTES, &self.config));
         }
     }
 

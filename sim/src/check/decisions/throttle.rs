@@ -2,7 +2,7 @@
 //! entries wait for a checkpoint (property G8 in `docs/simulation.md`).
 
 use quorate_core::raft::Entry;
-use quorate_core::{Index, Replica, Write};
+use quorate_core::{Index, Policy, Replica, Write};
 
 use crate::check::{Checks, Verdict, ensure};
 use crate::marks::CoverageMark;
@@ -18,18 +18,32 @@ pub(super) struct Throttle {
     was_required: bool,
     /// Whether the backlog exceeded its limit then, with or without a checkpoint in flight.
     pub was_behind: bool,
+    /// Whether the backlog could exceed its limit by so much that all writes are refused.
+    pub has_low_margin: bool,
 }
 
 impl Throttle {
     pub(super) fn on_idle(&mut self, replica: &Replica) {
         self.was_behind = is_behind(replica);
+        self.has_low_margin = has_low_margin(replica.policy());
         self.was_required = self.was_behind && self.is_checkpointing;
+    }
+
+    /// A lower margin counts at once, and a higher one when the member is next idle.
+    pub(super) fn on_new_policy(&mut self, policy: &Policy) {
+        self.has_low_margin |= has_low_margin(policy);
     }
 
     /// Whether throttling is required now, and already was when the member was last idle.
     pub(super) fn is_in_force(&self, replica: &Replica) -> bool {
         self.was_required && self.is_checkpointing && is_behind(replica)
     }
+}
+
+fn has_low_margin(policy: &Policy) -> bool {
+    policy
+        .apply_backlog_max
+        .is_some_and(|bytes| bytes < REACHABLE_BYTES)
 }
 
 /// Whether the backlog, the applied entries that no checkpoint covers, exceeds its limit.

@@ -1,7 +1,7 @@
 //! *Holders*: clients that keep a v2 key with a TTL or a lease alive, and renew it as real clients
 //! do.
 //!
-//! The outage scenario checks that their keys survive. Both kinds of TTL are called a *timer* here.
+//! Scenarios check that their keys survive. Both kinds of TTL are called a *timer* here.
 
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ pub(super) struct Holder {
     pause_max: Duration,
     pub(super) is_granted: bool,
     /// Whether its last attempt has not succeeded yet.
-    is_failing: bool,
+    pub(super) is_failing: bool,
     attempts: usize,
     /// When it sent its last attempt.
     attempted: Time,

@@ -7,6 +7,7 @@
 //! longest election timeout, in which most deadlines are measured.
 
 mod begin;
+mod checkpoints;
 mod divergent_leader;
 mod full_disk;
 mod holder;
@@ -26,6 +27,7 @@ use std::time::Duration;
 
 use quorate_core::Term;
 
+pub(super) use self::checkpoints::Obstruction;
 use self::probe::PROBES;
 pub(super) use self::rollback::DiskCopy;
 use self::scenario::Scenario;

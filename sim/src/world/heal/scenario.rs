@@ -43,7 +43,7 @@ impl Simulation {
         heal.scenario = match draw.below(100) {
             0..14 | 88.. => self.plan_outage(&mut draw).map(Scenario::Outage),
             14..28 => self.plan_rollback(&mut draw).map(Scenario::Rollback),
-            28..42 => self.plan_step_aside(&mut draw).map(Scenario::StepAside),
+            28..56 => self.plan_step_aside(&mut draw).map(Scenario::StepAside),
             _ => self.plan_rejoin(&mut draw).map(Scenario::Rejoin),
         };
         if heal.scenario.is_some() {
@@ -55,8 +55,10 @@ impl Simulation {
     /// Called when a request of `client` has succeeded.
     pub(crate) fn on_scenario_response(&mut self, client: usize) {
         let scenario = self.heal.as_mut().and_then(|heal| heal.scenario.as_mut());
-        if let Some(Scenario::Outage(outage)) = scenario {
-            outage.on_success(client);
+        match scenario {
+            Some(Scenario::Outage(outage)) => outage.on_success(client),
+            Some(Scenario::StepAside(scenario)) => scenario.on_success(client),
+            Some(Scenario::Rejoin(_) | Scenario::Rollback(_)) | None => {}
         }
     }
 

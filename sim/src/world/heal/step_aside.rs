@@ -10,6 +10,7 @@ use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::Input;
 use quorate_core::{Failover, V2Index};
 
+use super::checkpoints::{Backlog, Turn};
 use super::full_disk::MANY_ELECTIONS_SEGMENTS;
 use crate::check::liveness::{self, Service};
 use crate::check::{Verdict, failover_of};
@@ -18,6 +19,9 @@ use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 use crate::rng::Draw;
 use crate::world::Simulation;
+
+/// The longest pause before a member repeats a failed checkpoint.
+const CHECKPOINT_RETRY_MAX: Duration = Duration::from_secs(32);
 
 #[derive(Clone, Debug)]
 pub(super) struct StepAside {
@@ -30,6 +34,8 @@ pub(super) struct StepAside {
     is_injected: bool,
     writes: usize,
     last: Option<Probe>,
+    /// Set if the cause is a checkpoint. The times above then count from when members throttle.
+    backlog: Option<Backlog>,
 }
 
 /// A write of the probe client, and the state at the time that it was sent.
@@ -52,11 +58,23 @@ enum Cause {
     CannotSend,
     /// It reaches all members but the leader.
     CutFromLeader,
+    CheckpointsFail,
+    CheckpointHangs,
 }
 
 impl StepAside {
     pub(super) fn disk_stalled_until(&self, node_index: usize) -> Option<Time> {
         (self.cause == Cause::StalledDisk && node_index == self.victim).then_some(self.end)
+    }
+
+    pub(super) fn on_success(&mut self, client: usize) {
+        if let Some(backlog) = self
+            .backlog
+            .as_mut()
+            .filter(|it| it.holder.client == client)
+        {
+            backlog.holder.on_success();
+        }
     }
 }
 
@@ -64,38 +82,70 @@ impl Simulation {
     pub(super) fn plan_step_aside(&self, draw: &mut Draw) -> Option<StepAside> {
         let voters = self.voters();
         let timeout_max = self.options.election_timeout_max();
-        let causes = [
-            Cause::FullDisk,
-            Cause::StalledDisk,
-            Cause::Isolated,
-            Cause::CannotSend,
-            Cause::CutFromLeader,
-        ];
-        // This allows for an election, and for the member to notice.
-        let settled = self.now + timeout_max * 8 + Duration::from_secs(4);
         let is_possible = voters.len() > 2
             && self.roster.committed.format() >= ClusterFormat::V2
             && !self.options.enables(Fault::EXCESSIVE_DRIFT);
+        let is_checkpoint = draw.percent(50);
+        let causes: &[Cause] = if is_checkpoint {
+            &[Cause::CheckpointsFail, Cause::CheckpointHangs]
+        } else {
+            &[
+                Cause::FullDisk,
+                Cause::StalledDisk,
+                Cause::Isolated,
+                Cause::CannotSend,
+                Cause::CutFromLeader,
+            ]
+        };
+        let (cause, victim) = (*draw.pick(causes), *draw.pick(&voters));
+        let backlog = is_checkpoint.then(|| self.plan_backlog(victim, draw));
+        // This allows for an election, and for the member to notice.
+        let settled = self.now + timeout_max * 8 + Duration::from_secs(4);
+        let ttl = backlog
+            .as_ref()
+            .map_or(Duration::ZERO, |it| it.holder.timer.ttl);
         is_possible.then(|| StepAside {
-            cause: *draw.pick(&causes),
-            victim: *draw.pick(&voters),
+            cause,
+            victim: backlog.as_ref().map_or(victim, |it| it.victims[0]),
             start: self.now,
             settled,
-            end: settled + timeout_max * 8,
+            end: settled + ttl.max(timeout_max * 8),
             is_injected: false,
             writes: 0,
             last: None,
+            backlog,
         })
     }
 
     pub(super) fn continue_step_aside(&mut self, scenario: &mut StepAside) -> Verdict {
-        let (voters, timeout_max) = (self.voters(), self.options.election_timeout_max());
         if !std::mem::replace(&mut scenario.is_injected, true) {
             self.inject_step_aside_fault(scenario)?;
+        }
+        if let Some(backlog) = &mut scenario.backlog {
+            match self.continue_backlog(backlog)? {
+                Turn::Taken => return Ok(()),
+                Turn::Begin => {
+                    let delay = self.now.since(scenario.start);
+                    (scenario.settled, scenario.end) =
+                        (scenario.settled + delay, scenario.end + delay);
+                }
+                Turn::Continue => {}
+                Turn::End => scenario.end = self.now,
+            }
         }
         if self.now >= scenario.end {
             return self.await_victim_recovery(scenario);
         }
+        match scenario.backlog.as_mut().filter(|it| it.victims.len() > 1) {
+            Some(_) if self.now < scenario.settled => Ok(()),
+            Some(backlog) => self.check_leader_stays(backlog),
+            None => self.probe_next_member(scenario),
+        }
+    }
+
+    /// Checks the outcome of the last probe, and sends the next one to another member.
+    fn probe_next_member(&mut self, scenario: &mut StepAside) -> Verdict {
+        let (voters, timeout_max) = (self.voters(), self.options.election_timeout_max());
         let client = self.probe_client();
         let is_pending = self.clients[client].pending.is_some();
         if let Some(probe) = scenario.last {
@@ -162,6 +212,10 @@ impl Simulation {
             Cause::Isolated => self.network.block(victim, Direction::Both),
             Cause::CannotSend => self.network.block(victim, Direction::Outgoing),
             Cause::CutFromLeader => self.network.cut_between(victim, leader),
+            Cause::CheckpointsFail | Cause::CheckpointHangs => {
+                let backlog = scenario.backlog.as_ref().expect("planned with the cause");
+                self.obstruct_checkpoints(backlog, scenario.cause == Cause::CheckpointHangs);
+            }
         }
         Ok(())
     }
@@ -177,15 +231,21 @@ impl Simulation {
     }
 
     /// Ends the fault. The member must serve again.
-    fn await_victim_recovery(&mut self, scenario: &StepAside) -> Verdict {
+    fn await_victim_recovery(&mut self, scenario: &mut StepAside) -> Verdict {
         let (victim, voters) = (scenario.victim, self.voters());
         self.network.heal();
         self.nodes[victim].disk.borrow_mut().set_full(false);
-        let replica = &self.nodes[victim].running().replica;
-        if replica.impairment().is_none() {
+        let mut timeout =
+            scenario.end.since(scenario.start) + self.options.election_timeout_max() * 20;
+        let is_recovered = if let Some(backlog) = &mut scenario.backlog {
+            timeout += CHECKPOINT_RETRY_MAX;
+            self.end_backlog(backlog)?
+        } else {
+            self.nodes[victim].running().replica.impairment().is_none()
+        };
+        if is_recovered {
             self.finish();
         }
-        let timeout = scenario.end.since(scenario.start) + self.options.election_timeout_max() * 20;
         let is_in_time = self.finished || self.now.since(scenario.end) <= timeout;
         liveness::check_converged("V11", &voters, is_in_time, || self.describe_nodes(&voters))
     }

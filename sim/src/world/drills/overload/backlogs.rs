@@ -32,6 +32,9 @@ pub(super) struct Backlogs {
     complete_at: [V2Index; MEMBERS],
     /// The longest that an entry has waited at the leader.
     latency_max: Duration,
+    /// Since when the leader has been throttled, and the longest that this has delayed expiry.
+    throttled_since: Option<Instant>,
+    pause_max: Duration,
 }
 
 impl Backlogs {
@@ -52,6 +55,10 @@ impl Backlogs {
     /// The most changes by which history, and therefore a watch, may be behind.
     pub(super) const fn history_bound(&self) -> u64 {
         2 * self.keys_max + 100
+    }
+
+    pub(super) fn leader_throttled_for(&self, now: Instant) -> Duration {
+        now.since(self.throttled_since.unwrap_or(now))
     }
 
     /// Checks a member after its step.
@@ -115,7 +122,16 @@ impl Backlogs {
         let clock = raft.cluster_time(now);
         let waited = raft.entry(applied.next()).map(|it| clock.since(it.stamp));
         self.latency_max = self.latency_max.max(waited.unwrap_or_default());
-        let bound = 6 * self.latency_max + 5 * config.expiry_interval;
+        self.throttled_since = is_throttled.then(|| self.throttled_since.unwrap_or(now));
+        let throttled = self.leader_throttled_for(now);
+        let may_refuse_all = pending > 2 * UNAPPLIED_MAX
+            || unsaved_max.is_some_and(|max| unsaved > max + UNAPPLIED_MAX);
+        if may_refuse_all || throttled >= config.election_timeout {
+            self.pause_max = self
+                .pause_max
+                .max(throttled + 3 * config.heartbeat_interval);
+        }
+        let bound = 6 * self.latency_max + 5 * config.expiry_interval + self.pause_max;
         let overdue = store.next_deadline().map(|it| clock.since(it));
         let is_growing = store.lease_count() > self.ttls_max;
         self.ttls_max = self.ttls_max.max(store.lease_count());

@@ -109,6 +109,8 @@ struct Drill<'a> {
     /// The revision that a watch on all keys has reached at the leader.
     watched: Option<i64>,
     was_throttled: [bool; MEMBERS],
+    /// Whether the leader is giving up leadership because of its throttle, which ends the drill.
+    is_handing_over: bool,
 }
 
 impl<'a> Drill<'a> {
@@ -168,6 +170,7 @@ impl<'a> Drill<'a> {
             last_id: 0,
             watched: None,
             was_throttled: [false; MEMBERS],
+            is_handing_over: false,
         })
     }
 
@@ -222,7 +225,7 @@ impl<'a> Drill<'a> {
         let (mut large, mut next_light) = ((10..).zip(self.load.large).peekable(), start);
         let mut next_large = first + LOAD_BYTES / 10;
         self.open_watch();
-        while self.backlogs.total() < first + LOAD_BYTES {
+        while self.backlogs.total() < first + LOAD_BYTES && !self.is_handing_over {
             let now = self.cluster.now;
             ensure(now.since(start) <= PHASE_MAX, "B10", &[], || {
                 format!("the log has stopped growing: {}", self.describe())
@@ -277,7 +280,7 @@ impl<'a> Drill<'a> {
         is_done: impl Fn(&Self) -> bool,
     ) -> Verdict {
         let start = self.cluster.now;
-        while !is_done(self) {
+        while !is_done(self) && !self.is_handing_over {
             ensure(self.cluster.now.since(start) <= limit, id, &[], || {
                 format!(
                     "members are still busy after {limit:?}: {}",
@@ -291,6 +294,9 @@ impl<'a> Drill<'a> {
 
     fn step(&mut self) -> Verdict {
         let (member, outputs) = self.cluster.step()?;
+        let throttled = self.backlogs.leader_throttled_for(self.cluster.now);
+        self.is_handing_over = self.leader().replica.raft().is_handing_over()
+            && throttled >= self.cluster.config.election_timeout;
         ensure(
             self.cluster.leader() == Some(self.leader),
             "B9",
