@@ -42,7 +42,7 @@ pub enum MembershipMessage {
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     Reminder(Reminder),
     /// The leader has synced its log, so a follower that forms a majority with it may commit what
-    /// it has synced too. Needs cluster format 5.
+    /// it has synced too. Followers also remember it for a [`Reminder`]. Needs cluster format 5.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     Synced {
         /// The last durable index.
@@ -56,7 +56,7 @@ pub enum MembershipMessage {
 pub struct Reminder {
     /// The highest term that the receiver had synced.
     pub term: Term,
-    /// The last committed entry that the receiver acknowledged to the sender.
+    /// The last committed entry that the receiver reported to the sender as synced.
     pub acknowledged: LogId,
     /// The sender's last committed entry, which the receiver must fetch before it votes again.
     pub committed: LogId,

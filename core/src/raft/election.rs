@@ -273,9 +273,10 @@ impl Raft {
     }
 
     /// Raft §5.4.1: vote only for a candidate whose log is at least as up to date. A member under
-    /// repair has lost entries that it acknowledged, so the comparison would be unsafe.
+    /// repair has lost entries that it acknowledged, so the comparison would be unsafe. It may
+    /// also have lost entries without knowing, so those that its peers have committed count too.
     fn would_vote(&self, last: LogId) -> bool {
-        last >= self.log.last() && self.held.is_none()
+        last >= self.log.last().max(self.committed_by_peers) && self.held.is_none()
     }
 
     fn count_pre_votes(&mut self, now: Instant) {
@@ -284,7 +285,9 @@ impl Raft {
         };
         match tally.result(self.configurations.in_force()) {
             VoteResult::Pending => {}
-            VoteResult::Won if self.is_promotable() => self.campaign(now, false),
+            VoteResult::Won if self.is_promotable() && self.would_vote(self.log.last()) => {
+                self.campaign(now, false);
+            }
             // A win is discarded if this member may no longer campaign, as during shutdown.
             VoteResult::Won | VoteResult::Lost => {
                 self.become_follower(now, self.hard_state.term);

@@ -93,6 +93,7 @@ impl Raft {
         {
             following.announced = following.announced.max(through);
             self.maybe_commit_as_follower();
+            self.record_peer_log(from);
         }
     }
 

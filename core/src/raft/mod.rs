@@ -126,6 +126,8 @@ pub struct Raft {
     /// After a start on an old copy of the data: a committed entry that the log must contain again.
     missing: LogId,
     rollback: Option<Rollback>,
+    /// The last committed entry in any reminder. A candidate whose log ends before it gets no vote.
+    committed_by_peers: LogId,
     /// What each peer is known to have had on disk, for detecting its rollback.
     witnessed: BTreeMap<NodeId, PeerDurability>,
     trimming: Trimming,

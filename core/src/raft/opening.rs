@@ -130,6 +130,7 @@ impl Raft {
             held: opening.held.filter(|&held| held > persisted),
             missing: LogId::ZERO,
             rollback: None,
+            committed_by_peers: LogId::ZERO,
             witnessed: BTreeMap::new(),
             trimming: Trimming::default(),
             last_contact: None,

@@ -49,6 +49,8 @@ pub(super) struct Progress {
     sent_quorum_full: bool,
     /// The start of the leader's log in the last `Heartbeat`.
     sent_trimmed: Index,
+    /// The last index that the leader has reported as synced on its own disk.
+    sent_synced: Index,
     /// The end of the batch sent with the current probe.
     probed: Index,
     pub(super) health: Health,
@@ -116,6 +118,7 @@ impl Progress {
             heartbeat_due: false,
             sent_quorum_full: false,
             sent_trimmed: Index::ZERO,
+            sent_synced: Index::ZERO,
             probed: Index::ZERO,
             health: Health::new(last_contact, next),
         }
@@ -184,6 +187,20 @@ impl Progress {
             }
             State::Probe { .. } | State::Snapshot(_) => {}
         }
+    }
+
+    /// The index to report as synced, which is `synced` or the peer's last entry if that is lower.
+    /// Returns `None` if it was reported before.
+    pub(super) fn take_synced_report(&mut self, synced: Index) -> Option<Index> {
+        let through = synced.min(self.matched);
+        let is_due = self.is_replicating() && through > self.sent_synced;
+        // A peer that is not replicating may have missed a report, or forgotten it in a restart.
+        self.sent_synced = if self.is_replicating() {
+            through
+        } else {
+            Index::ZERO
+        };
+        is_due.then_some(through)
     }
 
     /// Records that a heartbeat is due.

@@ -288,6 +288,7 @@ impl Raft {
         for progress in leadership.progress.values_mut() {
             progress.on_heartbeat();
         }
+        self.report_synced();
         self.update_quorum_full(now);
         self.maybe_hand_over_stalled(now);
         self.maybe_hand_over_throttled(now);

@@ -8,10 +8,19 @@
 //!
 //! Terms never decrease and committed entries are never removed, so even a delayed reminder cannot
 //! cause a false alarm.
+//!
+//! A leader can commit entries before its own disk has them, so its followers cannot conclude from
+//! a commit that it once had the entry. It tells them how far it has synced, once per heartbeat.
+//! For the entries since then, and before cluster format 5, there is no proof of a rollback, and a
+//! needless repair would cost a vote that the cluster may need. The member then only refuses to
+//! help elect a candidate that lacks the peer's last committed entry. No rightful leader lacks it.
+
+use alloc::vec::Vec;
 
 use crate::ids::{Index, LogId, NodeId, Term};
-use crate::membership::Reminder;
+use crate::membership::{ClusterFormat, MembershipMessage, Reminder};
 use crate::protocol::HardState;
+use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 use crate::raft::{Message, MessageBody, Raft};
 use crate::time::Instant;
@@ -20,7 +29,7 @@ use crate::time::Instant;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerDurability {
     term: Term,
-    /// The last committed entry that it acknowledged to this member.
+    /// The last committed entry that it acknowledged to this member, or announced as its leader.
     acknowledged: LogId,
 }
 
@@ -59,14 +68,36 @@ impl Raft {
         }
     }
 
-    /// Records the committed entries that `peer` has acknowledged to this leader.
+    /// Records the committed entries that `peer` has synced, as a follower of this member or as its
+    /// leader.
     pub(super) fn record_peer_log(&mut self, peer: NodeId) {
-        if let RoleState::Leader(leadership) = &self.role
-            && let Some(progress) = leadership.progress.get(&peer)
-            && let Some(id) = self.log.id_at(progress.matched().min(self.committed))
-        {
+        let synced = match &self.role {
+            RoleState::Leader(leadership) => leadership.progress.get(&peer).map(Progress::matched),
+            RoleState::Follower(Some(it)) => (it.leader == peer).then_some(it.announced),
+            RoleState::Follower(None) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
+                None
+            }
+        };
+        if let Some(id) = synced.and_then(|index| self.log.id_at(index.min(self.committed))) {
             let witnessed = self.witnessed.entry(peer).or_default();
             witnessed.acknowledged = witnessed.acknowledged.max(id);
+        }
+    }
+
+    /// Tells each follower how many of its committed entries this leader has synced, if that has
+    /// changed. They are committed already, so reads need not wait for them as they do for the
+    /// announcements of `follower_commit`.
+    pub(super) fn report_synced(&mut self) {
+        let is_supported = self.membership().format() >= ClusterFormat::V5;
+        let (RoleState::Leader(leadership), true) = (&mut self.role, is_supported) else {
+            return;
+        };
+        let synced = self.committed.min(self.durability.persisted());
+        let peers = leadership.progress.iter_mut();
+        let due = peers.filter_map(|(&peer, it)| Some((peer, it.take_synced_report(synced)?)));
+        for (peer, through) in due.collect::<Vec<_>>() {
+            let body = MessageBody::Membership(MembershipMessage::Synced { through });
+            self.send_when_durable(peer, self.hard_state.term, body);
         }
     }
 
@@ -88,6 +119,7 @@ impl Raft {
             acknowledged,
             committed,
         } = reminder;
+        self.committed_by_peers = self.committed_by_peers.max(committed);
         let is_known = self.held.is_some_and(|held| held >= acknowledged.index);
         if term <= self.hard_state.term && (is_known || self.holds(acknowledged)) {
             return;

@@ -85,6 +85,7 @@ fn a_write_at_a_follower_takes_one_round_trip_among_three_distant_voters() {
             });
         }
         report_round_trip(&mut cluster, round_trip);
+        cluster.sent.clear();
         let request = write(&mut cluster, follower.unwrap());
         assert_eq!(delays(&mut cluster, request), Some(expected), "{case:?}");
         assert_eq!(has_announced(&cluster), expected == 2, "{case:?}");

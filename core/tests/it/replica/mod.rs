@@ -13,6 +13,7 @@ mod outages;
 mod policy;
 mod read_index;
 mod requests;
+mod rollback;
 mod shutdown;
 mod snapshots;
 mod step_aside;

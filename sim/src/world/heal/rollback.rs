@@ -21,7 +21,7 @@ use crate::world::Simulation;
 
 const SHORT_DOWNTIME: Option<Duration> = Some(Duration::from_millis(1));
 
-/// A copy of a stopped member's disk.
+/// A copy of a member's disk.
 #[derive(Debug)]
 pub(crate) enum DiskCopy {
     Taken(Box<(Disk, Tables)>),
@@ -33,6 +33,9 @@ pub(crate) enum DiskCopy {
 #[derive(Clone, Debug)]
 pub(super) struct Rollback {
     node_index: usize,
+    /// Whether the member is the leader, and keeps running while its disk is copied. The copy is
+    /// then of the current term, so only the entries that it lacks can reveal it.
+    is_same_term: bool,
     phase: Phase,
     since: Time,
 }
@@ -84,8 +87,12 @@ impl Simulation {
         let is_possible = self.options.enables(Fault::DISK_ROLLBACK)
             && voters.len() > 2
             && self.roster.committed.format() >= ClusterFormat::V2;
+        let node_index = *draw.pick(&voters);
+        let reports_syncs = self.roster.committed.format() >= ClusterFormat::V5;
+        let leader = self.leader().filter(|_| reports_syncs && draw.percent(60));
         is_possible.then(|| Rollback {
-            node_index: *draw.pick(&voters),
+            node_index: leader.unwrap_or(node_index),
+            is_same_term: leader.is_some(),
             phase: Phase::Copy,
             since: self.now,
         })
@@ -105,8 +112,23 @@ impl Simulation {
         if raft.persisted_index() < raft.last().index {
             return Ok(());
         }
+        let is_ready = match rollback.phase {
+            Phase::Copy if rollback.is_same_term => self.is_disk_idle(node_index),
+            // The followers learn with the next heartbeat that their leader has synced the write.
+            Phase::Restore if rollback.is_same_term => {
+                self.now.since(rollback.since) >= self.options.election_timeout_max() * 2
+            }
+            Phase::Copy | Phase::Write | Phase::Restore | Phase::Repair => true,
+        };
+        if !is_ready {
+            return Ok(());
+        }
         rollback.since = self.now;
         rollback.phase = match rollback.phase {
+            Phase::Copy if rollback.is_same_term => {
+                self.copy_disk(node_index);
+                Phase::Write
+            }
             Phase::Copy => {
                 if !self.disk_copies.contains_key(&node_index) {
                     self.crash(node_index, SHORT_DOWNTIME);
@@ -132,6 +154,12 @@ impl Simulation {
             }
         };
         Ok(())
+    }
+
+    /// Whether a running member's disk has no work in progress, so that a copy of it is intact.
+    fn is_disk_idle(&self, node_index: usize) -> bool {
+        let process = self.nodes[node_index].running();
+        process.writing.is_none() && process.backlog.is_empty() && process.checkpoint.is_none()
     }
 
     fn restore_copy(&mut self, node_index: usize) {
