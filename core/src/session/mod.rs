@@ -11,6 +11,7 @@
 //! | [`WatchGuard`] | When a v2 watch has lost its permission |
 //! | [`WatchSet`] | Credit and progress requests for the v3 watches that share a queue |
 //! | [`WatchSession`] | The responses of one v3 Watch call: IDs, order and revocation |
+//! | [`Renewal`] | The request for the keepalives that arrive together |
 //! | [`Admission`] | When a client gets memory, and which clients lose theirs |
 //! | [`Contender`], [`Observer`] | Locks and elections |
 //! | [`Credit`], [`Outbox`], [`Pacer`] | Flow control and pacing of the events of both APIs |
@@ -23,6 +24,7 @@ mod delivery;
 mod observer;
 mod permit;
 mod queue;
+mod renewal;
 mod responses;
 mod watch_guard;
 mod watch_session;
@@ -41,6 +43,7 @@ pub use delivery::{Credit, Outbox, Pacer};
 pub use observer::{Observer, ObserverStep};
 pub use permit::{Credentials, Denial, Identity, Need, Permit};
 pub use queue::{Queue, QueueError, QueueReply, Ticket};
+pub use renewal::Renewal;
 pub use responses::{CancelReason, WatchOptions, WatchResponse};
 pub use watch_guard::WatchGuard;
 pub use watch_session::WatchSession;

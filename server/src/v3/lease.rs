@@ -7,7 +7,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, FuturesOrdered};
 use quorate_core::RequestError;
 use quorate_core::replica::Impairment;
-use quorate_core::session::{Need, Permit};
+use quorate_core::session::{Permit, Renewal};
 use quorate_core::store::v3::{Error, Reply, Request};
 use quorate_proto as pb;
 use quorate_runtime::{V3Error, V3Header};
@@ -97,19 +97,17 @@ struct Responses {
 async fn respond(call: Arc<Call>, group: Vec<Result<i64, Status>>) -> Responses {
     let _charge = call.account.charge(group.len() * KEEPALIVE_BYTES);
     // An invalid request ends the stream, so later ones must have no effect.
-    let mut ids: Vec<i64> = group
+    let ids = group
         .iter()
         .map_while(|it| it.as_ref().ok().copied())
         .collect();
-    // Every member updates its trees faster in key order.
-    ids.sort_unstable();
-    ids.dedup();
-    let renewed = renew(&call, &ids).await;
+    let renewal = Renewal::new(ids);
+    let renewed = renew(&call, &renewal).await;
     let encode = |request: Result<i64, Status>| {
         let id = request?;
         let (header, ttls) = renewed.as_ref().map_err(Status::clone)?;
-        let ttl = ids.binary_search(&id).ok().and_then(|at| ttls.get(at));
-        let ttl = ttl
+        let ttl = renewal
+            .result_of(id, ttls)
             .ok_or_else(error::unexpected_reply)?
             .map_err(error::rejected)?;
         let header = call.header(*header);
@@ -124,19 +122,20 @@ async fn respond(call: Arc<Call>, group: Vec<Result<i64, Status>>) -> Responses 
 }
 
 /// Returns the TTL of each lease.
-async fn renew(call: &Call, ids: &[i64]) -> Result<(V3Header, Vec<Result<i64, Error>>), Status> {
+async fn renew(
+    call: &Call,
+    renewal: &Renewal,
+) -> Result<(V3Header, Vec<Result<i64, Error>>), Status> {
     // A client that only sends keepalives must not lose its login to the idle timeout.
     call.renew_token()?;
-    let Some(&first) = ids.first() else {
+    if renewal.is_empty() {
         return Ok(Default::default());
-    };
-    // The permission does not depend on the ID: the store checks the keys of each lease.
-    let keepalive = Request::KeepAlive(first);
+    }
     let submit = |permit: Permit| {
-        let (renewal, admitted) = permit.into_call(Request::Renew(ids.to_vec()));
-        call.node().v3(renewal, admitted)
+        let (request, admitted) = permit.into_call(renewal.request());
+        call.node().v3(request, admitted)
     };
-    let need = Need::Call(&keepalive);
+    let need = Renewal::NEED;
     let response = loop {
         match driver::run(call.node(), &call.caller, need, submit, completion).await? {
             // The leader still gets the renewals, so their timeout is no reason to end the stream.

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use quorate_core::V2Index;
-use quorate_core::session::WatchOptions;
+use quorate_core::session::{Renewal, WatchOptions};
 use quorate_core::store::v3::{self, KeyRange, Op, Request, Txn, Watch};
 use quorate_core::store::{
     Append, Auth, AuthEdit, Compare, Consistency, Content, Delete, Filter, Grant, Operation, Path,
@@ -29,7 +29,7 @@ const ROLES: [&str; 3] = ["one", "two", "guest"];
 const PATHS: [&str; 8] = [
     "/app", "/app", "/app/a", "/app/a", "/app/b", "/app/b/c", "/key", "/key/k",
 ];
-const RANGES: [(&str, &str); 12] = [
+const RANGES: [(&str, &str); 13] = [
     ("/app/", "/app0"),
     ("/app/", "/app0"),
     ("/app/", "/app/b"),
@@ -42,6 +42,13 @@ const RANGES: [(&str, &str); 12] = [
     ("/key/", "/key0"),
     ("/app", "/key0"),
     ("/key", "\0"),
+    ("\0", "\0"),
+];
+/// Pairs of these give every other shape of range: all keys, no upper bound, empty, inverted, and
+/// one key short of a grant or beyond it.
+const BOUNDS: [&str; 12] = [
+    "\0", "\0", "/app", "/app\0", "/app/", "/app/a", "/app/a\0", "/app/b", "/app0", "/app0\0",
+    "/key", "/key0",
 ];
 const PATTERNS: [&str; 10] = [
     "/app/*", "/app", "/app", "/app/", "/app/a", "/app/b", "/app/b*", "/key", "*", "key*",
@@ -121,10 +128,10 @@ pub(crate) fn login(auth: &Auth, admin_percent: u64, draw: &mut Draw) -> Login {
 }
 
 fn range(draw: &mut Draw) -> KeyRange {
-    let (key, end) = if draw.percent(50) {
-        (*draw.pick(&PATHS), "")
-    } else {
-        *draw.pick(&RANGES[..11])
+    let (key, end) = match draw.weighted(&[8, 8, 4]) {
+        0 => (*draw.pick(&PATHS), ""),
+        1 => *draw.pick(&RANGES),
+        _ => (*draw.pick(&BOUNDS), *draw.pick(&BOUNDS)),
     };
     KeyRange::new(key.as_bytes(), end.as_bytes())
 }
@@ -203,7 +210,7 @@ pub(crate) fn call(value: &Value, permissions: Permissions<'_>, draw: &mut Draw)
     Intent::Call(match draw.weighted(&[34, 2, 3, 3, 3, 1, 1]) {
         0 => Request::Kv(op(value, 0, draw)),
         1 => Request::Revoke(id),
-        2 => Request::KeepAlive(id),
+        2 => Renewal::new(vec![id, *draw.pick(&LEASES)]).request(),
         3 => Request::TimeToLive {
             id,
             keys: draw.percent(80),

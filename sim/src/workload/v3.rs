@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_core::session::Renewal;
 use quorate_core::store::v3::{
     Call, Compare, Delete, KeyRange, KeyValue, Op, OpResult, Put, Range, Relation, Reply, Request,
     SortBy, TTL_MAX, Target, Txn, Watch,
@@ -45,6 +46,11 @@ impl Memory {
         self.revision = self.revision.max(*revision);
         if let Ok(Reply::Lease { id, ttl }) = *reply {
             self.lease = (ttl > 0).then_some(id);
+        }
+        if let (Request::Renew(ids), Ok(Reply::Renewed(ttls))) = (request, reply) {
+            let mut results = ids.iter().zip(ttls);
+            let renewed = results.rfind(|(_, ttl)| ttl.is_ok_and(|ttl| ttl > 0));
+            self.lease = renewed.map(|(&id, _)| id);
         }
         let Ok(Reply::Kv(result)) = reply else { return };
         self.learn_keys(result);
@@ -106,7 +112,7 @@ const KINDS: [(u64, Kind); 16] = [
     (4, |it| Request::Kv(Op::Txn(it.read_txn()))),
     (3, |it| Request::Kv(it.logged_read())),
     (12, |it| it.grant()),
-    (16, |it| Request::KeepAlive(it.lease())),
+    (16, |it| it.keepalives()),
     (2, |it| Request::Revoke(it.lease())),
     (4, |it| Request::TimeToLive {
         id: it.lease(),
@@ -150,7 +156,7 @@ impl Generator<'_> {
             let request = match self.memory.next_page.take_if(|_| self.draw.percent(40)) {
                 Some(page) => Request::Kv(Op::Range(page)),
                 None if self.purges && self.draw.one_in(25) => Request::Purge(self.revision()),
-                None if self.draw.percent(keepalives) => Request::KeepAlive(self.lease()),
+                None if self.draw.percent(keepalives) => self.keepalives(),
                 None => KINDS[self.draw.weighted(&weights)].1(self),
             };
             if request.validate(TXN_OPS_MAX).is_ok() {
@@ -216,6 +222,15 @@ impl Generator<'_> {
             .lease
             .filter(|_| self.draw.percent(70))
             .unwrap_or_else(|| *self.draw.pick(&LEASES))
+    }
+
+    /// The keepalives of one stream as the server submits them, or now and then the single one that
+    /// a program which embeds the library may submit.
+    fn keepalives(&mut self) -> Request {
+        match *self.draw.pick(&[0, 1, 1, 1, 2, 5]) {
+            0 => Request::KeepAlive(self.lease()),
+            count => Renewal::new((0..count).map(|_| self.lease()).collect()).request(),
+        }
     }
 
     fn revision(&mut self) -> i64 {

@@ -17,7 +17,7 @@ use quorate_core::{Failover, Index, Replica, RequestError, RequestId};
 use crate::check::idle::PendingCounts;
 use crate::check::linearizability::Invocation;
 use crate::check::session::lease_checked;
-use crate::check::v3::request::{Access, adds_data, call_in};
+use crate::check::v3::request::{Access, adds_data, call_in, keepalives_in};
 use crate::check::{Checks, Verdict, ensure, queues};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
@@ -35,9 +35,20 @@ enum Kind {
     /// A transaction with new data. Before proposing it, the member makes a read to check the
     /// user's permissions on its leases.
     CheckedWrite,
-    KeepAlive,
+    /// This many keepalives.
+    KeepAlive(usize),
     Read,
     Change(MembershipChange),
+}
+
+impl Kind {
+    const fn keepalives(&self) -> usize {
+        if let Self::KeepAlive(count) = *self {
+            count
+        } else {
+            0
+        }
+    }
 }
 
 /// The reasons to refuse a request that have held at some time since it arrived.
@@ -75,6 +86,10 @@ impl Requests {
         self.0
             .entry(request)
             .and_modify(|pending| pending.is_cancelled = true);
+    }
+
+    fn keepalives(&self) -> usize {
+        self.0.values().map(|it| it.kind.keepalives()).sum()
     }
 
     fn count(&self, is_counted: impl Fn(&Kind) -> bool) -> usize {
@@ -148,7 +163,7 @@ impl Checks {
             }
             (Access::Write, Invocation::Write(command)) if is_new_data(command) => Kind::NewData,
             (Access::Write, _) => Kind::OtherWrite,
-            (Access::KeepAlive, _) => Kind::KeepAlive,
+            (Access::KeepAlive, _) => Kind::KeepAlive(keepalives_in(invocation)),
             (Access::LinearizableRead | Access::LocalRead, _) => Kind::Read,
         };
         self.add_pending(now, node_index, request, kind, replica);
@@ -193,7 +208,7 @@ impl Checks {
         let requests = &mut record.decisions.requests;
         let is_change = |kind: &Kind| matches!(kind, Kind::Change(_));
         let overloaded = match kind {
-            Kind::KeepAlive => requests.count(|it| *it == kind) >= self.config.reads_max,
+            Kind::KeepAlive(_) => requests.keepalives() >= self.config.reads_max,
             Kind::Change(_) => {
                 requests.count(is_change) >= replica.policy().thresholds.member_requests_max
             }
@@ -244,7 +259,7 @@ impl Checks {
             let is_stalled = replica.impairment() == Some(Impairment::StalledByFullDisk);
             pending.justifications.stalled |= is_stalled;
             pending.justifications.stalled |= record.is_disk_full && !raft.is_leader() && is_behind;
-            pending.justifications.overloaded |= pending.kind == Kind::KeepAlive
+            pending.justifications.overloaded |= pending.kind.keepalives() > 0
                 && (may_refuse_all
                     || queues::may_refuse(&replica.queues(), KEEPALIVES_BYTES, &self.config));
         }
@@ -297,10 +312,12 @@ impl Checks {
             (Err(RequestError::NotLeader { leader: None }), _) if justifications.isolated => {
                 return Ok(());
             }
-            (Err(RequestError::Busy), Kind::KeepAlive) if justifications.lagging => return Ok(()),
+            (Err(RequestError::Busy), Kind::KeepAlive(_)) if justifications.lagging => {
+                return Ok(());
+            }
             (Err(RequestError::NotLeader { leader }), kind) => {
                 // During shutdown, a batch of keepalives ends with its first request.
-                let was_abandoned = pending.is_cancelled || is_stopping && *kind == Kind::KeepAlive;
+                let was_abandoned = pending.is_cancelled || is_stopping && kind.keepalives() > 0;
                 let was_leader = |id| self.decisions.leaders.contains(&id);
                 ("J2", was_abandoned && leader.is_none_or(was_leader))
             }
@@ -308,7 +325,7 @@ impl Checks {
                 ("J3", justifications.no_space || justifications.stalled)
             }
             (Err(RequestError::DiskFull), _) => ("J3", justifications.stalled),
-            (Err(RequestError::Busy), Kind::KeepAlive | Kind::Change(_)) => {
+            (Err(RequestError::Busy), Kind::KeepAlive(_) | Kind::Change(_)) => {
                 ("J4", justifications.overloaded)
             }
             // B1, B4 and L5 check these.
@@ -317,7 +334,7 @@ impl Checks {
             {
                 return Ok(());
             }
-            (Err(RequestError::Dropped), Kind::KeepAlive) => {
+            (Err(RequestError::Dropped), Kind::KeepAlive(_)) => {
                 let mut entries = (pending.committed.0 + 1..=self.ledger.last().0).map(Index);
                 let is_result_lost = record.has_installed_snapshot
                     || entries.any(|index| self.model.was_id_expired(index));
@@ -398,11 +415,11 @@ impl Checks {
         let writes = requests.count(|it| {
             matches!(
                 it,
-                Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite | Kind::KeepAlive
+                Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite | Kind::KeepAlive(_)
             )
         });
         let reads = requests.count(|it| matches!(it, Kind::Read | Kind::CheckedWrite));
-        let keepalives = requests.count(|it| *it == Kind::KeepAlive);
+        let keepalives = requests.keepalives();
         let changes = requests.count(|it| matches!(it, Kind::Change(_)));
         self.check_no_leaks(
             node_index,

@@ -7,7 +7,7 @@
 
 use quorate_core::raft::Payload;
 use quorate_core::session::Denial;
-use quorate_core::store::v3::{Call, Error, Op, Request};
+use quorate_core::store::v3::{Call, Error, Op, Reply, Request};
 use quorate_core::store::{Body, Consistency, Event, Filter, Query, Refusal, Response, Value};
 use quorate_core::{Index, RequestError};
 
@@ -167,8 +167,8 @@ impl RequestCheck {
             )
         })?;
         match (intent, submission.and_then(|it| it.v3.as_ref())) {
-            (Intent::Call(request), Some((_, Ok(_)))) if index.is_some() => {
-                self.check_stored_keys(actual, login, request, since)
+            (Intent::Call(request), Some((_, Ok(reply)))) if index.is_some() => {
+                self.check_stored_keys(actual, login, request, reply, since)
             }
             _ => Ok(()),
         }
@@ -280,6 +280,7 @@ impl RequestCheck {
         actual: TrueState<'_>,
         login: &Login,
         request: &Request,
+        reply: &Reply,
         at: Index,
     ) -> Verdict {
         let model = actual.model;
@@ -297,7 +298,10 @@ impl RequestCheck {
                 at.0 - 1
             };
             (leases_in(op), first)
-        } else if let Request::Revoke(id) | Request::KeepAlive(id) = *request {
+        } else if let (Request::Renew(ids), Reply::Renewed(ttls)) = (request, reply) {
+            let renewed = ids.iter().zip(ttls).filter(|(_, ttl)| ttl.is_ok());
+            (renewed.map(|(&id, _)| id).collect(), at.0 - 1)
+        } else if let Request::Revoke(id) = *request {
             (vec![id], at.0 - 1)
         } else {
             (Vec::new(), at.0 - 1)

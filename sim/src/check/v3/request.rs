@@ -38,7 +38,7 @@ impl Access {
         let ops = operations(request);
         let is_local = |op: &&Op| matches!(op, Op::Range(range) if range.serializable);
         match request {
-            Request::KeepAlive(_) => Self::KeepAlive,
+            Request::KeepAlive(_) | Request::Renew(_) => Self::KeepAlive,
             Request::HashKv(_) => Self::LocalRead,
             Request::TimeToLive { .. } | Request::Leases => Self::LinearizableRead,
             Request::Kv(_) if !ops.is_empty() && ops.iter().all(is_local) => Self::LocalRead,
@@ -78,6 +78,14 @@ pub(crate) fn is_internal(command: &Command) -> bool {
         matches!(call.request, Request::Renew(_))
             || is_automatic && matches!(call.request, Request::Compact(_))
     })
+}
+
+/// How many keepalives a request carries.
+pub(crate) fn keepalives_in(invocation: &Invocation) -> usize {
+    match invocation.v3().map(|call| &call.request) {
+        Some(Request::Renew(ids)) => ids.len().max(1),
+        request => usize::from(matches!(request, Some(Request::KeepAlive(_)))),
+    }
 }
 
 /// Whether a full disk or the quota may refuse `request`.

@@ -88,6 +88,11 @@ impl Checks {
                 let ttl = ttls[ids.iter().position(|&other| other == id)?];
                 return Some((*revision, ttl.map(|ttl| Reply::Lease { id, ttl })));
             }
+            (Request::Renew(own), Request::Renew(ids), Ok(Reply::Renewed(ttls))) => {
+                let ttl_of = |id| Some(ttls[ids.iter().position(|other| other == id)?]);
+                let ttls = own.iter().map(ttl_of).collect::<Option<_>>()?;
+                return Some((*revision, Ok(Reply::Renewed(ttls))));
+            }
             (
                 &Request::Grant { id, ttl },
                 &Request::Grant {

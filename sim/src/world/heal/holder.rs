@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use quorate_core::membership::ClusterFormat;
+use quorate_core::session::Renewal;
 use quorate_core::store::v3::{Call, Reply, Request};
 use quorate_core::store::{
     Command, Consistency, Content, Operation, Path, Put, Query, Store, When,
@@ -40,7 +41,7 @@ impl Timer {
         let (id, ttl) = (self.id, self.ttl.as_secs().cast_signed());
         match (self.is_lease, is_grant) {
             (true, true) => call(Some(serial), Request::Grant { id, ttl }),
-            (true, false) => call(None, Request::KeepAlive(id)),
+            (true, false) => call(None, Renewal::new(vec![id]).request()),
             (false, _) => write(Operation::Put(Put {
                 path: self.path(),
                 content: Content::Value(format!("held {serial}").as_str().into()),

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use quorate_core::WatchId;
-use quorate_core::session::{Authorization, Completion, Credentials, Denial, Need, Permit, Step};
+use quorate_core::session::{
+    Authorization, Completion, Credentials, Denial, Need, Permit, Renewal, Step,
+};
 use quorate_core::store::{
-    Access, Auth, Body, Command, Consistency, Operation, Path, Query, Response,
+    Access, Auth, Body, Command, Consistency, Operation, Path, Query, Response, v3,
 };
 use quorate_core::{Index, RequestError};
 
@@ -57,6 +59,7 @@ pub(super) fn access(intent: &Intent) -> Access<'_> {
 
 fn need(intent: &Intent) -> Need<'_> {
     match intent {
+        Intent::Call(v3::Request::Renew(_)) => Renewal::NEED,
         Intent::Call(request) => Need::Call(request),
         Intent::Range(keys) => Need::Range(keys),
         Intent::Edit(_) => Need::Root,

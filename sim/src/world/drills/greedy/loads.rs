@@ -1,6 +1,7 @@
 //! The loads of a greedy client: one for each kind of work that a single client can cause in bulk.
 
 use quorate_core::replica::Input;
+use quorate_core::session::Renewal;
 use quorate_core::store::v3::{self, Call, Compare, KeyRange, Op, Relation, Request, Target, Txn};
 use quorate_core::store::{
     AuthEdit, Command, Delete, Filter, Grant, Operation, Path, Role, Scope, User,
@@ -116,7 +117,8 @@ impl Load {
                 script.add_calls(None, [grant]);
                 script.add_puts(LEASE);
                 script.add_proposal(restrict_user());
-                script.add_calls(Some(USER), (0..SIZE / 2).map(|_| Request::KeepAlive(LEASE)));
+                let renewal = Renewal::new(vec![LEASE]);
+                script.add_calls(Some(USER), (0..SIZE / 2).map(|_| renewal.request()));
             }
             Self::RevokeLease => {
                 script.add_calls(None, [grant]);

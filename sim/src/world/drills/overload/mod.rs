@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::membership::MembershipChange;
 use quorate_core::replica::{Holdings, Input, Output, ReplyBody};
+use quorate_core::session::Renewal;
 use quorate_core::store::v3::{self, Call, Error, KeyRange, Op, Reply, Request, WatchUpdate};
 use quorate_core::store::{Command, HistoryLost};
 use quorate_core::{Config, Duration, Instant, RequestError, RequestId, WatchId};
@@ -458,13 +459,13 @@ impl<'a> Drill<'a> {
         };
         let is_cancelled = self.draw.one_in(5);
         let pending = Pending::Keepalive {
-            expected: expected.map(|ttl| Reply::Lease { id, ttl }),
+            expected: Ok(Reply::Renewed(vec![expected])),
             is_cancelled,
         };
         let request = self.track_request(member, pending);
         let call = Call {
             user,
-            request: Request::KeepAlive(id),
+            request: Renewal::new(vec![id]).request(),
         };
         self.send_call(member, request, call);
         if is_cancelled {
