@@ -85,6 +85,11 @@ pub struct Thresholds {
     pub pipeline_depth_max: usize,
     /// A peer is sent no further batch while this many bytes are unacknowledged.
     pub pipeline_bytes_max: usize,
+    /// Writes slow down for a peer that catches up from a snapshot only if at least this much log
+    /// may be kept for it. Less would be used up within seconds at any rate.
+    pub catch_up_bytes_min: usize,
+    /// The bytes per second to which writes slow down when half of that log is used.
+    pub catch_up_rate_max: u64,
 }
 
 impl Default for Thresholds {
@@ -117,6 +122,8 @@ impl Default for Thresholds {
             pipeline_gap_min: Duration::from_micros(250),
             pipeline_depth_max: 64,
             pipeline_bytes_max: 8 << 20,
+            catch_up_bytes_min: 16 << 20,
+            catch_up_rate_max: 64 << 20,
         }
     }
 }
@@ -138,6 +145,8 @@ impl Thresholds {
         }
         self.step_work_max = self.step_work_max.max(1);
         self.trim_step = self.trim_step.max(1);
+        self.catch_up_bytes_min = self.catch_up_bytes_min.max(200);
+        self.catch_up_rate_max = self.catch_up_rate_max.clamp(64, 1 << 40);
         self
     }
 }

@@ -10,12 +10,8 @@ use crate::raft::{Payload, Raft};
 use crate::store::Command;
 use crate::time::{Duration, Instant};
 
-/// The bytes per second at half of the limit. The rate falls with the square of the remainder.
-const RATE_MAX: u64 = 64 << 20;
-const RATE_MIN: u64 = 1 << 20;
-
-/// A smaller limit would be used up within seconds at any of those rates.
-const LIMIT_MIN: usize = 16 << 20;
+/// Beyond half of the limit, the rate falls with the square of the remainder, by this at most.
+const RATE_RANGE: u64 = 64;
 
 /// The most time that one write accounts for, so that clients with large values do not time out.
 const SPACING_MAX: Duration = Duration::from_millis(25);
@@ -60,11 +56,12 @@ impl Raft {
     /// The time that must pass after `command`, or `None` if writes need not slow down.
     fn write_spacing(&self, now: Instant, command: &Command) -> Option<Duration> {
         let (used, limit) = (self.catch_up_bytes(now)?, self.snapshot_log_bytes_max());
-        if limit < LIMIT_MIN || used <= limit / 2 {
+        if limit < self.thresholds.catch_up_bytes_min || used <= limit / 2 {
             return None;
         }
         let percent_left = (limit.saturating_sub(used) / (limit / 200)) as u64;
-        let rate = (RATE_MAX * percent_left.pow(2) / 10_000).max(RATE_MIN);
+        let rate_max = self.thresholds.catch_up_rate_max;
+        let rate = (rate_max * percent_left.pow(2) / 10_000).max(rate_max / RATE_RANGE);
         let nanos = (command.weight() as u64).saturating_mul(1_000_000_000) / rate;
         Some(Duration::from_nanos(nanos).min(SPACING_MAX))
     }

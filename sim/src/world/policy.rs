@@ -133,6 +133,13 @@ fn lower_limits(policy: &mut Policy, config: &Config, draw: &mut Draw, percent: 
         &[1, 2],
     );
     lower(draw, percent / 2, &mut thresholds.member_queue_max, &[1, 2]);
+    lower(draw, percent, &mut thresholds.catch_up_bytes_min, &[0]);
+    lower(
+        draw,
+        percent,
+        &mut thresholds.catch_up_rate_max,
+        &[20_000, 200_000],
+    );
 }
 
 impl Simulation {
