@@ -130,6 +130,30 @@ gate_sweep() {
     ignored_tests sim runs --skip an_optimised_build_runs_alike
 }
 
+# Not a default gate: it builds the simulator again, and reports the code that a sweep reaches.
+gate_coverage() {
+    local seeds=${QUORATE_SEEDS:-2000} from=${QUORATE_SEED_BASE:-1} llvm cpu cpus status=0
+    local sim=target/coverage/release/quorate-sim sources=(core/src)
+    [ ! -d runtime/storage/src ] || sources+=(runtime/storage/src)
+    # The format of the counters changes with LLVM's major version.
+    llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+    need "llvm-cov-$llvm" "llvm-$llvm"
+    # With several codegen units, the linker may drop the one that lists the unused functions.
+    LLVM_PROFILE_FILE=$scratch/build/%m RUSTFLAGS='-Cinstrument-coverage -Ccodegen-units=1' \
+        cargo build --release --locked -p quorate-sim --target-dir target/coverage
+    # The counters are not atomic, so each CPU gets a process of its own.
+    read -ra cpus < <(python3 -c 'import os; print(*os.sched_getaffinity(0))')
+    seeds=$(((seeds + ${#cpus[@]} - 1) / ${#cpus[@]}))
+    for cpu in "${cpus[@]}"; do
+        echo "$cpu $sim sweep --seeds $seeds --from $from"
+        from=$((from + seeds))
+    done | LLVM_PROFILE_FILE=$scratch/%p.profraw xargs -P 0 -L 1 taskset --cpu-list || status=$?
+    "llvm-profdata-$llvm" merge --sparse "$scratch"/*.profraw -o "$scratch/merged"
+    "llvm-cov-$llvm" export --format lcov --instr-profile "$scratch/merged" "$sim" |
+        .ci/coverage.py "${sources[@]}"
+    ((status == 0)) || fail "a sweep failed"
+}
+
 # Not a default gate: it takes several minutes. Two searches run at once, the longest first.
 gate_exhaust() {
     cargo build --release --locked -p quorate-sim
