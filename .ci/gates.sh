@@ -227,7 +227,8 @@ detects() {
 gate_process_faults() {
     need_mkfs
     isolate
-    process_faults --seconds 90
+    process_faults --seconds 50
+    process_faults --seconds 35 --delay-ms 2
     detects stale-v2-read 'L1|L2'
     detects stale-v3-read L3
     detects dropped-event A4

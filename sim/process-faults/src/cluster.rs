@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command};
+use std::time::Duration;
 
 use crate::Result;
 use crate::disk::Disk;
@@ -35,6 +36,8 @@ pub(crate) struct Setup {
     pub(crate) has_disks: bool,
     /// A library to preload that disables `fdatasync`.
     pub(crate) sync_skipper: Option<PathBuf>,
+    /// The delay of peer traffic in each direction.
+    pub(crate) delay: Duration,
 }
 
 pub(crate) struct Cluster {
@@ -72,7 +75,7 @@ pub(crate) fn peer_url(member: u16) -> String {
 impl Cluster {
     pub(crate) fn bootstrap(setup: Setup, directory: &Path) -> Result<Self> {
         let mut cluster = Self {
-            network: Network::default(),
+            network: Network::new(setup.delay),
             setup,
             disks: BTreeMap::new(),
             directory: directory.to_owned(),

@@ -56,6 +56,9 @@ struct Options {
     /// Seed for the choice of faults and requests; timing still varies [default: the process ID]
     #[arg(long)]
     seed: Option<u64>,
+    /// Delay peer traffic each way; from 1 on, appends overlap and followers commit by themselves
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100))]
+    delay_ms: u64,
     /// Introduce a defect, which must make the run fail with status 1
     #[arg(long, value_name = "DEFECT")]
     self_test: Option<SelfTest>,
@@ -123,6 +126,7 @@ fn prepare(options: &Options, directory: &Path) -> Result<Setup> {
         old_server: options.old_server.clone(),
         has_disks: disks.is_ok(),
         sync_skipper: sync_skipper.transpose()?,
+        delay: Duration::from_millis(options.delay_ms),
     })
 }
 

@@ -1,4 +1,4 @@
-//! UDP relays that partition the members without firewall rules.
+//! UDP relays that partition the members and delay their traffic, without firewall rules.
 //!
 //! Each member advertises a relay as its peer URL. Members dial from ephemeral ports, so the relay
 //! identifies a sender by finding its socket in `/proc`.
@@ -6,8 +6,9 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, UdpSocket};
+use std::sync::mpsc::{self, SyncSender};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 /// Longer than the idle timeout of a peer connection, so only dead flows are closed.
@@ -15,8 +16,22 @@ const FLOW_TIMEOUT: Duration = Duration::from_secs(15);
 
 const DATAGRAM_BYTES: usize = 1 << 16;
 
-#[derive(Clone, Default)]
-pub(crate) struct Network(Arc<Mutex<State>>);
+/// Further datagrams are dropped, as by a router.
+const DELAYED_MAX: usize = 4096;
+
+#[derive(Clone)]
+pub(crate) struct Network {
+    state: Arc<Mutex<State>>,
+    delay: Duration,
+    delayed: SyncSender<Delayed>,
+}
+
+struct Delayed {
+    due: Instant,
+    socket: Arc<UdpSocket>,
+    bytes: Vec<u8>,
+    to: SocketAddr,
+}
 
 #[derive(Default)]
 struct State {
@@ -29,10 +44,27 @@ struct State {
 /// The traffic between one dialing socket and a relay's member.
 struct Flow {
     dialer: u16,
-    upstream: UdpSocket,
+    upstream: Arc<UdpSocket>,
 }
 
 impl Network {
+    /// Every datagram takes `delay`. It cannot be a fault of one round, because members judge a
+    /// link by the shortest round trip that its connection has ever had.
+    pub(crate) fn new(delay: Duration) -> Self {
+        let (delayed, queue) = mpsc::sync_channel::<Delayed>(DELAYED_MAX);
+        thread::spawn(move || {
+            for datagram in queue {
+                thread::sleep(datagram.due.saturating_duration_since(Instant::now()));
+                let _ = datagram.socket.send_to(&datagram.bytes, datagram.to);
+            }
+        });
+        Self {
+            state: Arc::default(),
+            delay,
+            delayed,
+        }
+    }
+
     pub(crate) fn register(&self, member: u16, process: u32) {
         self.state().processes.insert(member, process);
     }
@@ -69,7 +101,7 @@ impl Network {
                 if let Some(flow) = flows[&source].upgrade()
                     && network.allows(flow.dialer, member)
                 {
-                    let _ = flow.upstream.send_to(&buffer[..length], private);
+                    network.send(&flow.upstream, &buffer[..length], private);
                 }
             }
         });
@@ -84,7 +116,7 @@ impl Network {
         source: SocketAddr,
     ) -> Option<Weak<Flow>> {
         let dialer = self.owner_of(source.port())?;
-        let upstream = UdpSocket::bind("127.0.0.1:0").ok()?;
+        let upstream = Arc::new(UdpSocket::bind("127.0.0.1:0").ok()?);
         upstream.set_read_timeout(Some(FLOW_TIMEOUT)).ok()?;
         let flow = Arc::new(Flow { dialer, upstream });
         let handle = Arc::downgrade(&flow);
@@ -94,7 +126,7 @@ impl Network {
             loop {
                 match flow.upstream.recv(&mut buffer) {
                     Ok(length) if network.allows(member, dialer) => {
-                        let _ = public.send_to(&buffer[..length], source);
+                        network.send(&public, &buffer[..length], source);
                     }
                     Err(error) if error.kind() != io::ErrorKind::Interrupted => return,
                     Ok(_) | Err(_) => {}
@@ -127,11 +159,24 @@ impl Network {
         })
     }
 
+    fn send(&self, socket: &Arc<UdpSocket>, bytes: &[u8], to: SocketAddr) {
+        if self.delay.is_zero() {
+            let _ = socket.send_to(bytes, to);
+        } else {
+            let _ = self.delayed.try_send(Delayed {
+                due: Instant::now() + self.delay,
+                socket: Arc::clone(socket),
+                bytes: bytes.to_vec(),
+                to,
+            });
+        }
+    }
+
     fn allows(&self, from: u16, to: u16) -> bool {
         !self.state().blocked.contains(&(from, to))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("relays do not panic")
+        self.state.lock().expect("relays do not panic")
     }
 }
