@@ -188,7 +188,9 @@ impl Simulation {
     /// away, or began to only after it had forwarded the write, which may therefore still succeed.
     fn may_wait(&self, probe: Probe) -> bool {
         let process = self.nodes[probe.node_index].running();
-        process.requests.keys().next_back().is_some_and(|&request| {
+        let mut requests = process.requests.iter();
+        let own = requests.rfind(|(_, it)| it.attempt().client == self.probe_client());
+        own.is_some_and(|(&request, _)| {
             let failover = failover_of(request.0);
             let was_accepted = probe.sent_away.is_some_and(|last| last < failover);
             let is_forwarded = self.checks.may_be_forwarded(probe.node_index, request);
