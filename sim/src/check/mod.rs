@@ -230,6 +230,8 @@ struct NodeRecord {
     is_closed: bool,
     /// Whether a checkpoint has just become durable.
     just_checkpointed: bool,
+    /// Whether a snapshot transfer has begun in this step, perhaps after a trim.
+    just_began_transfer: bool,
     /// Whether it knows that its disk is full (D12).
     is_disk_full: bool,
     /// Whether a write has completed since its disk was last full.
@@ -520,6 +522,7 @@ impl Checks {
             }
             Input::SnapshotStarted { to, .. } => {
                 record.snapshot_targets.insert(*to);
+                record.just_began_transfer = true;
                 record.snapshot_bytes = record.snapshot_bytes.max(replica.store().row_bytes());
                 self.windows.reset(node_index, *to);
             }
