@@ -14,8 +14,9 @@
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::Store;
-use quorate_core::{BootstrapRecord, BootstrapState, LogId, MemberIdentity};
+use quorate_core::{BootstrapRecord, BootstrapState, LogId, MemberIdentity, Write};
 use quorate_storage::history;
 use quorate_storage::layout::wal_error;
 use tracing::{info, warn};
@@ -80,14 +81,16 @@ pub(crate) fn force_new_cluster(
         return Ok(());
     }
     let last_write = last_write(data_dir.path());
-    let mut state = recover(data_dir, enrollment, options)?;
+    let mut state = recover(data_dir, enrollment.clone(), options)?;
     let opening = &state.opening;
     if !is_pending {
         let is_empty = opening.store.applied() == LogId::ZERO && opening.entries.is_empty();
         if state.membership.members().keys().eq([&opening.node]) {
             info!("--force-new-cluster: this is already the only member, so it keeps its IDs");
             if !is_empty {
+                interrupt_log(data_dir, state)?;
                 // The directory may be an older copy.
+                let mut state = recover(data_dir, enrollment, options)?;
                 advance(&mut state, last_write, bump);
                 checkpoint(data_dir, state)?;
             }
@@ -130,6 +133,39 @@ pub(crate) fn force_new_cluster(
 
 fn new_record(me: MemberIdentity) -> BootstrapRecord {
     BootstrapRecord::new(format!("forced-{:016x}{:016x}", seed(), seed()), vec![me])
+}
+
+/// Durably appends an entry, and drops the log that holds it.
+///
+/// A lone member keeps its cluster ID, and its revision is about to change outside the log. A
+/// continuous backup that followed the log across that change could not be replayed. No member can
+/// supply this entry, so the backup takes a full backup instead, however small the change is.
+fn interrupt_log(data_dir: &DataDir, mut state: RecoveredState) -> Result<(), StartError> {
+    let opening = &mut state.opening;
+    opening.store.replay_log(&opening.entries);
+    // Recovery refuses a lone member's checkpoint that is ahead of its WAL.
+    let appended = state.log.append(&Write {
+        seq: state.log.persisted().next(),
+        hard_state: opening.hard_state,
+        entries: skip_log_entries(&mut opening.store).into(),
+        install: None,
+    });
+    appended.map_err(|error| wal_error(data_dir.wal().path(), error))?;
+    checkpoint(data_dir, state).map(drop)
+}
+
+/// Applies and returns the entries that a forced lone member withholds from a continuous backup.
+#[doc(hidden)]
+pub fn skip_log_entries(store: &mut Store) -> Vec<Entry> {
+    let mut id = store.applied();
+    id.index = id.index.next();
+    let entries = vec![Entry {
+        id,
+        stamp: store.clock(),
+        payload: Payload::Empty,
+    }];
+    store.replay_log(&entries);
+    entries
 }
 
 /// Applies the whole log and skips the indexes of lost writes. After a crash it skips more.
