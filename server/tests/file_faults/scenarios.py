@@ -344,6 +344,21 @@ class ResumedForce(Force):
             assert member.child.wait(TIMEOUT) == -signal.SIGKILL
 
 
+class LoneForce(Scenario):
+    """A lone member keeps its cluster, so a start without the flag must work at every point."""
+
+    paths = r"data/wal.*"
+    flags = Force.flags
+
+    def prepare(self, trial: Trial) -> None:
+        self.populate(trial)
+
+    def verify(self, promise: Promise, trial: Trial | None = None, is_copy: bool = False) -> None:
+        with self.start(trial=trial) as member:
+            member.check(promise)
+            member.put("next", "next")
+
+
 class Restore(Scenario):
     """`quoratectl snapshot restore`. Only an unfinished one may be refused."""
 
@@ -468,6 +483,7 @@ SCENARIOS: dict[str, type[Scenario]] = {
     "restored-start": RestoredStart,
     "force": Force,
     "resumed-force": ResumedForce,
+    "lone-force": LoneForce,
     "swap": Swap,
     "swap-adoption": SwapAdoption,
     "swapped-start": SwappedStart,

@@ -185,9 +185,9 @@ pub(super) fn can_follow(earlier: &Mark, later: &Mark) -> bool {
             && earlier.v2_index <= later.v2_index
 }
 
-/// Whether the v2 index grew by as much as `--force-new-cluster` adds, which is more than any batch
-/// of writes can. A single member keeps its cluster ID and its log when it is forced, so nothing
-/// else reveals that.
+/// Whether the v2 index grew by as much as `--force-new-cluster` adds by default, which is more
+/// than any batch of writes can. Nothing else reveals a forced lone member of 0.2.0 or earlier,
+/// which keeps its cluster ID and its log. A later one withholds a log entry.
 pub(super) fn is_forced_index_bump(from: u64, to: u64) -> bool {
     from < to && to >= safe_index(from, Duration::ZERO, Duration::ZERO)
 }

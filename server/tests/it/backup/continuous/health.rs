@@ -78,14 +78,20 @@ async fn force_new_cluster_causes_a_full_backup_but_an_import_does_not() {
     runner.catch_up();
     assert_eq!(objects(&cluster, "full").len(), 1);
 
-    cluster.kill(0);
-    cluster.set_flags(0, vec!["--force-new-cluster".into()]);
-    cluster.run(0);
-    put(&members, "key", "after");
-    runner.catch_up();
-    let at = |point: &str| extract(&cluster, &format!("--from archive --at {point}"));
-    assert_eq!(at("latest")["key"], "after");
-    assert_eq!(at(&before.to_string())["key"], "before");
+    for bump in [None, Some(100_000), Some(1)] {
+        cluster.kill(0);
+        // The flag is ignored if the previous start had it too.
+        let _ = fs::remove_file(cluster.data_dir(0).join("forced"));
+        let mut flags = vec!["--force-new-cluster".to_owned()];
+        flags.extend(bump.map(|it| format!("--bump-revision={it}")));
+        cluster.set_flags(0, flags);
+        cluster.run(0);
+        put(&members, "key", &format!("{bump:?}"));
+        runner.catch_up();
+        let at = |point: &str| extract(&cluster, &format!("--from archive --at {point}"));
+        assert_eq!(at("latest")["key"], format!("{bump:?}"));
+        assert_eq!(at(&before.to_string())["key"], "before");
+    }
     runner.wait_for_log("as after --force-new-cluster");
 }
 

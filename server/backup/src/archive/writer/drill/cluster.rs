@@ -12,7 +12,7 @@ use quorate_core::store::v3::{Delete, KeyRange, Op, Put, Request};
 use quorate_core::store::{Command, Operation, Store};
 use quorate_core::time::certain;
 use quorate_core::{ClusterTime, LogId, Term};
-use quorate_runtime::{LogBatch, LogPosition};
+use quorate_runtime::{LogBatch, LogPosition, skip_log_entries};
 
 use crate::archive::protocol::{Image, LogResponse};
 use crate::archive::{Mark, image};
@@ -147,9 +147,19 @@ impl Cluster {
         self.offsets.push((now, offset_ms));
     }
 
-    /// `--force-new-cluster` on a lone member, which keeps its cluster ID and its retained log.
+    /// `--force-new-cluster` on a lone member of 0.2.0, which keeps its ID and its retained log.
     pub(super) fn force(&mut self, now: Duration) {
         self.disks.store.skip_lost_writes(START, START);
+        self.elect(now);
+    }
+
+    /// `--force-new-cluster --bump-revision` on a lone member of this version.
+    pub(super) fn bump(&mut self, now: Duration, distance: u64) {
+        if !skip_log_entries(&mut self.disks.store).is_empty() {
+            self.drop_log();
+        }
+        let store = &mut self.disks.store;
+        store.advance_restored(store.revision().0 + distance);
         self.elect(now);
     }
 

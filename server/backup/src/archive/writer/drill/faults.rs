@@ -17,6 +17,8 @@ pub(super) enum Fault {
     DropLog,
     /// `--force-new-cluster`.
     Force,
+    /// `--force-new-cluster` with a small `--bump-revision`.
+    Bump,
     /// A restored cluster takes over the endpoints, except for this one, where the old cluster
     /// keeps running.
     Restore(usize),
@@ -55,6 +57,7 @@ impl World {
             Fault::NoQuorum,
             Fault::DropLog,
             Fault::Force,
+            Fault::Bump,
             Fault::Restore(at),
             Fault::CopyDisks,
             Fault::RollBack,
@@ -101,6 +104,7 @@ impl World {
             Fault::NoQuorum => cluster.has_quorum = false,
             Fault::DropLog => cluster.drop_log(),
             Fault::Force => cluster.force(now),
+            Fault::Bump => cluster.bump(now, *pick(&mut self.rng, &[1, 100_000])),
             Fault::Restore(at) => {
                 let successor = cluster.successor(cluster.id + 1, now);
                 self.clusters.push(successor);
@@ -174,6 +178,7 @@ impl World {
             Fault::StoreUnreliable => self.bucket.unreliability = None,
             Fault::DropLog
             | Fault::Force
+            | Fault::Bump
             | Fault::CopyDisks
             | Fault::ChangeKey
             | Fault::FullNow

@@ -14,15 +14,16 @@ use crate::archive::{Error, Mark, Object, other};
 
 /// After this many intervals without a change, an empty log object records that the cluster was
 /// idle.
-const IDLE_INTERVALS: u32 = 30;
+pub(super) const IDLE_INTERVALS: u32 = 30;
 
 /// How long to wait for a member that is down, if only it may have the next entries.
 const MISSING_TIMEOUT: Duration = Duration::from_secs(30);
 
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-const NOT_RETAINED: &str = "no member has the next changes any more; unless a purge removed them, \
-    raise --backup-log-bytes on the members to bridge longer outages";
+const NOT_RETAINED: &str = "no member has the next changes any more, as after \
+    --force-new-cluster or a purge; to bridge longer outages, raise --backup-log-bytes on the \
+    members";
 const FORCED: &str = "the revision moved ahead outside the log, as after --force-new-cluster";
 
 #[derive(Debug, Default)]
