@@ -23,6 +23,8 @@ pub struct DirectoryState {
     pub is_initialized: bool,
     /// See [`bootstrap_token`].
     pub bootstrap_token: Option<String>,
+    /// Whether it has reached cluster format 5, which no release before 0.2.0 supports.
+    pub has_format_5: bool,
 }
 
 impl DirectoryState {
@@ -53,6 +55,7 @@ impl DirectoryState {
             is_restored,
             is_initialized: bootstrap.born,
             bootstrap_token: bootstrap.record.map(|record| record.token),
+            has_format_5: layout.allows_value_files(),
         })
     }
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 use object_store::path::Path;
 
+use super::ages::Observation;
 use super::object::path;
 use super::{Archive, Error, Object, Timeline, other};
 
@@ -46,12 +47,22 @@ pub struct Gap {
 /// The limits on deleting old objects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retention {
-    /// Every point from this Unix time on stays restorable.
+    /// How far back every point stays restorable.
+    pub(super) period: Duration,
+    /// The Unix time that far back, according to the clock that is furthest behind.
     pub(super) since_ms: u64,
     /// The current Unix time, according to the clock that is furthest ahead.
     pub(super) now_ms: u64,
     /// The full backup on which a restore of the latest state relies.
     pub(super) keep: Option<Object>,
+}
+
+/// The result of deleting old objects.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pruned {
+    pub(super) objects: usize,
+    /// When to try again, if a full backup has expired by its date but may be younger.
+    pub(super) retry_after: Option<Duration>,
 }
 
 impl Gap {
@@ -210,27 +221,52 @@ impl Archive {
         Ok(Catalog::new(timeline, objects))
     }
 
-    /// Deletes what `retention` does not need, and returns the number of objects. Fails if the full
-    /// backup that would become the oldest is damaged.
-    pub(super) fn prune(&self, timeline: Timeline, retention: Retention) -> Result<usize, Error> {
+    /// Deletes what `retention` does not need. Fails if the full backup that would become the
+    /// oldest is damaged.
+    pub(super) fn prune(
+        &self,
+        timeline: Timeline,
+        mut retention: Retention,
+        seen: Observation,
+    ) -> Result<Pruned, Error> {
         self.remove_abandoned_files(timeline);
-        let expired = self.catalog(timeline)?.expired(retention);
-        let Some((base, expired)) = expired.filter(|(_, expired)| !expired.is_empty()) else {
-            return Ok(0);
+        let (catalog, mut pruned) = (self.catalog(timeline)?, Pruned::default());
+        let Some(by_date) = catalog.oldest_needed(retention) else {
+            return Ok(pruned);
         };
-        self.check(&base, Bytes::new())?;
+        retention.keep = None;
+        let ages = catalog.ages(seen);
+        for (full, age) in ages.filter(|(it, _)| it.order() <= by_date.order()) {
+            if age >= retention.period {
+                retention.keep = Some(full);
+                break;
+            }
+            pruned.retry_after = Some(retention.period.saturating_sub(age));
+        }
+        let Some((base, expired)) = retention.keep.and_then(|_| catalog.expired(retention)) else {
+            return Ok(pruned);
+        };
+        if !expired.is_empty() {
+            self.check(&base, Bytes::new())?;
+        }
         for kind in expired.chunk_by(|a, b| a.is_full() == b.is_full()) {
-            let paths: Vec<_> = kind.iter().map(|object| Ok(path(object))).collect();
-            let mut results = self.store.delete_stream(stream::iter(paths).boxed());
-            while let Some(result) = self.runtime.block_on(results.next()) {
-                match result {
-                    // Another process may delete the same objects.
-                    Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                    Err(error) => return Err(error.into()),
-                }
+            self.delete(kind.iter().map(path))?;
+        }
+        pruned.objects = expired.len();
+        Ok(pruned)
+    }
+
+    fn delete(&self, paths: impl Iterator<Item = Path>) -> Result<(), Error> {
+        let paths: Vec<_> = paths.map(Ok).collect();
+        let mut results = self.store.delete_stream(stream::iter(paths).boxed());
+        while let Some(result) = self.runtime.block_on(results.next()) {
+            match result {
+                // Another process may delete the same objects.
+                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                Err(error) => return Err(error.into()),
             }
         }
-        Ok(expired.len())
+        Ok(())
     }
 
     /// The objects of one kind that end at or after the entry at `index`.
@@ -286,6 +322,7 @@ mod tests {
 
     const fn retention(since_ms: u64) -> Retention {
         Retention {
+            period: Duration::ZERO,
             since_ms,
             now_ms: 100,
             keep: None,

@@ -13,6 +13,7 @@
 //!
 //! The methods of [`Archive`] block, and must not be called on a worker thread of the runtime.
 
+mod ages;
 mod by_time;
 mod catalog;
 mod keys;

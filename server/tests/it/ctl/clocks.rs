@@ -57,6 +57,36 @@ fn wait_until_stored(runner: &Runner, revision: i64) {
     runner.until("the revision is stored", is_stored);
 }
 
+#[tokio::test]
+async fn a_boot_with_every_clock_a_month_ahead_expires_no_backup() {
+    let mut cluster = start(1, 0).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let runner = Runner::start(&cluster, "--to archive");
+    runner.catch_up();
+    let (first, _) = change(&ctl, "put /a 1").await;
+    let (second, _) = change(&ctl, "put /a 2").await;
+    wait_until_stored(&runner, second);
+    drop(runner);
+    let archive = cluster.path("archive").display().to_string();
+    ctl.ok(&format!("backup full --to {archive}")).await;
+
+    assert_eq!(cluster.stop(0).await, Some(0));
+    set_clock(&cluster, 0, 30 * 24 * 3600);
+    cluster.run(0);
+    let mut ahead = Command::new("/usr/bin/env");
+    for (name, file) in [("LD_PRELOAD", "clock.so"), ("CLOCK_OFFSET", "offset0")] {
+        ahead.arg(format!("{name}={}", cluster.path(file).display()));
+    }
+    ahead.arg(env!("CARGO_BIN_EXE_quoratectl"));
+    let runner = Runner::start_with(ahead, &cluster, "--to archive --full-interval=100ms");
+    // A deletion is attempted after each full backup.
+    let has_run = || (runner.log().matches("stored a full backup").count() > 3).then_some(());
+    runner.until("several full backups", has_run);
+    assert!(!runner.log().contains("deleted"), "{}", runner.log());
+    extract(&cluster, &first.to_string()).await;
+    assert!(cluster.path("file").exists());
+}
+
 async fn extract(cluster: &Cluster, time: &str) -> Finished {
     let [file, archive] = ["file", "archive"].map(|it| cluster.path(it).display().to_string());
     let line = format!("backup extract {file} --from {archive} --at {time}");

@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_runtime::LogPosition;
 
-use crate::archive::catalog::Retention;
+use crate::archive::ages::Observation;
+use crate::archive::catalog::{Pruned, Retention};
 use crate::archive::protocol::{Image, LogResponse, Probe};
 use crate::archive::{Archive, Catalog, Error, Mark, Object, Timeline};
 
@@ -65,6 +66,7 @@ pub(super) enum StoreAction {
     Prune {
         timeline: Timeline,
         retention: Retention,
+        seen: Observation,
     },
 }
 
@@ -86,7 +88,7 @@ pub(super) enum SessionOutcome {
     Checked(Result<Vec<(Object, Option<String>)>, Error>),
     LogWritten(Result<Object, Error>),
     FullWritten(Result<Object, Error>),
-    Pruned(Result<usize, Error>),
+    Pruned(Result<Pruned, Error>),
 }
 
 impl StoreAction {
@@ -119,7 +121,8 @@ impl StoreAction {
             Self::Prune {
                 timeline,
                 retention,
-            } => SessionOutcome::Pruned(archive.prune(timeline, retention)),
+                seen,
+            } => SessionOutcome::Pruned(archive.prune(timeline, retention, seen)),
         })
     }
 }

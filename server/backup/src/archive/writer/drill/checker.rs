@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::cluster::{Cluster, State, unix_ms};
 use super::world::{World, pick};
+use crate::archive::catalog::Pruned;
 use crate::archive::writer::Moment;
 use crate::archive::{Archive, Error, Object, Point, Timeline};
 
@@ -16,6 +17,9 @@ const POINTS: usize = 3;
 /// A restore checks the first claim of health after each fault or change of the base, and one in
 /// this many of the others.
 const CLAIMS_PER_RESTORE: u64 = 10;
+
+/// What all jumps of the clocks together may add to an object's age.
+const AGE_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
 pub(super) struct Checker {
@@ -49,6 +53,20 @@ impl World {
             checker.encrypted_at.entry(cluster_id).or_insert(self.now);
         } else if encrypted_at.is_some_and(|at| at < started) && checker.damage == 0 {
             return Err(format!("{object} is plain text in an encrypted archive"));
+        }
+        Ok(())
+    }
+
+    /// Nothing can expire before the drill has run for the retention, whatever the clocks show.
+    pub(super) fn check_pruned(&mut self, pruned: Pruned) -> Result<(), String> {
+        if pruned.objects > 0 {
+            if self.settings.retention > self.now + AGE_ERROR_MAX {
+                return Err("it deleted objects that had not expired".into());
+            }
+            self.count("deletion");
+        }
+        if pruned.retry_after > Some(AGE_ERROR_MAX) {
+            self.count("wrong date ignored");
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use crate::archive::Object;
 
 /// The offsets that a wrong clock may have, in milliseconds.
 const OFFSETS_MS: [i64; 6] = [5000, -5000, 60_000, -60_000, 3_600_000, -3_600_000];
+const MONTH_MS: i64 = 30 * 24 * 3_600_000;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fault {
@@ -28,6 +29,8 @@ pub(super) enum Fault {
     LeaderClock,
     MemberClock(usize),
     BackupClock,
+    /// Every machine restarts with its clock a month ahead.
+    BootAhead,
     Kill,
     Terminate,
     ChangeKey,
@@ -65,6 +68,7 @@ impl World {
             Fault::LeaderClock,
             Fault::MemberClock(at),
             Fault::BackupClock,
+            Fault::BootAhead,
             Fault::Kill,
             Fault::Terminate,
             Fault::ChangeKey,
@@ -117,6 +121,11 @@ impl World {
             Fault::LeaderClock => cluster.step_clock(now, offset_ms),
             Fault::MemberClock(at) => self.endpoints[at].offset_ms = offset_ms,
             Fault::BackupClock => self.offset_ms = offset_ms,
+            Fault::BootAhead => {
+                self.processes.clear();
+                self.set_clocks(MONTH_MS);
+                self.keep_running();
+            }
             Fault::Kill => self.processes.clear(),
             Fault::Terminate => self.terminate()?,
             Fault::ChangeKey => {
@@ -161,6 +170,7 @@ impl World {
             Fault::LeaderClock => cluster.step_clock(now, 0),
             Fault::MemberClock(at) => self.endpoints[at].offset_ms = 0,
             Fault::BackupClock => self.offset_ms = 0,
+            Fault::BootAhead => self.set_clocks(0),
             Fault::Kill | Fault::Terminate => self.keep_running(),
             Fault::ForgetKey => {
                 self.processes.retain(|_, it| it.key == self.key);
@@ -200,6 +210,15 @@ impl World {
             Fault::ForgetKey,
         ];
         faults.into_iter().for_each(|fault| self.undo(fault));
+    }
+
+    fn set_clocks(&mut self, offset_ms: i64) {
+        let cluster = self.clusters.last_mut().expect("a cluster");
+        cluster.step_clock(self.now, offset_ms);
+        for endpoint in &mut self.endpoints {
+            endpoint.offset_ms = offset_ms;
+        }
+        self.offset_ms = offset_ms;
     }
 
     fn terminate(&mut self) -> Result<(), String> {

@@ -34,6 +34,7 @@ const EXPECTED: &[&str] = &[
     "new timeline",
     "gap",
     "deletion",
+    "wrong date ignored",
     "object lost",
 ];
 

@@ -339,8 +339,8 @@ impl World {
         }
         let lost_response = failure(&action);
         let outcome = action.perform(&self.process(id).archive);
-        if let Outcome::Session(SessionOutcome::Pruned(Ok(1..))) = outcome {
-            self.count("deletion");
+        if let Outcome::Session(SessionOutcome::Pruned(Ok(pruned))) = outcome {
+            self.check_pruned(pruned)?;
         }
         if let Outcome::Session(
             SessionOutcome::LogWritten(Ok(object)) | SessionOutcome::FullWritten(Ok(object)),

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tracing::info;
 
-use super::retention_clock::RetentionClock;
+use super::changes::IDLE_INTERVALS;
 use super::{Context, End, Session};
-use crate::archive::catalog::Retention;
+use crate::archive::ages::Observation;
+use crate::archive::catalog::{Pruned, Retention};
 use crate::archive::writer::Moment;
 use crate::archive::writer::action::{Action, StoreAction};
 use crate::archive::writer::chain::ChainStatus;
@@ -20,9 +21,6 @@ const LIST_INTERVALS: u32 = 5;
 /// The pause between listings is also at least this many times the duration of the previous one, to
 /// limit the cost.
 const LIST_PAUSE_FACTOR: u32 = 20;
-
-/// How long a step of the clock must last before it expires objects, unless the retention is less.
-const CLOCK_STEP_DELAY: Duration = Duration::from_secs(3600);
 
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -42,7 +40,10 @@ pub(super) struct Checks {
     /// When the last listing began, even if it failed.
     attempted_at: Option<Duration>,
     pub(super) prune_at: Duration,
-    clock: RetentionClock,
+    /// When a listing first showed the catalog's last object.
+    end_seen_at: Duration,
+    /// When to repeat the last deletion, because it could not confirm an age.
+    prune_again_at: Option<Duration>,
     /// The oldest needed and the newest full backup at the last deletion, and its time.
     pruned: Option<([Option<Mark>; 2], Duration)>,
 }
@@ -173,6 +174,10 @@ impl Session {
         {
             self.skip_to(context, span.last.mark, span.first.index() > index);
         }
+        let previous = self.checks.catalog.as_ref();
+        if previous.and_then(|(it, _)| it.objects.last()) != catalog.objects.last() {
+            self.checks.end_seen_at = context.now.elapsed;
+        }
         self.checks.catalog = Some((catalog, started.elapsed));
         self.evaluate_listing(context);
         Ok(())
@@ -246,9 +251,6 @@ impl Session {
     pub(super) fn prune(&mut self, context: &Context<'_>) -> Option<Action> {
         let (now, checks) = (context.now, &mut self.checks);
         let retention_period = context.settings.retention;
-        let own_ms = checks
-            .clock
-            .read(now, CLOCK_STEP_DELAY.min(retention_period));
         let keep = match checks.verdict {
             Verdict::Unknown => return None,
             Verdict::Intact(base) => Some(base),
@@ -263,8 +265,8 @@ impl Session {
         let member_ms = self.changes.member_time_ms.unwrap_or(newest.time_ms);
         let retention_ms = u64::try_from(retention_period.as_millis()).unwrap_or(u64::MAX);
         let retention = Retention {
-            // One wrong clock must not be enough to delete the backup.
-            since_ms: own_ms.min(member_ms).saturating_sub(retention_ms),
+            period: retention_period,
+            since_ms: now.unix_ms.min(member_ms).saturating_sub(retention_ms),
             now_ms: now.unix_ms.max(member_ms),
             keep,
         };
@@ -278,21 +280,32 @@ impl Session {
             let is_same = done[1] == bounds[1] && (done[0] == bounds[0] || bounds[0].is_none());
             is_same && !(may_be_full && now.elapsed >= at + PAUSE_MAX)
         });
-        if is_done {
+        if is_done && checks.prune_again_at.is_none_or(|at| now.elapsed < at) {
             return None;
         }
         checks.pruned = Some((bounds, now.elapsed));
+        let seen = Observation {
+            newest: *catalog.objects.last()?,
+            seen_for: now.elapsed - checks.end_seen_at,
+            pause_max: context.settings.interval * IDLE_INTERVALS * 2,
+        };
         let timeline = self.timeline;
         Some(Action::Store(StoreAction::Prune {
             timeline,
             retention,
+            seen,
         }))
     }
 
-    pub(super) fn pruned(&mut self, context: &mut Context<'_>, result: Result<usize, Error>) {
+    pub(super) fn pruned(&mut self, context: &mut Context<'_>, result: Result<Pruned, Error>) {
         let pause = match result {
-            Ok(objects) => {
+            Ok(Pruned {
+                objects,
+                retry_after,
+            }) => {
                 context.report.succeed(Task::Prune);
+                self.checks.prune_again_at =
+                    retry_after.map(|it| context.now.elapsed.saturating_add(it));
                 if objects > 0 {
                     info!(objects, "deleted objects beyond the retention");
                     self.full.retry_at = Duration::ZERO;

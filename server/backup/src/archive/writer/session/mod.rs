@@ -7,7 +7,6 @@
 mod changes;
 mod checks;
 mod full;
-mod retention_clock;
 
 use std::time::Duration;
 
