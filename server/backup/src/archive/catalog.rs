@@ -252,6 +252,8 @@ impl Archive {
         for kind in expired.chunk_by(|a, b| a.is_full() == b.is_full()) {
             self.delete(kind.iter().map(path))?;
         }
+        // Whatever was lost before `base` would have expired by now.
+        self.delete(self.loss_markers(timeline)?.into_iter())?;
         pruned.objects = expired.len();
         Ok(pruned)
     }

@@ -17,6 +17,7 @@ mod ages;
 mod by_time;
 mod catalog;
 mod keys;
+mod losses;
 mod name;
 mod neighbor;
 mod object;
@@ -39,6 +40,7 @@ use tokio::task::{block_in_place, spawn_blocking};
 
 pub use crate::feed::{Mark, image, now_ms, time_text};
 pub use catalog::{Catalog, Gap, Span};
+pub use losses::Setback;
 pub use name::{Object, Timeline};
 pub use neighbor::Neighbor;
 pub use point::Point;
@@ -189,7 +191,17 @@ pub async fn state_at(
 ) -> Result<Restored, Error> {
     let mut write = move |archive: &Archive| {
         let catalog = archive.catalog(archive.select_timeline(timeline.as_deref())?)?;
-        let (restored, snapshot) = archive.restore(&catalog, point)?;
+        let (mut restored, snapshot) = archive.restore(&catalog, point)?;
+        // The other timelines only add a warning, so they must not prevent the restore.
+        let setback = catalog.setback(&archive.timeline_ends().unwrap_or_default());
+        restored.warnings.extend(setback.map(|it| it.describe()));
+        if restored.header.keys == 0 {
+            let timeline = catalog.timeline;
+            restored.warnings.push(format!(
+                "this state of {timeline} has no keys; `quoratectl backup list` shows the other \
+                 points and timelines"
+            ));
+        }
         for chunk in super::format::encode(restored.header, snapshot.into_backup()) {
             output.write_all(&chunk)?;
         }

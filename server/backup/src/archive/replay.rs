@@ -179,7 +179,7 @@ impl Archive {
         catalog: &mut Catalog,
         mut progress: impl FnMut(&Object),
     ) -> Result<Vec<String>, Error> {
-        let (mut intact, mut problems) = (Vec::new(), Vec::new());
+        let (mut intact, mut problems) = (Vec::new(), self.losses(catalog)?);
         for (object, start) in self.read_ahead(&catalog.objects) {
             let result = match object.is_full() && self.can_read(object) {
                 true => self.read_full(object).map(drop),

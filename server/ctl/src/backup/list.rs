@@ -1,6 +1,6 @@
 //! `backup list` and `backup verify`.
 
-use quorate_backup::archive::{Archive, Catalog, Mark, time_text};
+use quorate_backup::archive::{Archive, Catalog, Mark, Setback, time_text};
 use serde_json::{Value, json};
 
 use super::Source;
@@ -12,6 +12,7 @@ use crate::output::{self, outln};
 struct Report {
     catalog: Catalog,
     problems: Vec<String>,
+    setback: Option<Setback>,
     /// Whether `verify` could decrypt everything.
     is_replayed: bool,
 }
@@ -20,7 +21,7 @@ pub(super) async fn run(source: &Source, verifies: bool, options: &Options) -> R
     let archive = Archive::open(&source.read.location(&source.from))?;
     let wanted = source.read.timeline.clone();
     let inspect = move |archive: &Archive| {
-        let mut reports = Vec::new();
+        let (mut reports, ends) = (Vec::new(), archive.timeline_ends()?);
         for timeline in archive.matching_timelines(wanted.as_deref())? {
             let mut catalog = archive.catalog(timeline)?;
             let is_replayed = verifies && catalog.objects.iter().all(|it| archive.can_read(it));
@@ -31,6 +32,7 @@ pub(super) async fn run(source: &Source, verifies: bool, options: &Options) -> R
             }
             problems.extend(gaps(&catalog));
             reports.push(Report {
+                setback: catalog.setback(&ends),
                 catalog,
                 problems,
                 is_replayed,
@@ -40,6 +42,14 @@ pub(super) async fn run(source: &Source, verifies: bool, options: &Options) -> R
     };
     let mut reports = archive.run(inspect).await?;
     reports.sort_by_key(|it| it.catalog.objects.last().map(|last| last.mark.time_ms));
+    // Until the cluster is restored, it lacks writes that it has acknowledged.
+    if let Some(newest) = reports
+        .last_mut()
+        .filter(|_| source.read.timeline.is_none())
+    {
+        let rollback = newest.setback.take_if(|it| it.is_rollback());
+        newest.problems.extend(rollback.map(|it| it.describe()));
+    }
     if options.is_json() {
         output::json(&json!({ "timelines": reports.iter().map(to_json).collect::<Vec<_>>() }));
     } else {
@@ -84,6 +94,7 @@ fn to_json(report: &Report) -> Value {
         "bytes": bytes(catalog),
         "replayed": report.is_replayed,
         "problems": report.problems,
+        "warnings": Vec::from_iter(report.setback.map(|it| it.describe())),
     })
 }
 
@@ -122,6 +133,9 @@ fn print(reports: &[Report], is_verified: bool) {
         );
         for problem in &report.problems {
             outln!("Problem: {problem}");
+        }
+        if let Some(setback) = report.setback {
+            outln!("Warning: {}", setback.describe());
         }
     }
 }

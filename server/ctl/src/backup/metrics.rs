@@ -82,12 +82,12 @@ impl Metrics {
             ),
             (
                 "last_gap_timestamp_seconds",
-                "When this process last left a gap",
+                "When this process last left or found a gap",
                 event(status.last_gap),
             ),
             (
                 "last_cluster_change_timestamp_seconds",
-                "When this process last moved to another cluster",
+                "When this process last moved to another cluster, or found a rollback",
                 event(status.last_cluster_change),
             ),
         ];

@@ -62,6 +62,8 @@ pub(super) enum StoreAction {
     WriteFull {
         timeline: Timeline,
         image: Image,
+        /// See [`Archive::record_loss`], which comes first.
+        lost: Option<Mark>,
     },
     Prune {
         timeline: Timeline,
@@ -115,8 +117,14 @@ impl StoreAction {
                 mark,
                 frames,
             } => SessionOutcome::LogWritten(archive.write_log(timeline, after, mark, &frames)),
-            Self::WriteFull { timeline, image } => {
-                SessionOutcome::FullWritten(archive.write_full(timeline, image.mark, image.rows))
+            Self::WriteFull {
+                timeline,
+                image,
+                lost,
+            } => {
+                let recorded = lost.map_or(Ok(()), |it| archive.record_loss(timeline, it));
+                let write = |()| archive.write_full(timeline, image.mark, image.rows);
+                SessionOutcome::FullWritten(recorded.and_then(write))
             }
             Self::Prune {
                 timeline,

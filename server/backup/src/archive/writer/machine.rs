@@ -153,7 +153,7 @@ impl Machine {
                     session.handle(&mut context, started, outcome),
                 );
                 if let Err(end) = result {
-                    self.end_session(timeline, end);
+                    self.end_session(now, timeline, end);
                 }
                 self.is_announcement_due |=
                     was_unrestorable != self.report.status.restorable.is_none();
@@ -291,11 +291,12 @@ impl Machine {
         );
     }
 
-    fn end_session(&mut self, timeline: Timeline, end: End) {
+    fn end_session(&mut self, now: Moment, timeline: Timeline, end: End) {
         match end {
             End::Encrypted => self.exit = Some(Err(PLAIN_TEXT.into())),
             End::Diverged => {
                 warn!(%timeline, "the cluster's log went back; starting a new timeline");
+                self.report.status.last_cluster_change = Some(now);
                 // Another process may have started it.
                 let next = Timeline::new(timeline.cluster_id, timeline.number.saturating_add(1));
                 self.replace_session(Some(Session::new(next, self.settings.is_once)));

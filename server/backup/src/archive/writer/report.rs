@@ -34,9 +34,9 @@ pub struct Status {
     pub failures: u64,
     /// Failed full backups and deletions.
     pub full_failures: u64,
-    /// When the writer last had to leave a gap.
+    /// When the writer last had to leave a gap, or found one.
     pub last_gap: Option<Moment>,
-    /// When it last moved to another cluster.
+    /// When it last moved to another cluster, or found that the cluster's log went back.
     pub last_cluster_change: Option<Moment>,
     /// How many of the configured endpoints serve another cluster.
     pub foreign_endpoints: usize,

@@ -165,6 +165,54 @@ async fn a_lost_or_altered_object_is_repaired_by_a_full_backup() {
 }
 
 #[tokio::test]
+async fn an_emptied_destination_is_reported_until_the_lost_objects_would_have_expired() {
+    let cluster = Cluster::start(1, &[]).await;
+    let runner = Runner::start(&cluster, "--to archive");
+    put(&cluster.addresses(), "key", "a");
+    runner.catch_up();
+    assert_eq!(runner.metric("last_gap_timestamp_seconds"), 0.0);
+    fs::rename(cluster.path("archive"), cluster.path("removed")).unwrap();
+    let verify = "backup verify --from archive";
+    let loss = "deleted before they had expired";
+    let is_reported = || text(&ctl(&cluster, verify)).contains(loss).then_some(());
+    runner.until("the loss is recorded", is_reported);
+    runner.catch_up();
+    assert!(runner.metric("last_gap_timestamp_seconds") > 0.0);
+    assert_eq!(runner.stop(), Some(0));
+    assert_eq!(extract(&cluster, "--from archive --at latest")["key"], "a");
+    fails(&cluster, verify, &[loss]);
+
+    let runner = Runner::start(&cluster, "--to archive --retention=1ms");
+    let passes = || ctl(&cluster, verify).status.success().then_some(());
+    runner.until("the loss expires", passes);
+}
+
+#[tokio::test]
+async fn the_timeline_of_a_cluster_that_restarted_empty_comes_with_a_warning() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    put(&cluster.addresses(), "key", "a");
+    succeeds(&cluster, "backup full --to archive");
+    cluster.kill(0);
+    fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    cluster.run(0);
+    cluster.wait_until_serving(0).await;
+    succeeds(&cluster, "backup full --to archive");
+
+    let found = timelines(&cluster, "list --from archive");
+    let [old, empty] = [0, 1].map(|it| found[it]["timeline"].as_str().unwrap());
+    let advice = format!("restore with --timeline {old}");
+    assert!(succeeds(&cluster, "backup list --from archive").contains(&advice));
+    let line = "backup extract file --from archive --at latest --timeline";
+    let output = succeeds(&cluster, &format!("{line} {empty}"));
+    assert!(
+        output.contains(&advice) && output.contains("has no keys"),
+        "{output}"
+    );
+    let output = succeeds(&cluster, &format!("{line} {old}"));
+    assert!(!output.contains("Warning"), "{output}");
+}
+
+#[tokio::test]
 async fn a_stop_fails_unless_the_last_changes_are_stored() {
     let cluster = Cluster::start(1, &[]).await;
     let mut store = Directory::new(cluster.path("store"));

@@ -263,6 +263,12 @@ async fn a_restored_or_rolled_back_cluster_gets_a_timeline_of_its_own() {
     put(&members, "key", "second");
     runner.catch_up();
     runner.wait_for_log("the cluster's log went back");
+    assert!(runner.metric("last_cluster_change_timestamp_seconds") > 0.0);
+    fails(
+        &cluster,
+        "backup verify --from archive",
+        &["lacks writes of"],
+    );
 
     cluster.kill(0);
     fs::remove_dir_all(&data_dir).unwrap();

@@ -87,6 +87,9 @@ impl World {
             && old.number < new.number
         {
             self.count("new timeline");
+            if status.last_cluster_change == before.last_cluster_change {
+                return Err("it found a rollback, but raised no alert".into());
+            }
         }
         if before.timeline.is_some() && status.timeline.is_none() {
             self.count("cluster change");

@@ -36,6 +36,7 @@ const EXPECTED: &[&str] = &[
     "deletion",
     "wrong date ignored",
     "object lost",
+    "loss recorded",
 ];
 
 fn seeds() -> Range<u64> {

@@ -337,6 +337,14 @@ impl World {
         {
             return Ok(failure(&action));
         }
+        if matches!(action, StoreAction::WriteFull { lost: Some(_), .. }) {
+            // A jump of the clocks can shorten a small retention, which is a loss too.
+            let has_jumped = self.clusters.iter().any(|it| it.offsets.len() > 1);
+            if self.checker.damage == 0 && !has_jumped {
+                return Err("it reports a loss, but only expired objects were deleted".into());
+            }
+            self.count("loss recorded");
+        }
         let lost_response = failure(&action);
         let outcome = action.perform(&self.process(id).archive);
         if let Outcome::Session(SessionOutcome::Pruned(Ok(pruned))) = outcome {

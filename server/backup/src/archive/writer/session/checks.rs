@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tracing::info;
+use tracing::{info, warn};
 
 use super::changes::IDLE_INTERVALS;
 use super::{Context, End, Session};
@@ -174,6 +174,7 @@ impl Session {
         {
             self.skip_to(context, span.last.mark, span.first.index() > index);
         }
+        self.detect_loss(context, &catalog);
         let previous = self.checks.catalog.as_ref();
         if previous.and_then(|(it, _)| it.objects.last()) != catalog.objects.last() {
             self.checks.end_seen_at = context.now.elapsed;
@@ -181,6 +182,30 @@ impl Session {
         self.checks.catalog = Some((catalog, started.elapsed));
         self.evaluate_listing(context);
         Ok(())
+    }
+
+    /// Reports if the oldest full backup of the previous listing is gone, although it was needed.
+    fn detect_loss(&mut self, context: &mut Context<'_>, catalog: &Catalog) {
+        let previous = self.checks.catalog.as_ref();
+        let Some(oldest) = previous.and_then(|(it, _)| it.fulls().next()) else {
+            return;
+        };
+        // Any process that deletes expired objects keeps a full backup as old as the retention.
+        let retention = context.settings.retention;
+        let now_ms = (context.now.unix_ms).max(self.changes.member_time_ms.unwrap_or(0));
+        let is_old_enough = |full: &Object| {
+            let age = Duration::from_millis(now_ms.saturating_sub(full.mark.time_ms));
+            full.order() <= oldest.order() || !retention.is_zero() && age >= retention
+        };
+        if !context.settings.is_once && !catalog.fulls().any(is_old_enough) {
+            let since = oldest.mark.describe();
+            warn!(
+                since,
+                "gap in the backup: objects were deleted before they had expired"
+            );
+            context.report.status.last_gap = Some(context.now);
+            self.full.lost.get_or_insert(oldest.mark);
+        }
     }
 
     pub(super) fn checked(
@@ -218,6 +243,10 @@ impl Session {
                 checks.list_at = context.now.elapsed + context.settings.pause(1, PAUSE_MAX);
             }
             ChainStatus::Broken(cause) => {
+                let end = catalog.spans().last().map(|it| it.last.index());
+                if end < Some(listing_start.stored_through) {
+                    context.report.status.last_gap = Some(context.now);
+                }
                 checks.verdict = Verdict::Broken;
                 context.report.clear_restorable();
                 let error = format!("the latest state needs a new full backup, because {cause}");

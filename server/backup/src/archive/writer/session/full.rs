@@ -29,6 +29,8 @@ pub(super) struct Full {
     stage: Stage,
     /// Whether a full backup must be taken, whatever the archive holds.
     is_required: bool,
+    /// The oldest state that was deleted too early, until a full backup has recorded that.
+    pub(super) lost: Option<Mark>,
     /// When the next periodic full backup is due.
     pub(super) due_at: Duration,
     pub(super) retry_at: Duration,
@@ -49,7 +51,8 @@ enum Stage {
     Opened(Image, Moment),
     /// The image is known to belong to the timeline.
     Validated(Image, Moment),
-    Writing(Moment),
+    /// Also holds the loss that is recorded with it.
+    Writing(Moment, Option<Mark>),
 }
 
 impl Full {
@@ -86,6 +89,7 @@ impl Session {
         let is_due = context.now.elapsed >= self.full.due_at && context.stop_at.is_none();
         let blocked_since = self.changes.blocked_since();
         self.full.is_required
+            || self.full.lost.is_some()
             || is_due && self.checks.is_intact()
             || self.checks.is_broken()
             || self.cursor.is_none()
@@ -155,7 +159,7 @@ impl Session {
             stage @ (Stage::Idle
             | Stage::Requested(..)
             | Stage::Validated(..)
-            | Stage::Writing(_)) => {
+            | Stage::Writing(..)) => {
                 self.full.stage = stage;
             }
         }
@@ -167,9 +171,13 @@ impl Session {
             self.full.stage = stage;
             return None;
         };
-        self.full.stage = Stage::Writing(requested);
-        let timeline = self.timeline;
-        Some(Action::Store(StoreAction::WriteFull { timeline, image }))
+        let (timeline, lost) = (self.timeline, self.full.lost);
+        self.full.stage = Stage::Writing(requested, lost);
+        Some(Action::Store(StoreAction::WriteFull {
+            timeline,
+            image,
+            lost,
+        }))
     }
 
     pub(super) fn full_written(
@@ -177,7 +185,7 @@ impl Session {
         context: &mut Context<'_>,
         result: Result<Object, Error>,
     ) {
-        let Stage::Writing(requested) = mem::take(&mut self.full.stage) else {
+        let Stage::Writing(requested, recorded) = mem::take(&mut self.full.stage) else {
             unreachable!("a full backup was being written");
         };
         let object = match result {
@@ -190,6 +198,7 @@ impl Session {
         self.chain.record_written(&object);
         self.checks.restart();
         let full = &mut self.full;
+        full.lost.take_if(|it| Some(*it) == recorded);
         (full.is_required, full.taken_at) = (false, Some(requested.elapsed));
         // A store that loses every object must not cause one download after another.
         full.unverified = full.unverified.saturating_add(1);
