@@ -43,6 +43,7 @@ pub mod calendar;
 mod compat;
 pub mod config;
 mod console;
+mod default_quota;
 mod etcd_swap;
 pub mod gateway;
 mod history_size;

@@ -19,6 +19,7 @@ use tracing::{debug, info, warn};
 
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::{BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Options, UsageError};
+use crate::default_quota::DefaultQuota;
 use crate::etcd_swap;
 use crate::history_size;
 use crate::http::{BindError, Listeners, http3};
@@ -216,6 +217,8 @@ impl Server {
         if let Some(pod) = pod.as_ref().filter(|_| extended.force_new_cluster) {
             extended.force_new_cluster = pod.may_force().await;
         }
+        let mut default_quota = DefaultQuota::load(&options);
+        extended.quota_bytes = default_quota.resolve(&options);
         let start = quorate_runtime::start_with(runtime_options(&options), extended);
         let (node, mut running) = match &pod {
             Some(pod) => pod.supervise(start).await??,
@@ -228,6 +231,7 @@ impl Server {
             "member started"
         );
         receipt.store().await;
+        default_quota.store();
         // A generated certificate is kept in the data directory, which is locked only from here on.
         let auto_tls = client_tls.filter(|tls| tls.pair.is_none());
         if let Some(auto_tls) = auto_tls.map(load).transpose()? {
@@ -659,7 +663,6 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.bump_revision = options.extended().bump_revision;
     extended.cluster_format = Some(options.extended().cluster_format);
     extended.peer_tls = options.extended().peer_tls.clone();
-    extended.quota_bytes = options.extended().quota_bytes;
     extended.auto_compaction = options.extended().v3.auto_compaction;
     extended.reserve_first_indexes = true;
     extended.steps_aside = true;

@@ -38,6 +38,8 @@ pub struct Extended {
     pub(crate) handles_sighup: bool,
     /// The quota for live data in bytes, unless it is disabled.
     pub quota_bytes: Option<u64>,
+    /// Whether no flag has set the quota, so that the data directory may raise it.
+    pub(crate) has_default_quota: bool,
     /// The memory budget for all clients.
     pub client_memory_bytes: usize,
     /// Whether the v2 API is served.
@@ -69,6 +71,7 @@ impl Extended {
             ));
         }
         let client_memory_bytes = flags.read("client-memory-bytes", memory::client_bytes)?;
+        let quota = flags.read("quota-backend-bytes", values::quota)?;
         Ok(Self {
             force_new_cluster: flags.is_on("force-new-cluster")
                 || flags.is_given("force-new-cluster-on")
@@ -82,10 +85,11 @@ impl Extended {
             bypassed: data_dir::bypassed(flags),
             etcd_data: EtcdData::new(flags, warnings),
             handles_sighup: true,
-            quota_bytes: match flags.read("quota-backend-bytes", values::quota)? {
+            quota_bytes: match quota {
                 Some(0) => Some(memory::default_quota(client_memory_bytes as u64)),
                 quota => quota,
             },
+            has_default_quota: quota == Some(0),
             client_memory_bytes,
             scales_checkpoints: !flags.is_given("checkpoint-bytes"),
             enable_v2: flags.is_on("enable-v2"),

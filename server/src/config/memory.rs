@@ -15,11 +15,15 @@ const DEFAULT_BYTES_MAX: u64 = 4 << 30;
 /// The default on a system that reports no memory size.
 const FALLBACK_BYTES: u64 = 1 << 30;
 
-/// The highest default quota.
-const QUOTA_MAX: u64 = 8 << 30;
+/// The highest default quota, and the fixed one of the 0.1 releases.
+pub(crate) const QUOTA_MAX: u64 = 8 << 30;
 
 /// The most memory that the default quota leaves for the log, history and checkpoints.
 const WORKING_BYTES_MAX: u64 = 1 << 30;
+
+/// The limits of a version 2 cgroup.
+const MAX: &str = "memory.max";
+const HIGH: &str = "memory.high";
 
 /// Parses `--client-memory-bytes`.
 pub(super) fn client_bytes(text: &str) -> Result<usize, String> {
@@ -48,8 +52,14 @@ const fn physical_bytes() -> Option<u64> {
 }
 
 /// The default of `--quota-backend-bytes`, beside a client budget of `client_bytes`.
-pub(super) fn default_quota(client_bytes: u64) -> u64 {
+pub(crate) fn default_quota(client_bytes: u64) -> u64 {
     memory_limit().map_or(QUOTA_MAX, |limit| quota_within(limit, client_bytes))
+}
+
+/// Like [`default_quota`], but also stays below `memory.high`, where the kernel throttles.
+pub(crate) fn unthrottled_quota(client_bytes: u64) -> u64 {
+    let limit = lowest_limit(physical_bytes(), &[MAX, HIGH], read_file);
+    limit.map_or(QUOTA_MAX, |limit| quota_within(limit, client_bytes))
 }
 
 /// The live data that fits in `limit`, so that writes are refused before the process is killed.
@@ -72,10 +82,18 @@ fn default_bytes(limit: Option<u64>) -> u64 {
 
 /// The memory that this process may use, if the system reports it.
 pub(crate) fn memory_limit() -> Option<u64> {
-    lowest_limit(physical_bytes(), |path| fs::read_to_string(path).ok())
+    lowest_limit(physical_bytes(), &[MAX], read_file)
 }
 
-fn lowest_limit(physical: Option<u64>, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+fn read_file(path: &Path) -> Option<String> {
+    fs::read_to_string(path).ok()
+}
+
+fn lowest_limit(
+    physical: Option<u64>,
+    v2_files: &[&str],
+    read: impl Fn(&Path) -> Option<String>,
+) -> Option<u64> {
     let mut limits = Vec::from_iter(physical);
     // Some containers replace this file to show their own limit.
     let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
@@ -86,17 +104,20 @@ fn lowest_limit(physical: Option<u64>, read: impl Fn(&Path) -> Option<String>) -
     limits.extend(kibibytes.map(|size| size.saturating_mul(1024)));
     let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     for line in cgroups.lines() {
-        let (root, group, file) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("/sys/fs/cgroup", group, "memory.max"),
-            [_, controllers, group] if controllers.split(',').any(|it| it == "memory") => {
-                ("/sys/fs/cgroup/memory", group, "memory.limit_in_bytes")
-            }
+        let (root, group, files) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("/sys/fs/cgroup", group, v2_files),
+            [_, controllers, group] if controllers.split(',').any(|it| it == "memory") => (
+                "/sys/fs/cgroup/memory",
+                group,
+                &["memory.limit_in_bytes"][..],
+            ),
             _ => continue,
         };
         // The limits of ancestors apply too, and a container may see its own group as the root.
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            let text = read(&Path::new(root).join(group).join(file));
-            limits.extend(text.and_then(|text| text.trim().parse::<u64>().ok()));
+            let group = Path::new(root).join(group);
+            let texts = files.iter().filter_map(|file| read(&group.join(file)));
+            limits.extend(texts.filter_map(|text| text.trim().parse::<u64>().ok()));
         }
     }
     limits.into_iter().min()
@@ -108,10 +129,13 @@ mod tests {
 
     const MEMINFO: (&str, &str) = ("/proc/meminfo", "MemTotal:  8388608 kB\nMemFree: 1 kB\n");
 
-    fn default_mebibytes(files: &[(&str, &str)]) -> u64 {
+    fn limit(names: &[&str], files: &[(&str, &str)]) -> Option<u64> {
         let find = |path: &Path| files.iter().find(|file| Path::new(file.0) == path);
-        let limit = lowest_limit(None, |path| find(path).map(|file| file.1.to_owned()));
-        default_bytes(limit) >> 20
+        lowest_limit(None, names, |path| find(path).map(|file| file.1.to_owned()))
+    }
+
+    fn default_mebibytes(files: &[(&str, &str)]) -> u64 {
+        default_bytes(limit(&[MAX], files)) >> 20
     }
 
     #[test]
@@ -123,8 +147,10 @@ mod tests {
             ("/proc/self/cgroup", "0::/pod/container\n"),
             ("/sys/fs/cgroup/pod/container/memory.max", "max\n"),
             ("/sys/fs/cgroup/pod/memory.max", "1073741824\n"),
+            ("/sys/fs/cgroup/pod/container/memory.high", "4096\n"),
         ];
         assert_eq!(default_mebibytes(&v2), 256);
+        assert_eq!(limit(&[MAX, HIGH], &v2), Some(4096));
         let v1 = [
             MEMINFO,
             ("/proc/self/cgroup", "3:cpu:/a\n2:memory:/docker/1f\n"),
@@ -137,7 +163,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn the_size_of_the_machine_is_known_without_any_file() {
         assert!(physical_bytes().is_some_and(|bytes| bytes > 64 << 20));
-        assert_eq!(lowest_limit(Some(2 << 30), |_| None), Some(2 << 30));
+        assert_eq!(lowest_limit(Some(2 << 30), &[MAX], |_| None), Some(2 << 30));
     }
 
     #[test]

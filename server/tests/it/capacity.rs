@@ -4,6 +4,7 @@ use quorate_harness::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::backup::testdata;
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::{Scratch, TestServer};
@@ -159,4 +160,47 @@ async fn the_default_quota_follows_the_memory_that_clients_leave() {
     assert!(rest < default || rest == 8 << 30, "{rest} of {default}");
     let given = quota(&[large_budget, "--quota-backend-bytes=900GiB"]).await;
     assert_eq!(given, 900 << 30);
+}
+
+#[tokio::test]
+async fn a_directory_keeps_the_default_quota_that_it_began_with() {
+    let scratch = Scratch::new();
+    // The quota, and whether the member warned about it.
+    let start = async |name: &str, flags: &[&str]| -> (u64, bool) {
+        let (server, log) = Process::start_capturing_log(&scratch.join(name), flags);
+        let mut client = Client::connect(server.address).await;
+        // This waits for the start, and for the newest cluster format.
+        client.ask("GET", "/v2/keys/", "").await;
+        let metrics = client.ask("GET", "/metrics", "").await.body;
+        let mut lines = metrics.lines();
+        let value = lines.find_map(|it| it.strip_prefix("etcd_server_quota_backend_bytes "));
+        let log = log + &server.signal_and_wait(Signal::TERM).1;
+        (
+            value.unwrap().parse().unwrap(),
+            log.contains("does not fit in memory"),
+        )
+    };
+    // As a lower memory limit would, this lowers the default on a machine below 64 GiB.
+    let less_memory = ["--client-memory-bytes=65536GiB"];
+    let (lowered, _) = start("small", &less_memory).await;
+    let (default, _) = start("new", &[]).await;
+    let (kept, has_warned) = start("new", &less_memory).await;
+    assert!(
+        kept == default && has_warned >= (lowered < default),
+        "{kept}"
+    );
+    assert_eq!(start("small", &[]).await.0, default);
+
+    let mut tar = std::process::Command::new("tar");
+    tar.arg("-xzf")
+        .arg(testdata("data-dirs/b0e18c17-stopped.tar.gz"));
+    assert!(
+        tar.current_dir(scratch.join(""))
+            .status()
+            .unwrap()
+            .success()
+    );
+    let given = start("data", &["--quota-backend-bytes=1GiB"]).await;
+    assert_eq!(given, (1 << 30, false));
+    assert_eq!(start("data", &less_memory).await.0, 8 << 30);
 }
