@@ -215,9 +215,25 @@ impl GrpcClient {
         Req: Message + 'static,
         Resp: Message + Default + 'static,
     {
+        Ok(self
+            .streaming_with_metadata(path, requests)
+            .await?
+            .into_inner())
+    }
+
+    /// Like [`Self::streaming`], but keeps the response's metadata.
+    pub async fn streaming_with_metadata<Req, Resp>(
+        &self,
+        path: &'static str,
+        requests: impl Stream<Item = Req> + Send + 'static,
+    ) -> Result<tonic::Response<Streaming<Resp>>, Status>
+    where
+        Req: Message + 'static,
+        Resp: Message + Default + 'static,
+    {
         let (mut grpc, path) = (self.grpc.clone(), PathAndQuery::from_static(path));
         let response = grpc.streaming(self.request(requests), path, ProstCodec::default());
-        Ok(response.await.map_err(explain)?.into_inner())
+        response.await.map_err(explain)
     }
 
     /// Opens a watch stream. etcd responds only after a request, so use [`Self::streaming`] there.

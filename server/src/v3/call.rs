@@ -46,6 +46,8 @@ pub(super) struct Call {
     pub(super) method: usize,
     /// For the audit log: the revision of a KV call, and the branch that a transaction took.
     pub(super) kv_result: OnceLock<(i64, Option<bool>)>,
+    /// The age in milliseconds of a snapshot that no quorum has confirmed, for the metadata.
+    pub(super) stale_age_ms: OnceLock<u64>,
 }
 
 /// The wire format of a call.

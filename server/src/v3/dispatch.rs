@@ -29,6 +29,7 @@ use crate::http::{Connection, RequestBody, websocket};
 use crate::state::App;
 use crate::telemetry::security::SecurityLog;
 use crate::telemetry::timing::Times;
+use crate::v2::headers::AGE_MS;
 use crate::version::is_v3_active;
 
 /// The memory of a comparison or operation in all its decoded forms.
@@ -176,6 +177,7 @@ async fn begin(
         format,
         method,
         kv_result: OnceLock::new(),
+        stale_age_ms: OnceLock::new(),
     });
     serve(call, body).await
 }
@@ -203,7 +205,13 @@ async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
     record.finish(output.as_ref().err());
     let (status, reply) = match output {
         Ok(Output::Stream(messages)) => {
-            return Box::pin(response::streaming(call, messages, deadline, metrics)).await;
+            let age = call
+                .stale_age_ms
+                .get()
+                .map(|&age| (AGE_MS, HeaderValue::from(age)));
+            let mut reply = Box::pin(response::streaming(call, messages, deadline, metrics)).await;
+            reply.headers_mut().extend(age);
+            return reply;
         }
         Ok(Output::Unary(message)) => {
             metrics.code = Code::Ok;

@@ -179,6 +179,7 @@ pub(super) async fn snapshot(
         let state = call.node().local_state().await.map_err(from_request)?;
         let state = state.ok_or_else(|| etcd(Code::Unavailable, backup_stream::NO_DATA))?;
         check(with_signing_key(state.snapshot.auth()))?;
+        let _ = (call.stale_age_ms).set(state.age.as_millis().try_into().unwrap_or(u64::MAX));
         (state.snapshot, Some(state.age))
     };
     let revision = snapshot.v3_revision();

@@ -5,7 +5,7 @@ pub(crate) mod download;
 pub(crate) mod input;
 mod ownership;
 pub(crate) mod restore;
-mod save;
+pub(crate) mod save;
 mod stdin;
 pub(crate) mod summary;
 

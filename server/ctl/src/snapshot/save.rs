@@ -80,11 +80,7 @@ impl Save {
         file.map(AtomicFile::commit).transpose()?;
         if let Some(age) = age {
             summary.age_seconds = Some(age.as_secs());
-            errln!(
-                "Warning: this is one member's state from {} ago, not confirmed by a quorum. It \
-                 may lack acknowledged writes; use the member with the highest index",
-                time::Duration::seconds(age.as_secs().try_into().unwrap_or(i64::MAX))
-            );
+            warn_unconfirmed(age);
         }
         if !is_piped {
             errln!("Snapshot saved at {path}");
@@ -108,6 +104,14 @@ impl Save {
             false => error,
         })
     }
+}
+
+pub(crate) fn warn_unconfirmed(age: Duration) {
+    errln!(
+        "Warning: this is one member's state from {} ago, not confirmed by a quorum. It may lack \
+         acknowledged writes; use the member with the highest index",
+        time::Duration::seconds(age.as_secs().try_into().unwrap_or(i64::MAX))
+    );
 }
 
 /// Writes the backup of a directory to `output`, and returns the age of its state.

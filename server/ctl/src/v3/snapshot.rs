@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
+use quorate::v2::headers::AGE_MS;
 use quorate_proto as pb;
 use ring::digest::{self, SHA256, SHA256_OUTPUT_LEN};
 use tokio::time::timeout;
@@ -18,6 +19,7 @@ use crate::output::{self, outln};
 use crate::signals::Signals;
 use crate::snapshot::input::InputFile;
 use crate::snapshot::restore::Restore;
+use crate::snapshot::save::warn_unconfirmed;
 use crate::snapshot::summary::Summary;
 use crate::v3_client::Client;
 
@@ -74,7 +76,10 @@ impl Command {
 
 async fn save(client: &Client, path: &Path) -> Result<()> {
     let mut file = AtomicFile::create(path)?;
-    let mut chunks = client.snapshot().await?;
+    let response = client.snapshot().await?;
+    let age = response.metadata().get(AGE_MS.as_str());
+    let age = age.and_then(|it| it.to_str().ok()?.parse().ok());
+    let mut chunks = response.into_inner();
     let progress = output::byte_progress("Saving", None);
     loop {
         let chunk = timeout(IDLE_TIMEOUT, chunks.message()).await;
@@ -88,7 +93,11 @@ async fn save(client: &Client, path: &Path) -> Result<()> {
     }
     drop(progress);
     verify(file.temporary.path()).map_err(in_file(path))?;
-    file.commit()
+    file.commit()?;
+    if let Some(age_ms) = age {
+        warn_unconfirmed(Duration::from_millis(age_ms));
+    }
+    Ok(())
 }
 
 /// Checks the SHA-256 at the end of a snapshot, which covers all bytes before it.

@@ -174,10 +174,12 @@ impl Client {
     }
 
     /// Starts the download of a snapshot.
-    pub(crate) async fn snapshot(&self) -> Result<Streaming<pb::SnapshotResponse>, Status> {
+    pub(crate) async fn snapshot(
+        &self,
+    ) -> Result<tonic::Response<Streaming<pb::SnapshotResponse>>, Status> {
         self.retry(Kind::Local, |grpc| async move {
             let request = futures_util::stream::iter([pb::SnapshotRequest {}]);
-            grpc.streaming("/etcdserverpb.Maintenance/Snapshot", request)
+            grpc.streaming_with_metadata("/etcdserverpb.Maintenance/Snapshot", request)
                 .await
         })
         .await
