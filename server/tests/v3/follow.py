@@ -13,7 +13,16 @@ import time
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
-from launcher import TIMEOUT, Cluster, argument_parser, b64, equal, eventually, run_cases
+from launcher import (
+    TIMEOUT,
+    Cluster,
+    argument_parser,
+    b64,
+    equal,
+    eventually,
+    new_directory,
+    run_cases,
+)
 from routes import Follower, etcd_tool, restore, save, start
 from workload import ALL, ROOT_PASSWORD, Client
 
@@ -202,6 +211,20 @@ def the_manual_keeps_the_revision_from_falling(server, etcd):
             equal([kv["value"] for kv in keys(Client(cluster))], [b64("old")])
 
 
+def etcd_refuses_a_directory_that_our_etcdutl_has_restored(server, etcd):
+    tool = new_directory() / "etcdutl"
+    tool.symlink_to(Path(server).resolve().with_name("quoratectl"))
+    with Cluster(server, 1) as cluster:
+        put(Client(cluster), "key", "kept")
+        file = save(etcd, cluster)
+        cluster.terminate()
+        restore(cluster, tool, file)
+        start(cluster, etcd, wait=False)
+        assert cluster.members[0].child.wait(TIMEOUT) != 0
+        start(cluster, server)
+        equal([kv["value"] for kv in keys(Client(cluster))], [b64("kept")])
+
+
 def main():
     parser = argument_parser(__doc__)
     parser.add_argument("etcd", help="an etcd binary, beside its tools")
@@ -215,6 +238,7 @@ def main():
         an_import_without_credentials_waits_for_access,
         a_frozen_source_has_no_known_lag,
         the_manual_keeps_the_revision_from_falling,
+        etcd_refuses_a_directory_that_our_etcdutl_has_restored,
     ]
     cases = [case for case in cases if (arguments.only or "") in case.__name__]
     run_cases(arguments.etcd, cases, arguments.server, arguments.etcd)

@@ -1,6 +1,9 @@
 //! `snapshot restore`: creates one member's data directory from a backup.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,6 +20,7 @@ use super::ownership::Owner;
 use super::stdin;
 use super::summary::Summary;
 use crate::archive_flags::ReadOptions;
+use crate::atomic_file::in_file;
 use crate::error::{Error, Result};
 use crate::options::{Options, path_or_empty};
 use crate::output::{self, errln, outln};
@@ -123,6 +127,9 @@ impl Restore {
         let owner = Owner::before_restore(&data_dir)?;
         quorate_runtime::restore(&data_dir, restore, records)
             .map_err(|error| Error::new(format!("cannot restore {}: {error}", source.display())))?;
+        if program_name() != "quoratectl" {
+            lock_out_etcd(&data_dir)?;
+        }
         owner.map(Owner::take_over).transpose()?;
         warn_beyond_32_bits(highest, index - header.index);
 
@@ -222,4 +229,24 @@ fn warn_beyond_32_bits(from: u64, bump: u64) {
              where N exceeds the number of writes since the backup"
         );
     }
+}
+
+/// Makes etcd refuse a directory that the user may believe to be etcd's. It would otherwise ignore
+/// quorate's files, and start a healthy, empty cluster.
+///
+/// etcd takes a directory with an entry `proxy` for a v2 proxy's. 3.6 refuses that, and earlier
+/// versions fail because the entry is a file. quorate ignores it beside a member's data.
+fn lock_out_etcd(data_dir: &Path) -> Result<()> {
+    const NOTE: &str = "this data directory is for quorate, and etcd refuses to start on it. To go \
+        back to etcd, restore the snapshot with etcd's own etcdutl";
+    let (path, mut options) = (data_dir.join("proxy"), File::options());
+    let file = options.write(true).create_new(true).mode(0o600).open(&path);
+    let written = file.and_then(|mut file| {
+        writeln!(file, "Note: {NOTE}.")?;
+        file.sync_all()?;
+        File::open(data_dir)?.sync_all()
+    });
+    written.map_err(in_file(&path))?;
+    errln!("Note: {NOTE}");
+    Ok(())
 }
