@@ -78,14 +78,22 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
         error.print()?;
         return Err(Error::silent(exit_code(&error, is_v3)));
     }
-    // Without a selection, both sets are available.
-    let combined = (selection == Selection::None && !is_v3).then(|| {
+    // Without a selection, both sets are available. With v3, quorate's own commands still are.
+    let is_combined = selection == Selection::None && !is_v3
+        || selection.is_v3() && program_name() == "quoratectl" && !names_command(&arguments);
+    let combined = is_combined.then(|| {
         let arguments = go_flags::normalize(help::command(), arguments.into_iter());
         help::command().try_get_matches_from(arguments).err()
     });
     let help = combined.flatten().filter(is_help).unwrap_or(error);
     outln!("{}", help.to_string().trim_end());
     invocation(None, None)
+}
+
+fn names_command(arguments: &[OsString]) -> bool {
+    let root = help::command();
+    let mut words = arguments.iter().skip(1);
+    words.any(|word| root.find_subcommand(word).is_some())
 }
 
 fn parse_etcdutl(arguments: &[OsString]) -> Result<Invocation> {

@@ -287,6 +287,14 @@ async fn help_and_completion_cover_both_apis() {
         let text = help.exits(0).await.stdout;
         assert!(expected.iter().all(|it| text.contains(it)), "{text}");
     }
+    for arguments in [&["--help"][..], &["help"], &[]] {
+        let mut command = Command::new(PROGRAM);
+        command.env_clear().env("ETCDCTL_API", "3").args(arguments);
+        let text = Running::start(&mut command).exits(0).await.stdout;
+        for name in ["put", "status", "doctor", "undo", "backup"] {
+            assert!(text.contains(&format!("\n  {name} ")), "{name}: {text}");
+        }
+    }
 }
 
 #[tokio::test]
