@@ -15,6 +15,7 @@ image:
   # Such as sha256:0123…. It takes precedence over the tag.
   digest: ""
   pullPolicy: IfNotPresent
+  # Names of Secrets, each as NAME or {name: NAME}.
   pullSecrets: []
 
 # Further server flags, without their dashes. For example, {enable-v2: false}.
@@ -124,6 +125,7 @@ topologySpreadConstraints: []
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+# For the members, the rollout pod and the backup pod.
 podAnnotations: {}
 podLabels: {}
 

@@ -244,10 +244,17 @@ def optional_resources_are_accepted(release):
         "tls.peer.source=cert-manager,tls.peer.issuerRef.name=a,"
         "monitoring.podMonitor=true,monitoring.prometheusRule=true,monitoring.dashboard=true,"
         "backup.enabled=true,backup.to=s3://a,backup.secretName=a,backup.serviceAccountName=a,"
-        "monitoring.labels.release=a,nodeSelector.a=b,podLabels.a=b,image.pullSecrets[0]=a"
+        "monitoring.labels.release=a,nodeSelector.a=b,podLabels.a=b,podAnnotations.a=b,"
+        "image.pullSecrets[0]=a,image.pullSecrets[1].name=b"
     )
     helm = release.kubernetes.helm
     helm("install", "other", release.chart, "--set", values)
+    apps = f"/apis/apps/v1/namespaces/{NAMESPACE}"
+    owners = {"": "statefulsets", "-backup": "statefulsets", "-rollout": "deployments"}
+    for suffix, kind in owners.items():
+        pod = release.api.call("GET", f"{apps}/{kind}/other-quorate{suffix}")["spec"]["template"]
+        equal(pod["metadata"].get("annotations"), {"a": "b"})
+        equal(pod["spec"]["imagePullSecrets"], [{"name": "a"}, {"name": "b"}])
     dashboard = release.api.call("GET", f"{CORE}/configmaps/other-quorate-dashboard")
     equal(dashboard["data"]["quorate.json"], (DIST / "dashboard.json").read_text())
     rules = f"/apis/monitoring.coreos.com/v1/namespaces/{NAMESPACE}/prometheusrules/other-quorate"

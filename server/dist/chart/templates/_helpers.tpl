@@ -79,7 +79,7 @@ nodeSelector: {{ include "quorate.strings" . }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
-  - name: {{ quote . }}
+  - name: {{ if kindIs "map" . }}{{ required "each of image.pullSecrets needs a name" .name | quote }}{{ else }}{{ quote . }}{{ end }}
   {{- end }}
 {{- end }}
 {{- end }}

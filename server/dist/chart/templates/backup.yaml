@@ -31,6 +31,9 @@ spec:
   template:
     metadata:
       labels: {{ include "quorate.strings" (merge (include "quorate.backupSelector" . | fromYaml) .Values.podLabels) }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ include "quorate.strings" . }}
+      {{- end }}
     spec:
       {{- with $backup.serviceAccountName }}
       serviceAccountName: {{ quote . }}

@@ -57,6 +57,9 @@ spec:
   template:
     metadata:
       labels: {{ include "quorate.strings" (merge (include "quorate.rolloutSelector" . | fromYaml) .Values.podLabels) }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ include "quorate.strings" . }}
+      {{- end }}
     spec:
       serviceAccountName: {{ $name }}-rollout
       enableServiceLinks: false
