@@ -8,6 +8,7 @@ nodes, so the Pods stay pending.
 import json
 import signal
 import sys
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -230,14 +231,72 @@ def restore(api, before, undo):
     assert lines[-1]["restored"] >= len(before), lines[-1]
 
 
+def create_deletable_volume(api, namespace):
+    """A claim whose volume has the reclaim policy Delete. Returns the volume's directory."""
+    # The controller manager deletes only paths below /tmp.
+    data = Path(tempfile.mkdtemp(dir="/tmp"))
+    storage = {"accessModes": ["ReadWriteOnce"], "storageClassName": namespace}
+    volume = storage | {
+        "capacity": {"storage": "1Gi"},
+        "hostPath": {"path": str(data)},
+        "persistentVolumeReclaimPolicy": "Delete",
+    }
+    api.config_maps(namespace)
+    api.call("POST", VOLUMES, {"metadata": {"name": namespace}, "spec": volume})
+    claims = collection("api/v1/persistentvolumeclaims", namespace)
+    claim = storage | {"resources": {"requests": {"storage": "1Gi"}}}
+    api.call("POST", claims, {"metadata": {"name": "data"}, "spec": claim})
+    eventually(
+        "a bound claim",
+        lambda: api.call("GET", f"{claims}/data")["status"].get("phase") == "Bound",
+        3 * TIMEOUT,
+    )
+    return data
+
+
+def undo_namespace(api, namespace, succeeds):
+    key = f"/registry/namespaces/{namespace}"
+    changes, _ = quoratectl(api, "history", key, "--match", key, "--keys-only")
+    undo = ["undo", "/registry/", f"--to={changes[1]['revision'] - 1}", "--yes", "--settle=0s"]
+    patterns = [f"--match={key}", f"--match=/registry/**/{namespace}/*"]
+    return quoratectl(api, *undo, *patterns, succeeds=succeeds)
+
+
+def lose_a_volume(api):
+    """The controller manager finishes one deletion. Returns the directory of a second volume."""
+    lost, kept = (create_deletable_volume(api, name) for name in ("late", "early"))
+    api.call("DELETE", "/api/v1/namespaces/late")
+    eventually(
+        "the volume's deletion", lambda: api.status("GET", f"{VOLUMES}/late") == 404, 3 * TIMEOUT
+    )
+    assert not lost.exists()
+    return kept
+
+
+def restore_volumes(api):
+    """The controller manager has stopped just after it began the second deletion."""
+    api.call("DELETE", "/api/v1/namespaces/early")
+    api.call("DELETE", collection("api/v1/persistentvolumeclaims", "early"))
+    lines, _ = undo_namespace(api, "early", succeeds=True)
+    equal(lines[-1]["lostVolumes"], 0)
+    lines, failed = undo_namespace(api, "late", succeeds=False)
+    assert failed.returncode == 8 and "claim late/data" in failed.stderr, failed
+    equal(lines[-1]["lostVolumes"], 1)
+
+
 def run_trials(api, manager, numbers):
     """These trials share one restart of the controller manager."""
-    with ThreadPoolExecutor(len(numbers)) as pool:
+    with ThreadPoolExecutor(len(numbers) + 1) as pool:
+        volumes = pool.submit(lose_a_volume, api) if 0 in numbers else None
         mistakes = list(pool.map(lambda number: make_mistake(api, number), numbers))
+        kept = volumes and volumes.result()
         manager.stop(signal.SIGTERM)
         # Neither undo nor the next process need wait for the long Lease to end.
         api.call("PATCH", LEASE, {"spec": {"leaseDurationSeconds": 1}})
+        volumes = volumes and pool.submit(restore_volumes, api)
         list(pool.map(lambda mistake: restore(api, *mistake), mistakes))
+        if volumes:
+            volumes.result()
     api.call("DELETE", LEASE)
     manager.start()
     for number, (before, _) in zip(numbers, mistakes, strict=True):
@@ -247,6 +306,12 @@ def run_trials(api, manager, numbers):
             "bound volumes", lambda namespace=namespace: is_complete(api, namespace)
         )
         equal(identities(api, namespace), before)
+    if kept:
+        wait_for_collector(api, "early")
+        [claim] = objects(api, "early")["api/v1/persistentvolumeclaims"]
+        assert "deletionTimestamp" not in claim["metadata"], claim
+        equal(api.call("GET", f"{VOLUMES}/early")["status"]["phase"], "Bound")
+        kept.rmdir()
     return [before for before, _ in mistakes]
 
 

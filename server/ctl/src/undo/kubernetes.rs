@@ -135,12 +135,12 @@ async fn find_lease(client: &Client, object: &[u8]) -> Result<Option<pb::KeyValu
     result
 }
 
-async fn get(client: &Client, key: &[u8]) -> Result<Option<pb::KeyValue>, Status> {
+pub(super) async fn get(client: &Client, key: &[u8]) -> Result<Option<pb::KeyValue>, Status> {
     let mut found = client.call(KeyRange::single(key).request()).await?;
     Ok(found.kvs.pop())
 }
 
-fn decode<T: Message + Default>(value: &[u8]) -> Option<T> {
+pub(super) fn decode<T: Message + Default>(value: &[u8]) -> Option<T> {
     let envelope = Envelope::decode(value.strip_prefix(b"k8s\0")?).ok()?;
     T::decode(envelope.raw).ok()
 }

@@ -9,6 +9,7 @@ mod plan;
 mod report;
 mod settle;
 mod sources;
+mod volumes;
 mod write;
 
 use std::io::{self, Seek as _, Write as _};
@@ -112,12 +113,21 @@ impl Undo {
             PREVIEW_LINES
         };
         report.plan(&steps, lines_max);
+        let mut problems = volumes::find_lost(&client, &writes).await?;
+        for problem in &problems {
+            errln!("Warning: {problem}");
+        }
         let mut result = Ok(());
         if !self.dry_run && !writes.is_empty() {
             self.confirm()?;
             let wait = self.settle.unwrap_or(settle::default_wait(controllers));
             result = apply(&client, &writes, wait, &self.advice(&report), &mut report).await;
+            if result.is_ok() {
+                // More may have been deleted meanwhile.
+                problems = volumes::find_lost(&client, &writes).await?;
+            }
         }
+        report.lost_volumes = problems.len();
         if report.is_json {
             output::json(&report);
         }
@@ -135,10 +145,11 @@ impl Undo {
                 keys(report.deleted_again),
                 flags.unwrap_or_default()
             );
-            return Err(Error::new(message).with_exit(exit::INCOMPLETE));
+            problems.insert(0, message);
+            return Err(Error::new(problems.join("\n")).with_exit(exit::INCOMPLETE));
         }
         if !self.dry_run {
-            let mut problems = directories::check_expiring(&client, &expiring).await?;
+            problems.extend(directories::check_expiring(&client, &expiring).await?);
             if matches!(controllers, Controllers::Irrelevant) {
                 problems.extend(directories::check_shadowed_keys(options, &client, &writes).await?);
             }

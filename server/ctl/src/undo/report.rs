@@ -30,6 +30,8 @@ pub(super) struct Report {
     pub(super) locks: usize,
     /// Restored, but deleted again by another client.
     pub(super) deleted_again: usize,
+    /// Kubernetes volume claims whose data is gone.
+    pub(super) lost_volumes: usize,
 }
 
 impl Report {

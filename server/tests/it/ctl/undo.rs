@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quorate::backup::archive::{now_ms, time_text};
 use quorate::client::GrpcClient;
 use quorate::proto as pb;
+use serde_json::json;
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::time::sleep;
 
@@ -382,6 +383,54 @@ async fn a_running_controller_manager_is_named_first_and_its_deletions_fail_the_
         assert_shows(&finished, &format!("lost      {key} "));
     }
     assert_shows(&finished, "Restored 1 key.");
+}
+
+#[tokio::test]
+async fn a_restored_claim_fails_the_undo_if_its_volume_is_lost() {
+    let server = TestServer::start(&[]).await;
+    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    // Each volume's reclaim policy and later phase, and whether its data is lost.
+    let cases = [
+        ("bound", "Delete", Some("Bound"), false),
+        ("retained", "Retain", Some("Released"), false),
+        ("released", "Delete", Some("Released"), true),
+        ("gone", "Delete", None, true),
+    ];
+    let volume = |policy: &str, phase: &str| {
+        let spec = json!({ "persistentVolumeReclaimPolicy": policy });
+        json!({"spec": spec, "status": {"phase": phase}}).to_string()
+    };
+    // The second undo also restores the volumes' objects.
+    for prefix in ["/registry/persistentvolumeclaims/", "/registry/"] {
+        let mut before = 0;
+        for (name, policy, ..) in cases {
+            let claim = json!({"spec": {"volumeName": name}}).to_string();
+            put(
+                &client,
+                &format!("/registry/persistentvolumeclaims/shop/{name}"),
+                &claim,
+            )
+            .await;
+            let key = format!("/registry/persistentvolumes/{name}");
+            before = put(&client, &key, &volume(policy, "Bound")).await;
+        }
+        ctl.ok("del --prefix /registry/").await;
+        for (name, policy, phase, _) in cases {
+            if let Some(phase) = phase {
+                let key = format!("/registry/persistentvolumes/{name}");
+                put(&client, &key, &volume(policy, phase)).await;
+            }
+        }
+        let mut undo = ctl.spawn(&format!("undo {prefix} --to {before} -y --settle=0s"));
+        let finished = undo.exits(8).await;
+        for (name, .., is_lost) in cases {
+            let count = finished
+                .stderr
+                .matches(&format!("claim shop/{name},"))
+                .count();
+            assert_eq!(count, 2 * usize::from(is_lost), "{name}: {finished:?}");
+        }
+    }
 }
 
 #[tokio::test]
