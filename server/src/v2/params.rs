@@ -79,12 +79,17 @@ impl Params {
         }
         params.prev_value = fields.prev_value()?;
         params.no_value_on_success = fields.flag(Name::NoValueOnSuccess)?;
-        params.ttl = fields.ttl()?;
+        // A quorate extension, since etcd has no refresh without a TTL.
+        let is_permanent_refresh =
+            fields.get(Name::Ttl) == Some(b"none") && fields.flag(Name::Refresh).unwrap_or(false);
+        if !is_permanent_refresh {
+            params.ttl = fields.ttl()?;
+        }
         params.prev_exist = fields.optional_flag(Name::PrevExist)?;
         params.refresh = fields.flag(Name::Refresh)?;
         let value = fields.get(Name::Value).unwrap_or_default();
         if params.refresh {
-            fields.check_refresh(value, params.ttl)?;
+            fields.check_refresh(value, params.ttl.is_some() || is_permanent_refresh)?;
         }
         params.min_index = fields.index(Name::MinIndex)?.unwrap_or_default();
         params.heartbeat = fields.heartbeat()?;
@@ -261,12 +266,12 @@ impl<'a> Fields<'a> {
         Ok(Some(Duration::from_secs(seconds.into())))
     }
 
-    fn check_refresh(&self, value: &[u8], ttl: Option<Duration>) -> Result<(), Error> {
+    fn check_refresh(&self, value: &[u8], has_ttl: bool) -> Result<(), Error> {
         if !value.is_empty() {
             let cause = "A value was provided on a refresh";
             return Err(Error::new(Code::RefreshValue, cause));
         }
-        if ttl.is_none() {
+        if !has_ttl {
             return Err(Error::new(Code::RefreshTtlRequired, "No TTL value set"));
         }
         Ok(())

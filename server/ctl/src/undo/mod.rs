@@ -9,6 +9,7 @@ mod plan;
 mod report;
 mod settle;
 mod sources;
+mod v2_origin;
 mod volumes;
 mod write;
 
@@ -35,6 +36,7 @@ use kubernetes::Controllers;
 use plan::{Expired, Step};
 use report::{Report, keys};
 use sources::Comparison;
+use v2_origin::V2Keys;
 use write::Outcome;
 
 /// The most keys of each kind that are listed before the confirmation prompt.
@@ -121,7 +123,13 @@ impl Undo {
         if !self.dry_run && !writes.is_empty() {
             self.confirm()?;
             let wait = self.settle.unwrap_or(settle::default_wait(controllers));
+            let v2_keys = V2Keys::find(options, &writes).await;
             result = apply(&client, &writes, wait, &self.advice(&report), &mut report).await;
+            if let Some(keys) = v2_keys.filter(|_| result.is_ok())
+                && let Err(error) = keys.refresh().await
+            {
+                errln!("Warning: `auth enable` now needs --api v2 to admit guests: {error}");
+            }
             if result.is_ok() {
                 // More may have been deleted meanwhile.
                 problems = volumes::find_lost(&client, &writes).await?;

@@ -313,6 +313,7 @@ async fn a_lock_has_one_holder_while_only_some_members_serve_v2() {
 #[tokio::test]
 async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
     let narrow = ["role add guest", "role grant guest --read --path /v2*"];
+    let undo = "undo / --to 2 -y --settle=0s";
     let both = ["put /v3 secret", "set /v2 public"];
     for (program, before, selection, admits_guests) in [
         ("etcdctl", &both[..1], "", false),
@@ -324,6 +325,19 @@ async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
         ("etcdctl", &both[1..], "", true),
         ("etcdctl", &[both, narrow].concat(), "", true),
         ("quoratectl", &[], "", true),
+        ("etcdctl", &["set /a/b 1", "rm -r /a", undo], "", true),
+        (
+            "etcdctl",
+            &["set /a 1 --ttl 900", "set /a 2", undo],
+            "",
+            true,
+        ),
+        (
+            "quoratectl",
+            &["put /v3 secret", "del /v3", undo],
+            "",
+            false,
+        ),
     ] {
         let cluster = Cluster::start(1, &[]).await;
         let ctl = Ctl::new(&cluster.addresses());
