@@ -104,8 +104,8 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// For a member of the cluster `cluster_id` that has recovered `tables`. The backup log takes at
-    /// most `backup_log_bytes`, by default 1 GiB.
+    /// For a member of the cluster `cluster_id` that has recovered `tables`. The backup log takes
+    /// at most `backup_log_bytes`, by default 1 GiB.
     #[must_use]
     pub fn new(
         layout: Layout,

@@ -14,7 +14,7 @@
 //! | 15 | A login or probe; one upload, and the rest of those that have begun |
 //! | 16 | A tiny request of a connection that holds little |
 //!
-//! Memory that is returned soon has the higher levels, so watches cannot starve the writes that feed them.
+//! Short-lived charges have the higher levels, so watches cannot starve the writes that feed them.
 //! A stream's level counts only the *established* connections, those that have been granted one.
 //! The others can be evicted, so there is always room for a probe or a login. *Guests*, the
 //! connections without a login, together hold at most eleven sixteenths.

@@ -37,7 +37,7 @@ const MISSING: &str = "Nothing was changed. Check that the log's disk is mounted
     again with an empty directory, or restore a backup";
 
 impl DataDir {
-    /// Moves the log into `wal_dir`, if it is given, and locks a log that is outside this directory.
+    /// Moves the log into `wal_dir`, if it is given, and locks a log outside this directory.
     ///
     /// # Errors
     /// The log is missing or in use, or `wal_dir` has another log of this member.

@@ -167,7 +167,7 @@ impl<'a> Builder<'a> {
                 records.ok().and_then(|it| SliceSum::of(it.iter()))
             } else {
                 let sum = history::adopt(local, file.id, &mut writer, &self.incoming);
-                // This member may have evicted or trimmed the slice since it declined to receive it.
+                // This member may have evicted or trimmed the slice since it declined it.
                 let kept = local.directory.path().join(slice::file_name(file.id));
                 is_evicted = !self.disk().exists(&kept).map_err(disk_error)?;
                 file.bytes = file.bytes.filter(|_| !is_evicted);

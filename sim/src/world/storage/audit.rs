@@ -284,7 +284,8 @@ impl Simulation {
                     let ids =
                         |entries: &[Entry]| Vec::from_iter(entries.iter().map(|it| it.id.index.0));
                     format!(
-                        "n{node_index} with the checkpoint {last} retains {:?} for a backup, and {:?} after a power cut",
+                        "n{node_index} with the checkpoint {last} retains {:?} for a backup, and \
+                         {:?} after a power cut",
                         ids(&before),
                         ids(&found)
                     )
@@ -382,8 +383,8 @@ impl Simulation {
             &[node_index],
             || {
                 format!(
-                    "n{node_index} finishes the purge at {index}, but keeps the value of {value:?}, \
-                 the file {stray:?}, or overwritten rows: {has_dead_rows}"
+                    "n{node_index} finishes the purge at {index}, but keeps the value of \
+                     {value:?}, the file {stray:?}, or overwritten rows: {has_dead_rows}"
                 )
             },
         )?;
