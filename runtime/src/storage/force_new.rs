@@ -144,8 +144,8 @@ fn interrupt_log(data_dir: &DataDir, mut state: RecoveredState) -> Result<(), St
     let opening = &mut state.opening;
     opening.store.replay_log(&opening.entries);
     // Recovery refuses a lone member's checkpoint that is ahead of its WAL.
-    let appended = state.log.append(&Write {
-        seq: state.log.persisted().next(),
+    let appended = state.files.log.append(&Write {
+        seq: state.files.log.persisted().next(),
         hard_state: opening.hard_state,
         entries: skip_log_entries(&mut opening.store).into(),
         install: None,

@@ -159,7 +159,8 @@ impl Layout {
     }
 
     /// Whether the directory is known to be in a format that allows value files.
-    pub(crate) fn allows_value_files(&self) -> bool {
+    #[must_use]
+    pub fn allows_value_files(&self) -> bool {
         (self.load::<u32>(VERSION)).is_ok_and(|found| found >= directory_format(ClusterFormat::V5))
     }
 
