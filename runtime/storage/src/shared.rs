@@ -60,6 +60,7 @@ pub enum CheckpointMail {
 
 /// A message from a worker.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most reports are inputs")]
 pub enum Report {
     /// For the replica.
     Input(Input),

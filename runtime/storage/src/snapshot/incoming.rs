@@ -236,6 +236,10 @@ impl Incoming {
         let (builder, previous_generation) = (self.builder(), self.lock().generation);
         let generation = previous_generation + 1;
         let switched = self.switch(&builder, &snapshot.slices, generation);
+        if switched.is_ok() {
+            // No checkpoint runs during an installation, and an idle member writes none after it.
+            history::remove_others(&mut self.layout.history(), snapshot.summary.slices());
+        }
         let mut state = self.lock();
         if let Err(error) = switched {
             state.verified = Some(snapshot);
