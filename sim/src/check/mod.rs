@@ -115,6 +115,8 @@ pub struct Checks {
     audits_every_step: bool,
     /// Whether clocks drift beyond the bound (C4), so that TTL guarantees do not hold.
     clocks_drift: bool,
+    /// Whether any member has evicted history for disk space.
+    has_evicted: bool,
     /// Until when some machine's clock is suspended (C5).
     suspended_until: Time,
     /// Whether to keep counters and timestamps. The exhaustive search turns this off, since they
@@ -296,6 +298,7 @@ impl Checks {
             enabled,
             audits_every_step: false,
             clocks_drift: false,
+            has_evicted: false,
             suspended_until: Time(0),
             keeps_counters: true,
             ledger: Ledger::default(),
@@ -495,6 +498,7 @@ impl Checks {
                 record.is_disk_full = *full;
                 record.has_written_with_space &= !full;
             }
+            Input::HistoryEvicted { .. } => self.has_evicted = true,
             Input::DiskPressure(is_short) => record.is_under_pressure = *is_short,
             Input::Propose { request, command } => {
                 if self.enabled {

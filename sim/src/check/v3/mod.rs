@@ -107,13 +107,8 @@ fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let last_change = model.change_at(store.revision().0);
     let last_event_has_newest_revision = last_change
         .is_some_and(|it| model.v3.revision_at(Index(it.by.0 - 1)) < store.v3_revision());
-    // In the simulator, members without a `removal_step` in their policy never evict history for
-    // disk space.
     let purged = model.v3.purge(apply.index).revision;
-    if last_event_has_newest_revision
-        && apply.replica.policy().removal_step.is_none()
-        && purged == 0
-    {
+    if last_event_has_newest_revision && !checks.has_evicted && purged == 0 {
         floor_max = floor_max.min(store.v3_revision());
     }
     floor_max = floor_max.max(purged + 1);
