@@ -1,13 +1,14 @@
 //! Encodes a backup while it is sent, for `/admin/backup` and the v3 Snapshot call.
 
 use std::iter;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_backup::etcd;
 use quorate_backup::format::{self, Header};
 use quorate_core::store::Snapshot;
-use quorate_runtime::{BackupKind, Node, Owner};
+use quorate_runtime::{Node, Owner};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -16,6 +17,7 @@ use crate::admission::{Account, ChargeKind};
 use crate::http::reply::Reply;
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
 use crate::state::App;
+use crate::telemetry::process::ProcessMetrics;
 
 /// The error of a member without a quorum that has never received any data.
 pub(crate) const NO_DATA: &str = "this member has no quorum and no data; use another member";
@@ -82,6 +84,7 @@ async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
     let header = Header::of(&snapshot, app.node.cluster_id(), age.unwrap_or_default());
     let source = Source {
         node: app.node.clone(),
+        process: Arc::clone(&app.process),
         displaced_at_start: app.node.displaced_bytes(),
         snapshot_bytes: snapshot.live_bytes(),
         chunks: encode(header, snapshot),
@@ -109,6 +112,7 @@ struct Source<I> {
     /// When the snapshot was taken, and how old its state was then.
     taken: (Instant, Duration),
     node: Node,
+    process: Arc<ProcessMetrics>,
     snapshot_bytes: u64,
     /// [`Node::displaced_bytes`], the counter of overwritten and removed bytes, at the start.
     displaced_at_start: u64,
@@ -124,7 +128,7 @@ impl<I: Iterator<Item = Vec<u8>> + Send + 'static> ChunkSource for Source<I> {
             let Some(chunk) = self.chunks.next() else {
                 let (taken_at, age) = self.taken;
                 let age = age.saturating_add(taken_at.elapsed());
-                self.node.set_backup_age(BackupKind::Snapshot, Some(age));
+                self.process.health.record_snapshot(&self.node, age);
                 return None;
             };
             self.unsent = chunk.into();

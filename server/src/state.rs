@@ -65,6 +65,7 @@ impl App {
         let data_dir = options.data_dir.clone();
         let (counts, process) = telemetry::register(&node, options.extensive_metrics, data_dir);
         telemetry::certificates::register(&node, options);
+        process.health.load(&node, options);
         let intake = BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX);
         node.metrics()
             .register(|registry| intake.streamer.register_metrics(registry));

@@ -1,5 +1,6 @@
 //! The connection to a cluster: endpoint synchronization, and retries within a time limit.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,11 +9,12 @@ use futures_util::future::join_all;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method, StatusCode};
 use http_body_util::BodyExt as _;
+pub(crate) use quorate::admin::findings::Member;
 use quorate_client::dial::uses_tls;
 use quorate_client::{
     Backoff, Failover, Outgoing, ResponseBody, ResumingWatch, SendError, etcd_index,
 };
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -50,32 +52,6 @@ pub(crate) async fn pin_cluster(options: &Options) -> Result<Options> {
     let mut options = options.clone();
     options.pin = Some(pin);
     Ok(options)
-}
-
-/// An entry of `/v2/members`.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Member {
-    pub(crate) id: String,
-    /// Empty until the member has started.
-    pub(crate) name: String,
-    #[serde(rename = "peerURLs")]
-    pub(crate) peer_urls: Vec<String>,
-    #[serde(rename = "clientURLs")]
-    pub(crate) client_urls: Vec<String>,
-    #[serde(rename = "isLearner")]
-    pub(crate) is_learner: bool,
-}
-
-impl Member {
-    /// The name, or the ID of a member that has none yet.
-    pub(crate) fn label(&self) -> &str {
-        if self.name.is_empty() {
-            &self.id
-        } else {
-            &self.name
-        }
-    }
 }
 
 #[derive(Deserialize)]
@@ -209,6 +185,17 @@ impl Client {
 
     pub(crate) fn seeds(&self) -> &[String] {
         &self.seeds
+    }
+
+    /// The endpoints and, without `--no-sync`, the client URLs of the members.
+    pub(crate) async fn all_urls(&self) -> BTreeSet<String> {
+        let mut urls = BTreeSet::from_iter(self.seeds.iter().cloned());
+        if !self.options.no_sync {
+            let members = self.members().await.unwrap_or_default();
+            let advertised = members.into_iter().flat_map(|member| member.client_urls);
+            urls.extend(advertised.filter(|url| !self.is_downgrade(url)));
+        }
+        urls
     }
 
     pub(crate) async fn members(&self) -> Result<Vec<Member>> {

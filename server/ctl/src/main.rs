@@ -49,6 +49,7 @@ mod snapshot;
 mod status;
 mod subtree;
 mod survey;
+mod timelines;
 mod tree;
 mod undo;
 mod v3;

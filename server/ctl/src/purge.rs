@@ -12,7 +12,7 @@ use crate::client::{Client, Member, Request};
 use crate::error::{Error, Result, exit};
 use crate::options::{Options, parse_timeout};
 use crate::output::{self, errln, outln, printable};
-use crate::survey::{Report, State, Survey};
+use crate::survey::{self, Report, State, Survey};
 
 const PATH: &str = "/admin/purge";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -63,7 +63,7 @@ impl Purge {
         let client = Client::connect(options).await?;
         let members = client.members().await?;
         let Some(revision) = &self.revision else {
-            return report_last(options, &Survey::take(&client, members).await?);
+            return report_last(options, &survey::statuses(&client, members).await?);
         };
         let preview = preview(&client, revision).await?;
         let mut body = json!({ "revision": preview.revision });
@@ -91,7 +91,7 @@ impl Purge {
         loop {
             // A member that is lost can be removed meanwhile.
             members = client.members().await.unwrap_or(members);
-            let survey = Survey::take(client, members.clone()).await?;
+            let survey = survey::statuses(client, members.clone()).await?;
             let progress = Progress::of_all(&survey, index);
             if progress.iter().all(|it| it.finished) || start.elapsed() >= self.wait {
                 return Ok(progress);
@@ -184,7 +184,7 @@ fn report(options: &Options, purge: &Committed, progress: &[Progress]) -> Result
 
 impl Progress {
     fn of_all(survey: &Survey, index: u64) -> Vec<Self> {
-        let reports = survey.0.iter();
+        let reports = survey.reports.iter();
         reports.map(|it| Self::of(survey, it, index)).collect()
     }
 
@@ -198,8 +198,10 @@ impl Progress {
                 (is_known, "not started".to_owned())
             }
             State::Unstarted => (false, "joining".to_owned()),
-            State::Unsupported => (false, "does not report its status".to_owned()),
-            State::Unreachable { error } => (false, format!("unreachable: {error}")),
+            State::Unsupported | State::NotQueried => {
+                (false, "does not report its status".to_owned())
+            }
+            State::Unreachable { error, .. } => (false, format!("unreachable: {error}")),
             State::Running { status, .. } => {
                 match status.purge.as_ref().filter(|it| it.index >= index) {
                     None => (false, "has not applied the purge".to_owned()),

@@ -1,12 +1,14 @@
-//! `status`: one line per member.
+//! `status`: one line per member, and how many of them the health checks find healthy.
 
+use quorate::admin::findings::{Finding, Severity, assess};
 use serde_json::json;
 
 use crate::client::Client;
+use crate::doctor;
 use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, outln, printable};
-use crate::survey::{Report, State, Survey};
+use crate::survey::{self, Report, State, Survey};
 
 const HEADINGS: [&str; 11] = [
     "NAME",
@@ -24,22 +26,30 @@ const HEADINGS: [&str; 11] = [
 
 pub(crate) async fn run(options: &Options) -> Result<()> {
     let client = Client::connect(options).await?;
-    let survey = Survey::take(&client, client.members().await?).await?;
+    let survey = survey::complete(&client, client.members().await?).await?;
+    let mut findings = assess(&survey);
+    findings.retain(|finding| finding.unhealthy || finding.severity == Severity::Failure);
     let leader = survey.leader().map(|report| &report.member);
-    let serving = survey.0.iter().filter(|report| survey.is_healthy(report));
-    let (serving, total) = (serving.count(), survey.0.len());
+    let is_healthy = |report: &&Report| !findings.iter().any(|it| it.impairs(&report.member));
+    let reports = &survey.reports;
+    let (serving, total) = (reports.iter().filter(is_healthy).count(), reports.len());
     if options.is_json() {
-        output::json(&json!({ "leader": leader.map(|member| &member.id), "members": survey.0 }));
+        let leader = leader.map(|member| &member.id);
+        output::json(&json!({ "leader": leader, "members": reports, "findings": findings }));
     } else {
-        let rows: Vec<_> = survey.0.iter().map(|report| row(&survey, report)).collect();
+        let rows: Vec<_> = reports.iter().map(|report| row(&survey, report)).collect();
         output::table(&HEADINGS, &rows);
+        outln!("");
+        // The table does not show these.
+        let is_hidden = |it: &&Finding| !matches!(it.check, "member" | "peers" | "leader");
+        findings.iter().filter(is_hidden).for_each(doctor::print);
         let leader = printable(leader.map_or("none", |member| member.label()));
         let hint = if serving < total {
             " Run `quoratectl doctor` for the cause."
         } else {
             ""
         };
-        outln!("\nLeader: {leader}. {serving} of {total} members are healthy.{hint}");
+        outln!("Leader: {leader}. {serving} of {total} members are healthy.{hint}");
     }
     if serving < total {
         return Err(Error::silent(exit::UNHEALTHY));
@@ -51,10 +61,11 @@ fn row(survey: &Survey, report: &Report) -> Vec<String> {
     let member = &report.member;
     let role = match &report.state {
         State::Unstarted => "unstarted",
-        State::Unsupported => "unknown",
+        State::Unsupported | State::NotQueried => "unknown",
         State::Unreachable { .. } => "unreachable",
         State::Running { status, .. } => match &status.leader {
             None => "no leader",
+            Some(_) if survey.leader().is_none() => "no leader",
             Some(leader) if *leader == member.id => "leader",
             Some(_) if member.is_learner => "learner",
             Some(_) => "follower",

@@ -1,152 +1,124 @@
-//! Collects the status of all members at once, for `status` and `doctor`.
+//! Queries all members at once, for `status`, `doctor` and `purge`.
 
+use std::collections::BTreeSet;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use futures_util::future::{join, join_all};
 use http::StatusCode;
-use quorate::admin::status::{MemberStatus, PeerLink};
-use serde::Serialize;
-use tokio::task::JoinSet;
+pub(crate) use quorate::admin::findings::{Report, State, Survey};
+use quorate::admin::status::MemberStatus;
 
-use crate::client::{Client, Member, Request};
-use crate::error::{Error, Result, exit};
+use crate::client::{Client, Member, MemberList, Request, Response};
+use crate::error::{Error, Result, exit, tls_advice};
 
-/// A member that lacks more log entries than this has not caught up.
-pub(crate) const LAG_MAX: u64 = 5_000;
-
-/// A disk with less free space counts as full. The member itself notices only when it has used up
-/// its preallocated WAL segment.
-const FREE_BYTES_MIN: u64 = 1 << 20;
-
-/// One report per member, ordered by name.
-pub(crate) struct Survey(pub(crate) Vec<Report>);
-
-#[derive(Serialize)]
-pub(crate) struct Report {
-    #[serde(flatten)]
-    pub(crate) member: Member,
-    #[serde(flatten)]
-    pub(crate) state: State,
-}
-
-#[derive(Serialize)]
-#[serde(tag = "state", rename_all = "lowercase")]
-pub(crate) enum State {
-    Running {
-        status: Box<MemberStatus>,
-        /// The checks of `/readyz` that fail. They are not run on a member without a leader.
-        #[serde(rename = "notReady", skip_serializing_if = "Option::is_none")]
-        not_ready: Option<String>,
-    },
-    Unstarted,
-    /// The member runs etcd, or a version without the status route.
-    Unsupported,
-    Unreachable {
-        error: String,
-    },
-}
-
-impl Survey {
-    pub(crate) async fn take(client: &Client, members: Vec<Member>) -> Result<Self> {
-        let mut tasks = JoinSet::new();
-        for member in members {
-            tasks.spawn(report(client.clone(), member));
-        }
-        let mut reports = tasks
-            .join_all()
-            .await
-            .into_iter()
-            .collect::<Result<Vec<_>>>()?;
-        reports.sort_by(|a, b| a.member.label().cmp(b.member.label()));
-        Ok(Self(reports))
-    }
-
-    /// The members that reported their status.
-    pub(crate) fn running(&self) -> impl Iterator<Item = (&Member, &MemberStatus)> {
-        self.0
-            .iter()
-            .filter_map(|report| Some((&report.member, report.status()?)))
-    }
-
-    /// The leader of the highest term that any member has seen a leader in.
-    pub(crate) fn leader(&self) -> Option<&Report> {
-        let known = self
-            .running()
-            .filter_map(|(_, status)| Some((status.term, status.leader.as_ref()?)));
-        let (_, id) = known.max()?;
-        self.0.iter().find(|report| report.member.id == *id)
-    }
-
-    /// Each running member's connection to `target`.
-    pub(crate) fn links_to(&self, target: &Member) -> Vec<(&Member, &PeerLink)> {
-        let links = self.running().filter_map(|(member, status)| {
-            Some((
-                member,
-                status.peers.iter().find(|link| link.id == target.id)?,
-            ))
-        });
-        links.collect()
-    }
-
-    /// How many of the leader's log entries a member lacks.
-    pub(crate) fn lag(&self, member: &Member) -> Option<u64> {
-        let links = &self.leader()?.status()?.peers;
-        links.iter().find(|link| link.id == member.id)?.lag
-    }
-
-    /// Whether a member is ready for clients, has caught up, and has space for more writes.
-    pub(crate) fn is_healthy(&self, report: &Report) -> bool {
-        let has_space = |status: &MemberStatus| {
-            !status.disk_full && status.disk_free_bytes.is_none_or(|it| it >= FREE_BYTES_MIN)
-        };
-        report.is_ready()
-            && report.status().is_some_and(has_space)
-            && self.lag(&report.member).is_none_or(|lag| lag <= LAG_MAX)
-    }
-
-    /// Whether a majority of the voters is running. A ready member proves that, even if the others
-    /// do not respond to this client.
-    pub(crate) fn has_majority(&self) -> bool {
-        let voters = || self.0.iter().filter(|report| !report.member.is_learner);
-        let responding =
-            voters().filter(|it| matches!(it.state, State::Running { .. } | State::Unsupported));
-        2 * responding.count() > voters().count() || self.0.iter().any(Report::is_ready)
-    }
-}
-
-impl Report {
-    fn is_ready(&self) -> bool {
-        matches!(&self.state, State::Running { status, not_ready: None } if status.leader.is_some())
-    }
-
-    pub(crate) fn status(&self) -> Option<&MemberStatus> {
-        match &self.state {
-            State::Running { status, .. } => Some(status),
-            State::Unstarted | State::Unsupported | State::Unreachable { .. } => None,
+/// Everything that the members and endpoints can report about their health.
+pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Survey> {
+    let advertised = members.iter().flat_map(|member| &member.client_urls);
+    let advertised: BTreeSet<String> = advertised.cloned().collect();
+    let urls: BTreeSet<&String> = client.seeds().iter().chain(&advertised).collect();
+    let lists = join_all(urls.iter().map(|url| member_list(client, url)));
+    let (survey, lists) = join(take(client, members, Depth::Health), lists).await;
+    let mut survey = survey?;
+    for (&url, list) in urls.iter().zip(&lists) {
+        match list {
+            Some((id, _)) => (survey.clusters.entry(id.clone()).or_default()).push(url.clone()),
+            None if advertised.contains(url) => {}
+            None => survey.silent_endpoints.push(url.clone()),
         }
     }
+    if survey.leader().is_none() && survey.cluster_id().is_some() {
+        // A member that has restarted without a quorum lists the members of its last checkpoint.
+        // A survivor that it omits may have the most complete log.
+        let listed = lists.into_iter().flatten().flat_map(|(_, list)| list);
+        let mut omitted: Vec<Member> = listed.collect();
+        for url in client.seeds() {
+            if let Ok(Ok(status)) = (client.send_to(url, status_request()).await)
+                .map(|response| response.json::<MemberStatus>())
+            {
+                omitted.push(Member {
+                    id: status.id,
+                    client_urls: vec![url.clone()],
+                    ..Member::default()
+                });
+            }
+        }
+        let mut known = BTreeSet::from_iter(survey.reports.iter().map(|it| it.member.id.clone()));
+        omitted.retain(|member| known.insert(member.id.clone()));
+        let more = take(client, omitted, Depth::Health).await?.reports;
+        (survey.reports).extend(more.into_iter().filter(|it| it.status().is_some()));
+    }
+    Ok(survey)
 }
 
-async fn report(client: Client, mut member: Member) -> Result<Report> {
+/// Only the members' status.
+pub(crate) async fn statuses(client: &Client, members: Vec<Member>) -> Result<Survey> {
+    take(client, members, Depth::Status).await
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    Status,
+    /// Also readiness and metrics.
+    Health,
+}
+
+async fn take(client: &Client, members: Vec<Member>, depth: Depth) -> Result<Survey> {
+    let reports = join_all(members.into_iter().map(|it| report(client, it, depth))).await;
+    let mut reports = reports.into_iter().collect::<Result<Vec<_>>>()?;
+    reports.sort_by(|a, b| a.member.label().cmp(b.member.label()));
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    Ok(Survey {
+        reports,
+        now: now.unwrap_or_default().as_secs(),
+        ..Survey::default()
+    })
+}
+
+/// The ID and the members of the cluster that `url` serves.
+pub(crate) async fn member_list(client: &Client, url: &str) -> Option<(String, Vec<Member>)> {
+    let request = client.members_request(http::Method::GET, "");
+    let mut response = client.send_to(url, request).await.ok()?;
+    if response.status == StatusCode::NOT_FOUND {
+        let request = Request::get("/admin/members");
+        response = client.send_to(url, request).await.ok()?;
+    }
+    let id = response.headers.get("x-etcd-cluster-id")?.to_str().ok()?;
+    let members = response.json::<MemberList>().map(|list| list.members);
+    Some((id.to_owned(), members.unwrap_or_default()))
+}
+
+async fn report(client: &Client, mut member: Member, depth: Depth) -> Result<Report> {
     let mut state = State::Unstarted;
     for url in &member.client_urls {
-        state = probe(&client, url, &member.id).await?;
+        state = probe(client, url, &member.id, depth).await?;
         if !matches!(state, State::Unreachable { .. }) {
-            return Ok(Report { member, state });
+            break;
         }
     }
     // Behind NAT or a port mapping, only the URL that the user gave may work.
     for url in client.seeds() {
-        if !member.client_urls.contains(url)
-            && let running @ State::Running { .. } = probe(&client, url, &member.id).await?
+        if matches!(state, State::Unstarted | State::Unreachable { .. })
+            && !member.client_urls.contains(url)
+            && let running @ State::Running { .. } = probe(client, url, &member.id, depth).await?
         {
             member.client_urls = vec![url.clone()];
             state = running;
-            break;
         }
+    }
+    if let State::Running { status, .. } = &state
+        && member.name.is_empty()
+    {
+        member.name.clone_from(&status.name);
     }
     Ok(Report { member, state })
 }
 
-async fn probe(client: &Client, url: &str, id: &str) -> Result<State> {
-    let response = client.send_to(url, Request::get("/admin/status")).await;
+fn status_request() -> Request {
+    Request::get("/admin/status")
+}
+
+async fn probe(client: &Client, url: &str, id: &str, depth: Depth) -> Result<State> {
+    let response = client.send_to(url, status_request()).await;
     match response.as_ref().map(|response| response.status) {
         Ok(StatusCode::NOT_FOUND) => return Ok(State::Unsupported),
         Ok(StatusCode::UNAUTHORIZED) => {
@@ -157,68 +129,74 @@ async fn probe(client: &Client, url: &str, id: &str) -> Result<State> {
         _ => {}
     }
     let error = match response.and_then(|response| response.json::<Box<MemberStatus>>()) {
-        Ok(status) if status.id == id => {
-            let not_ready = match status.leader {
-                Some(_) => failed_checks(client, url).await,
-                None => None,
-            };
-            return Ok(State::Running { status, not_ready });
+        Ok(status) if status.id != id => {
+            format!("{url} leads to a different member, {}", status.id)
         }
-        Ok(status) => format!("{url} leads to a different member, {}", status.id),
+        Ok(status) if depth == Depth::Status => {
+            return Ok(State::Running {
+                status,
+                not_ready: None,
+                metrics: Err("not requested".to_owned()),
+            });
+        }
+        Ok(status) => match examine(client, url, status).await {
+            Ok(state) => return Ok(state),
+            Err(error) => format!("{url}: {error}"),
+        },
         Err(error) => format!("{url}: {error}"),
     };
-    Ok(State::Unreachable { error })
+    let tls_fix = tls_fix(&error);
+    Ok(State::Unreachable { error, tls_fix })
+}
+
+async fn examine(client: &Client, url: &str, mut status: Box<MemberStatus>) -> Result<State> {
+    let mut not_ready = None;
+    if status.leader.is_some() {
+        not_ready = failed_checks(client, url).await;
+        // The read may have waited for an election, and been served by another leader.
+        status = client.send_to(url, status_request()).await?.json()?;
+    }
+    let metrics = client.send_to(url, Request::get("/metrics")).await;
+    let metrics = metrics
+        .and_then(Response::success)
+        .map(|response| String::from_utf8_lossy(&response.body).into_owned())
+        .map_err(|error| error.to_string());
+    Ok(State::Running {
+        status,
+        not_ready,
+        metrics,
+    })
 }
 
 /// Why the member is not ready, unless it is.
 async fn failed_checks(client: &Client, url: &str) -> Option<String> {
-    match client.send_to(url, Request::get("/readyz")).await {
-        Ok(response) if response.status == StatusCode::SERVICE_UNAVAILABLE => {
+    let error = match client.send_to(url, Request::get("/readyz")).await {
+        Ok(response) if response.status.is_success() => return None,
+        Ok(response) => {
             let text = String::from_utf8_lossy(&response.body);
             let failed = text.lines().filter_map(|line| line.strip_prefix("[-]"));
-            Some(failed.collect::<Vec<_>>().join("; "))
+            let failed = failed.collect::<Vec<_>>();
+            if !failed.is_empty() {
+                return Some(failed.join("; "));
+            }
+            response.error()
         }
-        Ok(_) => None,
-        Err(error) => Some(format!("{url}/readyz: {error}")),
-    }
+        Err(error) => error,
+    };
+    Some(format!("read failed: {url}/readyz: {error}"))
 }
 
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, from_value, json};
-
-    use super::*;
-
-    fn running(id: &str, status: Value, not_ready: Option<&str>) -> Report {
-        Report {
-            member: Member {
-                id: id.into(),
-                is_learner: id != "a",
-                ..Member::default()
-            },
-            state: State::Running {
-                status: from_value(status).expect("a status"),
-                not_ready: not_ready.map(Into::into),
-            },
-        }
+/// The fix for a connection error, if it is about certificates.
+pub(crate) fn tls_fix(error: &str) -> Option<&'static str> {
+    if let Some(advice) = tls_advice(error) {
+        return Some(advice);
     }
-
-    #[test]
-    fn a_healthy_member_is_ready_has_caught_up_and_has_disk_space() {
-        for (lag, free, not_ready, expected) in [
-            (LAG_MAX, FREE_BYTES_MIN, None, true),
-            (LAG_MAX + 1, FREE_BYTES_MIN, None, false),
-            (0, 0, None, false),
-            (10, FREE_BYTES_MIN, Some("read failed: timed out"), false),
-        ] {
-            let leader = json!({ "leader": "a", "peers": [{ "id": "b", "lag": lag }] });
-            let learner = json!({ "leader": "a", "diskFreeBytes": free });
-            let survey = Survey(vec![
-                running("a", leader, None),
-                running("b", learner, not_ready),
-            ]);
-            let found: Vec<_> = survey.0.iter().map(|it| survey.is_healthy(it)).collect();
-            assert_eq!(found, [true, expected], "{lag} {free} {not_ready:?}");
-        }
-    }
+    let error = error.to_ascii_lowercase();
+    error
+        .contains("certificate")
+        .then_some(if error.contains("expired") {
+            "replace the expired certificate; members reload their files without a restart"
+        } else {
+            "check --ca-file, --cert-file and --key-file, and the names in the member's certificate"
+        })
 }

@@ -73,7 +73,7 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
 }
 
 /// `/admin/log`. `PUT` turns the retention on, and `GET` reports how long it stays on.
-/// `PUT` with `restorable-age=SECONDS` only records the state of the backup.
+/// `PUT` with `restorable-age=SECONDS` or `lost-timeline=NAME` only records the backup's state.
 /// `GET` with `after=POSITION` returns the entries that follow.
 pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
     if !matches!(head.method, Method::GET | Method::PUT) {
@@ -91,6 +91,15 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
         let invalid = |_| Failure::bad(format!("{age:?} is neither a number of seconds nor none"));
         let age = seconds.map_err(invalid)?.map(Duration::from_secs);
         app.node.set_backup_age(BackupKind::Continuous, age);
+    } else if head.method == Method::PUT
+        && let Some(name) = parameter("lost-timeline")
+    {
+        let is_valid = name.len() <= 32 && name.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
+        if !is_valid && name != "none" {
+            let reason = format!("{name:?} is neither a timeline nor none");
+            return Err(Failure::bad(reason));
+        }
+        *app.process.health.lost_timeline() = is_valid.then_some(name);
     } else if head.method == Method::PUT {
         let retained = app.node.retain_backup_log().await;
         retained.map_err(|error| Failure::busy(format!("cannot retain the log: {error}")))?;
@@ -102,7 +111,11 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
         .node
         .backup_age(BackupKind::Continuous)
         .map(|it| it.as_secs());
-    let document = json!({"remainingSeconds": seconds, "restorableAgeSeconds": age});
+    let document = json!({
+        "remainingSeconds": seconds,
+        "restorableAgeSeconds": age,
+        "lostTimeline": *app.process.health.lost_timeline(),
+    });
     Ok(reply::json(StatusCode::OK, format!("{document}\n")))
 }
 

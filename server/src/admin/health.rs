@@ -10,7 +10,7 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::RequestError;
 use quorate_core::store::{Consistency, Path, Query};
-use quorate_runtime::Node;
+use quorate_runtime::{Diagnostics, Node, View};
 
 pub use quorate_client::is_probe;
 
@@ -150,21 +150,8 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
         let check = Check::new("non_learner", is_learner.then_some("not a voter"));
         return report("readyz", head, which, &[check]);
     }
-    let no_leader = status.leader.is_none().then_some("no leader");
-    let repair = status.repairing.map(|through| {
-        format!(
-            "corrupted or outdated; cannot vote until the leader has repaired it through index \
-             {through}"
-        )
-    });
     let diagnostics = tokio::time::timeout(CHECK_TIMEOUT, node.diagnostics()).await;
-    let full = if view.is_full {
-        Some("full; writes are refused")
-    } else if matches!(diagnostics, Ok(Ok(found)) if found.is_quorum_full) {
-        Some("too many other members' disks are full; writes are refused, reads still work")
-    } else {
-        None
-    };
+    let is_quorum_full = matches!(diagnostics, Ok(Ok(found)) if found.is_quorum_full);
     // Without a quorum, the read takes as long as a probe's default timeout.
     let unreadable = if !is_selected("read", which) || is_excluded("read", head) {
         None
@@ -173,15 +160,71 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
     } else {
         read(node).await.err()
     };
-    let checks = [
+    let checks = readiness(node, &view, is_quorum_full, unreadable);
+    report("readyz", head, which, &checks)
+}
+
+fn readiness(
+    node: &Node,
+    view: &View,
+    is_quorum_full: bool,
+    unreadable: Option<String>,
+) -> [Check; 6] {
+    let no_leader = view.status.leader.is_none().then_some("no leader");
+    let repair = view.status.repairing.map(|through| {
+        format!(
+            "corrupted or outdated; cannot vote until the leader has repaired it through index \
+             {through}"
+        )
+    });
+    let full = if view.is_full {
+        Some("full; writes are refused")
+    } else if is_quorum_full {
+        Some("too many other members' disks are full; writes are refused, reads still work")
+    } else {
+        None
+    };
+    [
         Check::new("member", None::<&str>),
         Check::new("leader", no_leader),
         Check::new("read", unreadable),
         Check::new("log", repair),
         Check::new("state", corruption(node)),
         Check::new("disk", full),
-    ];
-    report("readyz", head, which, &checks)
+    ]
+}
+
+/// Whether a member that surveys itself makes a linearizable read.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ReadCheck {
+    Run,
+    /// For a scrape, which must not wait for other members.
+    Skip,
+}
+
+impl ReadCheck {
+    /// Why the read failed, if it did.
+    pub(super) async fn failure(self, node: &Node) -> Option<String> {
+        let has_leader = node.leader_changes().borrow().is_some();
+        match self {
+            Self::Run if has_leader => read(node).await.err(),
+            Self::Run => Some("no leader".to_owned()),
+            Self::Skip => None,
+        }
+    }
+}
+
+/// The checks of `/readyz` that fail, as it words them.
+pub(super) fn failed_checks(
+    node: &Node,
+    view: &View,
+    diagnostics: &Diagnostics,
+    unreadable: Option<String>,
+) -> Option<String> {
+    let checks = readiness(node, view, diagnostics.is_quorum_full, unreadable);
+    let describe = |check: Check| Some(format!("{} failed: {}", check.name, check.failure?));
+    let failed: Vec<_> = checks.into_iter().filter_map(describe).collect();
+    (!failed.is_empty()).then(|| failed.join("; "))
 }
 
 /// Fails `/readyz` and each of its checks, for a member that cannot be examined.

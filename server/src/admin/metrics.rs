@@ -1,12 +1,18 @@
-//! `/metrics`: the member's registry in the Prometheus text format.
+//! `/metrics`: the member's registry in the Prometheus text format. Also `/admin/health`, whose
+//! checks read those metrics.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use http::request::Parts;
+use http::{Method, Response};
+use tokio::sync::oneshot;
 
+use super::health::ReadCheck;
+use super::own_health::{Audience, OwnSurvey};
 use crate::admission::{Account, ChargeKind};
 use crate::http::body::Body;
-use crate::http::reply::{Failure, Reply};
+use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::telemetry::scrape::Scraper;
 
@@ -15,28 +21,65 @@ const RESPONSE_BYTES: usize = 128 << 10;
 
 /// Like [`serve`], once the client has memory for the response.
 pub(crate) async fn serve_charged(app: &App, head: &Parts, scraper: &Scraper) -> Reply {
-    let _charge = match Account::of(head) {
-        Some(account) => match account.reserve(ChargeKind::Brief, RESPONSE_BYTES).await {
-            Ok(charge) => Some(charge),
-            Err(refused) => return Failure::busy(refused.to_string()).reply(),
-        },
-        None => None,
-    };
-    scrape(app, scraper).await
+    match scrape_charged(app, head, scraper).await {
+        Ok(response) => response.map(Body::Full),
+        Err(failure) => failure.reply(),
+    }
 }
 
 /// Responds to any method with the metrics in Prometheus text format 0.0.4.
 pub async fn serve(app: &App) -> Reply {
-    scrape(app, &app.process.scraper).await
+    scrape(app, &app.process.scraper).await.map(Body::Full)
 }
 
-async fn scrape(app: &App, scraper: &Scraper) -> Reply {
-    // Taking a view refreshes the gauges. If the member has stopped, the last values are served.
-    let refresh = async { drop(app.node.view().await) };
+/// `GET /admin/health`. With `details=true`, it needs the root role and reveals more.
+pub(crate) async fn findings(app: &App, head: &Parts, serves_v2: bool) -> Result<Reply, Failure> {
+    if head.method != Method::GET {
+        return Ok(reply::not_allowed("GET"));
+    }
+    let mut parameters = head.uri.query().unwrap_or_default().split('&');
+    let audience = if parameters.any(|parameter| parameter == "details=true") {
+        app.admit_root(head).await?;
+        Audience::Root { serves_v2 }
+    } else {
+        Audience::Anyone
+    };
+    let survey = OwnSurvey::take(app, audience, ReadCheck::Run).await;
+    let survey = survey.map_err(|error| Failure::busy(error.to_string()))?;
+    let metrics = scrape_charged(app, head, &app.process.scraper).await?;
+    Ok(survey.reply(&String::from_utf8_lossy(metrics.body())))
+}
+
+async fn scrape_charged(
+    app: &App,
+    head: &Parts,
+    scraper: &Scraper,
+) -> Result<Response<Bytes>, Failure> {
+    let _charge = match Account::of(head) {
+        Some(account) => match account.reserve(ChargeKind::Brief, RESPONSE_BYTES).await {
+            Ok(charge) => Some(charge),
+            Err(refused) => return Err(Failure::busy(refused.to_string())),
+        },
+        None => None,
+    };
+    Ok(scrape(app, scraper).await)
+}
+
+async fn scrape(app: &App, scraper: &Scraper) -> Response<Bytes> {
+    // The survey refreshes the gauges. If the member has stopped, the last values are served.
+    let (sender, mut survey) = oneshot::channel();
+    let refresh = async {
+        let taken = Box::pin(OwnSurvey::take(app, Audience::Anyone, ReadCheck::Skip)).await;
+        let _ = sender.send(taken);
+    };
     let (process, node) = (Arc::clone(&app.process), app.node.clone());
     let encode = move || {
         process.look();
-        node.metrics().encode()
+        let mut text = node.metrics().encode();
+        if let Ok(Ok(survey)) = survey.try_recv() {
+            text += &survey.encode(&text);
+        }
+        text
     };
-    scraper.scrape(refresh, encode).await.map(Body::Full)
+    scraper.scrape(refresh, encode).await
 }

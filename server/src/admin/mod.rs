@@ -3,8 +3,11 @@
 pub(crate) mod backup;
 pub(crate) mod backup_log;
 pub mod debug;
+#[doc(hidden)]
+pub mod findings;
 pub mod health;
 pub(crate) mod history;
 pub mod metrics;
+mod own_health;
 pub mod purge;
 pub mod status;

@@ -1,16 +1,22 @@
 //! `GET /admin/status`: a member's own view of the cluster, for `quoratectl status` and `doctor`.
 //! It needs no quorum, and is restricted to root when authentication is on.
 
+use std::time::Duration;
+
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::RequestError;
-use quorate_runtime::Node;
+use quorate_runtime::{Diagnostics, View};
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use crate::admin::purge::PurgeProgress;
 use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
+
+/// A slow disk must not delay the status, or the metrics that include it.
+const RETENTION_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The response document. Missing fields take defaults, so that versions can differ.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -60,6 +66,25 @@ pub struct MemberStatus {
     /// The latest purge that this member has applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub purge: Option<PurgeProgress>,
+    /// The member's name.
+    pub name: String,
+    /// The seconds since it began to serve.
+    pub uptime_seconds: u64,
+    /// The term of the last entry in the log, applied or not. `None` in 0.2.0 and earlier.
+    pub last_term: Option<u64>,
+    /// The index of that entry.
+    pub last_index: Option<u64>,
+    /// The IDs of the voters as of that entry.
+    pub last_voters: Vec<String>,
+    /// Whether the quota has raised the alarm `NOSPACE`.
+    pub quota_exceeded: bool,
+    /// Whether a continuous backup has run within the last day.
+    pub backup_expected: bool,
+    /// A timeline of that backup with writes that this cluster lacks.
+    pub lost_timeline: Option<String>,
+    /// Whether every client URL requires a certificate of the trusted CA. `None` in 0.2.0 and
+    /// earlier.
+    pub client_certificates_required: Option<bool>,
 }
 
 /// The state of the connection to one peer.
@@ -86,7 +111,7 @@ pub(crate) async fn serve(app: &App, head: &Parts, serves_v2: bool) -> Reply {
     if let Err(denied) = app.admit_root(head).await {
         return Failure::from(denied).reply();
     }
-    match collect(&app.node, serves_v2).await {
+    match collect(app, serves_v2).await {
         Ok(status) => {
             let document = serde_json::to_string(&status).expect("strings and numbers");
             reply::json(StatusCode::OK, document + "\n")
@@ -95,9 +120,20 @@ pub(crate) async fn serve(app: &App, head: &Parts, serves_v2: bool) -> Reply {
     }
 }
 
-async fn collect(node: &Node, serves_v2: bool) -> Result<MemberStatus, RequestError> {
-    let view = node.view().await?;
-    let diagnostics = node.diagnostics().await?;
+async fn collect(app: &App, serves_v2: bool) -> Result<MemberStatus, RequestError> {
+    let (view, diagnostics) = (app.node.view().await?, app.node.diagnostics().await?);
+    Ok(describe(app, &view, &diagnostics, serves_v2).await)
+}
+
+pub(super) async fn describe(
+    app: &App,
+    view: &View,
+    diagnostics: &Diagnostics,
+    serves_v2: bool,
+) -> MemberStatus {
+    let (node, inputs) = (&app.node, &app.process.health);
+    // The retained log is locked while it is written, so a timeout shows that there is one.
+    let retention = timeout(RETENTION_TIMEOUT, node.backup_log_remaining()).await;
     let (raft, disk) = (&view.status, &diagnostics.disk);
     let auth = node.auth();
     let guest = if serves_v2 {
@@ -117,12 +153,17 @@ async fn collect(node: &Node, serves_v2: bool) -> Result<MemberStatus, RequestEr
     });
     let hashes = diagnostics.recent_hashes.iter();
     let format = diagnostics.membership.format();
-    Ok(MemberStatus {
+    MemberStatus {
         id: raft.id.to_string(),
+        name: app.name.clone(),
+        uptime_seconds: app.started.elapsed().unwrap_or_default().as_secs(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         leader: raft.leader.map(|leader| leader.to_string()),
         term: raft.term.0,
         applied: raft.applied.index.0,
+        last_term: Some(raft.last.term.0),
+        last_index: Some(raft.last.index.0),
+        last_voters: Vec::from_iter(raft.configuration.voters.iter().map(ToString::to_string)),
         repairing: raft.repairing.is_some(),
         format: format.0,
         format_max: diagnostics.format_max.automatic().max(format).0,
@@ -131,6 +172,10 @@ async fn collect(node: &Node, serves_v2: bool) -> Result<MemberStatus, RequestEr
         disk_free_bytes: disk.available_bytes,
         disk_total_bytes: disk.total_bytes,
         disk_full: disk.is_full,
+        quota_exceeded: node.is_quota_exceeded(),
+        backup_expected: retention != Ok(Duration::ZERO),
+        lost_timeline: inputs.lost_timeline().clone(),
+        client_certificates_required: Some(inputs.requires_certificates()),
         auth_enabled: auth.is_enabled(),
         guest_read: guest.read,
         guest_write: guest.write,
@@ -141,5 +186,5 @@ async fn collect(node: &Node, serves_v2: bool) -> Result<MemberStatus, RequestEr
             .map(|(index, hash)| (index.0, format!("{hash:032x}")))
             .collect(),
         purge: diagnostics.purge.as_ref().map(PurgeProgress::of),
-    })
+    }
 }

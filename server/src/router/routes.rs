@@ -148,6 +148,9 @@ impl App {
             b"/health" => self.probe(head).await,
             b"/metrics" => metrics::serve_charged(self, head, &self.process.scraper).await,
             b"/admin/status" => status::serve(self, head, enabled.v2).await,
+            b"/admin/health" => Box::pin(metrics::findings(self, head, enabled.v2))
+                .await
+                .unwrap_or_else(|it| it.reply()),
             b"/admin/backup" => backup::download(self, head)
                 .await
                 .unwrap_or_else(|it| it.reply()),

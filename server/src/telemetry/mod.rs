@@ -3,6 +3,7 @@
 mod audit_file;
 pub(crate) mod certificates;
 pub mod counters;
+pub(crate) mod health_inputs;
 mod log_file;
 mod log_queue;
 pub mod logging;

@@ -12,6 +12,7 @@ use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
+use super::health_inputs::HealthInputs;
 use super::scrape::Scraper;
 
 /// Process metrics, read at each scrape. One that cannot be read keeps its last value.
@@ -19,6 +20,7 @@ use super::scrape::Scraper;
 pub struct ProcessMetrics {
     /// For `/metrics` on the client ports.
     pub(crate) scraper: Scraper,
+    pub(crate) health: HealthInputs,
     data_dir: PathBuf,
     cpu_seconds: Counter<f64, AtomicU64>,
     resident: Gauge,
@@ -33,6 +35,7 @@ impl ProcessMetrics {
     pub fn registered(registry: &mut Registry, data_dir: PathBuf) -> Self {
         let metrics = Self {
             scraper: Scraper::default(),
+            health: HealthInputs::new(&data_dir),
             data_dir,
             cpu_seconds: Counter::default(),
             resident: Gauge::default(),

@@ -22,6 +22,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::signals::Signals;
+use crate::timelines;
 
 /// The write interval of `backup full`, which exits once a check has found its backup restorable.
 const FULL_INTERVAL: Duration = Duration::from_millis(500);
@@ -82,7 +83,12 @@ impl Run {
             info!(address = %listener.local_addr()?, "serving metrics");
             tokio::spawn(Arc::clone(&metrics).serve(listener));
         }
-        job.run(|status| metrics.update(status)).await.map(drop)
+        let publish_timeline = timelines::spawn_reporter(&job.archive, &job.members.0);
+        let publish = |status| {
+            publish_timeline(&status);
+            metrics.update(status);
+        };
+        job.run(publish).await.map(drop)
     }
 }
 

@@ -16,7 +16,7 @@ use crate::state::App;
 use crate::v2::headers;
 
 const NO_QUORUM: &str = "this member cannot reach a quorum, so nothing was changed; restart the \
-                         missing members, or recover with --force-new-cluster";
+                         missing members, or run `quoratectl doctor`";
 
 const UNKNOWN_OUTCOME: &str = "the request timed out and may still take effect; check the member \
                                list before you retry";

@@ -126,7 +126,7 @@ async fn operator_commands_work_without_v2() {
     assert!(
         ctl.ok("doctor --min-free-disk=1")
             .await
-            .contains("--api v3 auth enable")
+            .contains("authentication is off")
     );
     ctl.ok(&format!(
         "snapshot save {}",

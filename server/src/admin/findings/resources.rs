@@ -1,9 +1,13 @@
 //! Checks of one member's resources: disk space, quota, fsync latency and certificates.
 
-use quorate::admin::status::MemberStatus;
+use super::finding::{Advice, Finding};
+use super::survey::{Report, State, Survey};
+use super::text::{bytes, counted};
+use crate::admin::status::MemberStatus;
 
-use super::finding::Finding;
-use crate::output::{bytes, counted};
+/// A disk with less free space counts as full. The member itself notices only when it has used up
+/// its preallocated WAL segment.
+const FULL_BELOW_BYTES: u64 = 1 << 20;
 
 /// A slower 99th percentile delays writes noticeably.
 const FSYNC_SECONDS_MAX: f64 = 0.064;
@@ -11,46 +15,76 @@ const FSYNC_SECONDS_MAX: f64 = 0.064;
 const CERTIFICATE_WARNING_DAYS: u64 = 30;
 const DAY_SECONDS: u64 = 24 * 3600;
 
-pub(super) fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Option<Finding> {
-    let fix =
-        "free space or enlarge the volume; deleting keys or lowering --history-bytes also helps";
-    if status.disk_full {
-        return Some(Finding::failure(
-            "disk",
-            format!("the disk of {name} is full, so it refuses writes"),
-            fix,
-        ));
+pub(super) fn check(survey: &Survey, report: &Report) -> Vec<Finding> {
+    let State::Running {
+        status, metrics, ..
+    } = &report.state
+    else {
+        return Vec::new();
+    };
+    let name = report.member.label();
+    let mut findings = vec![disk(name, status, survey.free_bytes_min)];
+    findings.extend(quota(name, status, report.metrics().unwrap_or_default()));
+    match metrics {
+        Ok(metrics) => {
+            findings.extend(fsync(name, metrics));
+            findings.extend(certificates(name, metrics, survey.now));
+        }
+        Err(error) => findings.push(Finding::unknown(
+            "metrics",
+            format!("fsync, quota and certificates of {name} were not checked: {error}"),
+            Advice::CorrectEndpoints.with("make /metrics reachable on its client URL"),
+        )),
     }
-    let (free, total) = status.disk_free_bytes.zip(status.disk_total_bytes)?;
-    let space = format!("{} of {} free", bytes(free), bytes(total));
-    Some(
-        if free < free_min.unwrap_or((total / 10).clamp(128 << 20, 4 << 30)) {
-            Finding::failure(
-                "disk",
-                format!("the disk of {name} is nearly full: {space}"),
-                fix,
-            )
-        } else {
-            Finding::ok("disk", format!("{name} has {space}"))
-        },
-    )
+    let findings = findings.into_iter();
+    findings.map(|it| it.about(&report.member)).collect()
 }
 
-pub(super) fn quota(name: &str, metrics: &str) -> Option<Finding> {
-    let (_, quota) = samples(metrics, "etcd_server_quota_backend_bytes").next()?;
-    let (_, used) = samples(metrics, "quorate_live_bytes").next()?;
-    (quota > 0 && used >= quota / 10 * 9).then(|| {
-        let cause = format!("{name} uses {} of its {} quota", bytes(used), bytes(quota));
-        Finding::failure(
-            "quota",
-            cause,
-            "delete keys, or raise --quota-backend-bytes",
-        )
-    })
+fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Finding {
+    let fix = Advice::FreeDisk.with(
+        "enlarge the volume, or delete files outside the data directory; deleting keys or \
+         lowering --history-bytes also helps",
+    );
+    if status.disk_full {
+        let cause = format!("the disk of {name} is full, so it refuses writes");
+        return Finding::failure("disk", cause, fix).unhealthy();
+    }
+    let Some((free, total)) = status.disk_free_bytes.zip(status.disk_total_bytes) else {
+        let cause = format!("the file system of {name} did not report its free space");
+        return Finding::unknown("disk", cause, Advice::ChangeDisk.with("check that disk"));
+    };
+    let space = format!("{} of {} free", bytes(free), bytes(total));
+    let cause = format!("the disk of {name} is nearly full: {space}");
+    if free < FULL_BELOW_BYTES {
+        Finding::failure("disk", cause, fix).unhealthy()
+    } else if free < free_min.unwrap_or((total / 10).clamp(128 << 20, 4 << 30)) {
+        Finding::failure("disk", cause, fix)
+    } else {
+        Finding::ok("disk", format!("{name} has {space}"))
+    }
+}
+
+fn quota(name: &str, status: &MemberStatus, metrics: &str) -> Option<Finding> {
+    let value = |name| samples(metrics, name).next().map_or(0, |(_, value)| value);
+    let quota = value("etcd_server_quota_backend_bytes");
+    let used = value("quorate_live_bytes");
+    let usage = format!("{name} uses {} of its {} quota", bytes(used), bytes(quota));
+    let fix = "delete keys, or raise --quota-backend-bytes";
+    let is_nearly_full = quota > 0 && used >= quota / 10 * 9;
+    if status.quota_exceeded || quota > 0 && used > quota {
+        let fix = if is_nearly_full {
+            fix.to_owned()
+        } else {
+            format!("{fix}. If one write was too large, run `quoratectl --api v3 alarm disarm`")
+        };
+        let cause = format!("{usage}, and refuses writes (NOSPACE)");
+        return Some(Finding::failure("quota", cause, Advice::FreeQuota.with(fix)).unhealthy());
+    }
+    is_nearly_full.then(|| Finding::failure("quota", usage, Advice::FreeQuota.with(fix)))
 }
 
 /// Checks the WAL's fsync latency since the member started.
-pub(super) fn fsync(name: &str, metrics: &str) -> Option<Finding> {
+fn fsync(name: &str, metrics: &str) -> Option<Finding> {
     let buckets = || samples(metrics, "etcd_disk_wal_fsync_duration_seconds_bucket");
     let (_, total) = buckets().last().filter(|&(_, total)| total > 0)?;
     let (bound, _) = buckets().find(|&(_, count)| count >= total - total / 100)?;
@@ -64,16 +98,17 @@ pub(super) fn fsync(name: &str, metrics: &str) -> Option<Finding> {
         Finding::warning(
             "fsync",
             message,
-            "move the data directory to a faster or less busy disk",
+            Advice::ChangeDisk.with("move the data directory to a faster or less busy disk"),
         )
     } else {
         Finding::ok("fsync", message)
     })
 }
 
-pub(super) fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
-    let fix = "replace the file; the member reloads it without a restart";
+fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
     let check_expiry = |(flag, expiry): (&str, u64)| {
+        let fix = "replace the file; the member reloads it without a restart";
+        let fix = Advice::ReplaceCertificate.with(fix);
         let Some(days) = expiry.checked_sub(now).map(|left| left / DAY_SECONDS) else {
             return Finding::failure(
                 "certificate",
@@ -92,7 +127,7 @@ pub(super) fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> 
     let unusable = unusable.map(|(flag, _)| {
         let cause = format!("--{flag} of {name} is unusable, so the member could not restart");
         let fix = "repair the file or its key; the member's log has the cause";
-        Finding::failure("certificate", cause, fix)
+        Finding::failure("certificate", cause, Advice::ReplaceCertificate.with(fix))
     });
     let expiries = samples(metrics, "quorate_certificate_expiry_seconds").map(check_expiry);
     unusable.chain(expiries).collect()
@@ -128,10 +163,7 @@ mod tests {
             let mut status = MemberStatus::default();
             status.disk_free_bytes = Some(free_mib << 20);
             status.disk_total_bytes = Some(total_mib << 20);
-            assert_eq!(
-                disk("a", &status, None).expect("a finding").severity,
-                expected
-            );
+            assert_eq!(disk("a", &status, None).severity, expected);
         }
     }
 

@@ -1,0 +1,123 @@
+//! Reads the timelines of a continuous backup, for the health checks.
+
+use std::time::Duration;
+
+use http::Method;
+use quorate::admin::findings::Timeline;
+use quorate_backup::archive::writer::Status;
+use quorate_backup::archive::{self, Archive};
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::{debug, warn};
+
+use crate::client::{Client, Request};
+use crate::error::Result;
+use crate::survey::member_list;
+
+/// A member forgets the report when it restarts, and the operator may remove a timeline.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The restorable part of each of the timelines `names`.
+pub(crate) fn describe(
+    archive: &Archive,
+    names: &[archive::Timeline],
+) -> std::result::Result<Vec<Timeline>, archive::Error> {
+    let (mut timelines, ends) = (Vec::new(), archive.timeline_ends()?);
+    for &name in names {
+        let catalog = archive.catalog(name)?;
+        timelines.extend(catalog.spans().last().map(|span| {
+            let mark = span.last.mark;
+            Timeline {
+                name: name.to_string(),
+                cluster_id: format!("{:x}", name.cluster_id),
+                number: name.number,
+                lacks: catalog.setback(&ends).map(|it| it.end.timeline.to_string()),
+                last_entry: (mark.position.term, mark.position.index),
+                last_time_ms: mark.time_ms,
+            }
+        }));
+    }
+    Ok(timelines)
+}
+
+/// Runs beside `backup run`, and reports to the members whether their cluster is behind an earlier
+/// timeline. They cannot know that themselves, because they have lost the data that would show it.
+/// The returned function takes each status of the writer.
+pub(crate) fn spawn_reporter(archive: &Archive, client: &Client) -> impl Fn(&Status) + use<> {
+    let (sender, current) = watch::channel(None);
+    tokio::spawn(report_loss(archive.clone(), client.clone(), current));
+    move |status: &Status| {
+        let timeline = status.last_full.and(status.timeline);
+        sender.send_if_modified(|known| std::mem::replace(known, timeline) != timeline);
+    }
+}
+
+async fn report_loss(
+    archive: Archive,
+    client: Client,
+    mut current: watch::Receiver<Option<archive::Timeline>>,
+) {
+    let mut comparison = Comparison::default();
+    loop {
+        let timeline = *current.borrow_and_update();
+        if let Some(timeline) = timeline {
+            match comparison.update(&archive, timeline).await {
+                Ok(()) => notify_members(&client, timeline, comparison.lost.as_deref()).await,
+                Err(error) => debug!(%error, "cannot compare the timelines"),
+            }
+        }
+        if let Ok(Err(_)) = timeout(REPORT_INTERVAL, current.changed()).await {
+            return;
+        }
+    }
+}
+
+#[derive(Default)]
+struct Comparison {
+    /// The current timeline and all timelines, when they were last compared.
+    inputs: Option<(archive::Timeline, Vec<archive::Timeline>)>,
+    lost: Option<String>,
+}
+
+impl Comparison {
+    /// Lists the objects only if the set of timelines has changed.
+    async fn update(&mut self, archive: &Archive, current: archive::Timeline) -> Result<()> {
+        let inputs = Some((current, archive.run(Archive::timelines).await?));
+        if inputs == self.inputs {
+            return Ok(());
+        }
+        let list = move |it: &Archive| Ok((it.full_backups(current)?, it.timeline_ends()?));
+        let (own, ends) = archive.run(list).await?;
+        if own.objects.is_empty() {
+            return Ok(());
+        }
+        let lost = own.setback(&ends).map(|setback| {
+            warn!("{}", setback.describe());
+            setback.end.timeline.to_string()
+        });
+        *self = Self { inputs, lost };
+        Ok(())
+    }
+}
+
+async fn notify_members(client: &Client, current: archive::Timeline, lost: Option<&str>) {
+    let cluster_id = format!("{:x}", current.cluster_id);
+    for url in &client.all_urls().await {
+        let notify = async {
+            let known: Value = (client.send_to(url, Request::get("/admin/log")).await?).json()?;
+            // An older member lacks the field. Each `PUT` is audited, so only changes are sent.
+            let is_outdated = (known.get("lostTimeline")).is_some_and(|it| it.as_str() != lost);
+            if is_outdated && (member_list(client, url).await).is_some_and(|it| it.0 == cluster_id)
+            {
+                let request = Request::new(Method::PUT, "/admin/log");
+                let request = request.query("lost-timeline", lost.unwrap_or("none"));
+                client.send_to(url, request).await?.success()?;
+            }
+            Result::Ok(())
+        };
+        if let Err(error) = notify.await {
+            debug!(url, %error, "cannot report the comparison of the timelines");
+        }
+    }
+}

@@ -1,0 +1,414 @@
+//! Checks that compare the members' views: reachability, leadership and consistency.
+
+use std::collections::BTreeMap;
+
+use quorate_runtime::PeerErrorKind;
+
+use super::finding::{Advice, Finding, Fix};
+use super::resources::samples;
+use super::survey::{Member, Report, State, Survey};
+use crate::admin::status::{MemberStatus, PeerLink};
+
+/// A member that lacks more log entries than this has not caught up.
+const LAG_MAX: u64 = 5_000;
+
+pub(super) fn check(survey: &Survey) -> Vec<Finding> {
+    let mut findings = identity(survey);
+    for report in &survey.reports {
+        let found = member(survey, report)
+            .into_iter()
+            .chain(peers(survey, report));
+        findings.extend(found.map(|finding| finding.about(&report.member)));
+    }
+    findings.extend(corruption_alarm(survey).or_else(|| state_hashes(survey)));
+    if let Some((_, newest)) = survey.running().max_by_key(|(_, status)| status.applied) {
+        findings.push(leader(survey));
+        // Without a leader, the applied format may be that of an old checkpoint.
+        findings.extend(survey.leader().map(|_| cluster_format(survey, newest)));
+    }
+    findings
+}
+
+/// Whether all endpoints serve the same cluster.
+fn identity(survey: &Survey) -> Vec<Finding> {
+    // Without a majority, the member list may be outdated, and they are probably the lost members.
+    let silent = survey.silent_endpoints.iter();
+    let silent = silent.filter(|_| survey.has_majority()).map(|url| {
+        let cause = format!("{url} does not respond, and could belong to another cluster");
+        let fix = "remove it from --endpoints and from the clients, unless a member will use it";
+        Finding::unknown("cluster", cause, Advice::CorrectEndpoints.with(fix))
+    });
+    let mut findings: Vec<_> = silent.collect();
+    if survey.clusters.len() > 1 {
+        let clusters = survey.clusters.iter();
+        let clusters = clusters.map(|(id, urls)| format!("{id} at {}", urls.join(", ")));
+        let cause = format!(
+            "the endpoints serve {} clusters, which do not share their writes: {}",
+            survey.clusters.len(),
+            clusters.collect::<Vec<_>>().join("; ")
+        );
+        findings.push(Finding::failure("cluster", cause, stop_one_cluster()).unhealthy());
+    } else if let Some(id) = survey
+        .cluster_id()
+        .filter(|_| survey.silent_endpoints.is_empty())
+    {
+        let message = format!("the endpoints that respond all serve cluster {id}");
+        findings.push(Finding::ok("cluster", message));
+    }
+    findings
+}
+
+fn stop_one_cluster() -> Fix {
+    Advice::StopOneCluster.with(
+        "after a recovery, save a snapshot of the old cluster, which may have writes of its own, \
+         and stop its members. Otherwise correct --endpoints",
+    )
+}
+
+fn member(survey: &Survey, report: &Report) -> Option<Finding> {
+    let (name, id) = (report.member.label(), &report.member.id);
+    let lag = survey.lag(&report.member).filter(|&lag| lag > LAG_MAX);
+    let lagging = lag.map(|lag| {
+        let fix = "if the lag does not shrink, check its disk and its bandwidth to the leader";
+        let cause = format!("{name} is {lag} log entries behind the leader");
+        Finding::warning("member", cause, Advice::Wait.with(fix))
+    });
+    let problem = match &report.state {
+        State::Unreachable { error, tls_fix } => {
+            unreachable_member(survey, &report.member, error, *tls_fix)
+        }
+        // A member that has restarted without a quorum may not have applied its peers' URLs.
+        State::Unstarted if !survey.has_majority() => {
+            unreachable_member(survey, &report.member, "its client URL is not known", None)
+        }
+        State::Unstarted => Finding::warning(
+            "member",
+            format!("{name} was added but has not joined"),
+            Advice::StartOrRemove.with(format!(
+                "start it with --initial-cluster-state existing and allow UDP on the peer ports, \
+                 or run `quoratectl member remove {id}`"
+            )),
+        ),
+        State::Unsupported => Finding::unknown(
+            "member",
+            format!("{name} was not checked, because it does not serve /admin/status"),
+            Advice::Upgrade.with("upgrade it to this version of quorate"),
+        ),
+        State::NotQueried => lagging?,
+        State::Running { status, .. } if status.repairing => Finding::warning(
+            "member",
+            format!("{name} found corruption in its log and cannot vote"),
+            Advice::Wait.with(
+                "keep the other members running until the leader has repaired it, and check its \
+                 disk",
+            ),
+        ),
+        State::Running {
+            status, not_ready, ..
+        } => match lagging.or_else(|| unready_member(survey, name, status, not_ready.as_deref())) {
+            Some(problem) => problem,
+            None => return Some(Finding::ok("member", format!("{name} is running"))),
+        },
+    };
+    Some(problem.unhealthy())
+}
+
+fn unready_member(
+    survey: &Survey,
+    name: &str,
+    status: &MemberStatus,
+    failed_checks: Option<&str>,
+) -> Option<Finding> {
+    // A full disk and a cluster without a leader have their own findings.
+    if status.disk_full || survey.leader().is_none() {
+        return None;
+    }
+    let cause = failed_checks.or(status.leader.is_none().then_some("it has no leader"))?;
+    let fix = "if it has just started, let it catch up; otherwise see the other findings and its \
+               log";
+    let cause = format!("{name} is not ready: {cause}");
+    Some(Finding::failure("member", cause, Advice::Wait.with(fix)))
+}
+
+fn unreachable_member(
+    survey: &Survey,
+    member: &Member,
+    error: &str,
+    tls_fix: Option<&str>,
+) -> Finding {
+    let (name, id) = (member.label(), &member.id);
+    let cause = format!("{name} does not respond to clients ({error})");
+    if let Some(fix) = tls_fix {
+        return Finding::failure("member", cause, Advice::CorrectTls.with(fix));
+    }
+    // Repairing the cluster would be wrong if it is the obsolete one.
+    if survey.clusters.len() > 1 {
+        return Finding::failure("member", cause, stop_one_cluster());
+    }
+    let (advice, restart) = if survey.has_majority() {
+        let fix = format!("restart it; if its data is lost, run `quoratectl member replace {id}`");
+        (Advice::RestartOrReplace, fix)
+    } else {
+        let fix = "restart it on its data directory, never on an empty one".to_owned();
+        (Advice::RestartMajority, fix)
+    };
+    let links = survey.links_to(member);
+    if links.iter().any(|(_, link)| link.connected) {
+        // Peers take a few seconds to notice a crash.
+        let fix = format!(
+            "if it is running, check its --advertise-client-urls and the firewall; otherwise \
+             {restart}"
+        );
+        let cause = format!("{cause}; it just went down, or only its peers can reach it");
+        Finding::failure("member", cause, advice.with(fix))
+    } else {
+        let cause = format!("{name} is down: neither clients nor peers reach it ({error})");
+        Finding::failure("member", cause, advice.with(restart))
+    }
+}
+
+/// Whether the other members have a QUIC connection to this one.
+fn peers(survey: &Survey, report: &Report) -> Option<Finding> {
+    let name = report.member.label();
+    let mut links = survey.links_to(&report.member);
+    let is_reported_down = matches!(report.state, State::Unreachable { .. })
+        || matches!(report.state, State::Unstarted) && !survey.has_majority();
+    if links.is_empty() || is_reported_down {
+        return None;
+    }
+    links.retain(|(_, link)| !link.connected);
+    if links.is_empty() {
+        return Some(Finding::ok(
+            "peers",
+            format!("{name} is connected over UDP"),
+        ));
+    }
+    let sources: Vec<_> = links.iter().map(|(member, _)| member.label()).collect();
+    let cause = format!("{} cannot reach {name}", sources.join(", "));
+    let urls = match &report.member.peer_urls[..] {
+        [] => "its peer URLs".to_owned(),
+        urls => urls.join(", "),
+    };
+    let with_kind = |kind: PeerErrorKind| -> Option<&PeerLink> {
+        let mut links = links.iter().map(|&(_, link)| link);
+        links.find(|link| link.error_kind.as_deref() == Some(kind.as_str()))
+    };
+    for (kind, fix) in [
+        (
+            PeerErrorKind::Dns,
+            "correct the DNS record, or the URL with `quoratectl member update`",
+        ),
+        (
+            PeerErrorKind::MtuTooSmall,
+            "raise the path MTU to at least 1280 bytes",
+        ),
+        (
+            PeerErrorKind::Refused,
+            "compare the peer TLS flags and the logs of both members",
+        ),
+    ] {
+        if let Some(error) = with_kind(kind).and_then(|link| link.error.as_ref()) {
+            let fix = Advice::RepairPeerLink.with(fix);
+            return Some(Finding::failure("peers", format!("{cause}: {error}"), fix));
+        }
+    }
+    let evidence = match with_kind(PeerErrorKind::UdpBlocked) {
+        Some(_) => "UDP is blocked, although its TCP port is open",
+        None => "UDP packets get no response",
+    };
+    let fix = format!(
+        "if it is running, allow UDP to {urls} in firewalls, security groups and container port \
+         mappings, and check its --listen-peer-urls"
+    );
+    Some(Finding::failure(
+        "peers",
+        format!("{cause}: {evidence}"),
+        Advice::AllowUdp.with(fix),
+    ))
+}
+
+fn leader(survey: &Survey) -> Finding {
+    if let Some(leader) = survey.leader() {
+        return Finding::ok("leader", format!("{} is the leader", leader.member.label()));
+    }
+    let cause = if survey.running().any(|(_, status)| status.leader.is_some()) {
+        "linearizable reads fail: the leader has just failed, or the members are overloaded"
+    } else {
+        "there is no leader, so writes and linearizable reads fail"
+    };
+    let fix = Advice::RegainMajority.with("get a majority of the voters running and connected");
+    Finding::failure("leader", cause, fix).unhealthy()
+}
+
+fn cluster_format(survey: &Survey, newest: &MemberStatus) -> Finding {
+    let active = newest.format;
+    match survey.running().map(|(_, status)| status.format_max).max() {
+        Some(offered) if offered > active => Finding::warning(
+            "format",
+            format!("cluster format {active} is active, although some members offer {offered}"),
+            Advice::Upgrade.with("upgrade the remaining members, and unset --cluster-format"),
+        ),
+        _ => Finding::ok("format", format!("cluster format {active} is active")),
+    }
+}
+
+/// The result of the comparisons that the members make themselves.
+fn corruption_alarm(survey: &Survey) -> Option<Finding> {
+    let is_set = |report: &Report, name| {
+        let metrics = report.metrics().unwrap_or_default();
+        samples(metrics, name).any(|(_, value)| value > 0)
+    };
+    let mut reports = survey.reports.iter();
+    if let Some(Report { member, .. }) = reports.find(|it| is_set(it, "quorate_corrupt")) {
+        let cause = format!(
+            "the state of {} differs from the majority's",
+            member.label()
+        );
+        let finding = Finding::failure("state", cause, replace_diverged());
+        return Some(finding.about(member).unhealthy());
+    }
+    let mut reports = survey.reports.iter();
+    let cause = "the members' states differ, so they list the alarm CORRUPT";
+    (reports.any(|it| is_set(it, "quorate_corrupt_alarm")))
+        .then(|| Finding::failure("state", cause, replace_diverged()))
+}
+
+fn replace_diverged() -> Fix {
+    Advice::ReplaceDiverged.with(
+        "stop the member that disagrees with the majority, keep its data directory for a bug \
+         report, and run `quoratectl member replace NAME`",
+    )
+}
+
+/// Members must have equal state hashes at equal applied indexes.
+fn state_hashes(survey: &Survey) -> Option<Finding> {
+    let running = survey.running().count();
+    if running < 2 {
+        return None;
+    }
+    let mut by_index = BTreeMap::<u64, BTreeMap<&str, Vec<&str>>>::new();
+    for (member, status) in survey.running() {
+        for (index, hash) in &status.state_hashes {
+            by_index
+                .entry(*index)
+                .or_default()
+                .entry(hash)
+                .or_default()
+                .push(member.label());
+        }
+    }
+    if let Some((index, hashes)) = by_index.iter().rfind(|(_, hashes)| hashes.len() > 1) {
+        let groups = hashes
+            .iter()
+            .map(|(hash, names)| format!("{hash} on {}", names.join(", ")));
+        return Some(
+            Finding::failure(
+                "state",
+                format!(
+                    "state hashes differ at index {index}: {}",
+                    groups.collect::<Vec<_>>().join("; ")
+                ),
+                replace_diverged(),
+            )
+            .unhealthy(),
+        );
+    }
+    let common = by_index
+        .iter()
+        .rfind(|(_, hashes)| hashes.values().any(|names| names.len() == running));
+    Some(match common {
+        Some((index, _)) => Finding::ok(
+            "state",
+            format!("{running} members have equal hashes at index {index}"),
+        ),
+        None => Finding::unknown(
+            "state",
+            "the members have no recent index in common, so not all hashes were compared",
+            Advice::Wait.with("run doctor again when all members have caught up"),
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::super::finding::Severity;
+    use super::*;
+
+    fn compare(members: [&[(u64, &str)]; 2]) -> Finding {
+        let reports = members.iter().zip(["a", "b"]).map(|(hashes, name)| {
+            let mut status = Box::<MemberStatus>::default();
+            status.state_hashes = hashes
+                .iter()
+                .map(|&(index, hash)| (index, hash.into()))
+                .collect();
+            let member = Member {
+                name: name.into(),
+                ..Member::default()
+            };
+            Report {
+                member,
+                state: State::Running {
+                    status,
+                    not_ready: None,
+                    metrics: Ok(String::new()),
+                },
+            }
+        });
+        let survey = Survey {
+            reports: reports.collect(),
+            ..Survey::default()
+        };
+        state_hashes(&survey).expect("two members")
+    }
+
+    #[test]
+    fn a_healthy_member_is_ready_has_caught_up_and_has_disk_space() {
+        let running = |id: &str, status, not_ready: Option<&str>| Report {
+            member: from_value(json!({ "id": id, "isLearner": id != "a" })).expect("a member"),
+            state: State::Running {
+                status: from_value(status).expect("a status"),
+                not_ready: not_ready.map(Into::into),
+                metrics: Ok(String::new()),
+            },
+        };
+        for (lag, free, not_ready, expected) in [
+            (LAG_MAX, 1 << 20, None, true),
+            (LAG_MAX + 1, 1 << 20, None, false),
+            (0, 0, None, false),
+            (10, 1 << 20, Some("read failed: timed out"), false),
+        ] {
+            let leader = json!({ "leader": "a", "peers": [{ "id": "b", "lag": lag }] });
+            let learner =
+                json!({ "leader": "a", "diskFreeBytes": free, "diskTotalBytes": 1 << 30 });
+            let survey = Survey {
+                reports: vec![running("a", leader, None), running("b", learner, not_ready)],
+                ..Survey::default()
+            };
+            let findings = super::super::assess(&survey);
+            let is_healthy =
+                |report: &Report| !findings.iter().any(|it| it.impairs(&report.member));
+            let found: Vec<_> = survey.reports.iter().map(is_healthy).collect();
+            assert_eq!(found, [true, expected], "{lag} {free} {not_ready:?}");
+        }
+    }
+
+    #[test]
+    fn hashes_are_compared_only_at_equal_indexes() {
+        assert_eq!(
+            compare([&[(1, "x"), (2, "y")], &[(1, "x")]]).severity,
+            Severity::Ok
+        );
+        assert_eq!(
+            compare([&[(2, "y")], &[(1, "x")]]).severity,
+            Severity::Unknown
+        );
+        let diverged = compare([&[(1, "x"), (2, "y")], &[(1, "x"), (2, "z")]]);
+        assert_eq!(diverged.severity, Severity::Failure);
+        assert_eq!(
+            diverged.message,
+            "state hashes differ at index 2: y on a; z on b"
+        );
+    }
+}

@@ -1,0 +1,39 @@
+//! Decides what is healthy. [`assess`] turns a [`Survey`] into findings, and does no I/O.
+//!
+//! `quoratectl status` and `doctor` survey all members. Each member also surveys itself, for the
+//! console (`/admin/health`) and the alerts (`quorate_health`). None of them has thresholds of its
+//! own. A check that lacks its input reports [`Severity::Unknown`], never [`Severity::Ok`].
+//!
+//! This module is public only for `quoratectl`, and may change in any release.
+
+mod access;
+mod backup;
+mod cluster;
+mod finding;
+mod recovery;
+mod resources;
+mod survey;
+mod text;
+
+use std::cmp::Reverse;
+
+pub use finding::{Advice, Finding, Fix, Severity};
+pub use recovery::{Archive, RestoreTest, Timeline};
+pub use survey::{Member, Report, State, Survey};
+
+/// All findings, the most severe first.
+#[must_use]
+pub fn assess(survey: &Survey) -> Vec<Finding> {
+    let mut findings = cluster::check(survey);
+    findings.extend(
+        survey
+            .reports
+            .iter()
+            .flat_map(|it| resources::check(survey, it)),
+    );
+    findings.extend(access::check(survey));
+    findings.extend(backup::check(survey));
+    findings.extend(recovery::check(survey));
+    findings.sort_by_key(|finding| (Reverse(finding.severity), finding.check));
+    findings
+}

@@ -1,0 +1,255 @@
+//! Compares the members' logs with each other and with the continuous backup, to find out whether
+//! data was lost, and which copy a recovery should start from.
+//!
+//! Logs are ranked as in an election (Raft §5.4.1): by the term of the last entry, then by its
+//! index. The applied index would not do, because a member that restarts without a quorum applies
+//! nothing beyond its last checkpoint.
+
+use std::cmp::Reverse;
+
+use super::backup::REPAIR;
+use super::finding::{Advice, Finding, Fix};
+use super::survey::{Member, Survey};
+use crate::admin::status::MemberStatus;
+
+/// What `doctor --from` found in a continuous backup.
+#[derive(Debug)]
+pub enum Archive {
+    Unreadable(String),
+    Listed {
+        timelines: Vec<Timeline>,
+        /// The result of restoring the cluster's timeline. It is tried only with a leader.
+        restore: Option<RestoreTest>,
+    },
+}
+
+#[derive(Debug)]
+pub enum RestoreTest {
+    /// A description of the restored state.
+    Passed(String),
+    Failed(String),
+    /// The store or a private key was not available.
+    Undecided(String),
+}
+
+/// The restorable part of one timeline.
+#[derive(Clone, Debug, Default)]
+pub struct Timeline {
+    pub name: String,
+    /// In hexadecimal.
+    pub cluster_id: String,
+    /// Grows with each timeline of one cluster.
+    pub number: u32,
+    /// An earlier timeline with writes that this one lacks.
+    pub lacks: Option<String>,
+    /// The term and the log index of its last entry.
+    pub last_entry: (u64, u64),
+    /// The Unix time of its end, in milliseconds.
+    pub last_time_ms: u64,
+}
+
+impl Timeline {
+    /// The timeline that a cluster writes to.
+    #[must_use]
+    pub fn of_cluster<'a>(timelines: &'a [Self], cluster_id: &str) -> Option<&'a Self> {
+        let own = timelines.iter().filter(|it| it.cluster_id == cluster_id);
+        own.max_by_key(|it| it.number)
+    }
+}
+
+pub(super) fn check(survey: &Survey) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let (timelines, restore) = match &survey.archive {
+        None => (None, None),
+        Some(Archive::Listed { timelines, restore }) => (Some(&timelines[..]), restore.as_ref()),
+        Some(Archive::Unreadable(error)) => {
+            let fix = Advice::RepairBackup.with("correct --from and the store's credentials");
+            let cause = format!("cannot read the backup: {error}");
+            findings.push(Finding::unknown("restore", cause, fix));
+            (None, None)
+        }
+    };
+    if !survey.has_majority() {
+        findings.extend(best_copy(survey, timelines));
+        return findings;
+    }
+    findings.extend(lost_data(survey, timelines.unwrap_or_default()));
+    if let Some(timelines) = timelines.filter(|_| survey.leader().is_some()) {
+        findings.push(restorable(timelines, restore));
+    }
+    findings
+}
+
+fn own_timeline<'a>(survey: &Survey, timelines: &'a [Timeline]) -> Option<&'a Timeline> {
+    Timeline::of_cluster(timelines, survey.cluster_id()?)
+}
+
+/// The timeline to restore if no member is left.
+fn best_timeline(timelines: &[Timeline]) -> Option<&Timeline> {
+    let newest = timelines.iter().max_by_key(|it| it.last_time_ms)?;
+    let is_lacked = |it: &&Timeline| newest.lacks.as_ref() == Some(&it.name);
+    timelines.iter().find(is_lacked).or(Some(newest))
+}
+
+fn restore_fix(condition: &str, timeline: &str, otherwise: &str) -> Fix {
+    Advice::RestoreBackup.with(format!(
+        "{condition}, restore the backup with --timeline {timeline}{otherwise}"
+    ))
+}
+
+fn last_entry(status: &MemberStatus) -> Option<(u64, u64)> {
+    status.last_term.zip(status.last_index)
+}
+
+/// Finds a cluster that is behind its own backup. The backup process reports that to the members.
+fn lost_data(survey: &Survey, timelines: &[Timeline]) -> Option<Finding> {
+    // The backup was listed before the members were queried, and holds only committed entries.
+    let leader = survey.leader().and_then(|it| it.status()?.last_index);
+    let found = own_timeline(survey, timelines).and_then(|own| {
+        let is_ahead = leader.is_some_and(|index| own.last_entry.1 > index);
+        own.lacks.as_ref().or(is_ahead.then_some(&own.name))
+    });
+    let reported = || {
+        survey
+            .running()
+            .find_map(|(_, it)| it.lost_timeline.as_ref())
+    };
+    let name = found.or_else(reported)?;
+    let cause = format!(
+        "the cluster has gone back: it lacks writes that are in the backup's timeline {name}, so \
+         its members probably started on empty or older disks"
+    );
+    let fix = restore_fix(
+        "stop the clients, and unless this was intended",
+        name,
+        ". If it was, move that timeline out of the destination",
+    );
+    Some(Finding::failure("data", cause, fix).unhealthy())
+}
+
+fn restorable(timelines: &[Timeline], restore: Option<&RestoreTest>) -> Finding {
+    let repair = Advice::RepairBackup.with(REPAIR);
+    match restore {
+        Some(RestoreTest::Passed(state)) => {
+            Finding::ok("restore", format!("the backup restores {state}"))
+        }
+        Some(RestoreTest::Failed(error)) => {
+            let cause = format!("the backup cannot restore its latest state: {error}");
+            Finding::failure("restore", cause, repair)
+        }
+        Some(RestoreTest::Undecided(error)) => Finding::unknown(
+            "restore",
+            format!("the backup was not restored: {error}"),
+            Advice::RepairBackup.with("correct --identity and the store's credentials"),
+        ),
+        None => {
+            let fix = best_timeline(timelines).map_or(repair, |other| {
+                let otherwise = format!(". Otherwise {REPAIR}");
+                restore_fix(
+                    "if the members have lost their data",
+                    &other.name,
+                    &otherwise,
+                )
+            });
+            Finding::failure("restore", "the backup holds no state of this cluster", fix)
+        }
+    }
+}
+
+/// Names the survivor or the timeline from which to recover from a lost majority.
+fn best_copy(survey: &Survey, timelines: Option<&[Timeline]>) -> Option<Finding> {
+    const CONDITION: &str = "only if a majority cannot come back";
+
+    let mut ranked: Vec<(&Member, (u64, u64))> = Vec::new();
+    // A member with a corrupt log cannot be forced.
+    for (member, status) in survey.running().filter(|(_, status)| !status.repairing) {
+        let Some(entry) = last_entry(status) else {
+            let name = member.label();
+            let cause = format!("the survivors were not ranked: {name} does not report its log");
+            let fix = Advice::Upgrade.with("restart the survivors with this version of quorate");
+            return Some(Finding::unknown("recovery", cause, fix));
+        };
+        ranked.push((member, entry));
+    }
+    ranked.sort_by_key(|&(_, entry)| Reverse(entry));
+    let timeline = timelines.and_then(|all| match own_timeline(survey, all) {
+        Some(own) => Some(own),
+        None => best_timeline(all).filter(|_| ranked.is_empty()),
+    });
+    let describe = |name: &str, (term, index)| format!("{name} ends at term {term}, index {index}");
+    let logs = ranked
+        .iter()
+        .map(|(it, entry)| describe(it.label(), *entry));
+    let backup = timeline.map(|it| describe("the backup", it.last_entry));
+    let logs = logs.chain(backup).collect::<Vec<_>>().join("; ");
+
+    let survivor = ranked.first();
+    if let Some(timeline) = timeline
+        && survivor.is_none_or(|(_, entry)| timeline.last_entry > *entry)
+    {
+        let cause = format!("the backup has the most complete log: {logs}");
+        let fix = restore_fix(CONDITION, &timeline.name, "");
+        return Some(Finding::warning("recovery", cause, fix));
+    }
+    let (member, _) = survivor?;
+    let name = member.label();
+    let unchecked = if timelines.is_some() {
+        ""
+    } else {
+        ". The backup was not compared; name it with --from"
+    };
+    let cause = format!("{name} has the most complete log: {logs}{unchecked}");
+    let fix = format!(
+        "start every member that still has its data, and run this again. Then, {CONDITION}, stop \
+         all members and start {name} with --force-new-cluster"
+    );
+    Some(Finding::warning("recovery", cause, Advice::ForceSurvivor.with(fix)).about(member))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::super::survey::{Report, State};
+    use super::*;
+
+    #[test]
+    fn a_timeline_that_lacks_writes_is_not_restored() {
+        let all = [
+            ("data", None, 1),
+            ("empty", Some("data"), 2),
+            ("restored", None, 3),
+        ];
+        let all = all.map(|(name, lacks, last_time_ms)| Timeline {
+            name: name.into(),
+            lacks: lacks.map(Into::into),
+            last_time_ms,
+            ..Timeline::default()
+        });
+        let best = |count| best_timeline(&all[..count]).map(|it| &*it.name);
+        let expected = [None, Some("data"), Some("data"), Some("restored")];
+        assert_eq!([0, 1, 2, 3].map(best), expected);
+    }
+
+    #[test]
+    fn a_later_term_outranks_a_longer_log_and_a_corrupt_log_is_not_chosen() {
+        let logs = [("a", 2, 90, false), ("b", 3, 50, false), ("c", 4, 99, true)];
+        let reports = logs.map(|(id, term, index, repairing)| {
+            let status = json!({"lastTerm": term, "lastIndex": index, "repairing": repairing});
+            Report {
+                member: from_value(json!({ "id": id })).expect("a member"),
+                state: State::Running {
+                    status: from_value(status).expect("a status"),
+                    not_ready: None,
+                    metrics: Ok(String::new()),
+                },
+            }
+        });
+        let survey = Survey {
+            reports: reports.into(),
+            ..Survey::default()
+        };
+        let finding = best_copy(&survey, None).expect("a finding");
+        assert_eq!(finding.member.as_deref(), Some("b"));
+    }
+}

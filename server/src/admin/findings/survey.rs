@@ -1,0 +1,183 @@
+//! What was observed of a cluster: the input of [`assess`](super::assess).
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::recovery::Archive;
+use crate::admin::status::{MemberStatus, PeerLink};
+
+#[derive(Debug, Default)]
+pub struct Survey {
+    /// One report per member, ordered by name.
+    pub reports: Vec<Report>,
+    /// The endpoints and client URLs that responded, by the ID of their cluster.
+    pub clusters: BTreeMap<String, Vec<String>>,
+    /// The endpoints that belong to no member and did not name their cluster.
+    pub silent_endpoints: Vec<String>,
+    /// The continuous backup, if the operator named one.
+    pub archive: Option<Archive>,
+    /// Replaces the default threshold for free disk space.
+    pub free_bytes_min: Option<u64>,
+    /// The Unix time in seconds.
+    pub now: u64,
+}
+
+/// An entry of `/v2/members`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Member {
+    pub id: String,
+    /// Empty until the member has started.
+    pub name: String,
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Vec<String>,
+    #[serde(rename = "clientURLs")]
+    pub client_urls: Vec<String>,
+    #[serde(rename = "isLearner")]
+    pub is_learner: bool,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Report {
+    #[serde(flatten)]
+    pub member: Member,
+    #[serde(flatten)]
+    pub state: State,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(tag = "state", rename_all = "lowercase")]
+pub enum State {
+    Running {
+        status: Box<MemberStatus>,
+        /// The checks of `/readyz` that fail. They are not run on a member without a leader.
+        #[serde(rename = "notReady", skip_serializing_if = "Option::is_none")]
+        not_ready: Option<String>,
+        /// The text of `/metrics`, or why it could not be read.
+        #[serde(skip)]
+        metrics: Result<String, String>,
+    },
+    Unstarted,
+    /// The member runs etcd, or a version without the status route.
+    Unsupported,
+    Unreachable {
+        error: String,
+        /// The fix, if the error is about certificates.
+        #[serde(skip)]
+        tls_fix: Option<&'static str>,
+    },
+    /// A peer of a member that surveys only itself.
+    NotQueried,
+}
+
+impl Survey {
+    /// The members that reported their status.
+    pub fn running(&self) -> impl Iterator<Item = (&Member, &MemberStatus)> {
+        let reports = self.reports.iter();
+        reports.filter_map(|report| Some((&report.member, report.status()?)))
+    }
+
+    /// The leader of the highest term in which a member has completed a linearizable read. A
+    /// member's word is not enough, because it names a dead leader until its election timeout.
+    #[must_use]
+    pub fn leader(&self) -> Option<&Report> {
+        let confirmed = self.reports.iter().filter(|report| report.has_read());
+        let known = confirmed.filter_map(|report| {
+            let status = report.status()?;
+            Some((status.term, status.leader.as_ref()?))
+        });
+        let (_, id) = known.max()?;
+        self.reports.iter().find(|report| report.member.id == *id)
+    }
+
+    /// The ID of the members' cluster, unless the endpoints serve several.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<&str> {
+        let mut ids = self.clusters.keys();
+        ids.next().filter(|_| ids.next().is_none()).map(|id| &**id)
+    }
+
+    /// Each running member's connection to `target`.
+    #[must_use]
+    pub fn links_to(&self, target: &Member) -> Vec<(&Member, &PeerLink)> {
+        let links = self.running().filter_map(|(member, status)| {
+            let link = status.peers.iter().find(|link| link.id == target.id)?;
+            Some((member, link))
+        });
+        links.collect()
+    }
+
+    /// How many of the leader's log entries a member lacks.
+    #[must_use]
+    pub fn lag(&self, member: &Member) -> Option<u64> {
+        let links = &self.leader()?.status()?.peers;
+        links.iter().find(|link| link.id == member.id)?.lag
+    }
+
+    /// Whether a majority of the voters is running and may vote. A leader proves that, even if the
+    /// others do not respond to this client.
+    pub(super) fn has_majority(&self) -> bool {
+        // After a crash, the member list is that of the last checkpoint, so the log decides.
+        let statuses = self.running().map(|(_, status)| status);
+        let newest = statuses.max_by_key(|status| (status.last_term, status.last_index));
+        let voters: Vec<&String> = match newest.map(|status| &status.last_voters[..]) {
+            None | Some([]) => {
+                let members = self.reports.iter().map(|report| &report.member);
+                members
+                    .filter(|it| !it.is_learner)
+                    .map(|it| &it.id)
+                    .collect()
+            }
+            Some(voters) => voters.iter().collect(),
+        };
+        let reports = self.reports.iter();
+        let may_vote = reports.filter(|report| match &report.state {
+            State::Running { status, .. } => !status.repairing,
+            State::Unsupported | State::NotQueried => true,
+            State::Unstarted | State::Unreachable { .. } => false,
+        });
+        let present = may_vote.filter(|report| voters.contains(&&report.member.id));
+        2 * present.count() > voters.len() || self.leader().is_some()
+    }
+}
+
+impl Member {
+    /// The name, or the ID of a member that has none yet.
+    #[must_use]
+    pub fn label(&self) -> &str {
+        if self.name.is_empty() {
+            &self.id
+        } else {
+            &self.name
+        }
+    }
+}
+
+impl Report {
+    #[must_use]
+    pub fn status(&self) -> Option<&MemberStatus> {
+        match &self.state {
+            State::Running { status, .. } => Some(status),
+            State::Unstarted
+            | State::Unsupported
+            | State::Unreachable { .. }
+            | State::NotQueried => None,
+        }
+    }
+
+    pub(super) fn metrics(&self) -> Option<&str> {
+        let State::Running { metrics, .. } = &self.state else {
+            return None;
+        };
+        metrics.as_deref().ok()
+    }
+
+    /// Whether the check `read` of `/readyz` is not among those that failed.
+    fn has_read(&self) -> bool {
+        matches!(&self.state, State::Running { not_ready, .. }
+        if not_ready.as_ref().is_none_or(|checks| {
+            !checks.contains("read failed") && !checks.contains("member failed")
+        }))
+    }
+}

@@ -1,0 +1,84 @@
+//! What the health checks need to know about a member, beyond its status and metrics.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use quorate_runtime::{BackupKind, Node};
+use tracing::warn;
+
+use crate::config::{Listen, Options};
+
+/// Holds the cluster ID and the Unix time of the last snapshot. It is not synced, because losing it
+/// only causes a warning.
+const SNAPSHOT_FILE: &str = "last-snapshot";
+
+#[derive(Debug)]
+pub(crate) struct HealthInputs {
+    snapshot_file: PathBuf,
+    requires_certificates: AtomicBool,
+    lost_timeline: Mutex<Option<String>>,
+}
+
+impl HealthInputs {
+    pub(super) fn new(data_dir: &Path) -> Self {
+        Self {
+            snapshot_file: data_dir.join(SNAPSHOT_FILE),
+            requires_certificates: AtomicBool::default(),
+            lost_timeline: Mutex::default(),
+        }
+    }
+
+    /// Reads the flags, and the record of the last snapshot.
+    pub(crate) fn load(&self, node: &Node, options: &Options) {
+        // Without its own CA, a member accepts certificates that anyone can obtain.
+        let has_ca = (options.client_tls.as_ref()).is_some_and(|tls| tls.trusted_ca.is_some());
+        let is_required = has_ca && options.listen.iter().all(Listen::is_https);
+        (self.requires_certificates).store(is_required, Ordering::Relaxed);
+        if let Some(age) = self.recorded_snapshot_age(node.cluster_id()) {
+            node.set_backup_age(BackupKind::Snapshot, Some(age));
+        }
+    }
+
+    /// Whether every client URL requires a certificate of `--trusted-ca-file`.
+    pub(crate) fn requires_certificates(&self) -> bool {
+        self.requires_certificates.load(Ordering::Relaxed)
+    }
+
+    /// The timeline whose writes this cluster lacks, according to the continuous backup.
+    pub(crate) fn lost_timeline(&self) -> MutexGuard<'_, Option<String>> {
+        (self.lost_timeline.lock()).unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a client has a snapshot of the state of `age` ago, unless a newer one is known.
+    /// Blocks.
+    pub(crate) fn record_snapshot(&self, node: &Node, age: Duration) {
+        let known = node.backup_age(BackupKind::Snapshot);
+        let age = known.map_or(age, |known| known.min(age));
+        node.set_backup_age(BackupKind::Snapshot, Some(age));
+        let taken_at = unix_time().saturating_sub(age).as_secs();
+        let record = format!("{:x} {taken_at}\n", node.cluster_id());
+        let mut options = File::options();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        let file = options.open(&self.snapshot_file);
+        if let Err(error) = file.and_then(|mut file| file.write_all(record.as_bytes())) {
+            warn!(%error, "cannot record the snapshot's time; doctor forgets it at a restart");
+        }
+    }
+
+    /// `None` for a record of another cluster, or one from the future.
+    fn recorded_snapshot_age(&self, cluster_id: u64) -> Option<Duration> {
+        let record = fs::read_to_string(&self.snapshot_file).ok()?;
+        let taken_at = record.strip_prefix(&format!("{cluster_id:x} "))?;
+        unix_time().checked_sub(Duration::from_secs(taken_at.trim().parse().ok()?))
+    }
+}
+
+fn unix_time() -> Duration {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.unwrap_or_default()
+}
