@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use http::request::Parts;
 use quorate_backup::etcd;
 use quorate_backup::format::{self, Header};
 use quorate_core::store::Snapshot;
@@ -25,6 +26,10 @@ pub(crate) const NO_DATA: &str = "this member has no quorum and no data; use ano
 /// How long a backup waits for an election before it falls back on this member's own state.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
 
+/// The request header of a client that sends `PUT /admin/backup` once it has stored the file. Its
+/// download counts as a backup only then.
+const CONFIRMS_SAVE: &str = "x-quorate-confirms-save";
+
 /// The size of one entry in the sorted list of keys that etcd's format needs.
 const SORTED_KEY_BYTES: usize = 32;
 
@@ -44,11 +49,12 @@ pub(crate) async fn reaches_quorum(node: &Node) -> bool {
 /// `age` is set only if no quorum has confirmed the snapshot, and says how stale it may be.
 pub(crate) async fn respond(
     app: &App,
+    head: &Parts,
     account: Option<&Account>,
     snapshot: Snapshot,
     age: Option<Duration>,
 ) -> Option<Reply> {
-    send(app, account, snapshot, age, |header, snapshot| {
+    send(app, head, account, snapshot, age, |header, snapshot| {
         format::encode(header, snapshot.into_backup())
     })
     .await
@@ -57,6 +63,7 @@ pub(crate) async fn respond(
 /// Like [`respond`], in etcd's format. `permit` is held until the sorted list of keys is freed.
 pub(crate) async fn respond_as_etcd(
     app: &App,
+    head: &Parts,
     account: &Account,
     snapshot: Snapshot,
     age: Option<Duration>,
@@ -71,17 +78,20 @@ pub(crate) async fn respond_as_etcd(
             let _held = &permit;
         })
     };
-    send(app, Some(account), snapshot, age, encode).await
+    send(app, head, Some(account), snapshot, age, encode).await
 }
 
 async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
     app: &App,
+    head: &Parts,
     account: Option<&Account>,
     snapshot: Snapshot,
     age: Option<Duration>,
     encode: impl FnOnce(Header, Snapshot) -> I,
 ) -> Option<Reply> {
     let header = Header::of(&snapshot, app.node.cluster_id(), age.unwrap_or_default());
+    let is_counted = !head.headers.contains_key(CONFIRMS_SAVE);
+    let taken = is_counted.then(|| (Instant::now(), age.unwrap_or_default()));
     let source = Source {
         node: app.node.clone(),
         process: Arc::clone(&app.process),
@@ -89,7 +99,7 @@ async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
         snapshot_bytes: snapshot.live_bytes(),
         chunks: encode(header, snapshot),
         unsent: Bytes::new(),
-        taken: (Instant::now(), age.unwrap_or_default()),
+        taken,
     };
     let reply = app.intake.streamer.respond(source, account).await?;
     let Header { index, keys, .. } = header;
@@ -109,8 +119,9 @@ struct Source<I> {
     chunks: I,
     /// The rest of a chunk that a large value made too long.
     unsent: Bytes,
-    /// When the snapshot was taken, and how old its state was then.
-    taken: (Instant, Duration),
+    /// When the snapshot was taken, and how old its state was then. `None` if sending it does not
+    /// make it count as a backup.
+    taken: Option<(Instant, Duration)>,
     node: Node,
     process: Arc<ProcessMetrics>,
     snapshot_bytes: u64,
@@ -126,7 +137,7 @@ impl<I: Iterator<Item = Vec<u8>> + Send + 'static> ChunkSource for Source<I> {
     fn next_chunk(&mut self) -> Option<Bytes> {
         if self.unsent.is_empty() {
             let Some(chunk) = self.chunks.next() else {
-                let (taken_at, age) = self.taken;
+                let (taken_at, age) = self.taken.take()?;
                 let age = age.saturating_add(taken_at.elapsed());
                 self.process.health.record_snapshot(&self.node, age);
                 return None;

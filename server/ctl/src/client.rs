@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use http::header::AUTHORIZATION;
-use http::{HeaderMap, Method, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
 pub(crate) use quorate::admin::findings::Member;
 use quorate_client::dial::uses_tls;
@@ -29,6 +29,20 @@ pub(crate) use crate::request::{Request, Response};
 const WATCH_HEARTBEAT: Duration = Duration::from_secs(1);
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps a member from counting a download as a backup before [`confirm_save`].
+pub(crate) const CONFIRMS_SAVE: &str = "x-quorate-confirms-save";
+
+/// Reports to the members that a snapshot is stored, for `doctor`. Errors are ignored, because the
+/// file is complete, and etcd and older members lack the route.
+pub(crate) async fn confirm_save(options: &Options) {
+    let Ok(client) = Client::new(options).await else {
+        return;
+    };
+    let request = Request::new(Method::PUT, "/admin/backup").timeout(options.timeout);
+    let urls = client.all_urls().await;
+    join_all(urls.iter().map(|url| client.send_to(url, request.clone()))).await;
+}
 
 /// Returns options whose clients all stay on one cluster. Fails if the given endpoints already
 /// serve two.
@@ -268,7 +282,11 @@ impl Client {
 
     /// Sends a request to any member, and leaves the body of a successful response unread.
     pub(crate) async fn open(&self, request: Request) -> Result<http::Response<ResponseBody>> {
+        let is_backup = request.target.starts_with("/admin/backup");
         let (mut outgoing, deadline) = self.prepare(request)?;
+        if is_backup {
+            (outgoing.headers).insert(CONFIRMS_SAVE, HeaderValue::from_static("true"));
+        }
         let response = self.retry(&mut outgoing, deadline).await?;
         if !response.status().is_success() {
             return Err(self.read(response).await?.error());

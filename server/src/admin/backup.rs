@@ -1,6 +1,9 @@
 //! `/admin/backup` streams a backup. For an import, `/admin/index` raises the index, and for an
 //! undo, `/admin/apis` says which APIs wrote the keys.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
@@ -11,6 +14,7 @@ use quorate_core::store::backup::{INDEX_MAX, Record};
 use quorate_core::store::{Command, Operation};
 use quorate_core::{RequestError, V2Index};
 use serde::Deserialize;
+use tokio::task::spawn_blocking;
 
 use crate::admission::Account;
 use crate::auth::outage::{local_auth, with_signing_key};
@@ -22,8 +26,11 @@ use crate::state::App;
 /// `GET /admin/backup`: the state at one index, including every write acknowledged before.
 /// With `quorum=false`, a member without a quorum serves what it holds, and reports its age.
 pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> {
+    if head.method == Method::PUT {
+        return confirm_save(app, head).await;
+    }
     if head.method != Method::GET {
-        return Ok(reply::not_allowed("GET"));
+        return Ok(reply::not_allowed("GET, PUT"));
     }
     let mut parameters = head.uri.query().unwrap_or_default().split('&');
     let allows_stale = parameters.any(|parameter| parameter == "quorum=false");
@@ -46,7 +53,7 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
     };
 
     let index = snapshot.revision().0;
-    let reply = backup_stream::respond(app, Account::of(head), snapshot, age).await;
+    let reply = backup_stream::respond(app, head, Account::of(head), snapshot, age).await;
     let mut reply = reply.ok_or_else(|| Failure::busy("too many large responses in progress"))?;
     let headers = reply.headers_mut();
     headers.insert(
@@ -95,6 +102,20 @@ pub(crate) async fn apis(app: &App, head: &Parts) -> Result<Reply, Failure> {
         StatusCode::OK,
         format!("{{\"onlyV2\":{only_v2}}}\n"),
     ))
+}
+
+/// `PUT /admin/backup`: a client has just stored a snapshot. Behind a load balancer, another member
+/// may have sent it.
+async fn confirm_save(app: &App, head: &Parts) -> Result<Reply, Failure> {
+    app.admit_root(head).await?;
+    // Without a quorum, the state may have been of any age.
+    if app.node.leader_changes().borrow().is_none() {
+        return Err(Failure::busy("no leader"));
+    }
+    let (process, node) = (Arc::clone(&app.process), app.node.clone());
+    let recorded = spawn_blocking(move || process.health.record_snapshot(&node, Duration::ZERO));
+    (recorded.await).map_err(|_| unavailable(RequestError::Stopping))?;
+    Ok(reply::empty(StatusCode::NO_CONTENT))
 }
 
 /// `PUT /admin/index`: raises the index to at least the given one, which clears the history.

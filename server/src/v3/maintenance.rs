@@ -193,9 +193,10 @@ pub(super) async fn snapshot(
             call.account.refuse(Limit::Backups);
             return Err(from_request(RequestError::Busy));
         };
-        backup_stream::respond_as_etcd(call.app(), &call.account, snapshot, age, permit).await
+        backup_stream::respond_as_etcd(call.app(), &call.head, &call.account, snapshot, age, permit)
+            .await
     } else {
-        backup_stream::respond(call.app(), Some(&call.account), snapshot, age).await
+        backup_stream::respond(call.app(), &call.head, Some(&call.account), snapshot, age).await
     };
     let chunks = reply
         .ok_or_else(|| from_request(RequestError::Busy))?

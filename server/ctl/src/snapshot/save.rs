@@ -78,6 +78,9 @@ impl Save {
         let failed = |error| Error::new(format!("cannot save {path}: {error}"));
         let (mut summary, age) = saved.map_err(failed)?;
         file.map(AtomicFile::commit).transpose()?;
+        if age.is_none() {
+            crate::client::confirm_save(options).await;
+        }
         if let Some(age) = age {
             summary.age_seconds = Some(age.as_secs());
             warn_unconfirmed(age);

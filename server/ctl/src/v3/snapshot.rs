@@ -54,6 +54,7 @@ impl Command {
                 };
                 saved.map_err(|error| error.with_exit(exit::v3::INTERRUPTED))?;
                 outln!("Snapshot saved at {}", file.display());
+                crate::client::confirm_save(&context.options).await;
                 if context.printer.is_3_7()
                     && let Ok(status) = client.call(pb::StatusRequest {}).await
                     && !status.storage_version.is_empty()

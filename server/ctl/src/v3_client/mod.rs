@@ -29,6 +29,7 @@ pub(crate) use rpc::{Rpc, operation, range_results};
 pub(crate) use scan::Scan;
 pub(crate) use watch::Watch;
 
+use crate::client::CONFIRMS_SAVE;
 use crate::cluster_pin::ClusterPin;
 use crate::error::{Error, tls_advice};
 use crate::options::Options;
@@ -179,6 +180,11 @@ impl Client {
     ) -> Result<tonic::Response<Streaming<pb::SnapshotResponse>>, Status> {
         self.retry(Kind::Local, |grpc| async move {
             let request = futures_util::stream::iter([pb::SnapshotRequest {}]);
+            // The confirmation goes over HTTP, where this program does not send tokens.
+            let grpc = match self.token {
+                Some(_) => grpc,
+                None => grpc.with_metadata(CONFIRMS_SAVE, "true")?,
+            };
             grpc.streaming_with_metadata("/etcdserverpb.Maintenance/Snapshot", request)
                 .await
         })
