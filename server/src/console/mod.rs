@@ -77,7 +77,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "/views/undo.js",
     "/views/users.js",
     "/views/value.js",
-    "/views/warnings.js",
+    "/views/findings.js",
 ];
 
 /// Serves the file at `path`, the part of the request path that follows `/ui`.

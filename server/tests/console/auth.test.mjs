@@ -65,7 +65,7 @@ scenario('a user with v2 patterns sees those keys and their TTLs', async ({ db, 
   await signIn(ui, 'root');
   await ui.row('other').waitFor();
   await ui.open('cluster');
-  await ui.sees('v2 clients can write keys without signing in');
+  await ui.sees('guests without credentials may read /*, write /*');
 });
 
 // Use would extend a `simple` token, so polling with one would keep it valid.

@@ -45,10 +45,21 @@ scenario('shows whether a backup exists', async ({ db, ui }) => {
   await ui.sees('None', ui.region('Backup'));
   await (await fetch(`${db.url}/admin/backup`)).arrayBuffer();
   await ui.sees('Snapshot', ui.region('Backup'));
+  await fetch(`${db.url}/admin/log?restorable-age=20`, { method: 'PUT' });
+  await ui.sees('Under a minute old', ui.region('Backup'));
   await fetch(`${db.url}/admin/log?restorable-age=7200`, { method: 'PUT' });
   await ui.sees('Continuous', ui.region('Backup'));
-  await ui.sees('The newest backup is 2h 0m old.');
+  await ui.sees('2 h ago, and nothing newer');
 });
+
+scenario('shows refused writes as an outage', async ({ page, db, ui }) => {
+  await db.put('/key', 'stored');
+  await assert.rejects(db.put('/large', 'x'.repeat(200_000)));
+  await ui.open('keys');
+  await ui.sees('refuses writes (NOSPACE)', page.locator('.banner .notice.bad'));
+  await db.v3('kv/deleterange', { key: btoa('/key') });
+  await page.locator('.banner .notice').waitFor({ state: 'detached' });
+}, { flags: ['--quota-backend-bytes', '100000'] });
 
 scenario('shows members, traffic and keys without the v2 API', async ({ page, db, ui }) => {
   await ui.open('cluster');

@@ -4,16 +4,18 @@ import { Metrics, traffic } from '../lib/metrics.js';
 import { access } from './access.js';
 import { plainRequest } from './gateway.js';
 
-/** @import { AdminStatus, Member } from './types.js' */
+/** @import { AdminStatus, Health, Member } from './types.js' */
 /**
  * @typedef {object} Snapshot
  * @property {number} time
  * @property {string} id The member that responded.
  * @property {string | null} leader
+ * @property {boolean} namesLeader Whether the member names one, even if its reads fail.
  * @property {string} version
  * @property {Member[]} members
  * @property {Metrics} metrics Empty unless `hasMetrics`.
  * @property {boolean} hasMetrics False behind a proxy, which serves its own metrics or none.
+ * @property {Health} [health] Missing if the request failed.
  * @property {AdminStatus} [status] Only for root.
  */
 /** @typedef {ReturnType<typeof traffic> & {time: number}} Point */
@@ -32,18 +34,22 @@ async function optionalJson(path) {
 
 /** @returns {Promise<Snapshot>} */
 async function takeSnapshot() {
-  const [text, variables, list, status] = await Promise.all([
+  const [text, variables, list, status, health] = await Promise.all([
     request('metrics').then(response => response.text()),
     optionalJson('debug/vars'),
     optionalJson('admin/members'),
     access.isRoot ? optionalJson('admin/status') : undefined,
+    optionalJson(access.isRoot ? 'admin/health?details=true' : 'admin/health'),
   ]);
   if (!variables?.quorate.raft) throw new Error('The member is starting or stopping.');
-  const { raft: { id, leader }, version } = variables.quorate;
+  const { raft: { id }, raft, version } = variables.quorate;
+  // A member names a dead leader until its election timeout, but the health check makes a read.
+  const { leader } = health ?? raft;
   const hasMetrics = /^etcd_server_id\b/m.test(text);
   const metrics = new Metrics(hasMetrics ? text : '');
   const members = list?.members ?? [];
-  return { time: performance.now(), id, leader, version, members, metrics, hasMetrics, status };
+  const [time, namesLeader] = [performance.now(), raft.leader !== null];
+  return { time, id, leader, namesLeader, version, members, metrics, hasMetrics, status, health };
 }
 
 /** Emits `change` after each poll. */

@@ -76,11 +76,19 @@ export interface V2Node {
 }
 
 export interface AdminStatus {
-  repairing: boolean;
-  diskTotalBytes: number | null;
   dataBytes: number;
-  authEnabled: boolean;
-  guestRead: string[];
-  guestWrite: string[];
-  peers: { id: string; error: string | null }[];
+}
+
+export interface Finding {
+  check: string;
+  severity: 'ok' | 'unknown' | 'warning' | 'failure';
+  message: string;
+  fix?: string;
+  runbook?: string;
+  unhealthy: boolean;
+}
+
+export interface Health {
+  leader: string | null;
+  findings: Finding[];
 }

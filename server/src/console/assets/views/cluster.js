@@ -1,11 +1,14 @@
-// The Cluster view: summary, warnings, charts and members.
+// The Cluster view: summary, findings, charts and members.
 
 import { badge, emptyState, h, notice, patch } from '../lib/dom.js';
 import { duration, number, size } from '../lib/format.js';
 import { chart } from './chart.js';
-import { newestBackup, peerState, warnings } from './warnings.js';
+import { findingNotice, problems } from './findings.js';
 
 /** @import { Monitor, Snapshot } from '../api/cluster.js' */
+
+/** The backup process reports its age to the members no more precisely than this. */
+const BACKUP_REPORT_SECONDS = 60;
 
 /**
  * @param {Monitor} monitor @param {AbortSignal} signal @returns {import('../lib/route.js').View}
@@ -31,8 +34,7 @@ export function clusterView(monitor, signal) {
       snapshot.hasMetrics ? summary(snapshot) : notice('info',
         h('strong', {}, 'A proxy hides the members’ metrics.'),
         ' For lag, disk space and charts, open a member’s client URL below.'),
-      ...[...warnings(snapshot)].map(([problem, fix]) =>
-        notice('warn', h('strong', {}, problem), ` ${fix}`)),
+      ...problems(snapshot).map(findingNotice),
       snapshot.hasMetrics && h('div', 'charts',
         chart('Request rate', '/s', points, ['v2', 'v3']),
         chart('Latency', ' ms', points, ['p50', 'p99'])),
@@ -56,7 +58,6 @@ function summary({ leader, members, metrics, status }) {
   };
   const quota = metrics.value('etcd_server_quota_backend_bytes') ?? 0;
   const leaderName = members.find(member => member.id === leader)?.name ?? leader ?? 'None';
-  const backup = newestBackup(metrics);
   return h('div', 'tiles',
     tile('Leader', leaderName, `Term ${metric('quorate_term')}`),
     tile('Keys', metric('etcd_debugging_mvcc_keys_total'),
@@ -65,9 +66,27 @@ function summary({ leader, members, metrics, status }) {
       quota > 0 ? `of a quota of ${size(quota)}` : 'No quota'),
     tile('Free disk space', metric('quorate_disk_free_bytes', size),
       status ? `This member uses ${size(status.dataBytes)}` : 'On this member'),
-    backup
-      ? tile('Backup', `${duration(backup.age)} old`, backup.kind)
-      : tile('Backup', 'None', 'Known to this member'));
+    backupTile(metrics));
+}
+
+/** @param {Snapshot['metrics']} metrics */
+function backupTile(metrics) {
+  // A continuous backup counts before a snapshot.
+  for (const kind of ['Continuous', 'Snapshot']) {
+    const age = metrics.value('quorate_backup_age_seconds', { kind: kind.toLowerCase() });
+    if (age === undefined) continue;
+    const isCurrent = kind === 'Continuous' && age < BACKUP_REPORT_SECONDS;
+    return tile('Backup', isCurrent ? 'Under a minute old' : `${duration(age)} old`, kind);
+  }
+  return tile('Backup', 'None', 'Known to this member');
+}
+
+/** @param {Snapshot} snapshot @param {import('../api/types.js').Member} member */
+function peerState({ id: self, leader, metrics }, { id, name: peer = '' }) {
+  return {
+    isConnected: id === self || metrics.value('etcd_network_active_peers', { Remote: id }) !== 0,
+    lag: leader === self ? metrics.value('quorate_follower_lag_entries', { peer }) : undefined,
+  };
 }
 
 /** @param {Snapshot} snapshot @param {import('../api/types.js').Member} member */

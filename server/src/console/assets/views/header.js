@@ -4,7 +4,7 @@ import { access } from '../api/access.js';
 import { badge, button, h, notice, patch } from '../lib/dom.js';
 import { capitalize, plural } from '../lib/format.js';
 import { VIEWS, currentRoute } from '../lib/route.js';
-import { warnings } from './warnings.js';
+import { problems } from './findings.js';
 
 /** @import { Monitor } from '../api/cluster.js' */
 
@@ -48,14 +48,21 @@ function health({ snapshot, isReachable }) {
     return { text: 'Disconnected', tone: 'bad', advice };
   }
   if (!snapshot) return { text: 'Connecting' };
-  if (!snapshot.leader) {
+  if (!snapshot.leader && !snapshot.namesLeader) {
     const advice = 'This member has no leader. Writes fail and keys may be out of date until a '
       + 'majority of the members is connected.';
     return { text: 'No quorum', tone: 'bad', advice };
   }
-  const count = [...warnings(snapshot)].length;
-  if (count) return { text: plural(count, 'warning'), tone: 'warn' };
-  return snapshot.hasMetrics ? { text: 'Healthy', tone: 'good' } : { text: 'Through a proxy' };
+  const found = problems(snapshot);
+  const outage = found.find(it => it.unhealthy && it.severity === 'failure');
+  if (outage) return { text: 'Unhealthy', tone: 'bad', advice: `${outage.message}.` };
+  for (const [severity, tone] of [['failure', 'bad'], ['warning', 'warn']]) {
+    const count = found.filter(it => it.severity === severity).length;
+    if (count) return { text: plural(count, severity), tone };
+  }
+  if (!snapshot.hasMetrics) return { text: 'Through a proxy' };
+  if (found.length || !snapshot.health) return { text: 'Health unknown' };
+  return { text: 'Healthy', tone: 'good' };
 }
 
 function themeButton() {
