@@ -1,4 +1,5 @@
 # Prometheus alerting rules; list this file under rule_files. See docs/operations.md.
+# Each runbook_url is relative to the repository.
 groups:
   - name: quorate
     rules:
@@ -15,6 +16,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/incidents.md#no-leader
           summary: "No member of {{ $labels.job }} responds"
           description: >-
             The cluster is down, or Prometheus cannot reach it. No other alert can report on it
@@ -28,6 +30,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/incidents.md#a-lost-member
           summary: "{{ $labels.instance }} does not respond"
           description: >-
             The member is down, or Prometheus cannot reach it. The cluster may tolerate one failure
@@ -39,6 +42,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/incidents.md#no-leader
           summary: "{{ $labels.instance }} has no leader"
           description: >-
             Writes and linearizable reads are blocked on this member. Check that a majority of the
@@ -49,6 +53,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/incidents.md#no-leader
           summary: "{{ $labels.instance }} sees frequent leader changes"
           description: >-
             Each change stalls clients for about one election timeout. Check for slow disks, network
@@ -60,6 +65,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#members-do-not-connect
           summary: "{{ $labels.instance }} cannot reach {{ $labels.peer }}"
           description: >-
             The peer is down, or the network blocks UDP on the peer port.
@@ -70,6 +76,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/incidents.md#a-lost-member
           summary: "{{ $labels.peer }} is {{ $value }} log entries behind"
           description: >-
             The follower is down or cannot keep up with writes. The cluster tolerates one failure
@@ -81,6 +88,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/operations.md#stepping-aside
           summary: "{{ $labels.instance }} sends its clients to other members"
           description: >-
             Its log and /readyz?verbose give the reason.
@@ -90,6 +98,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/operations.md#compare-state-hashes
           summary: "{{ $labels.instance }} lists the alarm CORRUPT"
           description: >-
             The members hold different data. `etcdctl alarm list` and quorate_corrupt name the
@@ -103,6 +112,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#warnings-of-a-running-member
           summary: "WAL fsync on {{ $labels.instance }} takes {{ $value }} s"
           description: >-
             Writes wait for fsync. Check for competing I/O or a failing disk.
@@ -113,6 +123,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/incidents.md#nospace
           summary: "The live data on {{ $labels.instance }} is above 90% of the quota"
           description: >-
             Writes that add data will be refused. Delete keys or raise --quota-backend-bytes.
@@ -124,6 +135,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/incidents.md#nospace
           summary: "{{ $labels.instance }} refuses writes because of the quota"
           description: >-
             Clients get "database space exceeded". Delete keys or raise --quota-backend-bytes.
@@ -133,6 +145,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/incidents.md#a-full-disk
           summary: "The disk of {{ $labels.instance }} is full"
           description: >-
             The member refuses new data but still serves reads. It recovers automatically once space
@@ -144,6 +157,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/incidents.md#a-full-disk
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left"
           description: >-
             Writes will be refused when it is full. Free space or lower --history-bytes.
@@ -153,6 +167,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/operations.md#disk-errors-and-corruption
           summary: "Checkpoints are failing on {{ $labels.instance }}"
           description: >-
             No data is lost, but the WAL grows until a checkpoint succeeds. See the member's log for
@@ -166,6 +181,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#a-request-fails
           summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of v2 requests"
           description: >-
             Check for a lost quorum, a full disk or overload.
@@ -181,6 +197,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#a-request-fails
           summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of v3 calls"
           description: >-
             Check for a lost quorum, a full disk, the quota or overload.
@@ -194,6 +211,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#warnings-of-a-running-member
           summary: "v3 key requests on {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: >-
             This is the 99th percentile. Check the fsync latency, and the slow requests in the
@@ -207,6 +225,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#warnings-of-a-running-member
           summary: "v2 key requests on {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: >-
             This is the 99th percentile. Check the fsync latency, and the slow requests in the
@@ -218,6 +237,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/incidents.md#an-expired-certificate
           summary: "--{{ $labels.flag }} of {{ $labels.instance }} expires within 14 days"
           description: >-
             Replace the file. New connections use it without a restart.
@@ -228,6 +248,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/incidents.md#an-expired-certificate
           summary: "--{{ $labels.flag }} of {{ $labels.instance }} has under 2 days left"
           description: >-
             New connections fail once the certificate has expired. Replace the file now.
@@ -238,6 +259,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#members-do-not-connect
           summary: "Peer TLS handshakes are failing on {{ $labels.instance }}"
           description: >-
             Reason: {{ $labels.reason }}. Established connections keep working, so an outage may
@@ -249,6 +271,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#members-do-not-connect
           summary: "Peer connections are being refused on {{ $labels.instance }}"
           description: >-
             Reason: {{ $labels.reason }}. The peer has a wiped disk, belongs to another cluster or
@@ -259,6 +282,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/operations.md#logs
           summary: "{{ $labels.instance }} drops log lines"
           description: >-
             One of its --log-outputs is blocked or cannot be written. Requests are not affected.
@@ -269,9 +293,34 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#limits-on-clients
           summary: "{{ $labels.instance }} is running out of file descriptors"
           description: >-
             Each client connection uses one. Raise LimitNOFILE or lower --max-connections.
+
+      # The member's own verdict, by the checks of `quoratectl doctor`. It covers the failures that
+      # have no rule above, and waits so that those rules fire first.
+      - alert: QuorateCheckFails
+        expr: quorate_health{check!="data"} == 3
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: docs/quoratectl.md#checking-a-cluster
+          summary: "The check {{ $labels.check }} fails on {{ $labels.instance }}"
+          description: >-
+            `quoratectl doctor` prints the cause and the fix.
+
+      - alert: QuorateDataLost
+        expr: quorate_health{check="data"} == 3
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/incidents.md#from-the-backup
+          summary: "{{ $labels.instance }} lacks writes that are in the backup"
+          description: >-
+            The members have started on empty or older disks. Stop the clients. `quoratectl doctor`
+            names the timeline to restore.
 
       # The remaining rules read the metrics of `quoratectl backup run`.
       - alert: QuorateBackupDown
@@ -282,6 +331,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/backup.md#failures-and-gaps
           summary: "The continuous backup {{ $labels.job }} does not respond"
           description: >-
             Start it before the members drop the changes that it has missed. After it was removed
@@ -293,6 +343,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/backup.md#failures-and-gaps
           summary: "The continuous backup {{ $labels.instance }} is not storing changes"
           description: >-
             It cannot reach the destination or a quorum, or lacks the root role. Its log has the
@@ -304,6 +355,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/backup.md#monitor
           summary: "The continuous backup {{ $labels.instance }} cannot restore the latest state"
           description: >-
             Changes are not being stored, or an object is missing, damaged or encrypted to another
@@ -317,10 +369,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The continuous backup {{ $labels.instance }} has moved to another cluster"
+          runbook_url: docs/backup.md#timelines
+          summary: "The continuous backup {{ $labels.instance }} sees another cluster or a rollback"
           description: >-
-            Most of its endpoints serve a new cluster ID, which is expected after a restore or a
-            forced recovery. Otherwise correct --endpoints, since the old cluster has no backup now.
+            This is expected after a restore or a forced recovery. Otherwise the members have
+            started on empty or older disks, or --endpoints is wrong. Run `quoratectl doctor`.
 
       - alert: QuorateBackupForeignEndpoint
         expr: quorate_backup_foreign_endpoints > 0
@@ -328,6 +381,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/incidents.md#two-clusters
           summary: "An endpoint of the backup {{ $labels.instance }} serves another cluster"
           description: >-
             The backup ignores it, and its log names it. Correct --endpoints.
@@ -339,11 +393,12 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/backup.md#failures-and-gaps
           summary: "The continuous backup {{ $labels.instance }} has a gap"
           description: >-
-            An outage outlasted the log that the members retain, a purge removed it, or a new
-            cluster was forced. `quoratectl backup list` shows what can be restored. After an
-            outage, consider raising --backup-log-bytes.
+            An outage outlasted the log that the members retain, a purge removed it, a new cluster
+            was forced, or objects were deleted. `quoratectl backup list` shows what can be
+            restored. After an outage, consider raising --backup-log-bytes.
 
       - alert: QuorateFullBackupsFail
         expr: increase(quorate_backup_full_failures_total[10m]) > 0
@@ -351,6 +406,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/backup.md#failures-and-gaps
           summary: "{{ $labels.instance }} cannot take a full backup or delete old objects"
           description: >-
             Restores get slower and the destination grows. The backup's log has the cause.

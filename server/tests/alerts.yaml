@@ -490,3 +490,22 @@ tests:
             value: 1
           - labels: '{alertname="QuorateFullBackupsFail", instance="bad"}'
             value: 1
+
+  - name: a member's own checks fail
+    input_series:
+      - series: 'quorate_health{instance="bad", check="certificate"}'
+        values: 3x20
+      - series: 'quorate_health{instance="empty", check="data"}'
+        values: 3x20
+      - series: 'quorate_health{instance="good", check="data"}'
+        values: 1x20
+      - series: 'quorate_health{instance="good", check="backup"}'
+        values: 2x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuorateCheckFails", instance="bad"}'
+            value: 1
+          - labels: '{alertname="QuorateDataLost", instance="empty"}'
+            value: 1

@@ -55,6 +55,7 @@ MAY_BE_ZERO = {
 }
 # These measure the machine that runs the test. Their waiting times exceed the test's.
 MAY_BE_PENDING = {
+    "QuorateCheckFails",
     "QuorateDiskFills",
     "QuorateDiskSlow",
     "QuorateV2RequestsSlow",
@@ -185,6 +186,8 @@ def every_alert_has_a_rule_test():
     alerts = re.findall(r"^ +- alert: (\w+)$", (DIST / "alerts.yaml").read_text(), re.M)
     fired = re.findall(r"^ +- labels: '\{alertname=\"(\w+)\"", RULE_TESTS.read_text(), re.M)
     assert alerts
+    # The gate `manual` checks that these lead to a heading.
+    equal((DIST / "alerts.yaml").read_text().count(" runbook_url: docs/"), len(alerts))
     equal(set(alerts) ^ set(fired), set())
     done = subprocess.run(["promtool", "test", "rules", RULE_TESTS], timeout=600)
     equal(done.returncode, 0)
