@@ -105,7 +105,14 @@ gate_tests() {
 # The floods and soaks: every ignored test of the server that no other gate runs.
 gate_stress() {
     isolate
-    ignored_tests server it --skip upgrade:: --skip ctl::doctor --skip restores_from_s3
+    ignored_tests server it --skip upgrade:: --skip ctl::doctor --skip ctl::health \
+        --skip restores_from_s3
+}
+
+# Not run by default: the rest of the table of health states, and 20 forced recoveries.
+gate_health() {
+    isolate
+    ignored_tests server it ctl::health
 }
 
 gate_rustdoc() {

@@ -35,7 +35,7 @@ async fn wait_for_diagnosis(ctl: &Ctl, command: &str, code: i32, cause: &str, fi
 
 /// Makes each advertised peer port act like a firewall that passes TCP and drops UDP, and starts
 /// the members on other ports.
-fn start_behind_firewall(cluster: &mut Cluster) -> [(TcpListener, UdpSocket); 2] {
+pub(super) fn start_behind_firewall(cluster: &mut Cluster) -> [(TcpListener, UdpSocket); 2] {
     [0, 1].map(|member| {
         let port = cluster.peer_address(member);
         let sockets = (

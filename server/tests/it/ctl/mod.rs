@@ -5,6 +5,7 @@ mod clocks;
 mod commands;
 mod doctor;
 mod failover;
+mod health;
 mod history;
 mod locks;
 mod members;

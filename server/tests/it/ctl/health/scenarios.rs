@@ -1,0 +1,478 @@
+//! Breaks clusters, and repairs them as the reports advise.
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use quorate::admin::findings::Advice;
+use quorate_core::store::Path;
+use quorate_core::store::backup::{Node, Record};
+use quorate_runtime::{RestoreOptions, restore};
+use serde_json::Value;
+
+use super::super::doctor::start_behind_firewall;
+use super::{DATA, Lab};
+use crate::support::authority::{Authority, replace};
+use crate::support::cluster::Cluster;
+
+const JOIN: &str = "--initial-cluster-state=existing";
+
+/// For scenarios without a backup or without credentials.
+const UNPROTECTED: &[&str] = &["access", "backup"];
+const OPEN: &[&str] = &["access"];
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn members_fail() {
+    let mut lab = Lab::start(3, UNPROTECTED).await;
+    lab.expect("healthy").await;
+
+    let leader = lab.cluster.leader().await;
+    let id = lab.cluster.raft_field(leader, "id").await;
+    lab.kill(leader);
+    let status = lab.ctl_at(&lab.endpoints, "--json status").await;
+    let status: Value = serde_json::from_str(&status.stdout).expect("JSON");
+    assert_ne!(status["leader"], id, "a dead leader");
+    lab.expect("the leader is down").await;
+    lab.run(leader, &[]);
+    lab.expect("healthy").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn members_are_restarted_replaced_and_removed() {
+    let mut lab = Lab::start(3, UNPROTECTED).await;
+    lab.expect("healthy").await;
+    let follower = (lab.cluster.leader().await + 1) % 3;
+    lab.kill(follower);
+    lab.expect("a follower is down").await;
+    lab.run(follower, &[]);
+    lab.expect("healthy").await;
+
+    lab.cluster.pause(2).await;
+    lab.running.remove(&2);
+    lab.expect("a member is frozen").await;
+    lab.destroy(2);
+    let findings = lab.expect("a member has lost its disk").await;
+    lab.follow(findings.with(Advice::RestartOrReplace)).await;
+    lab.run(2, &[JOIN]);
+    lab.expect("healthy").await;
+
+    (0..3).for_each(|member| lab.kill(member));
+    lab.expect("all members are down").await;
+    (0..3).for_each(|member| lab.run(member, &[]));
+    lab.expect("healthy").await;
+
+    let new = lab.cluster.allocate();
+    let url = lab.cluster.peer_url(new);
+    lab.ok(&format!("member add m3 {url}")).await;
+    let findings = lab.expect("a member has not joined").await;
+    lab.follow(findings.with(Advice::StartOrRemove)).await;
+    lab.endpoints.push(new);
+    lab.expect("an endpoint is silent").await;
+    lab.endpoints.pop();
+    lab.expect("healthy").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn the_old_majority_returns_after_a_forced_recovery() {
+    let mut lab = Lab::start(3, UNPROTECTED).await;
+    lab.expect("healthy").await;
+    lab.kill(1);
+    lab.kill(2);
+    let findings = lab.expect("the majority is down").await;
+    let advice = &findings.with(Advice::ForceSurvivor).fix;
+    assert!(advice.contains("start m0 with --force-new-cluster"));
+    lab.stop(0).await;
+    lab.run(0, &["--force-new-cluster"]);
+    lab.expect("an endpoint is silent").await;
+
+    lab.run(1, &[]);
+    lab.run(2, &[]);
+    let written = || async {
+        let finished = lab.ctl_at(&[1], "--no-sync set /late only-there").await;
+        (finished.code == Some(0)).then_some(())
+    };
+    lab.cluster.until("the old cluster serves", written).await;
+    lab.expect("the old majority is back").await;
+    let save = format!("--no-sync snapshot save {}", lab.path("old"));
+    assert_eq!(lab.ctl_at(&[1], &save).await.code, Some(0));
+    let saved = fs::read(lab.path("old")).expect("a snapshot");
+    assert!(String::from_utf8_lossy(&saved).contains("only-there"));
+    lab.kill(1);
+    lab.kill(2);
+    lab.endpoints = vec![0];
+    lab.expect("healthy").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn the_backup_is_newer_than_the_survivor() {
+    let mut lab = Lab::start(3, UNPROTECTED).await;
+    lab.ok("set /data outdated").await;
+    lab.cluster.wait_for_agreement().await;
+    lab.stop(2).await;
+    lab.store_data().await;
+    lab.start_backup();
+    lab.runner().catch_up();
+    lab.runner = None;
+    lab.kill(0);
+    lab.kill(1);
+    lab.run(2, &[]);
+    lab.name_backup();
+    let findings = lab.expect("the survivor is behind the backup").await;
+    lab.restore(&findings).await;
+    lab.start_backup();
+    lab.expect("restored").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn members_were_added_after_the_last_checkpoint() {
+    let mut lab = Lab::start(1, &["access", "backup", "member", "peers"]).await;
+    lab.stop(0).await;
+    lab.run(0, &[]);
+    let new = lab.cluster.allocate();
+    let add = format!("member add m1 {}", lab.cluster.peer_url(new));
+    lab.eventually_ok(&add).await;
+    lab.run(new, &[JOIN]);
+    lab.endpoints.push(new);
+    let votes = || async {
+        let status = lab.cluster.ask(0, "GET", "/admin/status", "").await;
+        let status: Value = serde_json::from_str(&status.body).expect("JSON");
+        status["lastVoters"].get(1).map(drop)
+    };
+    lab.cluster.until("a second voter", votes).await;
+    lab.expect("healthy").await;
+    lab.kill(0);
+    lab.destroy(new);
+    lab.run(0, &[]);
+    lab.expect("the survivor lists only itself").await;
+    lab.stop(0).await;
+    lab.run(0, &["--force-new-cluster"]);
+    lab.endpoints.pop();
+    lab.expect("healthy").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn all_disks_are_lost_while_the_backup_is_stopped() {
+    let mut lab = Lab::start(1, OPEN).await;
+    lab.start_backup();
+    lab.expect("the backup runs").await;
+    lab.runner = None;
+    lab.destroy(0);
+    lab.run(0, &[]);
+    lab.cluster.leader().await;
+    // The members cannot tell, so only a comparison with the backup fails.
+    let report = lab.ok("doctor --min-free-disk=0").await;
+    assert!(report.contains("UNKNOWN  data: "), "{report}");
+    let line = format!("--json doctor --from {}", lab.path("archive"));
+    let doctor = lab.ctl_at(&[0], &line).await;
+    assert_eq!(doctor.code, Some(5));
+    let mut findings = super::Findings::of(&serde_json::from_str(&doctor.stdout).expect("JSON"));
+    findings.0.retain(|it| it.check == "restore");
+    lab.restore(&findings).await;
+    lab.start_backup();
+    lab.expect("restored").await;
+}
+
+#[tokio::test]
+async fn all_disks_are_lost() {
+    let mut lab = Lab::start(1, OPEN).await;
+    lab.start_backup();
+    lab.expect("the backup runs").await;
+    lab.destroy(0);
+    lab.run(0, &[]);
+    let findings = lab.expect("restarted empty").await;
+    lab.restore(&findings).await;
+    lab.name_backup();
+    lab.expect("restored").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn an_older_disk_is_restored() {
+    let mut lab = Lab::start(1, OPEN).await;
+    lab.ok("set /data outdated").await;
+    lab.stop(0).await;
+    let (directory, copy) = (lab.cluster.data_dir(0).to_owned(), lab.path("copy"));
+    let copied = Command::new("cp")
+        .arg("-a")
+        .arg(&directory)
+        .arg(&copy)
+        .status();
+    assert!(copied.expect("cp runs").success());
+    lab.run(0, &[]);
+    for _ in 0..10 {
+        lab.store_data().await;
+    }
+    lab.start_backup();
+    lab.expect("the backup runs").await;
+    lab.destroy(0);
+    fs::rename(copy, directory).expect("a copy");
+    lab.run(0, &[]);
+    let findings = lab.expect("restarted from an older disk").await;
+    lab.restore(&findings).await;
+    lab.expect("restored").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn snapshots_fail_and_succeed() {
+    let mut lab = Lab::start(1, OPEN).await;
+    lab.expect("there is no backup").await;
+    for api in ["v2", "v3"] {
+        // The download succeeds, but a directory cannot be replaced.
+        let line = format!("--api {api} snapshot save {}", lab.path("m0"));
+        assert_ne!(lab.ctl_at(&[0], &line).await.code, Some(0));
+    }
+    lab.ok("export /").await;
+    lab.expect("a snapshot has failed").await;
+
+    let save = format!("--api v3 snapshot save {}", lab.path("snapshot"));
+    lab.ok(&save).await;
+    lab.expect("a snapshot exists").await;
+    lab.kill(0);
+    lab.run(0, &[]);
+    lab.expect("restarted after a snapshot").await;
+
+    lab.start_backup();
+    lab.expect("the backup runs").await;
+    lab.runner = None;
+    fs::remove_dir_all(lab.path("archive")).expect("a destination");
+    lab.kill(0);
+    lab.run(0, &[]);
+    lab.expect("the backup is broken beside a snapshot").await;
+    lab.start_backup();
+    lab.expect("the backup runs").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn the_destination_is_damaged() {
+    let mut lab = Lab::start(1, OPEN).await;
+    lab.start_backup();
+    lab.name_backup();
+    lab.expect("the backup runs").await;
+    lab.doctor_flags.push('x');
+    lab.expect("the destination is misspelled").await;
+    lab.name_backup();
+
+    lab.runner = None;
+    let entries = |path| fs::read_dir(path).expect("a directory").flatten();
+    for timeline in entries(lab.cluster.path("archive")) {
+        for full in entries(timeline.path().join("full")) {
+            let mut bytes = fs::read(full.path()).expect("an object");
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
+            fs::write(full.path(), bytes).expect("an object");
+        }
+    }
+    lab.expect("the full backups are corrupt").await;
+    lab.start_backup();
+    lab.expect("the backup runs").await;
+
+    lab.runner = None;
+    fs::remove_dir_all(lab.path("archive")).expect("a destination");
+    fs::create_dir(lab.path("archive")).expect("a destination");
+    lab.expect("the destination is empty").await;
+    lab.start_backup();
+    lab.expect("the backup runs").await;
+
+    lab.stop(0).await;
+    lab.run(0, &["--force-new-cluster", "--bump-revision=100000"]);
+    lab.eventually_ok("set /after bump").await;
+    lab.runner().catch_up();
+    lab.expect("forced alone with a small bump").await;
+}
+
+#[tokio::test]
+async fn the_quota_fills() {
+    let mut lab = Lab::start(1, UNPROTECTED).await;
+    let form = format!("value={}", "x".repeat(1_000_000));
+    let reply = lab.cluster.ask(0, "PUT", "/v2/keys/large", &form).await;
+    assert_eq!(reply.status, 201);
+    let restart = async |lab: &mut Lab, quota: u32| {
+        lab.stop(0).await;
+        lab.run(0, &[&format!("--quota-backend-bytes={quota}")]);
+    };
+    restart(&mut lab, 1_000_000).await;
+    lab.expect("the quota is exceeded").await;
+    restart(&mut lab, 1_050_000).await;
+    lab.expect("the quota is nearly used").await;
+    lab.ok("rm /large").await;
+    lab.expect("healthy").await;
+
+    // One write that is too large raises the alarm too.
+    restart(&mut lab, 500_000).await;
+    lab.cluster.leader().await;
+    let reply = lab.cluster.ask(0, "PUT", "/v2/keys/large", &form).await;
+    assert_eq!(reply.status, 503);
+    let status = lab.ctl_at(&[0], "--json status").await;
+    assert_eq!(status.code, Some(5));
+    let findings = super::Findings::of(&serde_json::from_str(&status.stdout).expect("JSON"));
+    assert!(findings.with(Advice::FreeQuota).unhealthy);
+    lab.follow(findings.with(Advice::FreeQuota)).await;
+    lab.expect("healthy").await;
+}
+
+#[tokio::test]
+async fn clients_get_certificates() {
+    let mut lab = Lab::start(1, &[]).await;
+    let save = format!("snapshot save {}", lab.path("snapshot"));
+    lab.ok(&save).await;
+    lab.expect("open to all").await;
+
+    let authority = Authority::new("CA");
+    let issue = |lab: &Lab, name: &str, expiry: SystemTime| {
+        let (cert, key) = authority.sign(name, |params| params.not_after = expiry.into());
+        replace(&lab.cluster.path(&format!("{name}.key")), &key);
+        replace(&lab.cluster.path(&format!("{name}.crt")), &cert);
+        let path = lab.path(name);
+        format!("--cert-file={path}.crt --key-file={path}.key")
+    };
+    let (now, day) = (SystemTime::now(), Duration::from_secs(24 * 3600));
+    let ca = lab.path("ca");
+    fs::write(&ca, authority.pem()).expect("a file");
+    let url = format!("https://{}", lab.cluster.addresses()[0]);
+    let flags = format!(
+        "{} --trusted-ca-file={ca} --client-cert-auth --listen-client-urls={url} \
+         --advertise-client-urls={url}",
+        issue(&lab, "m0", now + 3 * day)
+    );
+    lab.stop(0).await;
+    lab.run(0, &flags.split(' ').collect::<Vec<_>>());
+    lab.scheme = "https";
+    lab.credentials = format!("--ca-file={ca} {} ", issue(&lab, "app", now + 99 * day));
+    lab.expect("a certificate expires soon").await;
+    issue(&lab, "m0", now - day);
+    let has_expired = || async { (lab.ctl_at(&[0], "status").await.code != Some(0)).then_some(()) };
+    lab.cluster.until("the reload", has_expired).await;
+    lab.expect("a certificate has expired").await;
+    issue(&lab, "m0", now + 99 * day);
+    lab.expect("clients need a certificate").await;
+
+    // Only a slow disk may fail the strict check.
+    let strict = lab.ctl_at(&[0], "doctor --strict --min-free-disk=0").await;
+    let is_slow = strict.stdout.contains("WARN  fsync");
+    assert!(strict.code == Some(0) || is_slow, "{strict:?}");
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn clients_get_passwords() {
+    let mut lab = Lab::start(1, &["backup"]).await;
+    lab.expect("open to all").await;
+    for line in [
+        "user add root:secret",
+        "user add app:secret",
+        "role add app",
+        "role grant app --rw --path /*",
+        "user grant app --roles app",
+        "--api v2 auth enable",
+    ] {
+        lab.ok(line).await;
+    }
+    lab.credentials = "-u root:secret ".to_owned();
+    let findings = lab.expect("guests have access").await;
+    lab.follow(findings.with(Advice::RevokeGuests)).await;
+    lab.expect("clients need a password").await;
+
+    let public = lab.cluster.ask(0, "GET", "/admin/health", "").await;
+    assert!(public.status == 200 && !public.body.contains("guests"));
+    let target = "/admin/health?details=true";
+    assert_eq!(lab.cluster.ask(0, "GET", target, "").await.status, 401);
+    lab.credentials = "-u app:secret ".to_owned();
+    assert_eq!(lab.ok("get /data").await.trim(), DATA);
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn peers_cannot_connect() {
+    let mut lab = Lab::new(Cluster::new(2, &[]), UNPROTECTED);
+    lab.run(0, &["--cluster-format=2"]);
+    lab.expect("an initial member is missing").await;
+    lab.run(1, &[]);
+    lab.store_data().await;
+    lab.expect("an upgrade is unfinished").await;
+    lab.stop(0).await;
+    lab.run(0, &[]);
+    lab.expect("healthy").await;
+
+    lab.stop(0).await;
+    lab.stop(1).await;
+    let firewall = start_behind_firewall(&mut lab.cluster);
+    lab.running.extend([0, 1]);
+    lab.expect("UDP is blocked").await;
+    drop(firewall);
+    for member in [0, 1] {
+        lab.kill(member);
+        lab.run(member, &[]);
+    }
+    lab.expect("healthy").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn a_member_trusts_another_ca() {
+    let mut lab = Lab::new(Cluster::new(3, &[]).with_https_peers(), UNPROTECTED);
+    let flags = |name: &str| {
+        let authority = Authority::new(name);
+        let (cert, key) = authority.sign("peer", |_| {});
+        let files = [
+            ("trusted-ca", authority.pem()),
+            ("cert", cert),
+            ("key", key),
+        ];
+        files.map(|(kind, pem)| {
+            let path = lab.path(&format!("{name}-{kind}"));
+            fs::write(&path, pem).expect("a file");
+            format!("--peer-{kind}-file={path}")
+        })
+    };
+    let (right, wrong) = (flags("right"), flags("wrong"));
+    let [right, wrong] = [&right, &wrong].map(|it| it.each_ref().map(|flag| &**flag));
+    (0..3).for_each(|member| lab.run(member, &right));
+    lab.store_data().await;
+    lab.expect("healthy").await;
+    lab.stop(2).await;
+    lab.run(2, &wrong);
+    lab.expect("a member refuses its peers").await;
+    lab.stop(2).await;
+    lab.run(2, &right);
+    lab.expect("healthy").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn a_member_diverges() {
+    let mut lab = Lab::new(Cluster::new(3, &[]), UNPROTECTED);
+    // Different data under one checksum, which bootstrap cannot notice.
+    for (member, value) in [DATA, DATA, "wrong"].into_iter().enumerate() {
+        let node = Node {
+            path: Path::new(b"/data").expect("a path"),
+            created: 1,
+            modified: 1,
+            ttl: None,
+        };
+        let (version, value) = (1, value.into());
+        let key = Record::Key {
+            node,
+            version,
+            value,
+        };
+        let mut options = RestoreOptions::default();
+        (options.index, options.new_index) = (1, 10);
+        restore(lab.cluster.data_dir(member), options, [Ok(key)].into_iter()).expect("restored");
+        lab.run(member, &[]);
+    }
+    let findings = lab.expect("a member has diverged").await;
+    let mut advice = findings.with(Advice::ReplaceDiverged).clone();
+    advice.fix = advice.fix.replace("NAME", "m2");
+    lab.destroy(2);
+    lab.follow(&advice).await;
+    lab.run(2, &[JOIN]);
+    lab.expect("healthy").await;
+}

@@ -1,0 +1,158 @@
+//! The states of a cluster: what works in each, and what the reports must say.
+
+use quorate::admin::findings::Advice::{self, *};
+use quorate::admin::findings::Severity::{self, Failure, Unknown, Warning};
+
+/// What clients experience.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Service {
+    /// Every member takes writes, and has the data. Only then may `status` pass.
+    Full,
+    /// The same, but a member that was added has not started.
+    Unjoined,
+    /// Some members take writes.
+    Partial,
+    None,
+    /// The members return different data.
+    Split,
+    /// The members take writes, but have lost the data.
+    Reverted,
+}
+
+/// Which kind of backup restores the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Backup {
+    Continuous,
+    Snapshot,
+    Useless,
+}
+
+pub(super) struct State {
+    pub(super) name: &'static str,
+    pub(super) service: Service,
+    /// `None` if the state is not about the backup.
+    pub(super) backup: Option<Backup>,
+    /// Every finding of `doctor` other than `ok`.
+    pub(super) problems: &'static [(&'static str, Severity, Advice)],
+    /// The checks that fail in the members' own views, in order. `None` if they do not serve those.
+    pub(super) seen_by_members: Option<&'static [&'static str]>,
+}
+
+const fn state(
+    name: &'static str,
+    service: Service,
+    problems: &'static [(&'static str, Severity, Advice)],
+) -> State {
+    State {
+        name,
+        service,
+        backup: None,
+        problems,
+        seen_by_members: Some(&[]),
+    }
+}
+
+impl State {
+    const fn backup(mut self, backup: Backup) -> Self {
+        self.backup = Some(backup);
+        self
+    }
+
+    const fn seen(mut self, checks: &'static [&'static str]) -> Self {
+        self.seen_by_members = Some(checks);
+        self
+    }
+
+    const fn not_serving(mut self) -> Self {
+        self.seen_by_members = None;
+        self
+    }
+}
+
+const NO_LEADER: (&str, Severity, Advice) = ("leader", Failure, RegainMajority);
+const MEMBER_DOWN: (&str, Severity, Advice) = ("member", Failure, RestartOrReplace);
+const MAJORITY_DOWN: (&str, Severity, Advice) = ("member", Failure, RestartMajority);
+const NO_BACKUP: (&str, Severity, Advice) = ("backup", Warning, StartBackup);
+const LOST_DATA: (&str, Severity, Advice) = ("data", Failure, RestoreBackup);
+const QUOTA: (&str, Severity, Advice) = ("quota", Failure, FreeQuota);
+
+#[rustfmt::skip]
+pub(super) const STATES: &[State] = &[
+    state("healthy", Service::Full, &[]),
+
+    state("a follower is down", Service::Partial, &[MEMBER_DOWN]).seen(&["peers"]),
+    state("the leader is down", Service::Partial, &[MEMBER_DOWN]).seen(&["peers"]),
+    state("a member is frozen", Service::Partial, &[MEMBER_DOWN]).seen(&["peers"]),
+    state("a member has lost its disk", Service::Partial, &[MEMBER_DOWN]).seen(&["peers"]),
+    state("a member has not joined", Service::Unjoined, &[("member", Warning, StartOrRemove)]),
+    state("all members are down", Service::None, &[("endpoint", Failure, CorrectEndpoints)]),
+    state("an endpoint is silent", Service::Full, &[("cluster", Unknown, CorrectEndpoints)]),
+
+    state("the majority is down", Service::None,
+        &[NO_LEADER, MAJORITY_DOWN, ("recovery", Warning, ForceSurvivor)])
+        .seen(&["leader", "peers"]),
+    state("the survivor lists only itself", Service::None,
+        &[NO_LEADER, ("recovery", Warning, ForceSurvivor)]).seen(&["leader"]),
+    state("the survivor is behind the backup", Service::None,
+        &[NO_LEADER, MAJORITY_DOWN, ("recovery", Warning, RestoreBackup)])
+        .seen(&["leader", "peers"]).backup(Backup::Continuous),
+    state("the old majority is back", Service::Split, &[("cluster", Failure, StopOneCluster)])
+        .seen(&["peers"]),
+    state("a member has diverged", Service::Split, &[("state", Failure, ReplaceDiverged)]),
+
+    state("an initial member is missing", Service::None,
+        &[("peers", Failure, StartInitialMembers), ("endpoint", Failure, CorrectEndpoints)])
+        .not_serving(),
+    state("UDP is blocked", Service::None, &[NO_LEADER, ("peers", Failure, AllowUdp)])
+        .seen(&["leader", "peers"]),
+    state("a member refuses its peers", Service::Partial,
+        &[("member", Failure, Wait), ("peers", Failure, RepairPeerLink)])
+        .seen(&["leader", "peers"]),
+    state("an upgrade is unfinished", Service::Full, &[("format", Warning, Upgrade)]),
+
+    state("the quota is nearly used", Service::Full, &[QUOTA]).seen(&["quota"]),
+    state("the quota is exceeded", Service::None, &[QUOTA]).seen(&["quota"]),
+
+    state("there is no backup", Service::Full, &[NO_BACKUP]).backup(Backup::Useless),
+    state("a snapshot has failed", Service::Full, &[NO_BACKUP]).backup(Backup::Useless),
+    state("a snapshot exists", Service::Full, &[]).backup(Backup::Snapshot),
+    state("restarted after a snapshot", Service::Full, &[]).backup(Backup::Snapshot),
+    state("the backup runs", Service::Full, &[]).backup(Backup::Continuous),
+    state("the backup is broken beside a snapshot", Service::Full,
+        &[("backup", Unknown, RepairBackup)]).backup(Backup::Snapshot),
+    state("the destination is empty", Service::Full, &[("restore", Failure, RepairBackup)])
+        .backup(Backup::Useless),
+    state("the full backups are corrupt", Service::Full, &[("restore", Failure, RepairBackup)])
+        .backup(Backup::Useless),
+    state("the destination is misspelled", Service::Full, &[("restore", Unknown, RepairBackup)]),
+    state("forced alone with a small bump", Service::Full, &[]).backup(Backup::Continuous),
+
+    state("restarted empty", Service::Reverted, &[LOST_DATA])
+        .seen(&["data"]).backup(Backup::Useless),
+    state("restarted from an older disk", Service::Reverted, &[LOST_DATA])
+        .seen(&["data"]).backup(Backup::Useless),
+    state("restored", Service::Full, &[]).backup(Backup::Continuous),
+
+    state("open to all", Service::Full, &[("access", Warning, RestrictClients)]),
+    state("guests have access", Service::Full, &[("access", Warning, RevokeGuests)]),
+    state("clients need a password", Service::Full, &[]),
+    state("clients need a certificate", Service::Full, &[]),
+    state("a certificate expires soon", Service::Full,
+        &[("certificate", Warning, ReplaceCertificate)]),
+    state("a certificate has expired", Service::None, &[("endpoint", Failure, CorrectTls)]),
+];
+
+#[test]
+fn every_state_is_reached_and_every_advice_is_followed() {
+    let scenarios = include_str!("scenarios.rs");
+    for state in STATES {
+        let step = format!("expect({:?})", state.name);
+        assert!(scenarios.contains(&step), "no scenario has {step}");
+    }
+    let problems = || STATES.iter().flat_map(|state| state.problems);
+    let is_missing = |advice: &&Advice| problems().all(|it| it.2 != **advice);
+    let missing: Vec<_> = Advice::ALL.iter().filter(is_missing).collect();
+    // The rehearsal of docs/incidents.md follows the first on a volume of its own. The second
+    // needs a slow device.
+    assert_eq!(missing, [&FreeDisk, &ChangeDisk]);
+}
