@@ -432,7 +432,7 @@ fn strays(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
     let is_stray = |path: &PathBuf| {
         let is_marker = path.extension().is_some_and(|it| it == "lost");
         let is_other = path.starts_with("/history") || path.starts_with(&current);
-        !is_marker && !(is_other && kept.contains(path))
+        !(is_marker || is_other && kept.contains(path))
     };
     paths(volume)
         .into_iter()
