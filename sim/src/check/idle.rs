@@ -27,6 +27,7 @@ impl Checks {
         }: PendingCounts,
     ) -> Verdict {
         let (record, held) = (&self.records[node_index], replica.holdings());
+        let has_applied_all = replica.store().applied().index >= replica.raft().committed();
         let leaks = [
             ("quota", held.quota_bytes > 0 && writes == 0),
             ("the cost of a write", held.write_cost > 0 && writes == 0),
@@ -42,7 +43,7 @@ impl Checks {
             ),
             (
                 "its throttle",
-                held.is_throttled && !record.decisions.may_throttle(),
+                held.is_throttled && !record.decisions.may_throttle() && has_applied_all,
             ),
             (
                 "disk pressure",
