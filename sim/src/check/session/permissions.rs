@@ -182,7 +182,11 @@ impl RequestCheck {
         intent: &Intent,
         denial: Denial,
     ) -> Verdict {
-        let since = if self.may_be_stale {
+        // A member judges the stored refusal of another copy by the permissions that it had itself.
+        let may_be_stored = matches!(intent, Intent::Write(_, _, Some(_)))
+            && denial == Denial::Forbidden
+            && self.admitted.is_some();
+        let since = if self.may_be_stale || may_be_stored {
             self.applied
         } else {
             self.applied.max(self.acknowledged)
