@@ -109,10 +109,7 @@ impl Simulation {
                 self.fail_files(node_index, &mut draw);
                 Ok(())
             }
-            FaultId::CORRUPT_FILE => {
-                self.corrupt_file(node_index, &mut draw);
-                Ok(())
-            }
+            FaultId::CORRUPT_FILE => self.corrupt_file(node_index, &mut draw),
             _ => unreachable!("{fault} is not scheduled"),
         }
     }

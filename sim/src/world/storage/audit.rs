@@ -60,7 +60,7 @@ impl Simulation {
         let storage = &self.storages[node_index];
         let mut volume = storage.files.copy();
         volume.end_process(draw);
-        self.undo_fatal_damage(node_index, &volume)?;
+        self.undo_fatal_damage(node_index, &volume, &storage.damage)?;
         let (state, files) = self.recover_from(node_index, &volume, 0).map_err(|error| {
             let description = format!("n{node_index} could not start after a power cut: {error}");
             Violation::new("R11", &[node_index], description)
@@ -129,12 +129,23 @@ impl Simulation {
 
     /// Undoes the corruption that would stop a node's start.
     pub(super) fn repair_before_start(&mut self, node_index: usize) -> Verdict {
-        let has_lost = self.undo_fatal_damage(node_index, &self.storages[node_index].files)?;
+        let storage = &self.storages[node_index];
+        let has_lost = self.undo_fatal_damage(node_index, &storage.files, &storage.damage)?;
         self.checks
             .model
             .marks
             .add_if(has_lost, CoverageMark::StartedWithoutHistory);
         Ok(())
+    }
+
+    /// Checks a start right after the newest corruption, before the member can repair it.
+    pub(super) fn check_start_after_damage(&self, node_index: usize) -> Verdict {
+        let storage = &self.storages[node_index];
+        let (older, newest) = storage.damage.split_at(storage.damage.len() - 1);
+        let volume = storage.files.copy();
+        older.iter().for_each(|it| it.undo(&volume));
+        self.undo_fatal_damage(node_index, &volume, newest)
+            .map(drop)
     }
 
     /// Tries a start on a copy of `volume`, and undoes the corruption if live data or the open
@@ -144,8 +155,8 @@ impl Simulation {
         &self,
         node_index: usize,
         volume: &SimFileSystem,
+        damage: &[Damage],
     ) -> Result<bool, Violation> {
-        let damage = &self.storages[node_index].damage;
         if damage.is_empty() {
             return Ok(false);
         }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::check::Verdict;
 use crate::env::file_system::{AMPLE_BYTES, Failure, FileKind, Operation, SimFileSystem};
 use crate::faults::id::FaultId;
 use crate::rng::Draw;
@@ -69,9 +70,9 @@ impl Simulation {
 
     /// Flips a bit in a value file or a history slice, or deletes the file. New files are likelier,
     /// since the open slice and the live keys need their values.
-    pub(in crate::world) fn corrupt_file(&mut self, node_index: usize, draw: &mut Draw) {
+    pub(in crate::world) fn corrupt_file(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
         let Some(storage) = self.storages.get_mut(node_index) else {
-            return;
+            return Ok(());
         };
         let kind = *draw.pick(&[FileKind::Values, FileKind::Values, FileKind::History]);
         let mut files = storage.files.contents(kind);
@@ -87,7 +88,7 @@ impl Simulation {
         });
         let newest = files.len().min(*draw.pick(&[2, usize::MAX]));
         if newest == 0 {
-            return;
+            return Ok(());
         }
         let (path, intact) = files.swap_remove(files.len() - 1 - draw.index(newest));
         let offset = (!draw.one_in(4)).then(|| draw.index(intact.len()));
@@ -108,6 +109,7 @@ impl Simulation {
             offset,
         });
         self.may_lose_history = true;
+        self.check_start_after_damage(node_index)
     }
 
     /// Ends the failures and the hangs at a node, and enlarges its volume.
