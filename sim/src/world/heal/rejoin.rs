@@ -107,8 +107,8 @@ impl Simulation {
         if rejoin.writes == 0 {
             self.network.block(member, Direction::Both);
         } else if rejoin.writes == 2 * KEYS {
-            // Room for two more copies of the data, while six are written.
-            let spare = KEYS * VALUE_BYTES * 2 + 4 * self.limits.segment_bytes;
+            // Room for three more copies of the data, while six are written.
+            let spare = KEYS * VALUE_BYTES * 3 + 4 * self.limits.segment_bytes;
             let files = &self.storages[leader].files;
             files.set_capacity(files.used() + spare);
             rejoin.duration = Some(timeout_max * TRANSFER_TIMEOUTS);

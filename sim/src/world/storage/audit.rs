@@ -385,7 +385,7 @@ impl Simulation {
             .oldest_dead_row()
             .is_some_and(|it| it <= start.change_number);
         let stray = strays(&volume, &copy)
-            .filter(|path| !path.contains("/values/") && !is_recent(path, start.index));
+            .filter(|path| !path.contains("/values/") && !may_stay(path, start.index, &copy));
         // The purge does not wait for a slice that cannot be read here.
         let value = value.filter(|_| !self.may_lose_history);
         ensure(
@@ -414,12 +414,12 @@ impl Simulation {
     }
 }
 
-/// Whether `path` is a slice that began after the v2 index `index`.
-fn is_recent(path: &str, index: u64) -> bool {
+/// Whether `path` is a slice that began after the v2 index `index`, or that is still listed.
+fn may_stay(path: &str, index: u64, copy: &Recovered) -> bool {
     let id = path
         .strip_prefix("/history/")
         .and_then(|it| slice::id_of(it.trim_end_matches(".new")));
-    id.is_some_and(|id| id.revision.0 > index)
+    id.is_some_and(|id| id.revision.0 > index || copy.state.store.slices().any(|it| it.id == id))
 }
 
 /// A file on `volume` that recovery has removed from its `copy`.
