@@ -155,7 +155,7 @@ mod tests {
         let metrics = Metrics::new();
         metrics.raft.leader_changes.inc();
         metrics.raft.committed.set(7);
-        metrics.log.sync_seconds.observe(0.003);
+        metrics.storage.log.sync_seconds.observe(0.003);
         let text = metrics.encode();
         for line in [
             "# TYPE etcd_server_leader_changes_seen_total counter",
@@ -186,8 +186,14 @@ mod tests {
     fn maximum_durations_keep_fractions_of_a_second() {
         let metrics = Metrics::new();
         metrics.record_pause(Duration::from_millis(5));
-        metrics.checkpoint.count(7, Duration::from_millis(250));
-        metrics.checkpoint.count(7, Duration::from_millis(3));
+        metrics
+            .storage
+            .checkpoint
+            .count(7, Duration::from_millis(250));
+        metrics
+            .storage
+            .checkpoint
+            .count(7, Duration::from_millis(3));
         let text = metrics.encode();
         for line in [
             "quorate_driver_pause_seconds_max 0.005",

@@ -100,7 +100,7 @@ async fn deleted_rows_are_compacted_away_when_space_is_short() {
         .await
         .expect("deleted");
     space.report_available(|| 16 << 10);
-    let table_bytes = &node.metrics().checkpoint.table_bytes;
+    let table_bytes = &node.metrics().storage.checkpoint.table_bytes;
     eventually("small tables", async || table_bytes.get() < 32 << 10).await;
     running.stop().await.expect("a clean stop");
 

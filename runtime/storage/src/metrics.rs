@@ -251,7 +251,7 @@ impl CheckpointMetrics {
     }
 
     /// Records a completed checkpoint that wrote `bytes` of rows.
-    pub(crate) fn count(&self, bytes: u64, took: Duration) {
+    pub fn count(&self, bytes: u64, took: Duration) {
         self.done.inc();
         self.bytes.inc_by(bytes);
         self.seconds.observe(took.as_secs_f64());
