@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn the_lowest_age_is_used_and_a_snapshot_does_not_hide_a_broken_backup() {
         // The ages, and the uptime of a member that expects a continuous backup.
-        let cases: [(&[(&str, u64)], Option<u64>, _); 7] = [
+        let cases: [(&[_], _, _); 7] = [
             (&[], None, Severity::Warning),
             (
                 &[("continuous", 9000), ("continuous", 3)],

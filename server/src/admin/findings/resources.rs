@@ -160,9 +160,11 @@ mod tests {
             (900, 10_000, Severity::Failure),
             (50_000, 1_000_000, Severity::Ok),
         ] {
-            let mut status = MemberStatus::default();
-            status.disk_free_bytes = Some(free_mib << 20);
-            status.disk_total_bytes = Some(total_mib << 20);
+            let status = MemberStatus {
+                disk_free_bytes: Some(free_mib << 20),
+                disk_total_bytes: Some(total_mib << 20),
+                ..MemberStatus::default()
+            };
             assert_eq!(disk("a", &status, None).severity, expected);
         }
     }

@@ -22,6 +22,7 @@ pub(super) enum Lane {
 }
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "only a few exist at a time")]
 pub(super) enum Action {
     /// Request the cluster ID and the member list from each URL.
     ProbeEndpoints(Vec<String>),
