@@ -100,13 +100,24 @@ async fn a_missing_shared_or_second_log_is_refused() {
 
     fs::remove_dir_all(older_copy.path().join("wal")).expect("removed");
     symlink(&log, older_copy.path().join("wal")).expect("linked");
-    let (_, running) = open(data.path()).await;
-    assert!(refusal(&older_copy).await.contains("in use"));
-    running.kill().await;
+    assert!(refusal(&older_copy).await.contains("is a copy; copy"));
+    let other = Scratch::new();
+    let moved = start_with_log_in(older_copy.path(), other.path()).await;
+    assert!(moved.is_err(), "a copy must not take the log away");
+    let name = log.file_name().expect("a name");
+    fs::rename(Scratch::copy_of(&log).path(), other.path().join(name)).expect("moved");
+    let copied = restart(&older_copy, other.path(), &mut expected.clone()).await;
+    assert!(copied.starts_with(other.path()));
+    assert_eq!(restart(&data, disk.path(), &mut expected).await, log);
 
     fs::remove_dir_all(&log).expect("removed");
     assert!(refusal(&data).await.contains("the log is missing"));
     assert!(!log.exists());
+
+    let empty = Scratch::new();
+    fs::create_dir(empty.path().join(name)).expect("created");
+    assert!(start_with_log_in(data.path(), empty.path()).await.is_err());
+    assert_eq!(fs::read_link(data.path().join("wal")).ok(), Some(log));
 }
 
 #[tokio::test]

@@ -11,9 +11,11 @@
 //! 3. `wal` becomes `wal.old`. From here on, the next start finishes the move.
 //! 4. `wal.new` becomes `wal`, and the old log is deleted.
 
+use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::symlink;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use quorate_core::DiskId;
@@ -27,7 +29,10 @@ use crate::error::{Damage, StartError};
 
 const NEW: &str = "wal.new";
 pub(super) const OLD: &str = "wal.old";
+const STAGED: &str = "wal.link";
 const PREFIX: &str = "quorate-";
+/// In the log's subdirectory: the path of the data directory that used it last.
+const OWNER: &str = "owner";
 
 /// Small writes keep the later syncs of a segment fast, as when it is filled with zeros.
 const COPY_BYTES: usize = 16 << 10;
@@ -49,7 +54,8 @@ impl DataDir {
         let link = self.path().join(WAL);
         let failed = |error| StartError::io("move the log of", self.path(), error);
         self.finish_move().map_err(failed)?;
-        let mut lock = lock_log(&link)?;
+        let is_copy = self.other_owner().is_some();
+        let mut lock = if is_copy { None } else { lock_log(&link)? };
         if let Some(wal_dir) = wal_dir {
             let wal_dir = std::path::absolute(wal_dir).map_err(failed)?;
             let target = wal_dir.join(format!("{PREFIX}{:032x}", disk.0));
@@ -57,7 +63,7 @@ impl DataDir {
             let own = std::path::absolute(self.path()).map_err(failed)?;
             let homes = [own.with_file_name("member"), own];
             let is_at_home = homes.iter().any(|home| wal_dir.starts_with(home));
-            if !is_at_home && self.prepare_move(&wal_dir, &target)? {
+            if !is_at_home && self.prepare_move(&wal_dir, &target, is_copy)? {
                 self.switch_to_copy(&wal_dir).map_err(failed)?;
                 drop(lock);
                 lock = lock_log(&link)?;
@@ -70,14 +76,45 @@ impl DataDir {
             damage.advice = MISSING;
             return Err(damage.into());
         }
+        if let Some(owner) = self.other_owner() {
+            let problem = format!(
+                "it is the log of {}, of which this data directory is a copy; copy the log too, \
+                 and name its directory in --wal-dir",
+                owner.display()
+            );
+            return Err(StartError::io("use", &link, io::Error::other(problem)));
+        }
+        if is_placed(&link) {
+            let own = std::path::absolute(self.path()).map_err(failed)?;
+            // A full disk must not stop the start.
+            let _ = fs::write(link.join(OWNER), own.into_os_string().into_vec());
+        }
         self._log_lock = lock;
         Ok(())
     }
 
+    /// The data directory that used the log last, if that is another one and still links to it.
+    fn other_owner(&self) -> Option<PathBuf> {
+        let link = self.path().join(WAL);
+        let owner = PathBuf::from(OsString::from_vec(fs::read(link.join(OWNER)).ok()?));
+        let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+        let is_shared = inode(&owner.join(WAL)) == inode(&link);
+        (is_shared && inode(&owner) != inode(self.path())).then_some(owner)
+    }
+
     /// Steps 1 and 2. Returns whether `wal.new` now names a complete log.
-    fn prepare_move(&self, wal_dir: &Path, target: &Path) -> Result<bool, StartError> {
+    fn prepare_move(
+        &self,
+        wal_dir: &Path,
+        target: &Path,
+        is_copy: bool,
+    ) -> Result<bool, StartError> {
         let (link, new) = (self.path().join(WAL), self.path().join(NEW));
-        let (current, wanted) = (link.canonicalize().ok(), target.canonicalize().ok());
+        let log_in = |path: &Path| {
+            let is_empty = log_files(path).is_ok_and(|names| names.is_empty());
+            path.canonicalize().ok().filter(|_| !is_empty)
+        };
+        let (current, wanted) = (log_in(&link).filter(|_| !is_copy), log_in(target));
         let is_in_place = current == wanted || current == wal_dir.canonicalize().ok();
         if current.is_some() && is_in_place || current.is_none() && wanted.is_none() {
             return Ok(false);
@@ -115,8 +152,10 @@ impl DataDir {
         });
         if prepared.is_ok() && current.is_none() {
             // The link is replaced in one step, since it has no log to keep.
-            let relink = symlink(target, self.path().join(OLD))
-                .and_then(|()| fs::rename(self.path().join(OLD), &link))
+            let staged = self.path().join(STAGED);
+            let relink = unless_missing(fs::remove_file(&staged))
+                .and_then(|_| symlink(target, &staged))
+                .and_then(|()| fs::rename(&staged, &link))
                 .and_then(|()| Os.sync_directory(self.path()));
             relink.map_err(|error| StartError::io("link the log to", target, error))?;
         }
@@ -161,10 +200,12 @@ impl DataDir {
             Os.sync_directory(self.path())?;
         }
         if old.is_symlink() {
-            // With a dangling `wal`, this is a new link that has yet to replace it.
             if link.exists() && old.exists() && link.canonicalize()? != old.canonicalize()? {
                 for name in log_files(&old)? {
                     fs::remove_file(old.join(name))?;
+                }
+                if is_placed(&old) {
+                    let _ = fs::remove_dir_all(old.canonicalize()?);
                 }
             }
             fs::remove_file(&old)?;
@@ -173,6 +214,13 @@ impl DataDir {
         }
         Os.sync_directory(self.path())
     }
+}
+
+/// Whether `link` names a subdirectory that a move has created.
+fn is_placed(link: &Path) -> bool {
+    let target = fs::read_link(link).unwrap_or_default();
+    let name = target.file_name().and_then(|name| name.to_str());
+    name.is_some_and(|name| name.starts_with(PREFIX))
 }
 
 fn copy_log(from: &Path, to: &Path) -> io::Result<()> {
@@ -196,7 +244,7 @@ fn log_files(directory: &Path) -> io::Result<Vec<String>> {
     Ok(files.map(|it| it.name).collect())
 }
 
-/// A copy of a data directory has the same link, and must not write to the log of a running member.
+/// A copy of a data directory in another mount namespace must not write to a running member's log.
 fn lock_log(link: &Path) -> Result<Option<File>, StartError> {
     if !link.is_symlink() || !link.exists() {
         return Ok(None);
