@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use quorate_core::snapshot::{
     Part, Receiver, SnapshotFrame, SnapshotHeader, SnapshotReply, TransferLimits,
 };
-use quorate_core::store::Store;
+use quorate_core::store::{SliceId, Store};
 use quorate_core::wal::slice;
 use quorate_core::{Index, Instant, LogId};
 use tracing::info;
@@ -43,6 +43,8 @@ struct State {
     interrupted: Option<Suspended>,
     /// The verified snapshot, unless its files are being moved or removed.
     verified: Option<Verified>,
+    /// The first slice of a checkpoint that is unfinished or has failed. Its values may be missing.
+    unlisted: Option<SliceId>,
 }
 
 /// The caller's handle to the builder of an interrupted snapshot. Dropping it must end the parts of
@@ -96,8 +98,14 @@ impl Incoming {
                 receiver: Receiver::new(limits),
                 interrupted: None,
                 verified: None,
+                unlisted: None,
             }),
         }
+    }
+
+    /// Reports the first slice that a checkpoint writes, and `None` once the checkpoint is durable.
+    pub(crate) fn set_unlisted(&self, first: Option<SliceId>) {
+        self.lock().unlisted = first;
     }
 
     /// Handles the header of a new stream. Blocks.
@@ -110,6 +118,9 @@ impl Incoming {
             let Ok(Some(slice)) = history::open(history, file.id) else {
                 continue;
             };
+            if slice.is_packed && self.lock().unlisted.is_some_and(|first| file.id >= first) {
+                continue;
+            }
             // The values of a packed slice are copied to the new tables. Like a received slice, it
             // takes its space out of the half that is not left for the tables.
             let needed = match slice.is_packed {
@@ -245,7 +256,7 @@ impl Incoming {
             state.verified = Some(snapshot);
             return Err(error);
         }
-        state.generation = generation;
+        (state.generation, state.unlisted) = (generation, None);
         state.receiver.on_installed();
         Ok(Installed {
             tables: snapshot.tables,

@@ -124,7 +124,9 @@ impl Simulation {
         for (position, file) in (0..).zip(&header.slices) {
             let name = slice::file_name(file.id);
             let length = files.len(&name).ok();
-            if file.bytes.is_some() && length.is_some() && !history::is_marked(&files, file.id) {
+            let is_stored =
+                length.is_some() && self.nodes[node_index].tables.slices.contains(&file.id);
+            if file.bytes.is_some() && is_stored && !history::is_marked(&files, file.id) {
                 ensure(skipped.contains(&position), "H2", &[node_index], || {
                     format!("n{node_index} is sent the slice {}, which it has", file.id)
                 })?;

@@ -224,8 +224,11 @@ impl Checkpointer {
         // Sync the backup log first: after the checkpoint, a restart would not apply these entries
         // again.
         self.flush_backup_log(true);
+        let first_closed = changes.closed.first().map(|closed| closed.info.id);
+        self.incoming.set_unlisted(first_closed);
         let input = match self.write(&changes) {
             Ok(()) => {
+                self.incoming.set_unlisted(None);
                 self.summary = Summary::from(&changes);
                 self.reclaimer.policy.on_checkpoint();
                 self.reclaimer.collections.on_change();
