@@ -50,7 +50,8 @@ NOT_METRICS = {"grpc_code", "grpc_method", "grpc_service", "grpc_type", "quorate
 SECTIONS = {
     "Process": "^process_|_version$|_build_|_log_lines_|_certificate_",
     "Peers": "_peers?_|_peers$|_snapshot_send_|_follower_",
-    "Storage": "_disk_|_wal_|_checkpoint|_table|_history_|_quota_|_live_|_db_|_backup_",
+    "Storage": "_disk_|_wal_|_checkpoint|_table|_history_|_quota_|_live_|_db_|_backup_|_scrub_"
+    "|_value_file",
     "Requests": "^grpc_|_(http|client|duration|health|streamed|logins|denied|audit|busy)_",
     "Keys, leases and watches": "_mvcc_|_store_|_lease|_auth_|_v[23]_",
     "Raft and state": "",
