@@ -2,7 +2,7 @@
 //! run of past events.
 //!
 //! The events of a *packed* slice refer to value files, and follow a record with a
-//! [`PackedHeader`]. A snapshot carries such a slice unpacked.
+//! `PackedHeader`. A snapshot carries such a slice unpacked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,7 +1,7 @@
 //! Value files, which hold each large value once, however many rows and history events contain it.
 //!
-//! From cluster format 5 on, such rows and events are stored [*packed*](packed): they refer to the
-//! value by its [`ValueId`]. An index in memory maps IDs to files, so collecting garbage moves a
+//! From cluster format 5 on, such rows and events are stored *packed*: they refer to the
+//! value by its `ValueId`. An index in memory maps IDs to files, so collecting garbage moves a
 //! value without rewriting anything that refers to it.
 //!
 //! Invariants:
@@ -116,7 +116,7 @@ impl Values {
         Ok(values)
     }
 
-    /// Like [`open`](Self::open), but changes nothing. The result is only for reading. The values
+    /// Like `open`, but changes nothing. The result is only for reading. The values
     /// of a file whose list is corrupt count as missing.
     pub fn open_read_only(disk: &Disk, tables: &Path) -> io::Result<Self> {
         let values = Self {

@@ -12,7 +12,7 @@ use crate::disk::{Disk, File, Mode};
 /// The most unsynced bytes, so that the WAL's syncs never queue behind a large one.
 const SYNC_BYTES: u64 = 2 << 20;
 
-/// Adds values. If it is dropped before [`finish`](Self::finish), some of them may be missing.
+/// Adds values. If it is dropped before `finish`, some of them may be missing.
 #[derive(Debug)]
 pub struct Writer {
     values: Arc<Values>,
