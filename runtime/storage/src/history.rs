@@ -169,7 +169,7 @@ enum Surveyed {
     Unread,
     /// `None` if a record is not an event.
     Unpacked(Option<SliceSum>),
-    /// What its header says, and its values.
+    /// The contents of its header, and its values.
     Packed(SliceInfo, Vec<ValueRef>),
 }
 

@@ -47,7 +47,7 @@ pub type Change = (Vec<u8>, Option<Vec<u8>>);
 /// With more unmerged checkpoints than this, compaction has fallen behind.
 pub const UNMERGED_MAX: usize = 64;
 
-/// What a merge does.
+/// The purpose of a merge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MergeKind {
     /// Rewrites all tables.

@@ -21,7 +21,7 @@ use crate::values::{Location, ValueRef, Values, is_corruption};
 /// The live values of each file, with duplicates.
 pub(super) type Marks = BTreeMap<u32, Vec<(Location, Owner, ValueRef)>>;
 
-/// What needs a value. A lesser owner is expected to need it longer.
+/// The user of a value. One that sorts first is expected to need it longer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Owner {
     Row,

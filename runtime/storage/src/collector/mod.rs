@@ -26,7 +26,7 @@ use crate::values::{Reader, Values, Writer};
 use mark::{Marker, Marks, Owner};
 use repair::Repair;
 
-/// What a collection is to do.
+/// The inputs and limits of one collection.
 pub(crate) struct Plan {
     pub(crate) collection: Collection,
     pub(crate) history: Directory,

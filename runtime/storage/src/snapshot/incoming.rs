@@ -51,7 +51,7 @@ struct State {
 /// that builder, which then removes what it wrote.
 pub type Suspended = Box<dyn Any + Send>;
 
-/// What follows the reply to a header.
+/// The step after the reply to a header.
 #[derive(Debug)]
 pub enum Next {
     /// The stream ends.

@@ -165,7 +165,7 @@ pub struct FrameReader {
     position: Position,
 }
 
-/// What a stream has read ahead.
+/// The data that a stream has read ahead.
 struct Position {
     source: Arc<SnapshotSource>,
     rows: Option<RowIterator>,

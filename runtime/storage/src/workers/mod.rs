@@ -25,7 +25,7 @@ pub struct Policies {
     pub space: SpaceLimits,
     /// When to merge the tables.
     pub merges: MergePolicy,
-    /// What to accept in a snapshot.
+    /// The limits for an incoming snapshot.
     pub transfer: TransferLimits,
 }
 

@@ -38,7 +38,7 @@ pub(super) struct SpaceManager {
     garbage_bytes: u64,
     /// The values that only outgoing snapshots needed then.
     pinned_bytes: u64,
-    /// What evicting each slice frees, as of then. Slices evicted since have an estimate.
+    /// The space that evicting each slice would have freed then. It is estimated for newer ones.
     slice_sizes: BTreeMap<SliceId, SliceSize>,
     shared: Arc<Shared>,
     next_warning: Instant,

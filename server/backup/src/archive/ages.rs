@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{Catalog, Object};
 
-/// What the writer knows about the time without a wall clock.
+/// The writer's measure of time, which needs no wall clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation {
     /// The last object of a listing.

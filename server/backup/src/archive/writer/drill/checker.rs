@@ -18,7 +18,7 @@ const POINTS: usize = 3;
 /// this many of the others.
 const CLAIMS_PER_RESTORE: u64 = 10;
 
-/// What all jumps of the clocks together may add to an object's age.
+/// The most that all jumps of the clocks together may add to an object's age.
 const AGE_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
