@@ -140,8 +140,7 @@ gate_sweep() {
 # Not a default gate: it builds the simulator again, and reports the code that a sweep reaches.
 gate_coverage() {
     local seeds=${QUORATE_SEEDS:-2000} from=${QUORATE_SEED_BASE:-1} llvm cpu cpus status=0
-    local sim=target/coverage/release/quorate-sim sources=(core/src)
-    [ ! -d runtime/storage/src ] || sources+=(runtime/storage/src)
+    local sim=target/coverage/release/quorate-sim sources=(core/src runtime/storage/src)
     # The format of the counters changes with LLVM's major version.
     llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
     need "llvm-cov-$llvm" "llvm-$llvm"
