@@ -864,7 +864,7 @@ impl Replica {
         if self.raft.is_trimming() {
             return None;
         }
-        let first = self.raft.log_start().index.next();
+        let first = self.raft.first_stored();
         assert!(
             first <= self.checkpointed.index.next(),
             "the log lost what no checkpoint holds"

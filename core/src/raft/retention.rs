@@ -17,7 +17,7 @@ pub(super) struct Trimming {
     purged_below: Index,
     /// The size of the state in the latest snapshot that was sent.
     snapshot_bytes: usize,
-    /// The current size of the state, or zero while disk space is short.
+    /// The current size of the state.
     store_bytes: usize,
     /// The last log index at the previous trimming step.
     last: Index,
@@ -85,13 +85,7 @@ impl Raft {
     /// Trims a bounded number of checkpointed entries. Those that peers may need are trimmed only
     /// while the log exceeds its size limit.
     pub(super) fn maybe_trim(&mut self) {
-        let unapplied = self.applied.index.next();
-        let unwritten = self.durability.persisted().next();
-        let own = self
-            .trimming
-            .checkpointed_below
-            .min(unapplied)
-            .min(unwritten);
+        let own = self.first_needed_here();
         let wanted = self.first_needed_by_peers().max(self.trimming.purged_below);
         // A snapshot transfer is wasted if the entries after it are trimmed before the peer has
         // them. `catch_up` slows down writes before they exceed the raised limit.
@@ -119,6 +113,23 @@ impl Raft {
             self.log.trim_first();
         }
         self.configurations.trim(self.log.start().index);
+    }
+
+    /// The first entry that the WAL must keep. A log beyond the usual limit stays in memory only,
+    /// because it can grow as large as the store, which also needs the disk for its snapshot.
+    pub(crate) fn first_stored(&self) -> Index {
+        match self.log.bytes() <= self.config.log_bytes_max {
+            true => self.log.first(),
+            false => self.log.first().max(self.first_needed_here()),
+        }
+    }
+
+    /// The first entry that this member needs for itself.
+    fn first_needed_here(&self) -> Index {
+        let unapplied = self.applied.index.next();
+        let unwritten = self.durability.persisted().next();
+        let unsaved = self.trimming.checkpointed_below;
+        unsaved.min(unapplied).min(unwritten)
     }
 
     /// Whether a peer is receiving or catching up from a snapshot whose next entry is retained.

@@ -163,10 +163,6 @@ impl Replica {
     pub(crate) fn on_disk_pressure(&mut self, is_short: bool) {
         let divisor = if is_short { PRESSURE_LOG_DIVISOR } else { 1 };
         self.schedule.set_disk_pressure(is_short);
-        if is_short {
-            self.raft.set_snapshot_bytes(0);
-        }
-        self.raft.set_store_bytes(self.retention_base_bytes());
         self.raft
             .set_log_bytes_max(self.config.log_bytes_max / divisor);
     }

@@ -17,12 +17,8 @@ impl Replica {
         self.raft.snapshot_started(to, last);
     }
 
-    /// The size that the log for lagging peers grows with: that of a snapshot's rows, unless disk
-    /// space is short.
+    /// The size that the log for lagging peers grows with: that of a snapshot's rows.
     pub(super) fn retention_base_bytes(&self) -> usize {
-        if self.schedule.is_under_pressure() {
-            return 0;
-        }
         usize::try_from(self.store.row_bytes()).unwrap_or(usize::MAX)
     }
 

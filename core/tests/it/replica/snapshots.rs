@@ -438,7 +438,7 @@ fn entries_after_a_snapshot_are_retained_until_sent() {
 
 /// Otherwise the snapshots of a large store would repeat for as long as clients write.
 #[test]
-fn the_log_retained_for_a_snapshot_grows_with_the_store_until_space_is_short() {
+fn the_log_retained_for_a_snapshot_grows_with_the_store_but_not_on_disk() {
     const VALUE_BYTES: usize = 8 << 10;
     const KEYS: usize = 100;
     let overwrite = |leader: &mut Member, count: usize| {
@@ -456,15 +456,13 @@ fn the_log_retained_for_a_snapshot_grows_with_the_store_until_space_is_short() {
         overwrite(&mut leader, KEYS);
         let (to, last) = (leader.node_id(LAGGING), leader.store().applied());
         leader.input(Input::SnapshotStarted { to, last });
-        overwrite(&mut leader, KEYS);
+        leader.input(Input::DiskPressure(is_disk_short));
+        overwrite(&mut leader, KEYS - 10);
         assert!(leader.replica.status().first <= last.index.next());
+        let applied = leader.store().applied().index;
+        assert!(leader.outputs.trimmed_below > Some(Index(applied.0 - 10)));
 
-        if is_disk_short {
-            leader.input(Input::DiskPressure(true));
-            leader.poll();
-        } else {
-            overwrite(&mut leader, 4 * KEYS);
-        }
+        overwrite(&mut leader, 4 * KEYS);
         assert!(leader.replica.status().first > last.index.next());
     }
 }
