@@ -21,7 +21,10 @@ pub(super) enum FrameError {
 pub(super) async fn read_frame(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<SnapshotFrame, FrameError> {
-    Ok(codec::decode_snapshot(&read(stream).await?)?)
+    let bytes = read(stream).await?;
+    // Decoding takes milliseconds, for which Raft's messages would wait on this thread.
+    let decoded = tokio::task::spawn_blocking(move || codec::decode_snapshot(&bytes));
+    Ok(decoded.await.map_err(std::io::Error::other)??)
 }
 
 /// Reads the receiver's next reply.

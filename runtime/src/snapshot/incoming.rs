@@ -15,9 +15,11 @@ use tokio::task;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
+use super::NICE_STEPS;
 use super::frames::{FrameError, read_frame, write_reply};
 use crate::mailbox::Mail;
 use crate::mailbox::inbox::Inbox;
+use crate::util::background;
 use crate::util::clock::Clock;
 
 /// The most parts queued for the builder thread.
@@ -153,9 +155,9 @@ impl Receiver {
         let (parts, mut receiver) = mpsc::channel(PARTS_AHEAD);
         let (done, built) = oneshot::channel();
         let incoming = Arc::clone(&self.incoming);
-        // At normal priority: on a busy machine, a slower builder would never catch up.
         let builder = thread::Builder::new().name("quorate-build".to_owned());
         builder.spawn(move || {
+            background::lower_priority(NICE_STEPS);
             let done = std::cell::RefCell::new(Some(done));
             let is_wanted = || done.borrow().as_ref().is_some_and(|it| !it.is_closed());
             incoming.build(

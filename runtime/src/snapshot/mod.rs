@@ -23,6 +23,10 @@ use tokio::task::AbortHandle;
 use crate::mailbox::Mail;
 use crate::mailbox::inbox::Inbox;
 
+/// Requests go before the threads that read and build a snapshot. With a lower priority than this,
+/// a member on a busy machine would never catch up.
+const NICE_STEPS: i32 = 5;
+
 /// A member's incoming and outgoing snapshot transfers. Dropping this aborts them.
 pub(crate) struct Snapshots {
     receiver: Arc<Receiver>,

@@ -16,8 +16,10 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use super::NICE_STEPS;
 use super::frames::read_reply;
 use crate::transport::SnapshotStreams;
+use crate::util::background;
 use crate::util::clock::Clock;
 
 /// Frames read ahead of the stream.
@@ -226,9 +228,9 @@ fn read_ahead(
 ) -> mpsc::Receiver<Result<Vec<u8>, String>> {
     let (sender, receiver) = mpsc::channel(FRAMES_AHEAD);
     let error_sender = sender.clone();
-    // At normal priority: the transfer's rate is limited, and a busy leader must still reach it.
     let builder = thread::Builder::new().name("quorate-read".to_owned());
     let reading = builder.spawn(move || {
+        background::lower_priority(NICE_STEPS);
         let mut reader = FrameReader::new(source, framer);
         while let Some(frame) = reader.next_frame(&*lookup) {
             let frame = frame.map(|frame| codec::encode_snapshot(&frame));
